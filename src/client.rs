@@ -10,8 +10,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -30,6 +30,22 @@ const SILENCE: Duration = Duration::from_secs(8);
 const STARTING: Duration = Duration::from_millis(800);
 /// The time between two attempts to connect.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// This program's version.
+const OWN: &str = env!("CARGO_PKG_VERSION");
+
+/// The daemon is older than this program, and does not know a request.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the daemon still runs vxmesh {0}, which does not know this request of vxmesh {OWN}: restart the daemon"
+)]
+pub struct Unknown(String);
+
+/// The part of [`api::Status`] that no version changes.
+#[derive(Deserialize)]
+struct Version {
+    version: String,
+}
 
 /// A client of one daemon. Its calls block.
 #[derive(Debug)]
@@ -52,7 +68,7 @@ impl Client {
 
     /// Reads the object at `path`.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        decode(&self.call(Method::GET, path, Bytes::new())?)
+        self.decode(&self.call(Method::GET, path, Bytes::new())?)
     }
 
     /// Reads the object at `path` if a daemon is there and answers within `patience`.
@@ -75,12 +91,12 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
-        decode(&self.call(Method::POST, path, serde_json::to_vec(body)?.into())?)
+        self.decode(&self.call(Method::POST, path, serde_json::to_vec(body)?.into())?)
     }
 
     /// Posts nothing to `path`, and reads the answer.
     pub fn ask<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        decode(&self.call(Method::POST, path, Bytes::new())?)
+        self.decode(&self.call(Method::POST, path, Bytes::new())?)
     }
 
     /// Posts `body` to `path`, which answers with nothing but success.
@@ -142,13 +158,33 @@ impl Client {
         if status.is_success() {
             return Ok(body);
         }
-        match serde_json::from_slice::<api::Error>(&body) {
-            // The message can quote another host, which must not write lines of its own.
-            Ok(error) => bail!("{}", error.message.replace('\n', " ")),
-            Err(_) => bail!(
+        let Ok(error) = serde_json::from_slice::<api::Error>(&body) else {
+            bail!(
                 "the daemon answers {what} with {status}: check that it has the same version as this program"
-            ),
+            );
+        };
+        if is_unknown(status, &error.message)
+            && let Some(theirs) = self.other_version()
+        {
+            return Err(Unknown(theirs).into());
         }
+        // The message can quote another host, which must not write lines of its own.
+        bail!("{}", error.message.replace('\n', " "))
+    }
+
+    /// The daemon's version, if it is not this program's.
+    fn other_version(&self) -> Option<String> {
+        let status: Version = self.get_soon(&path(&["status"]), SILENCE)?;
+        Some(status.version).filter(|theirs| theirs != OWN)
+    }
+
+    fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
+        serde_json::from_slice(body).map_err(|e| match self.other_version() {
+            Some(theirs) => anyhow!(
+                "this program is vxmesh {OWN} and cannot read this answer of the daemon, which runs vxmesh {theirs}: use one version for both"
+            ),
+            None => anyhow!(e).context("the daemon's answer makes no sense"),
+        })
     }
 
     /// Returns when the daemon does not even answer a request that needs no work.
@@ -240,10 +276,15 @@ pub fn encode(text: &str) -> String {
     })
 }
 
-fn decode<T: DeserializeOwned>(body: &[u8]) -> anyhow::Result<T> {
-    serde_json::from_slice(body).context(
-        "the daemon's answer makes no sense: check that it has the same version as this program",
-    )
+/// Whether a daemon does not know a request, or a part of it.
+fn is_unknown(status: StatusCode, message: &str) -> bool {
+    match status {
+        StatusCode::NOT_FOUND => message.starts_with("there is nothing at "),
+        StatusCode::BAD_REQUEST => {
+            ["unknown field `", "unknown variant `"].iter().any(|words| message.contains(words))
+        }
+        _ => status == StatusCode::METHOD_NOT_ALLOWED,
+    }
 }
 
 #[cfg(test)]

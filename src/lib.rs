@@ -44,10 +44,9 @@
 //!   `vxmesh bench`.
 //! * [`cli`]: one file for each verb; a thin client of the API.
 //!
-//! Imports run one way: `wire` <- `core` <- `dataplane` <- `host` <- `daemon` <- `engine` <- `cli`.
 //! The daemon and the worker meet only in the plan (published with `arc-swap`,
 //! read once per batch) and in two bounded channels: commands down, events up.
-//! `tests/imports/` holds this direction.
+//! ARCHITECTURE.md has the rules for imports between the rooms.
 //!
 //! # What is promised
 //!

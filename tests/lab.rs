@@ -7,9 +7,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use vxmesh::host::netns::Namespace;
 use vxmesh::lab::bulk::{Limit, bulk};
 use vxmesh::lab::link::{self, End};
-use vxmesh::lab::namespace::Namespace;
 use vxmesh::lab::ping::ping;
 
 /// Creates two connected namespaces. The first has `10.9.0.1` and `fd09::1`, the second `.2` and
@@ -69,7 +69,7 @@ fn bulk_moves_every_byte_and_ends_at_its_limit() {
 fn a_namespace_is_found_by_its_path_and_gone_when_dropped() {
     let namespace = Namespace::new().unwrap();
     let path = namespace.path();
-    let inside = namespace.run(|| std::fs::read_link("/proc/thread-self/ns/net")).unwrap();
+    let inside = namespace.run_io(|| std::fs::read_link("/proc/thread-self/ns/net")).unwrap();
     assert_eq!(std::fs::read_link(&path).unwrap(), inside);
     assert_ne!(std::fs::read_link("/proc/thread-self/ns/net").unwrap(), inside);
 

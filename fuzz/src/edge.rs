@@ -49,7 +49,9 @@ fn exit() -> Exit {
     let entrance = Entrance { vni, to: SocketAddr::new(everybody(2), 80), udp: false };
     let subnets = ["10.0.0.0/24", "10.9.0.0/24"].map(|net| net.parse().expect("a subnet"));
     let underlay = [4789, 7946].map(|port| SocketAddr::new(MEMBER, port)).to_vec();
-    let rules = Rules { subnets: subnets.to_vec(), underlay, own: vec![OWN], allowed: Vec::new() };
+    let metrics = vec![SocketAddr::new(MEMBER, 9105)];
+    let (subnets, own) = (subnets.to_vec(), vec![OWN]);
+    let rules = Rules { subnets, underlay, own, metrics, allowed: Vec::new() };
     Exit {
         port: EDGE,
         host: Some(HOST),
@@ -75,7 +77,7 @@ fn plan(exit: Arc<Exit>) -> Plan {
         ports: vec![Port { id: CONTAINER, mac: mac(here), addresses: vec![here], machine: false }],
         remotes: vec![Remote { mac: mac(there), addresses: vec![there], vtep: MEMBER }],
         vips: vec![Arc::new(Vip::new(vip))],
-        published: [(here, protocol::TCP, 80)].into(),
+        published: [(here, Arc::new([(protocol::TCP, 80)].into()))].into_iter().collect(),
         exit: Some(exit),
         ..Spec::default()
     };
@@ -138,7 +140,7 @@ pub fn run(mut input: &[u8]) {
         for notice in switch.notices(&plan) {
             check(&notice.frame, notice.target);
         }
-        switch.take_orders().iter().for_each(|order| check_order(&exit, order));
+        switch.outside.take_orders().iter().for_each(|order| check_order(&exit, order));
     }
 }
 

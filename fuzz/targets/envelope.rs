@@ -6,7 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::cluster::entry::{NodeId, Secret};
-use vxmesh_fuzz::core::cluster::secret::envelope::{OVERHEAD, Opener, Refusal, Sealer};
+use vxmesh_fuzz::core::cluster::secret::envelope::{DatagramRefusal, OVERHEAD, Opener, Sealer};
 use vxmesh_fuzz::core::cluster::secret::ring::KeyRing;
 
 const NODE: NodeId = NodeId([1; 32]);
@@ -27,5 +27,5 @@ fuzz_target!(|input: &[u8]| {
     assert!(opener.open(&ring, &mut flipped).is_err());
 
     assert_eq!(opener.open(&ring, &mut sealed.clone()), Ok((NODE, 7, plaintext)));
-    assert_eq!(opener.open(&ring, &mut sealed.clone()), Err(Refusal::Replayed));
+    assert_eq!(opener.open(&ring, &mut sealed.clone()), Err(DatagramRefusal::Replayed));
 });

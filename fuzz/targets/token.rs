@@ -1,4 +1,4 @@
-//! A join token as a person types it. A valid token is printed unchanged.
+//! A join token as a person types it, perhaps among other text. A valid token is printed as it stands there.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -7,7 +7,7 @@ use vxmesh_fuzz::core::cluster::secret::token::Token;
 fuzz_target!(|input: &[u8]| {
     let Ok(text) = str::from_utf8(input) else { return };
     match Token::parse(text) {
-        Ok(token) => assert_eq!(*token.reveal(), text.trim().to_ascii_lowercase()),
+        Ok(token) => assert!(text.to_ascii_lowercase().contains(&*token.reveal())),
         Err(error) => assert!(!error.to_string().is_empty()),
     }
 });

@@ -5,12 +5,16 @@
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::wire::frame::View;
 use vxmesh_fuzz::wire::gso::{MAX_HEADERS, Split};
+use vxmesh_fuzz::wire::ufo;
 use vxmesh_fuzz::wire::vnet::{Header, LEN, Offload, complete};
 
 fuzz_target!(|input: &[u8]| {
     let Some((header, frame)) = input.split_first_chunk::<LEN>() else { return };
     let header = Header::from_bytes(*header);
     assert_eq!(header.to_bytes(), input[..LEN]);
+    for fragment in ufo::cut(&mut frame.to_vec(), 576, 7).into_iter().flatten() {
+        assert!(fragment.len() <= View::L3 + 576);
+    }
     let Ok(view) = View::parse(frame) else { return };
     let Ok(offload) = header.check(&view) else { return };
     // The header that vxmesh would write for this offload is accepted too.

@@ -12,8 +12,10 @@ use super::{DataPath, Session};
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterInit {
     /// The pools from which the daemon chooses subnets; 10.0.0.0/8 if empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub default_addr_pool: Vec<Ipv4Net>,
     /// The prefix length of chosen subnets; 24 if not given.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub default_addr_pool_mask_length: Option<u8>,
 }
 
@@ -40,6 +42,7 @@ impl std::fmt::Debug for ClusterJoin {
 pub struct ClusterLeave {
     /// Leave also where no member can take over this host's address ranges; they
     /// stay lost until `vxmesh node rm` on a member.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
@@ -59,6 +62,11 @@ impl std::fmt::Debug for Token {
     }
 }
 
+/// Daemons of version 0.1 do not tell the level.
+fn first_level() -> String {
+    "0.1".to_owned()
+}
+
 /// A cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
@@ -72,6 +80,9 @@ pub struct Cluster {
     pub key: u32,
     /// The number of a new key, which is used as soon as all members have it.
     pub next_key: Option<u32>,
+    /// The lowest version that a member runs, such as `0.2`. See `docs/upgrades.md`.
+    #[serde(default = "first_level")]
+    pub level: String,
     /// All members, this host first.
     pub nodes: Vec<Node>,
 }
@@ -127,6 +138,9 @@ pub enum NodeState {
         /// The name of the node that removed this host.
         by: String,
     },
+    /// A state that only a later version knows.
+    #[serde(untagged)]
+    Later(serde_json::Value),
 }
 
 /// The cluster as one host sees it.
@@ -144,6 +158,12 @@ pub struct ClusterState {
     pub health: u8,
     /// The number of the key in use.
     pub key: u32,
+    /// The lowest version that a member runs, such as `0.2`. See `docs/upgrades.md`.
+    #[serde(default = "first_level")]
+    pub level: String,
+    /// Members that run an earlier version than this host.
+    #[serde(default)]
+    pub older: Vec<String>,
     /// Hosts whose tables differed from this host's at the last comparison.
     pub differing: Vec<String>,
     /// Messages, entries and connections that this host has refused.

@@ -65,8 +65,14 @@ pub struct Session {
     pub cipher: Option<String>,
     /// The age of the session, in seconds. Handshakes replace its keys, and do not end it.
     pub age: Option<u64>,
+    /// The same as `age`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_seconds: Option<u64>,
     /// Seconds since the last handshake.
     pub handshake: Option<u64>,
+    /// The same as `handshake`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handshake_seconds: Option<u64>,
     /// The number of handshakes in this session.
     pub handshakes: u64,
     /// Datagrams encrypted for the host, over all sessions.

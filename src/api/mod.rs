@@ -15,6 +15,7 @@
 //! | POST /v1/networks | [`NetworkCreate`] | 201, [`Network`] |
 //! | GET /v1/networks/{network} | – | [`Network`] |
 //! | DELETE /v1/networks/{network} | – | 204 |
+//! | POST /v1/networks/{network}/update | [`NetworkUpdate`] | [`Network`] |
 //! | POST /v1/networks/prune | – | [`Pruned`] |
 //! | POST /v1/networks/{network}/verify | [`Verify`] | [`Verification`] |
 //! | GET /v1/networks/{network}/vteps | – | list of addresses |
@@ -23,6 +24,7 @@
 //! | POST /v1/endpoints | [`Attach`] | 201, [`Endpoint`] |
 //! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
+//! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
@@ -45,11 +47,26 @@
 //! `{network}`, `{endpoint}`, `{service}` and `{node}` are a name, an id, or an unambiguous prefix
 //! of an id. An error has a 4xx or 5xx status, and an [`Error`] as its body. Unknown fields are
 //! refused.
+//!
+//! # Versions
+//!
+//! During an upgrade, the daemon and its clients are of different versions. Therefore:
+//!
+//! * Requests and answers only grow.
+//! * A request leaves out each field with its default value (`skip_serializing_if`), since an earlier
+//!   daemon refuses fields that it does not know.
+//! * Each new field of an answer has a default (`serde(default)`), since an earlier daemon leaves it
+//!   out.
+//! * An answer's value that may get more forms is [`Known`], or has a variant for the others.
 
 mod cluster;
 mod encrypted;
+mod known;
+mod network;
 mod path;
 mod service;
+#[cfg(test)]
+mod tests;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -60,11 +77,11 @@ pub use cluster::{
     Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
-pub use path::{DataPath, Ping};
+pub use known::{Known, as_it_came};
+pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
+pub use path::{DataPath, EndpointPing, Ping};
 
-pub use service::{
-    Backend, BackendState, ClosedPort, Membership, Service, ServiceCreate, ServiceNetwork,
-};
+pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
 pub use verify::{Check, PeerVerification, Verification, Verify};
 
 use ipnet::IpNet;
@@ -72,10 +89,14 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::guest::GuestAddress;
-pub use crate::core::node::{Sandbox, ServiceUpdate, Target, removal_notice};
-pub use crate::core::tables::{Bind, Health, Mode, Probe, Protocol, PublishMode, Published};
+pub use crate::core::node::{
+    NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice,
+};
+pub use crate::core::tables::{
+    Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe,
+    Protocol, PublishMode, Published, ServiceCreate,
+};
 use crate::wire::mac::Mac;
-use crate::wire::vxlan::Vni;
 
 /// The socket at which the daemon listens by default.
 pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";
@@ -85,190 +106,6 @@ pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";
 pub struct Error {
     /// The problem, and what to do: one sentence.
     pub message: String,
-}
-
-/// A network to create. All fields but the name are optional.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct NetworkCreate {
-    /// Letters, digits, `_`, `.` and `-`, the first a letter or digit; at most 63.
-    pub name: String,
-    /// The subnets; an IPv4 /24 of the default pool if empty.
-    pub subnets: Vec<IpNet>,
-    /// The router's address in each subnet; the subnet's first address if not given.
-    pub gateways: Vec<IpAddr>,
-    /// The part of a subnet from which addresses are allocated.
-    pub ip_range: Option<IpNet>,
-    /// The VNI; the daemon chooses one from 4096 upwards if not given.
-    pub vni: Option<Vni>,
-    /// The MTU; the largest that fits the underlay if not given.
-    pub mtu: Option<u16>,
-    /// Whether containers get no default route.
-    pub internal: bool,
-    /// `encrypted=true|false`, `multicast=true|false` and Docker's
-    /// `com.docker.network.driver.mtu`. An empty value means `true`.
-    pub options: BTreeMap<String, String>,
-    /// Free text for the user.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// A network, in the shape of `docker network inspect`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Network {
-    /// The network's name.
-    pub name: String,
-    /// 64 hexadecimal digits.
-    pub id: String,
-    /// RFC 3339, UTC.
-    pub created: String,
-    /// Always `swarm`: the network spans hosts.
-    pub scope: String,
-    /// Always `vxmesh`.
-    pub driver: String,
-    /// Whether the network has an IPv6 subnet.
-    #[serde(rename = "EnableIPv6")]
-    pub enable_ipv6: bool,
-    /// Address management.
-    #[serde(rename = "IPAM")]
-    pub ipam: Ipam,
-    /// Whether containers get no default route.
-    pub internal: bool,
-    /// The VXLAN network identifier.
-    #[serde(rename = "VNI")]
-    pub vni: Vni,
-    /// The largest IP packet on the network, in bytes.
-    #[serde(rename = "MTU")]
-    pub mtu: u16,
-    /// The endpoints on this host, by id.
-    pub containers: BTreeMap<String, Container>,
-    /// As given at creation.
-    pub options: BTreeMap<String, String>,
-    /// As given at creation.
-    pub labels: BTreeMap<String, String>,
-    /// The hosts with endpoints on this network, and its foreign VTEPs.
-    pub peers: Vec<Peer>,
-}
-
-/// Address management of a network.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Ipam {
-    /// Always `default`.
-    pub driver: String,
-    /// `vxmesh`, or `engine` if the container engine allocates addresses.
-    pub allocator: String,
-    /// The subnets.
-    pub config: Vec<IpamConfig>,
-}
-
-/// A subnet.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct IpamConfig {
-    /// The subnet.
-    pub subnet: IpNet,
-    /// The part of the subnet from which addresses are allocated, if limited.
-    #[serde(rename = "IPRange", skip_serializing_if = "Option::is_none", default)]
-    pub ip_range: Option<IpNet>,
-    /// The router's address.
-    pub gateway: IpAddr,
-}
-
-/// An endpoint on this host, as Docker shows it inside a network.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Container {
-    /// The endpoint's name.
-    pub name: String,
-    /// The endpoint's id.
-    #[serde(rename = "EndpointID")]
-    pub endpoint_id: String,
-    /// The endpoint's MAC.
-    pub mac_address: Mac,
-    /// The IPv4 address with its prefix length; empty if there is none.
-    #[serde(rename = "IPv4Address")]
-    pub ipv4_address: String,
-    /// The IPv6 address with its prefix length; empty if there is none.
-    #[serde(rename = "IPv6Address")]
-    pub ipv6_address: String,
-}
-
-/// A VTEP of a network.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Peer {
-    /// The node's name, or the address of a foreign VTEP.
-    pub name: String,
-    /// The underlay address.
-    #[serde(rename = "IP")]
-    pub ip: IpAddr,
-}
-
-/// Networks that were removed because they were unused.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pruned {
-    /// The names of these networks.
-    pub networks: Vec<String>,
-}
-
-/// A container interface to create.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Attach {
-    /// Name or id of the network.
-    pub network: String,
-    /// Where the interface goes.
-    pub sandbox: Sandbox,
-    /// The sandbox's namespace, as an open descriptor of the caller. The daemon may run where the sandbox's path
-    /// leads nowhere.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub descriptor: Option<i32>,
-    /// The endpoint's name; made from the sandbox's name if not given.
-    #[serde(default)]
-    pub name: Option<String>,
-    /// The endpoint's name if `name` is missing; changed where invalid or taken. Made from the sandbox if this
-    /// is missing too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub default_name: Option<String>,
-    /// The interface's name in the sandbox; `eth0` if not given.
-    #[serde(default)]
-    pub ifname: Option<String>,
-    /// The addresses, at most one for each subnet. If one of the network's families (IPv4, IPv6)
-    /// has no address here, the endpoint gets the lowest free one of that family's first subnet
-    /// with room.
-    #[serde(default)]
-    pub ips: Vec<IpAddr>,
-    /// The MAC; 02:42 and the last four bytes of the endpoint's first address (IPv4 before IPv6) if
-    /// not given.
-    #[serde(default)]
-    pub mac: Option<Mac>,
-    /// Further names.
-    #[serde(default)]
-    pub aliases: Vec<String>,
-    /// The endpoint's service, by name or id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub service: Option<String>,
-    /// The endpoint's share of the service's new flows; 1 if not given. 0 means no new flows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub weight: Option<u16>,
-    /// The absolute path of the sandbox's resolv.conf. The daemon writes 127.0.0.11 as the resolver
-    /// into the file, and restores the file at detach. `/etc/netns/NAME/resolv.conf` if not given
-    /// and the sandbox is the namespace NAME under /run/netns.
-    #[serde(default)]
-    pub resolv_conf: Option<String>,
-    /// The container's id in its engine, at most 128 bytes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub container: Option<String>,
-    /// Ports of hosts that lead to the container.
-    #[serde(default)]
-    pub published: Vec<Published>,
-    /// The MAC and the address that a virtual machine believes to have, if it was restored from a snapshot.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub guest: Option<GuestAddress>,
-    /// Whether the endpoint comes back when the container starts again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub follow: bool,
 }
 
 /// Conditions for endpoints in a list. All conditions must hold.
@@ -282,6 +119,8 @@ pub struct EndpointFilter {
     pub netns: Option<String>,
     /// Only endpoints on the daemon's host.
     pub here: bool,
+    /// Also endpoints on hosts that do not answer.
+    pub away: bool,
 }
 
 /// A container interface on a network.
@@ -316,12 +155,21 @@ pub struct Endpoint {
     pub container: Option<String>,
     /// Ports of hosts that lead to the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub published: Vec<Published>,
+    pub published: Vec<Known<Published>>,
     /// Published ports that are not open on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<ClosedPort>,
+    /// Addresses that the container may use besides its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed: Vec<IpNet>,
+    /// What the container engine's plug-in notes about a container of this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
     /// The host that has the endpoint.
     pub holder: Holder,
+    /// Whether that host does not answer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub away: bool,
     /// Problems that need attention, a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -348,6 +196,9 @@ pub enum Holder {
         /// The name of that host.
         node: String,
     },
+    /// A place that only a later version knows.
+    #[serde(untagged)]
+    Later(serde_json::Value),
 }
 
 /// The state of the daemon.
@@ -361,6 +212,9 @@ pub struct Status {
     pub pid: u32,
     /// The time since the daemon's start, in seconds.
     pub uptime: u64,
+    /// The same as `uptime`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uptime_seconds: Option<u64>,
     /// The directory with the daemon's state.
     pub data_dir: String,
     /// Docker's socket, if vxmesh is the network of this host's Docker.
@@ -390,12 +244,20 @@ pub struct Status {
 }
 
 /// A problem that needs attention.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The problem, and what to do: one sentence.
     pub what: String,
     /// The time since the problem began, in seconds.
     pub seconds: u64,
+    /// What the problem is about: `node`, `cluster`, `address`, `disk`, `network`, `service`, `endpoint`,
+    /// `outside`, `engine`, `metrics`, or a word of a later version.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub kind: String,
+    /// The name of the node, network, service or endpoint, the address, or the directory. Several
+    /// services are divided by commas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object: Option<String>,
 }
 
 /// The underlay of this host.

@@ -4,34 +4,10 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::Known;
 use crate::core::balance::Scheduler;
 use crate::core::named;
 use crate::core::tables::{Health, Mode, Published};
-
-/// A service to create. All fields but the name and a network are optional.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ServiceCreate {
-    /// Letters, digits, `_` and `-`, the first and last a letter or digit; at most 63.
-    pub name: String,
-    /// Names or ids of networks; at least one.
-    pub networks: Vec<String>,
-    /// The records that DNS has for the service's name.
-    pub mode: Mode,
-    /// How an endpoint is chosen for a new flow.
-    pub scheduler: Scheduler,
-    /// The time for which a client keeps its endpoint, in seconds; 1 to 86,400. `null` for no
-    /// affinity.
-    pub affinity: Option<u32>,
-    /// The health check; `null` for none.
-    pub health: Option<Health>,
-    /// How long a detach waits for running flows to end, in seconds; 10 if not given.
-    pub drain: Option<u32>,
-    /// Further names.
-    pub aliases: Vec<String>,
-    /// Published ports.
-    pub published: Vec<Published>,
-}
 
 /// A service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,19 +19,25 @@ pub struct Service {
     /// RFC 3339, UTC.
     pub created: String,
     /// The records that DNS has for the service's name.
-    pub mode: Mode,
+    pub mode: Known<Mode>,
     /// How an endpoint is chosen for a new flow.
-    pub scheduler: Scheduler,
+    pub scheduler: Known<Scheduler>,
     /// The time for which a client keeps its endpoint, in seconds.
     pub affinity: Option<u32>,
+    /// The same as `affinity`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity_seconds: Option<u32>,
     /// The health check.
-    pub health: Option<Health>,
+    pub health: Option<Known<Health>>,
     /// How long a detach waits for running flows to end, in seconds.
     pub drain: u32,
+    /// The same as `drain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_seconds: Option<u32>,
     /// Further names.
     pub aliases: Vec<String>,
     /// Published ports.
-    pub published: Vec<Published>,
+    pub published: Vec<Known<Published>>,
     /// Published ports that are not open on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<ClosedPort>,
@@ -74,7 +56,7 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedPort {
     /// The port.
-    pub port: Published,
+    pub port: Known<Published>,
     /// The reason, in a few words.
     pub reason: String,
 }
@@ -129,6 +111,9 @@ named! {
         Away = "host away",
         /// The service is not on the endpoint's network.
         OffNetwork = "off network",
+        /// A state of a later version.
+        #[serde(other)]
+        Unknown = "unknown",
     }
 }
 

@@ -3,12 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use clap::Args;
+use ipnet::IpNet;
 
 use super::output::{self, Format, FormatArg};
 use super::parse;
 use super::ports::{PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, ports};
 use crate::api;
 use crate::client::{Client, path};
+use crate::host::config::destination;
 use crate::wire::mac::Mac;
 
 /// Attach a container or a virtual machine to a network
@@ -24,6 +26,7 @@ Examples:
   vxmesh attach web --pid \"$(docker inspect -f '{{.State.Pid}}' box1)\" --alias db
   vxmesh attach web --netns box2 --service shop --weight 2
   vxmesh attach web --netns box3 --publish 8080:80
+  vxmesh attach web --netns db1 --allow-address 10.1.0.100
   vxmesh attach web --pid \"$(machinectl show --property Leader --value box4)\" --follow
   vxmesh attach web --tap vm0")]
 pub(super) struct Attach {
@@ -55,6 +58,13 @@ pub(super) struct Attach {
     /// The endpoint's weight in the service's traffic; 0 means none [default: 1]
     #[arg(long, value_name = "N", requires = "service")]
     weight: Option<u16>,
+    /// Let the container use this address or subnet besides its own; repeat for more
+    ///
+    /// For addresses that keepalived, Patroni or pacemaker move between containers: give the option to each of
+    /// them. A container with a subnet is a router: the network's gateway sends it what is for the subnet.
+    /// 0.0.0.0/0 lets a container send packets from anywhere.
+    #[arg(long, value_name = "CIDR", value_parser = destination)]
+    allow_address: Vec<IpNet>,
     #[arg(long, short, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
     publish: Vec<Ports>,
     /// Let this resolv.conf name 127.0.0.11, where names are served, until the
@@ -67,6 +77,14 @@ pub(super) struct Attach {
     /// `vxmesh detach` ends this, also while the container does not run.
     #[arg(long, conflicts_with = "tap")]
     follow: bool,
+    /// The user who may open the TAP, for a monitor without privileges [default: root]
+    #[arg(long, value_name = "USER", requires = "tap", value_parser = parse::user)]
+    owner: Option<u32>,
+    /// Make the TAP for a monitor that opens several queues, such as QEMU with queues=4
+    ///
+    /// The monitor chooses how many. A monitor with a single queue cannot open such a TAP.
+    #[arg(long, requires = "tap")]
+    multi_queue: bool,
     /// The address that the virtual machine believes to have, if it was restored from a snapshot
     #[arg(long, value_name = "IP", requires_all = ["tap", "guest_mac"])]
     guest_ip: Option<Ipv4Addr>,
@@ -106,19 +124,20 @@ impl Attach {
             network: self.network,
             sandbox: sandbox.expect("clap demands one of the group"),
             name: self.name,
-            default_name: None,
             ifname: self.ifname,
             ips: self.ip,
             mac: self.mac,
             aliases: self.alias,
             service: self.service,
             weight: self.weight,
-            container: None,
             published: Ports::all(self.publish),
-            descriptor: None,
             follow: self.follow,
+            allowed: self.allow_address,
             guest: self.guest_mac.zip(self.guest_ip).map(|(mac, ip)| api::GuestAddress { mac, ip }),
+            owner: self.owner,
+            multi_queue: self.multi_queue,
             resolv_conf: self.resolv_conf,
+            ..Default::default()
         };
         let endpoint: api::Endpoint = client.post(&path(&["endpoints"]), &request)?;
         for warning in &endpoint.warnings {

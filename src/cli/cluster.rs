@@ -1,10 +1,10 @@
 //! `vxmesh cluster`: init, token, rotate-key, join, leave, recover, inspect.
 
 use std::fmt;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, IsTerminal, Write};
 use std::net::SocketAddr;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Subcommand};
 use ipnet::Ipv4Net;
 
@@ -13,7 +13,8 @@ use super::output::{self, Format, FormatArg, JsonFormatArg};
 use super::parse;
 use crate::api;
 use crate::client::{Client, path};
-use crate::core::cluster::secret::token;
+use crate::core::cluster::secret::token::{Tag, Token as Secret, TokenError};
+use crate::host::text;
 
 /// Set up, join and leave a cluster
 ///
@@ -221,10 +222,16 @@ impl Init {
 
 /// The command by which other hosts join.
 fn invitation(token: &api::Token) -> String {
+    let command = format!("vxmesh cluster join --token - {}", for_shell(token.address));
+    format!("To add a host to this cluster, run there:\n\n{}", with_token(&command, token))
+}
+
+/// A command that reads the token from stdin, and the token. In the command itself, other users would see the
+/// token in the process list, and the shell would keep it.
+pub(super) fn with_token(command: &str, token: &api::Token) -> String {
     format!(
-        "To add a host to this cluster, run there:\n\n    vxmesh cluster join --token {} {}\n",
-        token.token,
-        for_shell(token.address)
+        "    {command}\n\nThe command asks for the token. Paste this one:\n\n    {}\n",
+        token.token
     )
 }
 
@@ -257,7 +264,7 @@ impl Token {
 fn new_token() -> anyhow::Result<String> {
     let (mut secret, mut tag) = ([0; 32], [0; 5]);
     getrandom::fill(&mut secret).and_then(|()| getrandom::fill(&mut tag))?;
-    Ok(token::Token::new(secret, token::Tag(tag)).reveal().to_string())
+    Ok(Secret::new(secret, Tag(tag)).reveal().to_string())
 }
 
 impl RotateKey {
@@ -285,21 +292,39 @@ impl Join {
 
 /// The token that an option gives, or stdin if the option is `-`.
 pub(super) fn token(option: String) -> anyhow::Result<String> {
-    if option == "-" { read_token(io::stdin().lock()) } else { Ok(option) }
+    if option != "-" {
+        return Ok(option);
+    }
+    let typed = io::stdin().is_terminal();
+    if typed {
+        // If stderr is closed, the user has to know.
+        let _ = write!(anstream::stderr().lock(), "Token: ");
+    }
+    read_token(io::stdin().lock(), typed)
 }
 
-/// The token on the first line of a stream, without the white space around it.
-fn read_token(stream: impl BufRead) -> anyhow::Result<String> {
-    // Far longer than a token; a line without an end ends here.
+/// The token in a stream, without what stands before it. A user ends the input with a line.
+fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
+    // Far longer than a token and the text around it; a stream without an end ends here.
     const LIMIT: u64 = 4096;
-    let mut text = String::new();
-    stream.take(LIMIT).read_line(&mut text).context("cannot read the token from stdin")?;
-    let token = text.trim();
-    ensure!(
-        !token.is_empty(),
-        "there is no token on stdin: pipe in what \"vxmesh cluster token -q\" prints on a member"
-    );
-    Ok(token.into())
+    let (mut stream, mut read) = (stream.take(LIMIT), Vec::new());
+    loop {
+        let count =
+            stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
+        let text = text::decode(&read).map_err(|why| anyhow!("the token on stdin: {why}"))?;
+        match Secret::parse(&text) {
+            Ok(token) => return Ok(token.reveal().to_string()),
+            // The token may follow.
+            Err(TokenError::NotAToken) if count > 0 && (!typed || text.trim().is_empty()) => {}
+            Err(_) => {
+                ensure!(
+                    !text.trim().is_empty(),
+                    "there is no token on stdin: pipe in what \"vxmesh cluster token -q\" prints on a member"
+                );
+                return Ok(text.trim().into());
+            }
+        }
+    }
 }
 
 impl Leave {
@@ -325,8 +350,9 @@ impl Recover {
         })?;
         match self.output.format {
             Format::Table => output::print(&format!(
-                "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too.\n",
-                output::visible(&lost.join(", "))
+                "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
+                output::visible(&lost.join(", ")),
+                node::OLD_TOKEN
             )),
             Format::Json => output::names(&lost, Format::Json),
         }
@@ -351,20 +377,39 @@ fn summary(c: &api::Cluster) -> String {
         row("DEFAULT POOLS", output::list(&c.default_addr_pool)),
         row("SUBNETS OF THEM", format!("/{}", c.default_addr_pool_mask_length)),
         row("KEY", c.key.to_string()),
+        row("LEVEL", c.level.clone()),
     ];
     format!("{}\n{}", output::columns("", rows), node::table(&c.nodes, output::short))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
     #[test]
     fn a_token_on_stdin_is_bounded_and_there() {
-        assert_eq!(read_token(&b" abc-1\n"[..]).unwrap(), "abc-1");
-        assert!(read_token(&b" \n"[..]).unwrap_err().to_string().contains("no token on stdin"));
-        assert_eq!(read_token(io::BufReader::new(io::repeat(b'x'))).unwrap().len(), 4096);
-        assert!(read_token(&b"\xff"[..]).is_err());
+        let read = |stream: &[u8]| read_token(stream, false);
+        assert_eq!(read(b" abc-1\n").unwrap(), "abc-1");
+        assert!(read(b" \n").unwrap_err().to_string().contains("no token on stdin"));
+        let endless = io::BufReader::new(io::repeat(b'x'));
+        assert_eq!(read_token(endless, false).unwrap().len(), 4096);
+        assert!(read(b"\xff").is_err());
+    }
+
+    #[test]
+    fn a_token_is_found_below_other_lines() {
+        let token =
+            api::Token { token: new_token().unwrap(), address: "192.0.2.1:1".parse().unwrap() };
+        // Nothing after the token is waited for.
+        let open = io::BufReader::new(io::repeat(b'\n'));
+        let saved = invitation(&token);
+        assert_eq!(read_token(Read::chain(saved.as_bytes(), open), false).unwrap(), token.token);
+        let utf16: Vec<u8> =
+            format!("\u{feff}{saved}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(read_token(&utf16[..], false).unwrap(), token.token);
+        assert_eq!(read_token(&b"\nabc\nd"[..], true).unwrap(), "abc", "a user gets an answer");
     }
 
     #[test]
@@ -372,8 +417,12 @@ mod tests {
         let invitation = |address: &str| {
             invitation(&api::Token { token: "t".into(), address: address.parse().unwrap() })
         };
-        assert!(invitation("192.0.2.1:7946").ends_with("join --token t 192.0.2.1:7946\n"));
-        assert!(invitation("[fd00::1]:7946").ends_with("join --token t '[fd00::1]:7946'\n"));
+        assert!(
+            invitation("192.0.2.1:7946")
+                .contains("\n    vxmesh cluster join --token - 192.0.2.1:7946\n")
+        );
+        assert!(invitation("[fd00::1]:7946").contains(" --token - '[fd00::1]:7946'\n"));
+        assert!(invitation("[fd00::1]:7946").ends_with("\n    t\n"));
     }
 
     #[test]

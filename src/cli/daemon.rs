@@ -2,14 +2,16 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::Args;
 use ipnet::IpNet;
 
 use super::{log, output, parse};
-use crate::daemon::life;
+use crate::daemon::{life, manager};
 use crate::engine;
-use crate::host::config::{Cipher, DEFAULT_DOCKER, LogFormat, Mode, Settings};
+use crate::host::Error;
+use crate::host::config::{Cipher, DEFAULT_DOCKER, LogFormat, Mode, Settings, destination};
 
 /// Run the daemon of this host
 ///
@@ -55,7 +57,7 @@ pub(super) struct Daemon {
     cipher: Option<Cipher>,
     /// Let containers reach this address or subnet, though refused by default (the host's own
     /// addresses, link-local ones, the cloud's metadata); repeat for more
-    #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
+    #[arg(long, value_name = "CIDR", value_parser = destination)]
     allow_egress: Vec<IpNet>,
     /// Serve this host's Docker at this socket [default: $DOCKER_HOST, or
     /// unix:///var/run/docker.sock]. The default ports are then 4790 and 7947
@@ -84,20 +86,21 @@ pub(super) struct Daemon {
 impl Daemon {
     /// `socket` and `verbose` are global options.
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
+        let started = Instant::now();
         let file = self.config.as_deref().map(Settings::load).transpose();
         let of_file = file.as_ref().ok().and_then(|file| file.as_ref()?.log_format);
         let format = self.log_format.or(of_file).unwrap_or_default();
         log::start(verbose, "info", format);
         let settings = file.map(|file| self.settings(socket).over(file.unwrap_or_default()));
-        let ended = settings
-            .and_then(Settings::resolve)
-            .and_then(|options| life::run(options, engine::start));
-        ended.map_err(|error| match format {
-            LogFormat::Text => error.into(),
-            LogFormat::Json => {
-                tracing::error!("{error}");
-                output::Failures::told().into()
+        let options = settings.and_then(Settings::resolve).map_err(Error::of_setup);
+        let ended = options.and_then(|options| life::run(options, engine::start));
+        ended.map_err(|error| {
+            match format {
+                LogFormat::Text => output::say(&error.to_string()),
+                LogFormat::Json => tracing::error!("{error}"),
             }
+            manager::give_up(started, &error.to_string());
+            anyhow::Error::new(error).context(output::Failures::told())
         })
     }
 

@@ -1,14 +1,26 @@
 //! `vxmesh doctor`: missing parts of the kernel, features that fail without them, and ports.
 
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anstyle::AnsiColor;
 use clap::Args;
 use serde::Serialize;
 
 use super::output::{self, Format, FormatArg};
+use crate::api;
+use crate::client::{Client, path};
 use crate::engine::features::{self, Engine, Failure};
+use crate::host::config::{Settings, default_ports};
 use crate::host::doctor::ports::{self, Port};
 use crate::host::doctor::{self, Finding, Part};
 
-/// Show what this kernel lacks, which features fail without it, and whether ports are free
+/// The parts of the kernel without which vxmesh does nothing.
+const NEEDED: [Part; 2] = [Part::Namespaces, Part::Tun];
+/// How long a daemon may take to tell its ports.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Show whether vxmesh works here, what this kernel lacks, and who has the daemon's ports
 ///
 /// Tries each part of the kernel that container networks use, and lists features of vxmesh and of
 /// the installed Docker, Podman or Kubernetes that fail. Needs root, and no daemon. The kernel may
@@ -19,12 +31,19 @@ Examples:
   vxmesh doctor
   vxmesh doctor --format json | jq -r '.failures[].feature'")]
 pub(super) struct Doctor {
+    /// The daemon's configuration file, for its ports. A daemon that runs tells them itself
+    #[arg(long, value_name = "FILE", default_value = "/etc/vxmesh/vxmesh.toml")]
+    config: PathBuf,
     #[command(flatten)]
     output: FormatArg,
 }
 
 #[derive(Serialize)]
-struct Report {
+struct Findings {
+    /// Whether vxmesh works here; `None` if only root can find out.
+    works: Option<bool>,
+    /// The reasons against it, a sentence each.
+    obstacles: Vec<String>,
     kernel: Vec<Finding>,
     engines: Vec<Engine>,
     failures: Vec<Failure>,
@@ -32,11 +51,18 @@ struct Report {
 }
 
 impl Doctor {
-    pub(super) fn run(self) -> anyhow::Result<()> {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let (kernel, engines) = (doctor::examine(), features::installed());
         let failures = features::failures(&engines, &kernel);
-        let ports = ports::examine(engines.contains(&Engine::Docker));
-        let report = Report { kernel, engines, failures, ports };
+        let daemon: Option<api::Status> = client.get_soon(&path(&["status"]), PATIENCE);
+        let (wanted, config) = match &daemon {
+            Some(daemon) => ((daemon.underlay.port, daemon.cluster.control.port()), None),
+            None => configured(&self.config, engines.contains(&Engine::Docker)),
+        };
+        let ports = ports::examine(wanted, daemon.map(|daemon| daemon.pid));
+        let obstacles = config.into_iter().chain(obstacles(&kernel, &ports)).collect();
+        let report = Findings { works: None, obstacles, kernel, engines, failures, ports };
+        let report = Findings { works: works(&report), ..report };
         match self.output.format {
             Format::Table => output::print(&page(&report)),
             Format::Json => output::json(&report),
@@ -44,8 +70,58 @@ impl Doctor {
     }
 }
 
-fn page(report: &Report) -> String {
-    [kernel(&report.kernel), failures(&report.failures), ports(&report.ports)].join("\n")
+/// The ports of the configuration, and what is wrong with the file.
+fn configured(file: &Path, with_docker: bool) -> ((u16, u16), Option<String>) {
+    if !file.exists() {
+        return (default_ports(with_docker), None);
+    }
+    match Settings::load(file).and_then(Settings::resolve) {
+        Ok(options) => ((options.data_port, options.gossip_port), None),
+        Err(e) => (default_ports(with_docker), Some(format!("the daemon cannot start: {e}"))),
+    }
+}
+
+/// The reasons why vxmesh cannot work on this host.
+fn obstacles(kernel: &[Finding], ports: &[Port]) -> Vec<String> {
+    let needed = |f: &&Finding| NEEDED.contains(&f.part) && f.works == Some(false);
+    let lacks = |f: &Finding| {
+        let why = f.why.as_deref().unwrap_or_default();
+        format!("the kernel has no {} for this host: {why}", name(f.part))
+    };
+    let taken = ports.iter().filter(|port| !port.free && !port.ours).map(|port| {
+        let option = if port.purpose == "containers" { "--data-port" } else { "--gossip-port" };
+        let why = port.why.as_deref().unwrap_or_default();
+        format!("port {}/{} is taken: {why}; give {option} another", port.port, port.protocol)
+    });
+    kernel.iter().filter(needed).map(lacks).chain(taken).collect()
+}
+
+fn works(report: &Findings) -> Option<bool> {
+    let unknown = |f: &Finding| NEEDED.contains(&f.part) && f.works.is_none();
+    match (report.obstacles.is_empty(), report.kernel.iter().any(unknown)) {
+        (false, _) => Some(false),
+        (true, true) => None,
+        (true, false) => Some(true),
+    }
+}
+
+fn page(report: &Findings) -> String {
+    let parts = [kernel(&report.kernel), failures(&report.failures), ports(&report.ports)];
+    format!("{}\n{}", verdict(report), parts.join("\n"))
+}
+
+fn verdict(report: &Findings) -> String {
+    let style = |colour: AnsiColor| colour.on_default().bold();
+    let (good, bad) = (style(AnsiColor::Green), style(AnsiColor::Red));
+    match report.works {
+        Some(true) => format!("{good}vxmesh works here{good:#}\n"),
+        None => "vxmesh may work here: run the command as root to find out\n".to_owned(),
+        Some(false) => {
+            let obstacles =
+                report.obstacles.iter().map(|what| format!("  {}\n", output::visible(what)));
+            format!("{bad}vxmesh does not work here{bad:#}\n{}", obstacles.collect::<String>())
+        }
+    }
 }
 
 fn kernel(findings: &[Finding]) -> String {
@@ -71,7 +147,11 @@ fn failures(failures: &[Failure]) -> String {
 
 fn ports(ports: &[Port]) -> String {
     let row = |p: &Port| {
-        let state = if p.free { "free".to_owned() } else { reason(&p.why) };
+        let state = match p {
+            Port { free: true, .. } => "free".to_owned(),
+            Port { ours: true, .. } => "the daemon has it".to_owned(),
+            _ => output::bad(reason(&p.why)),
+        };
         vec![format!("{}/{}", p.port, p.protocol), p.purpose.to_owned(), state]
     };
     output::table(&["PORT", "FOR", "STATE"], ports.iter().map(row))
@@ -114,7 +194,7 @@ mod tests {
     use super::*;
     use crate::core::tables::Protocol;
 
-    fn report(missing: &[Part], engines: &[Engine]) -> Report {
+    fn report(missing: &[Part], engines: &[Engine]) -> Findings {
         let kernel = Part::ALL.map(|part| {
             let works = !missing.contains(&part);
             let why = (!works).then(|| "Operation not supported (os error 95)".to_owned());
@@ -124,16 +204,41 @@ mod tests {
         let why = Some("a-long-program- (process 4194304) has it".to_owned());
         let port = |why: Option<String>| {
             let (port, protocol, purpose) = (4790, Protocol::Udp, "containers");
-            Port { port, protocol, purpose, free: why.is_none(), why }
+            Port { port, protocol, purpose, free: why.is_none(), why, ours: false }
         };
         let ports = vec![port(None), port(why)];
-        Report { kernel: kernel.into(), engines: engines.into(), failures, ports }
+        let obstacles = obstacles(&kernel, &ports);
+        let (kernel, engines) = (kernel.into(), engines.into());
+        let report = Findings { works: None, obstacles, kernel, engines, failures, ports };
+        Findings { works: works(&report), ..report }
+    }
+
+    /// The page without colours.
+    fn plain(report: &Findings) -> String {
+        anstream::adapter::strip_str(&page(report)).to_string()
+    }
+
+    #[test]
+    fn the_first_line_says_whether_vxmesh_works() {
+        let mut good = report(&[Part::Veth, Part::Vxlan], &[Engine::Vxmesh]);
+        good.ports.pop();
+        good.obstacles = obstacles(&good.kernel, &good.ports);
+        good.works = works(&good);
+        assert!(plain(&good).starts_with("vxmesh works here\n\n"));
+        let bad = plain(&report(&[Part::Tun], &[Engine::Vxmesh]));
+        assert!(bad.starts_with("vxmesh does not work here\n  the kernel has no tun"), "{bad}");
+        good.kernel[1].works = None;
+        good.works = works(&good);
+        assert!(plain(&good).starts_with("vxmesh may work here: run the command as root"));
     }
 
     #[test]
     fn the_page_names_what_fails_and_what_to_use_instead() {
-        let page = page(&report(&[Part::IpVs], &[Engine::Vxmesh, Engine::Docker]));
+        let page = plain(&report(&[Part::IpVs], &[Engine::Vxmesh, Engine::Docker]));
         let expected = "\
+vxmesh does not work here
+  port 4790/udp is taken: a-long-program- (process 4194304) has it; give --data-port another
+
 KERNEL       WORKS   WHY NOT
 namespaces   yes     -
 tun          yes     -
@@ -160,7 +265,9 @@ PORT       FOR          STATE
     fn every_line_fits_80_columns() {
         let engines = [Engine::Vxmesh, Engine::Docker, Engine::Podman, Engine::Kubernetes];
         for part in Part::ALL {
-            for line in page(&report(&[part], &engines)).lines() {
+            let page = plain(&report(&[part], &engines));
+            // The sentences at the top are whole.
+            for line in page.lines().skip_while(|line| !line.is_empty()) {
                 assert!(line.chars().count() <= 80, "{line}");
             }
         }

@@ -1,5 +1,7 @@
 //! `vxmesh edge`: the process in which connections to the outside end.
 
+use std::io::stdin;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -24,12 +26,15 @@ Examples:
   vxmesh edge --socket /run/vxmesh/edge.sock"
 )]
 pub(super) struct Edge {
-    /// Run as this user [default: uid 65534]
+    /// Run as this user [default: vxmesh-edge, or else an id that no user has]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// How to write the log
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
     log_format: LogFormat,
+    /// Take over from the old edge process, which is at the other end of the standard input
+    #[arg(long)]
+    take_over: bool,
 }
 
 impl Edge {
@@ -40,6 +45,8 @@ impl Edge {
         let kernel = uname()?;
         let distrust = dataplane::gso_distrust(&kernel.release().to_string_lossy());
         let user = self.user.as_deref();
-        Ok(edge::run(&Settings { socket: &socket, user, udp_gso: distrust.is_none() })?)
+        let old = self.take_over.then(|| stdin().as_fd().try_clone_to_owned()).transpose()?;
+        let udp_gso = distrust.is_none();
+        Ok(edge::run(Settings { socket: &socket, user, udp_gso, old })?)
     }
 }

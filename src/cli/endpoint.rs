@@ -25,6 +25,7 @@ pub(super) enum Endpoint {
 Examples:
   vxmesh endpoint ls
   vxmesh endpoint ls --here
+  vxmesh endpoint ls --all
   vxmesh endpoint ls --network web --format json")]
 pub(super) struct Ls {
     /// List this network's endpoints only
@@ -36,6 +37,9 @@ pub(super) struct Ls {
     /// List this host's endpoints only
     #[arg(long)]
     here: bool,
+    /// List also endpoints on hosts that do not answer
+    #[arg(short, long, conflicts_with = "here")]
+    all: bool,
     /// Print ids only
     #[arg(short, long)]
     quiet: bool,
@@ -71,7 +75,13 @@ impl Endpoint {
 
 impl Ls {
     fn run(self, client: &Client) -> anyhow::Result<()> {
-        let filter = EndpointFilter { network: self.network, netns: self.netns, here: self.here };
+        let Ls { network, netns, here, all, .. } = &self;
+        let filter = EndpointFilter {
+            network: network.clone(),
+            netns: netns.clone(),
+            here: *here,
+            away: *all,
+        };
         let endpoints = list(client, &filter)?;
         let id = |id: &str| if self.no_trunc { id.to_owned() } else { output::short(id) };
         if self.quiet {
@@ -90,7 +100,10 @@ impl Ls {
                     e.network.clone(),
                     output::list(e.service.iter().map(|s| &s.name)),
                     output::list(e.addresses.iter().map(|address| address.addr())),
-                    short_place(&e.holder),
+                    match e.away {
+                        true => output::bad(short_place(&e.holder) + ", away"),
+                        false => short_place(&e.holder),
+                    },
                 ]
             }),
         ))
@@ -102,8 +115,13 @@ pub(super) fn list(client: &Client, filter: &EndpointFilter) -> anyhow::Result<V
     let text = |key: &str, value: &Option<String>| {
         value.as_ref().map(|value| format!("{key}={}", encode(value)))
     };
-    let here = filter.here.then(|| "here=true".to_owned());
-    let conditions = [text("network", &filter.network), text("netns", &filter.netns), here];
+    let flag = |key: &str, set: bool| set.then(|| format!("{key}=true"));
+    let conditions = [
+        text("network", &filter.network),
+        text("netns", &filter.netns),
+        flag("here", filter.here),
+        flag("away", filter.away),
+    ];
     let conditions: Vec<String> = conditions.into_iter().flatten().collect();
     let query = if conditions.is_empty() { "" } else { "?" };
     client.get(&(path(&["endpoints"]) + query + &conditions.join("&")))
@@ -129,6 +147,7 @@ fn place(holder: &Holder) -> String {
         Holder::Local { sandbox: Sandbox::Pid(pid), ifname, .. } => format!("pid {pid} {ifname}"),
         Holder::Local { sandbox: Sandbox::Tap(tap), .. } => format!("tap {tap}"),
         Holder::Remote { node, .. } => node.clone(),
+        Holder::Later(holder) => api::as_it_came(holder),
     }
 }
 
@@ -154,8 +173,11 @@ fn summary(e: &api::Endpoint) -> String {
         row("GATEWAYS", output::list(&e.gateways)),
         row("ALIASES", output::list(&e.aliases)),
         row("PORTS", ports::shown(&e.published, &e.closed)),
-        row("HELD BY", place(&e.holder)),
+        row("HELD BY", place(&e.holder) + if e.away { ", away" } else { "" }),
     ];
+    if !e.allowed.is_empty() {
+        rows.push(row("ALLOWED", output::list(&e.allowed)));
+    }
     if let Some(s) = &e.service {
         rows.push(row("SERVICE", format!("{}, weight {}, {}", s.name, s.weight, s.state.name())));
     }

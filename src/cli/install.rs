@@ -6,7 +6,7 @@ use super::{cluster, output, parse};
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::cni::install as cni;
-use crate::engine::docker::install::{self, Host};
+use crate::engine::docker::install::{self, Target};
 use crate::engine::podman;
 use crate::engine::steps::Steps;
 
@@ -47,7 +47,7 @@ Examples:
   vxmesh install docker
   vxmesh install docker --dry-run
   vxmesh install docker --overlay
-  vxmesh install docker --join 192.0.2.1:7947 --token vxmesh-1-…")]
+  vxmesh install docker --join 192.0.2.1:7947 --token -")]
 pub(super) struct Docker {
     /// Print what would be done, and do nothing
     #[arg(long)]
@@ -124,10 +124,14 @@ pub(super) struct NoPodman {
 #[command(after_help = "\
 Examples:
   vxmesh install cni web
+  vxmesh install cni web --allow blue --allow green
   vxmesh install cni web --dry-run")]
 pub(super) struct Cni {
     /// The network's name; created if there is none
     network: String,
+    /// Let pods choose this network too, by the annotation vxmesh/network; repeat for more
+    #[arg(long, value_name = "NETWORK")]
+    allow: Vec<String>,
     /// Print what would be done, and do nothing
     #[arg(long)]
     dry_run: bool,
@@ -153,7 +157,9 @@ impl Install {
             Install::Podman(verb) => {
                 podman::install(client, verb.network.as_deref(), &steps(verb.dry_run))
             }
-            Install::Cni(verb) => cni::install(client, &verb.network, &steps(verb.dry_run)),
+            Install::Cni(verb) => {
+                cni::install(client, &verb.network, &verb.allow, &steps(verb.dry_run))
+            }
         }
     }
 }
@@ -184,9 +190,9 @@ impl Docker {
     }
 }
 
-fn host(daemon: &Client) -> Host<'_> {
+fn host(daemon: &Client) -> Target<'_> {
     let docker = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-    Host { daemon, docker }
+    Target { daemon, docker }
 }
 
 fn steps(dry_run: bool) -> Steps<'static> {
@@ -201,11 +207,10 @@ fn next(token: &api::Token, overlay: bool) -> String {
     } else {
         "docker network create -d vxmesh:swarm --attachable my-net"
     };
+    let install =
+        format!("vxmesh install docker --join {} --token -", cluster::for_shell(token.address));
     format!(
-        "\nOn the next host, run:\n\n    vxmesh install docker --join {} --token {}\n\n\
-         Create a network for the containers of a swarm:\n\n    \
-         {create}\n",
-        cluster::for_shell(token.address),
-        token.token
+        "\nOn the next host, run:\n\n{}\nCreate a network for the containers of a swarm:\n\n    {create}\n",
+        cluster::with_token(&install, token)
     )
 }

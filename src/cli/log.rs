@@ -15,18 +15,15 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, fmt as lines, registry};
+use tracing_subscriber::{fmt as lines, registry};
 
 use crate::daemon::events::{self, Recorder};
 use crate::host::config::LogFormat;
 
-/// Starts logging at `level` (a tracing directive), or one level lower for each
-/// `-v`. `RUST_LOG` overrules both.
+/// Starts logging at `level`, or one level lower for each `-v`. `RUST_LOG` overrules both.
 pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) {
-    let filter = env::var(EnvFilter::DEFAULT_ENV)
-        .ok()
-        .and_then(|rules| rules.parse().ok())
-        .unwrap_or_else(|| EnvFilter::new(directive(verbose, level)));
+    let asked: Option<Targets> = env::var("RUST_LOG").ok().and_then(|rules| rules.parse().ok());
+    let filter = asked.unwrap_or_else(|| targets(verbose, level));
     let lines = match format {
         LogFormat::Text => text(),
         LogFormat::Json => {
@@ -88,12 +85,13 @@ where
 }
 
 /// Other crates' lines come only with `-vvv`.
-fn directive(verbose: u8, level: &str) -> String {
-    const LEVELS: [&str; 4] = ["warn", "info", "debug", "trace"];
-    let start = LEVELS.iter().position(|l| *l == level).unwrap_or(0);
+fn targets(verbose: u8, level: &str) -> Targets {
+    const LEVELS: [LevelFilter; 4] =
+        [LevelFilter::WARN, LevelFilter::INFO, LevelFilter::DEBUG, LevelFilter::TRACE];
+    let start = LEVELS.iter().position(|l| l.to_string() == level).unwrap_or(0);
     let own = LEVELS[(start + usize::from(verbose)).min(LEVELS.len() - 1)];
-    let others = if verbose >= 3 { "debug" } else { "warn" };
-    format!("{others},vxmesh={own}")
+    let others = if verbose >= 3 { LevelFilter::DEBUG } else { LevelFilter::WARN };
+    Targets::new().with_default(others).with_target("vxmesh", own)
 }
 
 #[cfg(test)]
@@ -102,10 +100,10 @@ mod tests {
 
     #[test]
     fn each_v_is_one_level() {
-        assert_eq!(directive(0, "warn"), "warn,vxmesh=warn");
-        assert_eq!(directive(1, "warn"), "warn,vxmesh=info");
-        assert_eq!(directive(1, "info"), "warn,vxmesh=debug");
-        assert_eq!(directive(u8::MAX, "info"), "debug,vxmesh=trace");
-        assert!(directive(2, "warn").parse::<EnvFilter>().is_ok());
+        let rules = |text: &str| text.parse::<Targets>().unwrap();
+        assert_eq!(targets(0, "warn"), rules("warn,vxmesh=warn"));
+        assert_eq!(targets(1, "warn"), rules("warn,vxmesh=info"));
+        assert_eq!(targets(1, "info"), rules("warn,vxmesh=debug"));
+        assert_eq!(targets(u8::MAX, "info"), rules("debug,vxmesh=trace"));
     }
 }

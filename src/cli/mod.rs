@@ -12,7 +12,8 @@
 //! | the others | the verb of that name |
 //!
 //! Exit status: 0 if all went well, 1 if something failed (a sentence on stderr
-//! says what), 2 if the command line itself makes no sense.
+//! says what), 2 if the command line itself makes no sense, 78 if the daemon cannot start until
+//! somebody changes its configuration or its state.
 
 mod attach;
 mod bench;
@@ -27,6 +28,7 @@ mod doctor;
 mod edge;
 mod endpoint;
 mod events;
+mod hold;
 mod install;
 mod log;
 mod man;
@@ -52,6 +54,7 @@ use clap::{Parser, Subcommand};
 use crate::api;
 use crate::client::Client;
 use crate::engine::{cni, netavark};
+use crate::host::Error;
 use crate::host::config::LogFormat;
 
 const EXAMPLES: &str = "\
@@ -89,6 +92,7 @@ pub struct Cli {
 enum Verb {
     Daemon(daemon::Daemon),
     Edge(edge::Edge),
+    Hold(hold::Hold),
     #[command(subcommand)]
     Cluster(cluster::Cluster),
     #[command(subcommand)]
@@ -134,9 +138,20 @@ pub fn main() -> ExitCode {
     match cli.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            let status = status_of(&error);
             output::complain(error);
-            ExitCode::FAILURE
+            status
         }
+    }
+}
+
+/// EX_CONFIG of sysexits(3). The daemon's unit has this number, and does not start it again then.
+const SETUP: u8 = 78;
+
+fn status_of(error: &anyhow::Error) -> ExitCode {
+    match error.downcast_ref() {
+        Some(Error::Setup(_)) => SETUP.into(),
+        _ => ExitCode::FAILURE,
     }
 }
 
@@ -151,6 +166,7 @@ impl Cli {
         match self.verb {
             Verb::Daemon(verb) => verb.run(self.socket, self.verbose),
             Verb::Edge(verb) => verb.run(self.socket, self.verbose),
+            Verb::Hold(verb) => verb.run(),
             Verb::Cluster(verb) => verb.run(&client()?),
             Verb::Node(verb) => verb.run(&client()?),
             Verb::Network(verb) => verb.run(&client()?),
@@ -162,10 +178,10 @@ impl Cli {
             Verb::Ping(verb) => verb.run(&client()?),
             Verb::Status(verb) => verb.run(&client()?),
             Verb::Events(verb) => verb.run(&client()?),
+            Verb::Doctor(verb) => verb.run(&client()?),
             Verb::Install(verb) => verb.run(&client()?),
             Verb::Uninstall(verb) => verb.run(&client()?),
             Verb::TapSocket(verb) => verb.run(),
-            Verb::Doctor(verb) => verb.run(),
             Verb::DockerPlugin(verb) => verb.run(),
             Verb::Demo(verb) => verb.run(),
             Verb::Bench(verb) => verb.run(),

@@ -1,4 +1,4 @@
-//! `vxmesh network`: create, ls, inspect, rm, prune, verify.
+//! `vxmesh network`: create, update, ls, inspect, rm, prune, verify.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
@@ -14,7 +14,7 @@ use crate::api;
 use crate::client::{Client, path};
 use crate::wire::vxlan::Vni;
 
-/// Create, list and remove networks
+/// Create, change, list and remove networks
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -24,6 +24,7 @@ Examples:
   vxmesh network rm web")]
 pub(super) enum Network {
     Create(Create),
+    Update(Update),
     #[command(alias = "list")]
     Ls(Ls),
     Inspect(Inspect),
@@ -63,7 +64,11 @@ pub(super) struct Create {
     /// The largest IP packet inside, bytes [default: the largest that fits the underlay]
     #[arg(long, value_name = "N")]
     mtu: Option<u16>,
-    /// Give containers no default route
+    /// Close the network to the outside and to the hosts, in both directions
+    ///
+    /// The network gives containers no default route and no way out. No published port leads into
+    /// the network, and programs of the hosts cannot reach it. Containers that are only on internal
+    /// networks cannot look up outside names.
     #[arg(long)]
     internal: bool,
     /// An option of the network: `encrypted` seals all that leaves a host, `multicast` sends
@@ -78,6 +83,35 @@ pub(super) struct Create {
     /// A note for you and your programs
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     label: Vec<(String, String)>,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+/// Change a network while containers use it
+///
+/// Running containers keep their addresses, and reach new subnets through the gateway. New containers get addresses
+/// of a new subnet when the first one is full, or with `--ip`. If two hosts change the network at once, one of the
+/// changes counts, on all hosts. Prints the network's name.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh network update web --subnet 10.1.1.0/24
+  vxmesh network update web --label team=shop --label-rm owner")]
+pub(super) struct Update {
+    /// The network's name, id or an unambiguous beginning of its id
+    network: String,
+    /// A subnet to add; repeat for more
+    #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
+    subnet: Vec<IpNet>,
+    /// The router's address in a new subnet [default: the first of the subnet]
+    #[arg(long, value_name = "IP", value_parser = parse::address, requires = "subnet")]
+    gateway: Vec<IpAddr>,
+    /// A label to add or replace; repeat for more
+    #[arg(long, alias = "label-add", value_name = "KEY=VALUE", value_parser = parse::key_value)]
+    label: Vec<(String, String)>,
+    /// A label to remove; repeat for more
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
     #[command(flatten)]
     output: FormatArg,
 }
@@ -146,6 +180,7 @@ impl Network {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Network::Create(verb) => verb.run(client),
+            Network::Update(verb) => verb.run(client),
             Network::Ls(verb) => verb.run(client),
             Network::Verify(verb) => verb.run(client),
             Network::Inspect(verb) => verb.run(client),
@@ -167,10 +202,28 @@ impl Create {
             internal: self.internal,
             options: BTreeMap::from_iter(self.opt),
             labels: BTreeMap::from_iter(self.label),
+            ..Default::default()
         };
         let network: api::Network = client.post(&path(&["networks"]), &request)?;
         match self.output.format {
             Format::Table => output::print(&(network.id + "\n")),
+            Format::Json => output::json(&network),
+        }
+    }
+}
+
+impl Update {
+    fn run(self, client: &Client) -> anyhow::Result<()> {
+        let request = api::NetworkUpdate {
+            subnets_add: self.subnet,
+            gateways: self.gateway,
+            labels_add: BTreeMap::from_iter(self.label),
+            labels_rm: self.label_rm,
+        };
+        let path = path(&["networks", &self.network, "update"]);
+        let network: api::Network = client.post(&path, &request)?;
+        match self.output.format {
+            Format::Table => output::print(&(network.name + "\n")),
             Format::Json => output::json(&network),
         }
     }

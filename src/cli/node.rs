@@ -126,7 +126,12 @@ pub(super) fn table(nodes: &[api::Node], id: impl Fn(&str) -> String) -> String 
             vec![
                 if n.this { format!("{} *", n.name) } else { n.name.clone() },
                 id(&n.id),
-                state(&n.state),
+                match n.state {
+                    NodeState::Down { .. } | NodeState::Removed { .. } => {
+                        output::bad(state(&n.state))
+                    }
+                    _ => state(&n.state),
+                },
                 n.vtep.to_string(),
                 data(n.data.as_ref()),
                 seal::cipher(n.seal.as_ref()),
@@ -142,13 +147,16 @@ fn state(state: &NodeState) -> String {
         NodeState::Unknown => "unknown".into(),
         NodeState::Down { seconds } => format!("down {}", brief(*seconds)),
         NodeState::Removed { by } => format!("removed by {by}"),
+        NodeState::Later(state) => api::as_it_came(state),
     }
 }
 
 fn data(path: Option<&DataPath>) -> String {
     match path {
-        Some(DataPath { silent: Some(seconds), .. }) => format!("none for {}", brief(*seconds)),
-        Some(DataPath { arrives: false, .. }) => "one way".into(),
+        Some(DataPath { silent: Some(seconds), .. }) => {
+            output::bad(format!("none for {}", brief(*seconds)))
+        }
+        Some(DataPath { arrives: false, .. }) => output::bad("one way"),
         Some(DataPath { round_trip: Some(micros), .. }) => format!("ok {}", milliseconds(*micros)),
         _ => "-".into(),
     }
@@ -191,6 +199,9 @@ fn summary(n: &api::Node) -> String {
     output::columns("", rows.into_iter().chain(seal::summary(n.seal.as_ref())))
 }
 
+/// For whoever removes nodes.
+pub(super) const OLD_TOKEN: &str = "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
+
 impl Rm {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let list = self.nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");
@@ -198,7 +209,9 @@ impl Rm {
         let what = format!("Removing {}", self.nodes.join(", "));
         output::meanwhile(&what, || client.delete(&list))?;
         match self.output.format {
-            Format::Table => output::print(&format!("Removed {}.\n", self.nodes.join(", "))),
+            Format::Table => {
+                output::print(&format!("Removed {}. {OLD_TOKEN}\n", self.nodes.join(", ")))
+            }
             Format::Json => output::json(&self.nodes),
         }
     }

@@ -6,10 +6,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anstyle::{AnsiColor, Style};
 use clap::{Args, ValueEnum};
+use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde::Serialize;
 
-use crate::lab::bench::progress::Progress;
+use crate::host::progress::Progress;
 
 /// Requests that the daemon gets at the same time, at most.
 const AT_ONCE: usize = 64;
@@ -84,15 +86,65 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
     columns("", std::iter::once(header.iter().map(|&h| h.to_owned()).collect()).chain(rows))
 }
 
-/// Columns without a header, each line after `indent`.
+/// Columns without a header, each line after `indent`. On a terminal, cells that are too wide have several lines.
 pub(super) fn columns(indent: &str, rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let rows = rows.into_iter().map(|row| row.into_iter().map(|cell| visible(&cell)));
-    let mut table = comfy_table::Table::new();
+    let rows = rows.into_iter().map(|row| row.iter().map(|cell| visible(cell)).collect());
+    let terminal = terminal_size::terminal_size_of(io::stdout());
+    let text = fit(rows.collect(), terminal.map(|(width, _)| width.0), indent);
+    text.replace(BAD, &format!("{RED}")).replace(BAD_END, &format!("{RED:#}"))
+}
+
+/// Draws rows within a width, if no word must be divided for that. Lists get a line for each item, then the sentences
+/// of the last column are folded.
+fn fit(mut rows: Vec<Vec<String>>, width: Option<u16>, indent: &str) -> String {
+    let text = draw(&rows, None, indent);
+    let Some(width) = width.filter(|width| widest(text.lines()) > usize::from(*width)) else {
+        return text;
+    };
+    let lists = rows.iter_mut().flatten().filter(|cell| !cell.contains(' '));
+    lists.for_each(|cell| *cell = cell.replace(',', ",\n"));
+    let text = draw(&rows, None, indent);
+    let last = || rows.iter().filter_map(|row| row.last()).flat_map(|cell| cell.lines());
+    let others = widest(text.lines()) - widest(last());
+    let needed = others + widest(last().flat_map(str::split_whitespace));
+    match needed <= width.into() && widest(text.lines()) > width.into() {
+        true => draw(&rows, Some(width - indent.len() as u16), indent),
+        false => text,
+    }
+}
+
+fn widest<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
+    let columns = |line: &str| line.chars().filter(|c| ![BAD, BAD_END].contains(c)).count();
+    lines.map(columns).max().unwrap_or_default()
+}
+
+/// Draws rows. With a width, the last column is folded.
+fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
+    let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).add_rows(rows);
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 3));
+    if let Some(width) = width {
+        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+    }
+    let last = table.column_count().saturating_sub(1);
+    for (n, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((0, if n < last { 3 } else { 0 }));
+        if n < last {
+            column.set_constraint(ColumnConstraint::ContentWidth);
+        }
     }
     table.lines().map(|line| format!("{indent}{}\n", line.trim_end())).collect()
+}
+
+/// The colour of what is bad.
+const RED: Style = AnsiColor::Red.on_default();
+/// Characters without a width around what is bad. [`columns`] puts the colour in their place, because a colour has a
+/// width for the table.
+const BAD: char = '\u{2061}';
+const BAD_END: char = '\u{2062}';
+
+/// Marks what is bad in a cell, for the eye only: the words must say it, too.
+pub(super) fn bad(text: impl fmt::Display) -> String {
+    format!("{BAD}{text}{BAD_END}")
 }
 
 /// The first twelve digits of an id, as Docker shows it.
@@ -184,17 +236,18 @@ fn sort_out<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> (Vec<T>, any
 
 /// One sentence on stderr for each thing that failed.
 pub(super) fn complain(error: anyhow::Error) {
-    let mut stderr = anstream::stderr().lock();
     let errors = match error.downcast::<Failures>() {
         Ok(failures) => failures.0,
         Err(error) => vec![error],
     };
-    for error in errors {
-        let lines = format!("{error:#}");
-        let sentence = lines.lines().map(visible).collect::<Vec<_>>().join("\n");
-        // If stderr is closed, the sentence is lost.
-        let _ = writeln!(stderr, "vxmesh: {sentence}");
-    }
+    errors.iter().for_each(|error| say(&format!("{error:#}")));
+}
+
+/// Writes a failure to stderr.
+pub(super) fn say(failure: &str) {
+    let sentence = failure.lines().map(visible).collect::<Vec<_>>().join("\n");
+    // If stderr is closed, the sentence is lost.
+    let _ = writeln!(anstream::stderr().lock(), "vxmesh: {sentence}");
 }
 
 /// Prints the objects that were found, as JSON or as a summary of each. Fails if some were not
@@ -220,6 +273,34 @@ mod tests {
         let text = table(&["ID", "NAME"], [vec!["1234".into(), "a".into()]]);
         assert_eq!(text, "ID     NAME\n1234   a\n");
         assert_eq!(table(&["ID", "NAME"], []), "ID   NAME\n");
+    }
+
+    #[test]
+    fn wide_tables_are_folded_for_a_terminal() {
+        let cells =
+            ["0123456789ab", "shop", "10.1.0.0/24,fd00:1::/64", "it fails its health check"];
+        let rows = vec![cells.map(String::from).to_vec()];
+        let lines =
+            |width| fit(rows.clone(), width, "  ").lines().map(String::from).collect::<Vec<_>>();
+        assert_eq!(lines(None).len(), 1, "a pipe has one line for each row");
+        assert_eq!(lines(Some(80)), lines(None));
+        let lists = [
+            "  0123456789ab   shop   10.1.0.0/24,   it fails its health check",
+            "                        fd00:1::/64",
+        ];
+        assert_eq!(lines(Some(70)), lists);
+        let sentences = [
+            "  0123456789ab   shop   10.1.0.0/24,   it fails its",
+            "                        fd00:1::/64    health check",
+        ];
+        assert_eq!(lines(Some(52)), sentences);
+        assert_eq!(lines(Some(40)), lists, "no word is divided");
+    }
+
+    #[test]
+    fn what_is_bad_is_red_and_lines_up() {
+        let text = columns("", [vec![bad("down"), "x".into()], vec!["up".into(), "y".into()]]);
+        assert_eq!(text, format!("{RED}down{RED:#}   x\nup     y\n"));
     }
 
     #[test]

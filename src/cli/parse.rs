@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use ipnet::{IpNet, Ipv4Net};
+use nix::unistd::User;
 
 use crate::wire::vxlan::Vni;
 
@@ -52,6 +53,15 @@ pub(super) fn time(text: &str) -> Result<SystemTime, String> {
     humantime::parse_rfc3339_weak(text).ok().or_else(ago).ok_or_else(|| {
         "not a time: write 2026-12-24T18:00:00Z (UTC), or 10m for ten minutes ago".into()
     })
+}
+
+/// `libvirt-qemu` or `64055`.
+pub(super) fn user(text: &str) -> Result<u32, String> {
+    let named = || User::from_name(text).ok().flatten().map(|user| user.uid.as_raw());
+    text.parse()
+        .ok()
+        .or_else(named)
+        .ok_or_else(|| "not a user of this host: write a name from /etc/passwd, or a number".into())
 }
 
 /// A number of 24 bits.

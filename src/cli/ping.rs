@@ -1,23 +1,18 @@
 //! `vxmesh ping`: whether each way to a node or endpoint works.
 
-use std::net::IpAddr;
-use std::path::Path;
-use std::time::Duration;
-
 use anyhow::{Context, bail};
 use clap::Args;
 
 use super::output::{self, Format, FormatArg};
-use crate::api::{self, Holder};
-use crate::client::{Client, path};
-use crate::lab::namespace::Namespace;
-use crate::lab::ping;
+use crate::api::{self, EndpointPing, Holder};
+use crate::client::{Client, Unknown, path};
+use crate::host::ping::ping;
 
 /// Show whether each way to another host or to a container works
 ///
 /// Tries the control traffic over TCP and UDP, the data port in both directions, and how large
 /// packets may be. For an endpoint, its host is tried first, then the endpoint itself with a
-/// ping from this host. Ends with status 1 if something does not work, and says what to do.
+/// ping from this host, whose daemon sends it. Ends with status 1 if something does not work, and says what to do.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -38,18 +33,7 @@ struct Found {
     /// `None` if the endpoint is on this host.
     node: Option<api::Ping>,
     /// `None` if a node was named.
-    endpoint: Option<Answer>,
-}
-
-/// How an endpoint answers a ping from this host.
-#[derive(Debug, serde::Serialize)]
-struct Answer {
-    name: String,
-    address: IpAddr,
-    /// Whether this host has tried. Internal networks are out of reach.
-    tried: bool,
-    /// The round trip in microseconds; `None` without an answer.
-    round_trip: Option<u64>,
+    endpoint: Option<EndpointPing>,
 }
 
 impl Ping {
@@ -67,7 +51,7 @@ impl Ping {
 
     fn find(&self, client: &Client) -> anyhow::Result<Found> {
         let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
-        if nodes.iter().any(|node| node.name == self.target) {
+        if nodes.iter().any(|node| node.name.eq_ignore_ascii_case(&self.target)) {
             return Ok(Found { node: Some(ping_node(client, &self.target)?), endpoint: None });
         }
         let endpoint: Result<api::Endpoint, _> = client.get(&path(&["endpoints", &self.target]));
@@ -78,9 +62,16 @@ impl Ping {
         };
         let node = match &endpoint.holder {
             Holder::Remote { node, .. } => Some(ping_node(client, node)?),
-            Holder::Local { .. } => None,
+            Holder::Local { .. } | Holder::Later(_) => None,
         };
-        Ok(Found { node, endpoint: Some(ping_endpoint(&endpoint)?) })
+        if endpoint.away {
+            return Ok(Found { node, endpoint: None });
+        }
+        let answer = match client.get(&path(&["endpoints", &endpoint.id, "ping"])) {
+            Err(e) if e.is::<Unknown>() => ping_from_here(&endpoint),
+            answer => answer,
+        };
+        Ok(Found { node, endpoint: Some(answer?) })
     }
 }
 
@@ -88,19 +79,19 @@ fn ping_node(client: &Client, node: &str) -> anyhow::Result<api::Ping> {
     client.get(&path(&["nodes", node, "ping"]))
 }
 
-/// Pings an endpoint as any program of this host can.
-fn ping_endpoint(endpoint: &api::Endpoint) -> anyhow::Result<Answer> {
+/// Pings an endpoint where this command runs. Daemons of version 0.1 do not ping.
+fn ping_from_here(endpoint: &api::Endpoint) -> anyhow::Result<EndpointPing> {
     let address = endpoint.addresses.first().context("the endpoint has no address")?.addr();
     // Without a gateway the network is internal.
     let tried = !endpoint.gateways.is_empty();
     let mut round_trip = None;
     if tried {
-        let here = Namespace::open(Path::new("/proc/self/ns/net"))?;
-        let pings = ping::ping(&here, address, 3, Duration::from_secs(1));
-        let pings = pings.context("cannot ping the container: be root for that")?;
-        round_trip = pings.answered.iter().min().map(|t| t.as_micros().try_into().unwrap_or(0));
+        let time = ping(address).context("cannot ping the container: be root for that")?;
+        round_trip = time.map(|t| t.as_micros().try_into().unwrap_or(0));
     }
-    Ok(Answer { name: endpoint.name.clone(), address, tried, round_trip })
+    let round_trip_microseconds = round_trip;
+    let name = endpoint.name.clone();
+    Ok(EndpointPing { name, address, tried, round_trip, round_trip_microseconds })
 }
 
 fn rows(found: &Found) -> Vec<Vec<String>> {
@@ -113,12 +104,16 @@ fn rows(found: &Found) -> Vec<Vec<String>> {
         row(format!("control, UDP {control_port}"), time(node.control_udp));
         row(format!("data, UDP {data_port}, to {name}"), time(node.data_there));
         row(format!("data, UDP {data_port}, from {name}"), time(node.data_back));
-        let size = node.packet.map_or("none arrives".to_owned(), |size| {
-            format!("{size} of {} bytes", node.packet_limit)
-        });
+        let size = match node.packet {
+            None => output::bad("none arrives"),
+            Some(size) if size < node.packet_limit => {
+                output::bad(format!("{size} of {} bytes", node.packet_limit))
+            }
+            Some(size) => format!("{size} of {} bytes", node.packet_limit),
+        };
         row("largest packet".to_owned(), size);
     }
-    if let Some(Answer { name, address, tried, round_trip }) = &found.endpoint {
+    if let Some(EndpointPing { name, address, tried, round_trip, .. }) = &found.endpoint {
         let result = if *tried { time(*round_trip) } else { "not tried: internal network".into() };
         row(format!("endpoint {name}, {address}"), result);
     }
@@ -128,7 +123,7 @@ fn rows(found: &Found) -> Vec<Vec<String>> {
 fn time(micros: Option<u64>) -> String {
     match micros {
         Some(micros) => format!("ok, {}", milliseconds(micros)),
-        None => "NO ANSWER".to_owned(),
+        None => output::bad("NO ANSWER"),
     }
 }
 
@@ -187,6 +182,10 @@ mod tests {
             control_udp: time,
             data_there: time,
             data_back: time,
+            control_tcp_microseconds: time,
+            control_udp_microseconds: time,
+            data_there_microseconds: time,
+            data_back_microseconds: time,
             packet: Some(1500),
             packet_limit: 1500,
         }

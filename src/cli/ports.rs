@@ -1,7 +1,9 @@
 //! Published ports as the command line takes them, in Docker's short and long form.
 
+use std::collections::BTreeMap;
+
 use super::output;
-use crate::api::{Bind, ClosedPort, Protocol, PublishMode, Published, Target};
+use crate::api::{Bind, ClosedPort, Known, PortRange, Protocol, PublishMode, Published, Target};
 
 /// The value's name in help texts.
 pub(super) const PORTS: &str = "[[ADDRESS:]PORT:]TARGET[/PROTOCOL]";
@@ -16,7 +18,7 @@ Containers see each client's own address. Forms:
   8080:80                 port 8080 of every host leads to port 80
   80                      vxmesh chooses a port from 30000 to 32767
   53:53/udp               UDP instead of TCP
-  8000-8003:80-83         four ports
+  8000-8003:80-83         four ports; thousands are possible
   192.0.2.1:8080:80       only at this address; the name of an interface works too
   mode=host,published=8080,target=80,protocol=tcp,bind=192.0.2.1
                           Docker's long form; with mode=host only hosts open the port that
@@ -34,19 +36,52 @@ impl Ports {
 }
 
 /// Published ports in one cell of a table, the closed ones with the reason.
-pub(super) fn shown(published: &[Published], closed: &[ClosedPort]) -> String {
-    output::list(published.iter().map(
-        |port| match closed.iter().find(|closed| closed.port == *port) {
-            Some(closed) => format!("{port} ({})", closed.reason),
-            None => port.to_string(),
-        },
-    ))
+pub(super) fn shown(published: &[Known<Published>], closed: &[ClosedPort]) -> String {
+    output::list(ranges(published, closed).into_iter().map(|(range, reason)| match reason {
+        Some(reason) => format!("{range} ({reason})"),
+        None => range,
+    }))
 }
 
 /// The open published ports, for a table cell.
-pub(super) fn open(published: &[Published], closed: &[ClosedPort]) -> String {
-    let is_open = |port: &&Published| closed.iter().all(|closed| closed.port != **port);
-    output::list(published.iter().filter(is_open))
+pub(super) fn open(published: &[Known<Published>], closed: &[ClosedPort]) -> String {
+    let ranges = ranges(published, closed).into_iter();
+    output::list(ranges.filter(|(_, reason)| reason.is_none()).map(|(range, _)| range))
+}
+
+/// The closed published ports, each range with its reason.
+pub(super) fn closed(closed: &[ClosedPort]) -> Vec<(String, String)> {
+    let ports: Vec<Known<Published>> = closed.iter().map(|closed| closed.port.clone()).collect();
+    let ranges = ranges(&ports, closed).into_iter();
+    ranges.map(|(range, reason)| (range, reason.unwrap_or_default().to_owned())).collect()
+}
+
+/// Joins consecutive ports that are open, or closed for one reason.
+fn ranges<'a>(
+    published: &[Known<Published>],
+    closed: &'a [ClosedPort],
+) -> Vec<(String, Option<&'a str>)> {
+    let known = closed.iter().filter_map(|closed| match &closed.port {
+        Known::Known(port) => Some((port, closed.reason.as_str())),
+        Known::Later(_) => None,
+    });
+    let reasons: BTreeMap<&Published, &str> = known.collect();
+    let reason = |port: &Known<Published>| match port {
+        Known::Known(port) => reasons.get(port).copied(),
+        Known::Later(_) => None,
+    };
+    let mut ranges = Vec::new();
+    for alike in published.chunk_by(|a, b| reason(a) == reason(b)) {
+        let known = alike.iter().filter_map(|port| match port {
+            Known::Known(port) => Some(port.clone()),
+            Known::Later(_) => None,
+        });
+        let joined = PortRange::join(known).into_iter().map(|range| range.to_string());
+        let later = alike.iter().filter(|port| matches!(port, Known::Later(_)));
+        let texts = joined.chain(later.map(ToString::to_string));
+        ranges.extend(texts.map(|text| (text, reason(&alike[0]))));
+    }
+    ranges
 }
 
 /// Reads the value of `--publish`.
@@ -59,7 +94,7 @@ pub(super) fn ports(text: &str) -> Result<Ports, String> {
 
 fn short(text: &str) -> Option<Ports> {
     let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = protocol_of(protocol)?;
+    let protocol = Protocol::named(protocol)?;
     let Some((outside, target)) = text.rsplit_once(':') else {
         return expand(None, range(text)?, protocol, PublishMode::Ingress, None);
     };
@@ -80,7 +115,7 @@ fn long(text: &str) -> Option<Ports> {
         match part.split_once('=')? {
             ("published", value) => published = Some(range(value)?),
             ("target", value) => target = Some(range(value)?),
-            ("protocol", value) => protocol = protocol_of(value)?,
+            ("protocol", value) => protocol = Protocol::named(value)?,
             ("mode", "host") => mode = PublishMode::Host,
             ("mode", "ingress") => mode = PublishMode::Ingress,
             ("bind", value) => place = Some(bind(value)?),
@@ -129,20 +164,17 @@ fn bind(text: &str) -> Option<Bind> {
     Bind::try_from(address.unwrap_or(text).to_owned()).ok()
 }
 
-fn protocol_of(text: &str) -> Option<Protocol> {
-    match text {
-        "tcp" => Some(Protocol::Tcp),
-        "udp" => Some(Protocol::Udp),
-        "sctp" => Some(Protocol::Sctp),
-        _ => None,
-    }
-}
+/// The ports of one `--publish-rm` option.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Targets(pub(super) Vec<Target>);
 
-/// Reads the value of `--publish-rm`: `80` or `80/udp`.
-pub(super) fn target(text: &str) -> Result<Target, String> {
-    let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    match (number(port), protocol_of(protocol)) {
-        (Some(target), Some(protocol)) => Ok(Target { target, protocol }),
+/// Reads the value of `--publish-rm`: `80`, `80/udp` or `80-83`.
+pub(super) fn targets(text: &str) -> Result<Targets, String> {
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    match (range(ports), Protocol::named(protocol)) {
+        (Some((first, last)), Some(protocol)) => {
+            Ok(Targets((first..=last).map(|target| Target { target, protocol }).collect()))
+        }
         _ => {
             Err("not a port: write one from 1 to 65535, and /udp or /sctp if it is not tcp".into())
         }
@@ -198,6 +230,19 @@ mod tests {
         ] {
             assert!(ports(bad).unwrap_err().contains("1 to 65535"), "{bad}");
         }
-        assert!(target("0").is_err() && target("80/udp").is_ok());
+        assert!(targets("0").is_err() && targets("80/udp").is_ok());
+        assert_eq!(targets("80-83").unwrap().0.len(), 4);
+    }
+
+    #[test]
+    fn ranges_are_shown_as_ranges() {
+        let all = ports("30000-31999:10000-11999/udp").unwrap().0;
+        let known: Vec<Known<Published>> = all.iter().cloned().map(Into::into).collect();
+        assert_eq!(open(&known, &[]), "*:30000-31999->10000-11999/udp");
+        let reason = "sipd has it".to_owned();
+        let closed = [ClosedPort { port: all[0].clone().into(), reason }];
+        assert_eq!(open(&known, &closed), "*:30001-31999->10001-11999/udp");
+        let shown = super::shown(&known, &closed);
+        assert!(shown.contains("*:30000->10000/udp (sipd has it)"), "{shown}");
     }
 }

@@ -6,10 +6,11 @@ use clap::{Args, Subcommand};
 
 use super::output::{self, Format, FormatArg, JsonFormatArg};
 use super::parse;
-use super::ports::{self, PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, ports, target};
-use super::service_text::{self as text, Affinity, HealthCheck, affinity, health, off};
+use super::ports::{self, PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, Targets, ports, targets};
+use super::service_text::{self as text, affinity, health, off};
 use crate::api;
 use crate::client::{Client, path};
+use crate::core::tables::Closed;
 
 /// Give sets of endpoints a name, and a virtual IP on each network
 #[derive(Debug, Subcommand)]
@@ -61,9 +62,9 @@ pub(super) struct Create {
     /// Let a client keep its endpoint for so long after its last new connection [default:
     /// 10800 seconds, if no number is given]
     #[arg(long, value_name = "client-ip[:SECONDS]", value_parser = affinity)]
-    affinity: Option<Affinity>,
+    affinity: Option<u32>,
     #[arg(long, value_name = HEALTH, value_parser = health, help = HEALTH_HELP)]
-    health: Option<HealthCheck>,
+    health: Option<api::Health>,
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     drain: u32,
@@ -109,10 +110,10 @@ pub(super) struct Update {
     scheduler: Option<api::Scheduler>,
     /// Let a client keep its endpoint; `none` ends that
     #[arg(long, value_name = "client-ip[:SECONDS]|none", value_parser = off(affinity))]
-    affinity: Option<text::Change<Affinity>>,
+    affinity: Option<text::Change<u32>>,
     /// How endpoints are tested, as a whole; `none` ends that
     #[arg(long, value_name = HEALTH, value_parser = off(health))]
-    health: Option<text::Change<HealthCheck>>,
+    health: Option<text::Change<api::Health>>,
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS")]
     drain: Option<u32>,
@@ -125,8 +126,8 @@ pub(super) struct Update {
     #[arg(long, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
     publish_add: Vec<Ports>,
     /// A published port to close, by the port at the endpoints; repeat for more
-    #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = target)]
-    publish_rm: Vec<api::Target>,
+    #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = targets)]
+    publish_rm: Vec<Targets>,
     /// An endpoint's weight in the service's traffic; 0 means none; repeat for more
     #[arg(long, value_name = "ENDPOINT=N", value_parser = parse::weight)]
     weight: Vec<(String, u16)>,
@@ -204,13 +205,18 @@ impl Create {
             networks: self.network,
             mode: self.endpoint_mode,
             scheduler: self.scheduler,
-            affinity: self.affinity.map(|a| a.0),
-            health: self.health.map(|h| h.0),
+            affinity: self.affinity,
+            health: self.health,
             drain: Some(self.drain),
             aliases: self.alias,
             published: Ports::all(self.publish),
         };
         let service: api::Service = client.post(&path(&["services"]), &request)?;
+        let closed = request.published.into_iter().filter(|port| !port.protocol.opens_on_hosts());
+        for range in api::PortRange::join(closed) {
+            let why = Closed::Protocol(range.first.protocol);
+            anstream::eprintln!("warning: published port {range} is closed: {why}");
+        }
         match self.output.format {
             Format::Table => output::print(&(service.id + "\n")),
             Format::Json => output::json(&service),
@@ -225,13 +231,13 @@ impl Update {
             networks_rm: self.network_rm,
             mode: self.endpoint_mode,
             scheduler: self.scheduler,
-            affinity: self.affinity.map(|change| change.0.map(|a| a.0)),
-            health: self.health.map(|change| change.0.map(|h| h.0)),
+            affinity: self.affinity.map(|change| change.0),
+            health: self.health.map(|change| change.0),
             drain: self.drain,
             aliases_add: self.alias_add,
             aliases_rm: self.alias_rm,
             published_add: Ports::all(self.publish_add),
-            published_rm: self.publish_rm,
+            published_rm: self.publish_rm.into_iter().flat_map(|Targets(all)| all).collect(),
             weights: BTreeMap::from_iter(self.weight),
         };
         let path = path(&["services", &self.service, "update"]);
@@ -274,8 +280,8 @@ impl Ls {
 /// The published ports that are closed on this host, each with the reason.
 fn closed(services: &[api::Service]) -> String {
     let of = |s: &api::Service| {
-        let row = |c: &api::ClosedPort| vec![s.name.clone(), c.port.to_string(), c.reason.clone()];
-        s.closed.iter().map(row).collect::<Vec<_>>()
+        let row = |(range, reason)| vec![s.name.clone(), range, reason];
+        ports::closed(&s.closed).into_iter().map(row).collect::<Vec<_>>()
     };
     let rows: Vec<_> = services.iter().flat_map(of).collect();
     match rows.is_empty() {
@@ -286,7 +292,8 @@ fn closed(services: &[api::Service]) -> String {
 
 /// The number of endpoints that take traffic, and of all endpoints.
 fn ready(s: &api::Service) -> String {
-    format!("{}/{}", s.ready, s.backends.len())
+    let ready = format!("{}/{}", s.ready, s.backends.len());
+    if s.ready < s.backends.len() { output::bad(ready) } else { ready }
 }
 
 impl Inspect {
@@ -305,15 +312,16 @@ fn summary(s: &api::Service) -> String {
         row("NAME", s.name.clone()),
         row("ID", s.id.clone()),
         row("CREATED", s.created.clone()),
-        row("MODE", text::mode(s.mode).to_owned()),
+        row("MODE", s.mode.show(|mode| mode.name().to_owned())),
     ];
     if s.mode == api::Mode::Vip {
         let affinity = s.affinity.map_or("-".to_owned(), |a| format!("client-ip:{a}"));
-        rows.push(row("SCHEDULER", text::scheduler(s.scheduler).to_owned()));
+        let scheduler = s.scheduler.show(|scheduler| text::scheduler(*scheduler).to_owned());
+        rows.push(row("SCHEDULER", scheduler));
         rows.push(row("AFFINITY", affinity));
     }
     rows.extend([
-        row("HEALTH", s.health.as_ref().map_or("-".to_owned(), text::health_check)),
+        row("HEALTH", s.health.as_ref().map_or("-".to_owned(), |h| h.show(text::health_check))),
         row("DRAIN", format!("{} s", s.drain)),
         row("ALIASES", output::list(&s.aliases)),
         row("PORTS", ports::shown(&s.published, &s.closed)),
@@ -334,7 +342,12 @@ fn summary(s: &api::Service) -> String {
             output::list(&b.addresses),
             b.node.clone(),
             b.weight.to_string(),
-            b.state.name().to_owned(),
+            match b.state {
+                api::BackendState::Unhealthy | api::BackendState::Away => {
+                    output::bad(b.state.name())
+                }
+                state => state.name().to_owned(),
+            },
             b.reason.clone().unwrap_or_default(),
         ]
     });

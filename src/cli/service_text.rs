@@ -17,7 +17,7 @@ impl ValueEnum for api::Mode {
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
-        Some(mode(*self).into())
+        Some(self.name().into())
     }
 }
 
@@ -31,14 +31,6 @@ impl ValueEnum for api::Scheduler {
     }
 }
 
-/// Seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Affinity(pub(super) u32);
-
-/// A health check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct HealthCheck(pub(super) api::Health);
-
 /// A new value, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change<T>(pub(super) Option<T>);
@@ -50,20 +42,20 @@ pub(super) fn off<T: Clone + Send + Sync + 'static>(
     move |text| if text == "none" { Ok(Change(None)) } else { read(text).map(Some).map(Change) }
 }
 
-/// `client-ip` or `client-ip:600`.
-pub(super) fn affinity(text: &str) -> Result<Affinity, String> {
+/// `client-ip` or `client-ip:600`, as seconds.
+pub(super) fn affinity(text: &str) -> Result<u32, String> {
     let (what, seconds) = match text.split_once(':') {
         Some((what, seconds)) => (what, seconds.parse().ok().filter(|n| (1..=86_400).contains(n))),
         None => (text, Some(AFFINITY)),
     };
     match seconds {
-        Some(seconds) if what == "client-ip" => Ok(Affinity(seconds)),
+        Some(seconds) if what == "client-ip" => Ok(seconds),
         _ => Err("not an affinity: write client-ip, or client-ip:SECONDS with 1 to 86400".into()),
     }
 }
 
 /// `tcp:80` or `http:80/path`, and `interval=5s`, `timeout=2s`, `retries=3` behind commas.
-pub(super) fn health(text: &str) -> Result<HealthCheck, String> {
+pub(super) fn health(text: &str) -> Result<api::Health, String> {
     let mut parts = text.split(',');
     let probe = parts
         .next()
@@ -81,7 +73,7 @@ pub(super) fn health(text: &str) -> Result<HealthCheck, String> {
             format!("{part:?} is no option of a health check: write interval=5s, timeout=500ms or retries=3")
         })?;
     }
-    Ok(HealthCheck(health))
+    Ok(health)
 }
 
 fn probe(text: &str) -> Option<api::Probe> {
@@ -99,14 +91,6 @@ fn probe(text: &str) -> Option<api::Probe> {
 
 fn milliseconds(text: &str) -> Option<u32> {
     u32::try_from(humantime::parse_duration(text).ok()?.as_millis()).ok()
-}
-
-/// The mode's name.
-pub(super) fn mode(mode: api::Mode) -> &'static str {
-    match mode {
-        api::Mode::Vip => "vip",
-        api::Mode::Dnsrr => "dnsrr",
-    }
 }
 
 /// The scheduler's name.
@@ -144,9 +128,9 @@ mod tests {
             "http:8080/ready?deep=1,interval=1m30s,timeout=500ms,retries=1",
             "http:80/,interval=1s,timeout=2s,retries=3",
         ] {
-            assert_eq!(health_check(&health(text).unwrap().0), text);
+            assert_eq!(health_check(&health(text).unwrap()), text);
         }
-        let short = health("http:80").unwrap().0;
+        let short = health("http:80").unwrap();
         assert_eq!(health_check(&short), "http:80/,interval=5s,timeout=2s,retries=3");
         for bad in
             ["", "80", "tcp:", "tcp:0", "tcp:65536", "icmp:1", "http:/x", "tcp:80,", "tcp:80,x=1"]
@@ -158,12 +142,12 @@ mod tests {
 
     #[test]
     fn affinities_have_a_length() {
-        assert_eq!(affinity("client-ip"), Ok(Affinity(10_800)));
-        assert_eq!(affinity("client-ip:5"), Ok(Affinity(5)));
+        assert_eq!(affinity("client-ip"), Ok(10_800));
+        assert_eq!(affinity("client-ip:5"), Ok(5));
         for bad in ["", "client-ip:", "client-ip:0", "client-ip:86401", "cookie", "none"] {
             assert!(affinity(bad).unwrap_err().contains("client-ip"), "{bad}");
         }
         assert_eq!(off(affinity)("none"), Ok(Change(None)));
-        assert_eq!(off(affinity)("client-ip"), Ok(Change(Some(Affinity(10_800)))));
+        assert_eq!(off(affinity)("client-ip"), Ok(Change(Some(10_800))));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anstyle::Style;
+use anstyle::{AnsiColor, Style};
 use anyhow::ensure;
 use clap::Args;
 
@@ -52,7 +52,9 @@ fn page(s: &api::Status, all: bool) -> String {
         sections.extend(details(s));
     }
     let bold = Style::new().bold();
-    let mut page = format!("{bold}{}{bold:#}\n", verdict(s.problems.len()));
+    let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
+    let style = bold.fg_color(Some(colour.into()));
+    let mut page = format!("{style}{}{style:#}\n", verdict(s.problems.len()));
     page.extend(
         s.problems
             .iter()
@@ -124,8 +126,28 @@ fn cluster(c: &api::ClusterState) -> Rows {
         row(["control", &c.control.to_string()]),
         row(["health", &health(c.health)]),
         row(["key", &c.key.to_string()]),
+        row(["level", &level(c)]),
         row(["tables", &tables]),
     ]
+}
+
+/// The lowest version in the cluster, and the hosts that keep the level there.
+fn level(c: &api::ClusterState) -> String {
+    if c.older.is_empty() {
+        return c.level.clone();
+    }
+    format!(
+        "{}, until these hosts are upgraded, or removed with `vxmesh node rm`: {}",
+        c.level,
+        named(&c.older)
+    )
+}
+
+/// Names the first ten hosts, and counts the others.
+fn named(hosts: &[String]) -> String {
+    let more = hosts.len().saturating_sub(10);
+    let more = (more > 0).then(|| format!("{more} more"));
+    hosts.iter().take(10).cloned().chain(more).collect::<Vec<_>>().join(", ")
 }
 
 /// A local-health score (Lifeguard) and what it means.
@@ -255,6 +277,13 @@ mod tests {
         assert!(many.ends_with("n96 96 (1 free), 96 more"), "{many}");
         assert_eq!(number(16_777_215), "16777215");
         assert_eq!(number(u64::MAX), "1.8e19");
+    }
+
+    #[test]
+    fn older_hosts_are_named_but_not_all() {
+        let older = |count: usize| named(&(0..count).map(|n| format!("n{n}")).collect::<Vec<_>>());
+        assert_eq!(older(2), "n0, n1");
+        assert_eq!(older(12), "n0, n1, n2, n3, n4, n5, n6, n7, n8, n9, 2 more");
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! `vxmesh tap-socket`: a virtual machine's TAP at a unix socket.
 
-use std::io::ErrorKind;
-use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
@@ -9,8 +7,8 @@ use clap::Args;
 use nix::net::if_::if_nametoindex;
 
 use super::output;
-use crate::daemon::server::is_socket;
 use crate::dataplane::monitor::Monitor;
+use crate::host::socket_file;
 
 /// Serve a virtual machine's TAP at a unix socket
 ///
@@ -38,22 +36,9 @@ impl TapSocket {
         }
         let monitor = Monitor::open(&self.tap)?;
         let path = self.path.display();
-        match UnixStream::connect(&self.path) {
-            Ok(_) => bail!("another process serves {path}: choose another path"),
-            // The process was killed, and has left its socket.
-            Err(e) if e.kind() == ErrorKind::ConnectionRefused && is_socket(&self.path) => {
-                std::fs::remove_file(&self.path)
-                    .with_context(|| format!("cannot replace {path}"))?;
-            }
-            // `bind` reports any other obstacle.
-            Err(_) => {}
-        }
-        let listener =
-            UnixListener::bind(&self.path).with_context(|| format!("cannot listen at {path}"))?;
+        let (listener, _file) = socket_file::listen(&self.path, None)
+            .with_context(|| format!("cannot listen at {path}"))?;
         output::print(&format!("{} is at {path}\n", self.tap))?;
-        let served = monitor.serve(&listener);
-        // A file without a process behind it would mislead monitors.
-        let _ = std::fs::remove_file(&self.path);
-        served.with_context(|| format!("cannot serve {path}"))
+        monitor.serve(&listener).with_context(|| format!("cannot serve {path}"))
     }
 }

@@ -16,6 +16,8 @@ use crate::wire::mac::Mac;
 /// Hop limit of a host's own packets, except those of neighbour discovery.
 pub const HOP_LIMIT: u8 = 64;
 
+const UDP_HEADER: usize = 8;
+
 /// The addresses of a message that a host sends itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope {
@@ -68,6 +70,16 @@ impl Envelope {
         if let Some(field) = out.get_mut(at + sum_at..at + sum_at + 2) {
             field.copy_from_slice(&sum.to_be_bytes());
         }
+    }
+}
+
+impl Envelope {
+    /// As [`Envelope::write`], for a UDP datagram. `ports` are the sender's and the receiver's.
+    pub fn write_datagram(&self, out: &mut Vec<u8>, ports: (u16, u16), message: &[u8]) {
+        // `write` leaves out what is longer than a datagram can be.
+        let length = (UDP_HEADER + message.len()) as u16;
+        let header = [ports.0, ports.1, length, 0].map(u16::to_be_bytes).concat();
+        self.write(out, protocol::UDP, &[&header, message], 6);
     }
 }
 

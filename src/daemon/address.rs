@@ -10,8 +10,9 @@ use futures_util::{Stream, StreamExt};
 use rtnetlink::MulticastGroup::{Ipv4Ifaddr, Ipv6Ifaddr};
 use tokio::time::{sleep, timeout};
 
+use super::Control;
 use super::cluster::driver::{self, Sockets};
-use super::state::{Control, State};
+use super::state::State;
 use crate::core::tables;
 use crate::host::arp;
 use crate::host::error::{Error, failed};
@@ -69,7 +70,7 @@ impl State {
     fn may_have_lost_address(&self) -> bool {
         let machine = &self.host.machine;
         let is_alone = machine.replica().members().count() > 1 && machine.up().is_empty();
-        is_alone || self.address_problem.is_some()
+        is_alone || self.problems.address.is_some()
     }
 }
 
@@ -90,7 +91,7 @@ impl Control {
             Ok(None) if suspicious => self.find_double(&before),
             Ok(_) => None,
         };
-        self.lock().address_problem = problem;
+        self.lock().problems.address = problem;
         moved.unwrap_or_default()
     }
 

@@ -1,4 +1,4 @@
-//! Endpoints of this host: attached, restored after a restart, detached.
+//! Endpoints of this host: attached and detached.
 //!
 //! An attach reserves name, addresses and MAC in the tables, makes and configures the TAP in the
 //! sandbox, and stores both records. The last step makes the TAP persistent. Until then, the TAP
@@ -6,22 +6,23 @@
 //! a record without an interface may be left, which the next start releases.
 
 use std::path::PathBuf;
-use std::thread;
 use std::time::SystemTime;
 
-use super::state::{Control, State, new_id};
+use super::Control;
+use super::state::{State, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID;
-use crate::core::node::{Attachment, TapKind, interface_exists};
+use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
-use crate::core::tables::{Endpoint, Holder, Id, NewEndpoint, check_ifname};
+use crate::core::tables::{Endpoint, Id, NewEndpoint, check_ifname};
+use crate::dataplane::Answer;
 use crate::dataplane::tap::Tap;
 use crate::host::config::Mode;
 use crate::host::error::{Error, failed};
 use crate::host::home;
 use crate::host::interface::{
-    Made, delete_interface, gso_max_size, make_for_machine, one_per_family, open_tap, own_link,
-    reopen,
+    Made, clear_left_behind, delete_interface, gso_max_size, left_behind, make_for_machine,
+    one_per_family, open_tap, own_link,
 };
 use crate::host::names;
 use crate::host::netlink::{Netlink, Setup};
@@ -35,29 +36,25 @@ impl Control {
         caller: Option<i32>,
     ) -> Result<api::Endpoint, Error> {
         check_container_id(request.container.as_deref())?;
-        if request.guest.is_some() && !matches!(request.sandbox, Sandbox::Tap(_)) {
-            return Err(Error::invalid(
-                "only a virtual machine has addresses of its own: use --tap",
-            ));
-        }
+        check_options_of_machines(&request)?;
         let cgroup = if request.follow { home::cgroup_of(&request.sandbox)? } else { None };
         let (namespace, ifname) = self.place(&request, caller)?;
         let resolv_conf = names::place(&request)?;
         let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
-        let endpoint = self.reserve(&request, &attachment)?;
+        let endpoint = self.reserve_as_before(&request, &namespace, &attachment)?;
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
-        let made = namespace.run(|| self.make(&setup, attachment.kind));
+        let made = namespace.run(|| self.make(&setup, attachment.kind, &request));
         let made = made.map(|made| made.for_guest(&attachment, &endpoint));
         self.settle(&endpoint, request.container.clone(), made)?;
         if request.follow
-            && let Err(e) = self.follow_container(&endpoint, request, cgroup)
+            && let Err(e) = self.followed.add(&endpoint, request, cgroup)
         {
             self.detach_local(&endpoint.id)?;
             return Err(e);
         }
-        self.serve_names();
-        self.tend_edge();
+        self.names.serve();
+        self.edge.tend();
         self.endpoint(&endpoint.id.to_string())
     }
 
@@ -92,26 +89,33 @@ impl Control {
         Ok((namespace, ifname))
     }
 
+    /// As [`Control::reserve`]. A container whose record this host has lost keeps its addresses, if they are free.
+    fn reserve_as_before(
+        &self,
+        request: &api::Attach,
+        namespace: &Namespace,
+        attachment: &Attachment,
+    ) -> Result<Endpoint, Error> {
+        let chosen = !request.ips.is_empty() || request.mac.is_some();
+        if !chosen
+            && attachment.kind != TapKind::Machine
+            && let Some((mac, ips)) = namespace.run(|| left_behind(&attachment.ifname))?
+            && let Ok(endpoint) =
+                self.reserve(&api::Attach { ips, mac: Some(mac), ..request.clone() }, attachment)
+        {
+            return Ok(endpoint);
+        }
+        self.reserve(request, attachment)
+    }
+
     /// Chooses name, addresses and MAC of a new endpoint.
     fn reserve(&self, request: &api::Attach, attachment: &Attachment) -> Result<Endpoint, Error> {
         let (network, service) = self.network_and_service(request)?;
-        let new = NewEndpoint {
-            name: request.name.clone(),
-            default_name: request
-                .default_name
-                .clone()
-                .unwrap_or_else(|| default_name(&request.sandbox)),
-            ips: request.ips.clone(),
-            mac: request.mac,
-            aliases: request.aliases.clone(),
-            service: None,
-            published: request.published.clone(),
-        };
         let (id, created) = (new_id()?, SystemTime::now());
         self.decide(|host, now| {
             let backing = |service| host.backing(&network, service, request.weight);
-            let new =
-                NewEndpoint { service: service.as_ref().map(backing).transpose()?, ..new.clone() };
+            let backing = service.as_ref().map(backing).transpose()?;
+            let new = NewEndpoint { backing, ..request.clone() };
             host.attach(now, &network, &new, &id, attachment, created)
         })
     }
@@ -151,6 +155,7 @@ impl Control {
             reason: None,
             resolv_conf,
             engine: false,
+            origin: request.origin.clone(),
         }
     }
 
@@ -183,14 +188,12 @@ impl Control {
 
     /// Makes and configures the TAP, which is not persistent yet. Call this in the sandbox's
     /// namespace.
-    fn make(&self, setup: &Setup, kind: TapKind) -> Result<Made, Error> {
+    fn make(&self, setup: &Setup, kind: TapKind, request: &api::Attach) -> Result<Made, Error> {
         let netlink = Netlink::open()?;
-        if netlink.link(&setup.ifname)?.is_some() {
-            return Err(interface_exists(&setup.ifname).into());
-        }
         if kind == TapKind::Machine {
-            return make_for_machine(&netlink, setup);
+            return make_for_machine(&netlink, setup, request.owner, request.multi_queue);
         }
+        clear_left_behind(&netlink, &setup.ifname)?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
         let fast = made.tap.kind() == TapKind::Fast;
         let gso_max_size = setup.gso_max_size.filter(|_| fast);
@@ -234,12 +237,12 @@ impl Control {
         self.dataplane.add_port(port, tap);
     }
 
-    /// Takes an endpoint's TAP from the data plane. `None` if it has no port.
-    pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<Option<Tap>> {
+    /// Takes an endpoint's TAP from the data plane. `None` if it has no port. Wait for the TAP without the lock.
+    pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<Answer<Option<Tap>>> {
         let port = state.host.tables.unbind(id)?;
         self.publish(state);
         // Under the lock: from now on, another endpoint may get the number.
-        Some(self.dataplane.remove_port(port))
+        Some(self.dataplane.begin_removal(port))
     }
 
     /// Removes an endpoint whose interface is gone from the tables of this host and of the cluster.
@@ -262,15 +265,15 @@ impl Control {
             let network = state.host.tables.network_of(endpoint);
             (attachment, network.map(|n| endpoint.gateways(n)).unwrap_or_default())
         };
-        let Some(namespace) = netns::of(&attachment) else { return };
-        let set = namespace.run(|| {
+        let set = || {
             let netlink = Netlink::open()?;
             match own_link(&netlink, &attachment, endpoint)? {
                 Some(link) => netlink.add_default_routes(&link, &one_per_family(gateways)),
                 None => Ok(()),
             }
-        });
-        if let Err(e) = set {
+        };
+        let namespace = netns::of(&attachment);
+        if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(set))) {
             tracing::warn!(endpoint = endpoint.name, "{e}");
         }
     }
@@ -287,82 +290,29 @@ impl Control {
                     Ok(())
                 });
             };
-            let Some(tap) = self.unplug(&mut state, id) else {
+            let tap = self.unplug(&mut state, id);
+            if tap.is_none() && state.unopened.remove(id).is_none() {
                 return Err(Error::conflict(format!(
                     "endpoint {} is being attached or detached just now: try again",
                     endpoint.name
                 )));
-            };
+            }
             (state.host.attachments.get(id).cloned(), endpoint, tap)
         };
+        let tap = tap.and_then(Answer::wait);
         if let Some(attachment) = attachment {
             delete_interface(&attachment, &endpoint, tap);
         }
         self.forget(&endpoint);
-        self.serve_names();
-        self.tend_edge();
+        self.names.serve();
+        self.edge.tend();
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
-    }
-
-    /// Restores the stored endpoints after a start. Endpoints whose interface is gone are released.
-    pub(super) fn restore(&self) {
-        let stored: Vec<(Endpoint, Option<Attachment>, u16)> = {
-            let state = self.lock();
-            let local = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
-            local
-                .map(|e| {
-                    let mtu =
-                        state.host.tables.network_of(e).map_or(0, |n| state.host.tables.mtu(n));
-                    (e.clone(), state.host.attachments.get(&e.id).cloned(), mtu)
-                })
-                .collect()
-        };
-        let threads = stored.len().clamp(1, 16);
-        thread::scope(|scope| {
-            for part in stored.chunks(stored.len().div_ceil(threads).max(1)) {
-                scope.spawn(move || {
-                    for (endpoint, attachment, mtu) in part {
-                        self.take_up(endpoint, attachment.as_ref(), *mtu);
-                    }
-                });
-            }
-        });
-        self.publish(&mut self.lock());
-        self.serve_names();
-    }
-
-    /// Opens an endpoint's TAP and gives it to the data plane, or releases the endpoint if that
-    /// fails. The caller must publish the plan.
-    pub(super) fn take_up(&self, endpoint: &Endpoint, attachment: Option<&Attachment>, mtu: u16) {
-        let opened = match attachment {
-            Some(attachment) => reopen(attachment, endpoint, mtu),
-            None => Err(Error::Failed("nothing is known of its interface".to_owned())),
-        };
-        match opened {
-            Ok(Made { tap, reason, .. }) => {
-                let mut state = self.lock();
-                if let Some(attachment) = state.host.attachments.get_mut(&endpoint.id) {
-                    attachment.reason = reason.or(attachment.reason.take());
-                }
-                let port = bind(&mut state, &endpoint.id, &tap);
-                self.dataplane.add_port(port, tap);
-                tracing::info!(endpoint = endpoint.name, "taken up again");
-            }
-            Err(e) => {
-                tracing::info!(endpoint = endpoint.name, "released: {e}");
-                if let Some(attachment) = attachment {
-                    delete_interface(attachment, endpoint, None);
-                }
-                self.forget(endpoint);
-                self.lock().released += 1;
-            }
-        }
     }
 }
 
 /// Chooses the data plane's number for an endpoint's TAP.
-fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
+pub(super) fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
     let tables = &mut state.host.tables;
     let port = tables.free_port();
     if tap.kind() == TapKind::Machine {
@@ -372,37 +322,23 @@ fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
     port
 }
 
+/// Refuses the options of virtual machines for a container.
+fn check_options_of_machines(request: &api::Attach) -> Result<(), Error> {
+    let what = match request {
+        api::Attach { sandbox: Sandbox::Tap(_), .. } => return Ok(()),
+        api::Attach { guest: Some(_), .. } => "a virtual machine has addresses of its own",
+        api::Attach { owner: Some(_), .. } => "a virtual machine's TAP has an owner",
+        api::Attach { multi_queue: true, .. } => "a virtual machine's TAP has several queues",
+        _ => return Ok(()),
+    };
+    Err(Error::invalid(format!("only {what}: use --tap")))
+}
+
 fn check_container_id(id: Option<&str>) -> Result<(), Error> {
     match id.filter(|id| id.len() > MAX_CONTAINER_ID || id.chars().any(char::is_control)) {
         None => Ok(()),
         Some(id) => Err(Error::invalid(format!(
             "{id:?} cannot be a container's id: give at most {MAX_CONTAINER_ID} printable bytes"
         ))),
-    }
-}
-
-/// The default name of an endpoint.
-fn default_name(sandbox: &Sandbox) -> String {
-    match sandbox {
-        Sandbox::Tap(name) => name.clone(),
-        Sandbox::Pid(pid) => format!("pid-{pid}"),
-        Sandbox::Netns(path) => match path.strip_prefix("/proc/") {
-            Some(rest) => format!("pid-{}", rest.split('/').next().unwrap_or_default()),
-            None => path.rsplit('/').next().unwrap_or_default().to_owned(),
-        },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_made_from_sandboxes() {
-        let named = |path: &str| default_name(&Sandbox::Netns(path.into()));
-        assert_eq!(named("c1"), "c1");
-        assert_eq!(named("/run/docker/netns/3f2a"), "3f2a");
-        assert_eq!(named("/proc/17/ns/net"), "pid-17");
-        assert_eq!(default_name(&Sandbox::Pid(17)), "pid-17");
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::state::{Batch, Before, Control, Journal, Progress, State};
+use super::state::{Batch, Before, Journal, Progress, Shared, State, random};
 use crate::core::cluster::entry::Key;
 use crate::host::error::Error;
 
@@ -24,22 +24,22 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Writes changes that no thread waits for, until the runtime ends.
-pub(super) async fn run(control: Arc<Control>) {
+pub(super) async fn run(shared: Arc<Shared>) {
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = control.writer.changed.notified() => {}
+            () = shared.writer.changed.notified() => {}
         }
-        let control = control.clone();
-        if tokio::task::spawn_blocking(move || control.write_in_turn(|_| true)).await.is_err() {
+        let shared = shared.clone();
+        if tokio::task::spawn_blocking(move || shared.write_in_turn(|_| true)).await.is_err() {
             return; // the daemon ends
         }
     }
 }
 
-impl Control {
+impl Shared {
     /// Makes a change, and returns when it is on the disk. Blocks. After an error, of `work`
     /// or of the disk, nothing has changed.
     pub(super) fn change<T>(
@@ -50,7 +50,11 @@ impl Control {
             let mut state = self.lock();
             state.host.begin();
             let made = work(&mut state);
-            let before = state.end_change();
+            let before = Before { host: state.host.end(), cluster: state.journal.replaced.take() };
+            let made = made.and_then(|made| {
+                state.host.check_written(&before.host)?;
+                Ok(made)
+            });
             if made.is_err() {
                 self.put_back(&mut state, before);
                 self.follow(&mut state);
@@ -63,7 +67,7 @@ impl Control {
         Ok(made)
     }
 
-    /// As [`Control::change`], for changes that cannot be undone. If the disk refuses the change,
+    /// As [`Shared::change`], for changes that cannot be undone. If the disk refuses the change,
     /// the caller gets the error, and the change is written as soon as the disk takes it.
     pub(super) fn change_for_good<T>(
         &self,
@@ -83,6 +87,12 @@ impl Control {
     /// disk.
     pub(super) fn take_in<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
+        let machine = &mut state.host.machine;
+        if machine.wants_random(self.now())
+            && let Ok(fresh) = random()
+        {
+            machine.stir(self.now(), fresh);
+        }
         let made = work(&mut state);
         self.follow(&mut state);
         made
@@ -111,6 +121,17 @@ impl Control {
         }
     }
 
+    /// Publishes the tables to the data plane and DNS.
+    pub(super) fn publish(&self, state: &mut State) {
+        self.tell_peers(state);
+        self.plan.store(Arc::new(state.host.tables.plan()));
+        self.dataplane.replan();
+        self.dns.publish(&mut state.host);
+        self.backends_changed.notify_one();
+        self.edge_changed.notify_one();
+        self.engine_changed.notify_one();
+    }
+
     /// Waits until a change is on the disk. The first thread that waits writes for all.
     fn await_disk(&self, number: Option<u64>) -> Result<(), Error> {
         let Some(number) = number else { return Ok(()) };
@@ -130,8 +151,8 @@ impl Control {
     fn write_in_turn(&self, needed: impl FnOnce(&Journal) -> bool) {
         let _turn = self.writer.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let batch = {
-            let mut state = self.lock();
-            if needed(&state.journal) { state.take_batch() } else { None }
+            let State { journal, host, cluster, .. } = &mut *self.lock();
+            if needed(journal) { journal.take_batch(host, cluster) } else { None }
         };
         let Some(batch) = batch else { return };
         let written = self.store.commit(|changes| batch.write(changes));

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::Control;
 use super::drain::patience;
-use super::state::{Control, State};
+use super::state::State;
 use crate::core::cluster::entry::{Key, NodeId};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
@@ -57,30 +58,46 @@ impl Control {
         let finder = self.clone();
         let locate = move || match finder.locate(&reference, drain) {
             // The container may have ended, while its endpoint waits for the next start.
-            Err(e) => finder.awaited(&reference).map(Place::Awaited).ok_or(e),
+            Err(e) => finder.followed.awaited(&reference).map(Place::Awaited).ok_or(e),
             found => found,
         };
         let id = match blocking(locate).await? {
             Place::Here(id) => id,
-            Place::Awaited(id) => return blocking(move || self.follow_no_more(&id)).await,
+            Place::Awaited(id) => return blocking(move || self.followed.forget(&id)).await,
             Place::There(remote) => return self.detach_there(&remote, drain).await,
         };
-        let (begun, draining) = (self.clone(), id);
-        match blocking(move || begun.begin_drain(&draining, drain)).await? {
+        let begun = self.clone();
+        match blocking(move || begun.begin_drain(&id, drain)).await? {
             Some(patience) => self.end_drain(id, patience).await,
             None => Ok(()),
         }
+    }
+
+    /// Returns how long flows to an endpoint of this host may go on, or `None` if the endpoint was
+    /// detached at once.
+    fn begin_drain(&self, id: &Id, drain: Option<u32>) -> Result<Option<Duration>, Error> {
+        self.followed.forget(id)?;
+        match self.drains.begin(id, drain) {
+            None => self.detach_local(id).map(|()| None),
+            patience => Ok(patience),
+        }
+    }
+
+    /// Detaches an endpoint when no host has flows to it any more, or else when `patience` is over.
+    async fn end_drain(self: Arc<Self>, id: Id, patience: Duration) -> Result<(), Error> {
+        self.drains.finish(&id, patience).await;
+        blocking(move || self.detach_local(&id)).await
     }
 
     /// Finds an endpoint. If the endpoint is unknown here, this host asks the other hosts first:
     /// one may have attached it a moment ago.
     fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Place, Error> {
         let state = self.lock_knowing(|state| {
-            let found = state.host.tables.endpoint(reference);
+            let found = state.host.endpoint(self.now(), reference);
             !matches!(found, Err(Refusal::NotFound(_)))
                 || unlisted(self, state, reference).is_some()
         });
-        match state.host.tables.endpoint(reference) {
+        match state.host.endpoint(self.now(), reference) {
             Ok(endpoint) if endpoint.holder == Holder::Here => Ok(Place::Here(endpoint.id)),
             Ok(endpoint) => remote(&state, endpoint, drain)
                 .map(Place::There)
@@ -133,18 +150,14 @@ impl Control {
     /// Detaches an endpoint of this host for another host. Answers when the endpoint is gone,
     /// or when its drain has begun. The latest request says how long the drain lasts.
     pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> Response {
-        let (begun, draining) = (self.clone(), id);
-        let patience = match blocking(move || begun.begin_drain(&draining, drain)).await {
+        let begun = self.clone();
+        let patience = match blocking(move || begun.begin_drain(&id, drain)).await {
             Ok(Some(patience)) => patience,
             Ok(None) => return Response::Done,
             Err(why) => return Response::Refused(why.to_string()),
         };
         let end = self.clone().end_drain(id, patience);
-        let mut state = self.lock();
-        state.drains.retain(|_, drain| !drain.is_finished());
-        if let Some(before) = state.drains.insert(id, self.runtime.spawn(end).abort_handle()) {
-            before.abort();
-        }
+        self.drains.replace_task(id, self.runtime.spawn(end).abort_handle());
         Response::Done
     }
 }
@@ -173,11 +186,12 @@ struct Unlisted {
 fn unlisted(control: &Control, state: &State, reference: &str) -> Option<Unlisted> {
     let machine = &state.host.machine;
     let is_away = |node: &NodeId| !machine.is_visible(control.now(), node);
-    let called = |name: &str, id: &Id| name == reference || id.begins_with(reference);
     let all = machine.endpoints().filter(|(node, ..)| *node == machine.me() || is_away(node));
-    let mut all = all.map(|(node, _, id, body)| (node, id, &body.name));
-    let (node, id, name) = all.find(|(_, id, name)| called(name, id))?;
-    Some(Unlisted { id, name: name.clone(), node })
+    let all: Vec<_> = all.map(|(node, _, id, body)| (node, id, &body.name)).collect();
+    let named = all.iter().find(|(.., name)| name.eq_ignore_ascii_case(reference));
+    let (node, id, name) =
+        named.or_else(|| all.iter().find(|(_, id, _)| id.begins_with(reference)))?;
+    Some(Unlisted { id: *id, name: (*name).clone(), node: *node })
 }
 
 fn is_away(endpoint: &str, host: &str) -> Error {

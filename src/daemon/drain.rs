@@ -1,61 +1,69 @@
-//! Detaches backends without losing a request.
+//! Drains backends, so that they can be detached without losing a request.
 //!
 //! First, no live host makes new flows to the endpoint: each host confirms that its data plane
 //! knows. Then running flows may end, as long as the drain allows. Each host reports the number of
-//! its own flows. At the end, the remaining flows are reset, and the endpoint is detached.
+//! its own flows. At the end, the remaining flows are reset.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
 
-use super::state::{Control, State};
+use super::health::set_standing;
+use super::state::{Shared, State};
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{Key, NodeId};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Id};
-use crate::host::error::{Error, blocking};
 
 /// How often hosts are asked for their remaining flows.
 const PACE: Duration = Duration::from_millis(200);
 /// How long hosts have to answer the order to reset flows.
 const RESET: Duration = Duration::from_secs(2);
 
-impl Control {
-    /// Marks an endpoint of this host as draining. Returns how long its flows may go on, or
-    /// `None` if the endpoint was detached at once, because nothing can be waited for.
-    pub(super) fn begin_drain(
-        &self,
-        id: &Id,
-        drain: Option<u32>,
-    ) -> Result<Option<Duration>, Error> {
-        self.follow_no_more(id)?;
-        let patience = patience(&self.lock(), id, drain);
-        if patience.is_zero() {
-            return self.detach_local(id).map(|()| None);
-        }
-        self.set_standing(id, Standing::Draining);
-        Ok(Some(patience))
+/// The drains of this host's backends, and this host's part in the drains of others.
+#[derive(Debug)]
+pub(super) struct Drains {
+    shared: Arc<Shared>,
+    /// The drains that other hosts have started here, by endpoint.
+    tasks: Mutex<BTreeMap<Id, AbortHandle>>,
+}
+
+impl Drains {
+    pub(super) fn new(shared: Arc<Shared>) -> Drains {
+        Drains { shared, tasks: Mutex::default() }
     }
 
-    /// Detaches an endpoint when no host has flows to it any more, or else when `patience` is over.
-    pub(super) async fn end_drain(
-        self: Arc<Self>,
-        id: Id,
-        patience: Duration,
-    ) -> Result<(), Error> {
-        let end = Instant::now() + patience;
-        let drained = timeout_at(end, self.drained(&id)).await.is_ok();
-        if !drained {
-            // Hosts that miss the order reset their flows when the endpoint is gone.
-            let _ =
-                timeout_at(Instant::now() + RESET, self.ask_about(&id, true, &mut BTreeSet::new()))
-                    .await;
+    /// Marks an endpoint of this host as draining. Returns how long its flows may go on, or
+    /// `None` if nothing can be waited for.
+    pub(super) fn begin(&self, id: &Id, drain: Option<u32>) -> Option<Duration> {
+        let patience = patience(&self.shared.lock(), id, drain);
+        if patience.is_zero() {
+            return None;
         }
-        blocking(move || self.detach_local(&id)).await
+        set_standing(&self.shared, id, Standing::Draining);
+        Some(patience)
+    }
+
+    /// Notes the task that ends a drain for another host, and stops the endpoint's task before.
+    pub(super) fn replace_task(&self, id: Id, task: AbortHandle) {
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.retain(|_, task| !task.is_finished());
+        if let Some(before) = tasks.insert(id, task) {
+            before.abort();
+        }
+    }
+
+    /// Returns when no host has flows to an endpoint any more. Resets the flows when `patience` is over.
+    pub(super) async fn finish(&self, id: &Id, patience: Duration) {
+        if timeout(patience, self.drained(id)).await.is_err() {
+            // Hosts that miss the order reset their flows when the endpoint is gone.
+            let _ = timeout(RESET, self.ask_about(id, true, &mut BTreeSet::new())).await;
+        }
     }
 
     /// Returns when no live host has a flow to this endpoint any more. Hosts that know the
@@ -72,13 +80,14 @@ impl Control {
     /// host has flows, this one included.
     async fn ask_about(&self, id: &Id, reset: bool, done: &mut BTreeSet<NodeId>) -> bool {
         let (request, contacts) = {
-            let state = self.lock();
+            let state = self.shared.lock();
             let Some(endpoint) = state.host.tables.get_endpoint(id) else { return true };
             let Some(request) = request(&state, endpoint, reset) else { return false };
             (request, contacts(&state, done))
         };
         let mut all = self.flows_to(id, reset) == 0;
-        let ask = async |(node, exchange, at)| (node, self.ask(&exchange, at, &request).await);
+        let ask =
+            async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
         for (node, answer) in join_all(contacts.into_iter().map(ask)).await {
             match answer {
                 Ok(Response::Flows(0)) => {
@@ -93,22 +102,22 @@ impl Control {
     /// The number of this host's flows to an endpoint. With `reset`, ends them and returns 0.
     fn flows_to(&self, id: &Id, reset: bool) -> u64 {
         let found = {
-            let state = self.lock();
+            let state = self.shared.lock();
             let endpoint = state.host.tables.get_endpoint(id);
             endpoint.and_then(|e| Some((state.host.tables.network_of(e)?.vni, e.addresses.clone())))
         };
         let Some((vni, addresses)) = found else { return 0 };
         if reset {
-            self.dataplane.reset_flows(vni, &addresses);
+            self.shared.dataplane.reset_flows(vni, &addresses);
             return 0;
         }
-        self.dataplane.flows(vni, &addresses)
+        self.shared.dataplane.flows(vni, &addresses)
     }
 
     /// Answers the request of a host that drains an endpoint. The tables already have the request's
     /// entries.
-    pub(super) fn answer_drain(&self, peer: NodeId, id: Id, reset: bool) -> Response {
-        let holder = self.lock().host.remote_nodes.get(&id).copied();
+    pub(super) fn answer(&self, peer: NodeId, id: Id, reset: bool) -> Response {
+        let holder = self.shared.lock().host.remote_nodes.get(&id).copied();
         match holder {
             Some(holder) if holder == peer => Response::Flows(self.flows_to(&id, reset)),
             Some(_) => Response::Refused("another host holds that endpoint".to_owned()),

@@ -1,10 +1,10 @@
 //! Endpoints, as the API lists and shows them.
 
-use super::state::{Control, State};
-use super::view;
+use super::state::State;
+use super::{Control, view};
 use crate::api::{self, EndpointFilter, Sandbox};
 use crate::core::node::NamespaceId;
-use crate::core::tables::{Endpoint, Holder};
+use crate::core::tables::{Endpoint, Holder, Refusal};
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
 
@@ -25,16 +25,40 @@ impl Control {
                 && sandbox.is_none_or(|sandbox| is_in(&state, e, sandbox))
         };
         let passing = state.host.tables.endpoints().filter(passes);
-        let mut all: Vec<_> = passing.map(|e| view::endpoint(&state, e)).collect();
+        let mut all: Vec<_> = passing.map(|e| view::endpoint(self, &state, e)).collect();
+        if filter.away {
+            let away = state.host.away_endpoints(self.now()).filter(|(_, e)| passes(&e));
+            all.extend(away.map(|(host, e)| away_from(self, &state, host, &e)));
+        }
         all.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
         Ok(all)
     }
 
-    /// One endpoint.
+    /// One endpoint, also of a host that does not answer.
     pub fn endpoint(&self, reference: &str) -> Result<api::Endpoint, Error> {
         let state = self.lock();
-        Ok(view::endpoint(&state, state.host.tables.endpoint(reference)?))
+        let refusal = match state.host.endpoint(self.now(), reference) {
+            Ok(endpoint) => return Ok(view::endpoint(self, &state, endpoint)),
+            Err(refusal) => refusal,
+        };
+        let is_meant =
+            |e: &Endpoint| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
+        match state.host.away_endpoints(self.now()).find(|(_, e)| is_meant(e)) {
+            Some((host, e)) if matches!(refusal, Refusal::NotFound(_)) => {
+                Ok(away_from(self, &state, host, &e))
+            }
+            _ => Err(refusal.into()),
+        }
     }
+}
+
+/// An endpoint of a host that does not answer.
+fn away_from(control: &Control, state: &State, host: String, endpoint: &Endpoint) -> api::Endpoint {
+    let mut shown = api::Endpoint { away: true, ..view::endpoint(control, state, endpoint) };
+    if let api::Holder::Remote { node, .. } = &mut shown.holder {
+        *node = host;
+    }
+    shown
 }
 
 /// The network namespace that is at a name or path now.

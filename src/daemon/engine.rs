@@ -1,6 +1,8 @@
 //! Networks, endpoints and services for container engines. The engine chooses ids, names and
 //! addresses.
 
+mod gateway;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,9 @@ use std::time::{Duration, Instant, SystemTime};
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 
-use super::state::{Control, State};
+pub use self::gateway::WantedPort;
+use super::Control;
+use super::state::State;
 use crate::core::balance::Standing;
 use crate::core::node::{Attachment, NamespaceId, Sandbox, TapKind};
 use crate::core::tables::{
@@ -20,8 +24,7 @@ use crate::host::error::Error;
 use crate::host::interface::{Made, gso_max_size, one_per_family, open_tap, own_link};
 use crate::host::netlink::{Netlink, Route, Setup};
 use crate::host::netns::{self, Namespace};
-use crate::host::store::{ENGINE_NETWORKS, Store};
-use crate::host::underlay;
+use crate::host::store::ENGINE_NETWORKS;
 use crate::wire::mac::Mac;
 
 /// How long an engine may take to configure an interface.
@@ -42,8 +45,8 @@ pub struct Plug {
     pub addresses: Vec<IpAddr>,
     /// The user's choice.
     pub mac: Option<Mac>,
-    /// Ports that this host opens for the endpoint.
-    pub published: Vec<Published>,
+    /// Addresses that the endpoint may use besides its own.
+    pub allowed: Vec<IpNet>,
 }
 
 /// The interface of a [`Plug`], on the host.
@@ -86,7 +89,7 @@ impl Control {
 
     /// Sets the problems between the engine and this daemon, a sentence each.
     pub fn set_engine_problems(&self, problems: Vec<String>) {
-        self.lock().engine_problems = problems;
+        self.lock().problems.engine = problems;
     }
 
     /// A network with exactly this id.
@@ -101,8 +104,7 @@ impl Control {
 
     /// Stores which network an engine's id stands for, or deletes the record.
     pub fn keep_engine_network(&self, name: &str, id: Option<&Id>) -> Result<(), Error> {
-        let store: &Store = &self.store;
-        store.commit(|changes| match id {
+        self.store.commit(|changes| match id {
             Some(id) => changes.put(ENGINE_NETWORKS, name, id),
             None => changes.delete(ENGINE_NETWORKS, name),
         })
@@ -114,8 +116,7 @@ impl Control {
         if let Some(network) = self.known_network(&Id::of_network(seed, new.encrypted())) {
             return Ok(network);
         }
-        let routes = self.own.run(|| underlay::host_routes(&Netlink::open()?))?;
-        self.found_network(new, seed, &routes)
+        self.found_network(new, seed)
     }
 
     /// Deletes a network for all hosts. The engine knows that nothing is on the network.
@@ -125,7 +126,7 @@ impl Control {
 
     /// A subnet for a network that the engine is about to create, apart from `taken`.
     pub fn offer_subnet(&self, taken: &[IpNet]) -> Result<IpNet, Error> {
-        let mut routes = self.own.run(|| underlay::host_routes(&Netlink::open()?))?;
+        let mut routes = self.taken_subnets()?;
         routes.extend(taken);
         self.decide(|host, now| host.find_subnet(now, &routes))
     }
@@ -183,13 +184,13 @@ impl Control {
             resolv_conf: None,
             guest: None,
             engine: true,
+            origin: None,
         };
         let new = NewEndpoint {
-            name: None,
-            default_name: plug.id.short().to_owned(),
+            default_name: Some(plug.id.short()),
             ips: plug.addresses.clone(),
             mac: plug.mac,
-            published: plug.published.clone(),
+            allowed: plug.allowed.clone(),
             ..NewEndpoint::default()
         };
         // The network may have been created on another host a moment ago.
@@ -203,7 +204,7 @@ impl Control {
         let setup = self.setup(&endpoint, &attachment);
         let made = self.own.run(|| self.make_loose(&setup));
         self.settle(&endpoint, None, made)?;
-        self.tend_edge();
+        self.edge.tend();
         let gateways = self.known_network(&plug.network).map(|n| endpoint.gateways(&n));
         Ok(Plugged { ifname, gateways: one_per_family(gateways.unwrap_or_default()) })
     }
@@ -231,6 +232,18 @@ impl Control {
         own.map(|e| e.id).collect()
     }
 
+    /// Those of the engine's containers that are on our networks, on any host, with the ports that
+    /// lead to each.
+    pub fn ports_of_containers(&self, ids: &BTreeSet<String>) -> BTreeMap<String, Vec<Published>> {
+        let mut found: BTreeMap<String, Vec<Published>> = BTreeMap::new();
+        for endpoint in self.lock().host.tables.endpoints() {
+            if let Some(id) = endpoint.container.as_ref().filter(|id| ids.contains(*id)) {
+                found.entry(id.clone()).or_default().extend(endpoint.published.iter().cloned());
+            }
+        }
+        found
+    }
+
     /// Marks a backend as draining: running connections may end, and no new ones begin.
     pub fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
@@ -247,11 +260,7 @@ impl Control {
     /// Waits until the engine has configured a container's interface, and notes the interface's
     /// name and the container's default route.
     pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
-        let found = {
-            let state = self.lock();
-            state.host.tables.get_endpoint(id).cloned().zip(state.host.attachments.get(id).cloned())
-        };
-        let Some((endpoint, attachment)) = found else { return Ok(()) };
+        let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + PATIENCE;
         let Some(namespace) = self.await_move(&attachment, until) else { return Ok(()) };
         let identity = namespace.id();
@@ -262,10 +271,10 @@ impl Control {
             state.host.stale = true;
         });
         // First of all: the container's program may ask for names in a few milliseconds.
-        self.serve_names();
-        while self.lacks_names(identity) && Instant::now() < until {
+        self.names.serve();
+        while self.names.failure(identity).is_some() && Instant::now() < until {
             thread::sleep(PAUSE);
-            self.serve_names();
+            self.names.serve();
         }
         let leads_out = self.lock().host.leads_out(&endpoint);
         match namespace.run(|| configured(&attachment, &endpoint, leads_out))? {
@@ -285,7 +294,7 @@ impl Control {
                 Ok(())
             })
             .ok()?;
-        netns::of(attachment).filter(|namespace| namespace.id() != self.own.id())
+        netns::of(attachment).ok().flatten().filter(|namespace| namespace.id() != self.own.id())
     }
 
     /// Stores the engine's configuration of an interface. `routes` has the MACs of the container's
@@ -357,9 +366,17 @@ impl Control {
             return Ok(());
         }
         self.change(|state| Ok(state.host.provide_service(self.now(), service, vips)?))?;
-        self.tend_edge();
+        self.edge.tend();
         tracing::info!(service = service.name, "service taken over from the container engine");
         Ok(())
+    }
+
+    /// A service's virtual IPs on the networks where it has endpoints.
+    pub fn vips_with_backends(&self, service: &Id) -> BTreeMap<Id, BTreeSet<IpAddr>> {
+        let tables = &self.lock().host.tables;
+        let vips = |network| tables.vips(service, network).copied().collect::<BTreeSet<_>>();
+        let all = tables.backends_of(service).map(|e| (e.network, vips(&e.network)));
+        all.filter(|(_, vips)| !vips.is_empty()).collect()
     }
 
     /// The ids and names of all services.

@@ -15,8 +15,8 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
+use super::Control;
 use super::cluster::verbs::find_node;
-use super::state::Control;
 use crate::api;
 use crate::core::cluster::rpc::{Request, Response};
 use crate::host::error::Error;
@@ -96,13 +96,10 @@ impl Events {
 impl Control {
     /// Events of this host. With `after`, those with a higher id; waits if there is none.
     pub(super) async fn events(&self, after: Option<u64>) -> Vec<api::Event> {
-        self.signed(match after {
+        let mut events = match after {
             Some(after) => EVENTS.wait(after, PATIENCE).await,
             None => EVENTS.after(0),
-        })
-    }
-
-    fn signed(&self, mut events: Vec<api::Event>) -> Vec<api::Event> {
+        };
         events.iter_mut().for_each(|event| event.node.clone_from(&self.options.name));
         events
     }

@@ -14,7 +14,7 @@ use crate::core::tables::Refusal;
 use crate::host::error::Error;
 
 /// The largest body that is read, in bytes.
-pub(super) const BODY_LIMIT: usize = 1 << 20;
+pub(super) const BODY_LIMIT: usize = 4 << 20;
 
 /// The answer to a failed request.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl From<Error> for Failure {
             Error::Refused(Refusal::Invalid(_)) => StatusCode::BAD_REQUEST,
             Error::Refused(Refusal::Conflict(_)) => StatusCode::CONFLICT,
             Error::Refused(Refusal::NotFound(_)) => StatusCode::NOT_FOUND,
-            Error::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Error::Failed(_) | Error::Setup(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Failure(status, error.to_string())
     }

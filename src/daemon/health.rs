@@ -16,58 +16,60 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use super::state::{Control, State};
+use super::state::{Shared, State};
+use crate::core::Now;
 use crate::core::balance::Standing;
 use crate::core::health::{Attempt, Tests};
-use crate::core::node::{NamespaceId, Sandbox};
-use crate::core::tables::{Backing, Endpoint, Health, Holder, Id, Probe};
+use crate::core::node::{Attachment, Sandbox};
+use crate::core::tables::{self, Backing, Endpoint, Holder, Id, Probe};
 use crate::host::error::{Error, failed};
 use crate::host::netns;
 
 /// How long to wait if no backend is tested.
 const NEVER: Duration = Duration::from_secs(1 << 20);
 
-/// The namespace and the address at which a backend is tested.
-#[derive(Clone, Debug)]
-struct Place {
-    sandbox: Sandbox,
-    namespace: NamespaceId,
-    ip: IpAddr,
+/// The tests of this host's backends. One task owns them, so they need no lock.
+pub(super) struct Health {
+    shared: Arc<Shared>,
+    tests: Tests<Id>,
 }
 
-/// Tests backends until the runtime ends.
-pub(super) async fn run(control: Arc<Control>) {
-    let mut tests = Tests::default();
-    let mut running = FuturesUnordered::new();
-    control.forget_drains();
-    loop {
-        for attempt in tests.start(control.now()) {
-            let control = control.clone();
-            running.push(async move {
-                let well = test(&control, &attempt).await.is_ok();
-                (attempt, well)
-            });
-        }
-        let due = tests.due().map_or(NEVER, |due| due.saturating_sub(control.now()));
-        tokio::select! {
-            Some((attempt, well)) = running.next() => {
-                if let Some(standing) = tests.heard(&attempt, well) {
-                    control.set_standing(&attempt.backend, standing);
-                }
+impl Health {
+    pub(super) fn new(shared: Arc<Shared>) -> Health {
+        Health { shared, tests: Tests::default() }
+    }
+
+    /// Tests backends until the runtime ends.
+    pub(super) async fn run(mut self) {
+        let mut running = FuturesUnordered::new();
+        self.forget_drains();
+        loop {
+            for attempt in self.tests.start(self.shared.now()) {
+                let shared = self.shared.clone();
+                running.push(async move {
+                    let well = test(&shared, &attempt).await.is_ok();
+                    (attempt, well)
+                });
             }
-            () = sleep(due) => {}
-            () = control.backends_changed.notified() => {
-                control.free_untested();
-                tests.follow(control.now(), control.tested());
+            let due = self.tests.due().map_or(NEVER, |due| due.saturating_sub(self.shared.now()));
+            tokio::select! {
+                Some((attempt, well)) = running.next() => {
+                    if let Some(standing) = self.tests.heard(&attempt, well) {
+                        set_standing(&self.shared, &attempt.backend, standing);
+                    }
+                }
+                () = sleep(due) => {}
+                () = self.shared.backends_changed.notified() => {
+                    self.free_untested();
+                    self.tests.follow(self.shared.now(), self.tested());
+                }
             }
         }
     }
-}
 
-impl Control {
     /// The tested backends of this host, each with its test and its state.
-    fn tested(&self) -> Vec<(Id, Health, Standing)> {
-        let state = self.lock();
+    fn tested(&self) -> Vec<(Id, tables::Health, Standing)> {
+        let state = self.shared.lock();
         let of = |(e, b): (&Endpoint, &Backing)| {
             Some((e.id, health_of(&state, e, b)?.clone(), b.standing))
         };
@@ -77,7 +79,7 @@ impl Control {
     /// Makes backends ready that still wait for a test, although their service has none any more.
     fn free_untested(&self) {
         let free: Vec<Id> = {
-            let state = self.lock();
+            let state = self.shared.lock();
             let waits =
                 |b: &Backing| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
             let untested = |e: &Endpoint, b: &Backing| health_of(&state, e, b).is_none();
@@ -85,60 +87,59 @@ impl Control {
             free.map(|(e, _)| e.id).collect()
         };
         for id in free {
-            self.set_standing(&id, Standing::Ready);
+            set_standing(&self.shared, &id, Standing::Ready);
         }
-    }
-
-    /// Publishes the state of a backend of this host to all hosts.
-    pub(super) fn set_standing(&self, id: &Id, standing: Standing) {
-        self.take_in(|state| {
-            let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
-            // A backend that drains keeps this state.
-            if known.is_some_and(|backing| backing.standing != Standing::Draining) {
-                self.stand(state, id, standing);
-            }
-        });
     }
 
     /// Ends the drains of the daemon before. Users must start them again.
     fn forget_drains(&self) {
         let drains = |b: &Backing| b.standing == Standing::Draining;
-        let draining: Vec<Id> =
-            backends_here(&self.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
+        let draining: Vec<Id> = backends_here(&self.shared.lock())
+            .filter(|(_, b)| drains(b))
+            .map(|(e, _)| e.id)
+            .collect();
         for id in draining {
-            self.take_in(|state| self.stand(state, &id, Standing::Starting));
+            self.shared.take_in(|state| stand(state, self.shared.now(), &id, Standing::Starting));
         }
     }
+}
 
-    fn stand(&self, state: &mut State, id: &Id, standing: Standing) {
-        let Some(mut endpoint) = state.host.tables.get_endpoint(id).cloned() else { return };
-        let Some(backing) = &mut endpoint.service else { return };
-        if endpoint.holder != Holder::Here {
-            return;
+/// Publishes the state of a backend of this host to all hosts.
+pub(super) fn set_standing(shared: &Shared, id: &Id, standing: Standing) {
+    shared.take_in(|state| {
+        let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
+        // A backend that drains keeps this state.
+        if known.is_some_and(|backing| backing.standing != Standing::Draining) {
+            stand(state, shared.now(), id, standing);
         }
-        let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
-        tracing::info!(
-            endpoint = endpoint.name,
-            service = service.unwrap_or_default(),
-            "{:?}, was {:?}",
-            standing,
-            backing.standing
-        );
-        backing.standing = standing;
-        state.host.publish_endpoint(self.now(), &endpoint);
-    }
+    });
+}
 
-    fn place_of(&self, id: &Id) -> Option<Place> {
-        let state = self.lock();
-        let attachment = state.host.attachments.get(id)?;
-        let ip = *state.host.tables.get_endpoint(id)?.addresses.first()?;
-        Some(Place { sandbox: attachment.sandbox.clone(), namespace: attachment.namespace, ip })
+fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
+    let Some(mut endpoint) = state.host.tables.get_endpoint(id).cloned() else { return };
+    let Some(backing) = &mut endpoint.service else { return };
+    if endpoint.holder != Holder::Here {
+        return;
     }
+    let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
+    tracing::info!(
+        endpoint = endpoint.name,
+        service = service.unwrap_or_default(),
+        "{:?}, was {:?}",
+        standing,
+        backing.standing
+    );
+    backing.standing = standing;
+    state.host.publish_endpoint(now, &endpoint);
 }
 
 /// The health check of a backend of this host. Virtual machines have none, because they have no
 /// namespace here.
-fn health_of<'a>(state: &'a State, endpoint: &Endpoint, backing: &Backing) -> Option<&'a Health> {
+fn health_of<'a>(
+    state: &'a State,
+    endpoint: &Endpoint,
+    backing: &Backing,
+) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
     let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
     state.host.tables.get_service(&backing.service)?.health.as_ref().filter(|_| !machine)
@@ -151,13 +152,15 @@ fn backends_here(state: &State) -> impl Iterator<Item = (&Endpoint, &Backing)> {
 }
 
 /// Tests a backend. The error says what is wrong with it.
-async fn test(control: &Control, attempt: &Attempt<Id>) -> Result<(), Error> {
-    let Some(place) = control.place_of(&attempt.backend) else {
+async fn test(shared: &Shared, attempt: &Attempt<Id>) -> Result<(), Error> {
+    let attached = shared.lock().attached(&attempt.backend);
+    let Some((Some(ip), place)) = attached.map(|(e, a, _)| (e.addresses.first().copied(), a))
+    else {
         return Err(Error::Failed("it is gone".to_owned()));
     };
     let (Probe::Tcp(port) | Probe::Http { port, .. }) = &attempt.probe;
-    let at = SocketAddr::new(place.ip, *port);
-    let socket = tokio::task::spawn_blocking(move || socket_in(&place))
+    let at = SocketAddr::new(ip, *port);
+    let socket = tokio::task::spawn_blocking(move || socket_in(&place, ip))
         .await
         .map_err(failed("the test was not made"))??;
     let tried = async {
@@ -174,12 +177,12 @@ async fn test(control: &Control, attempt: &Attempt<Id>) -> Result<(), Error> {
 }
 
 /// An unconnected socket in the backend's namespace.
-fn socket_in(place: &Place) -> Result<TcpSocket, Error> {
-    let Some(namespace) = netns::find(&place.sandbox, place.namespace) else {
+fn socket_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
+    let Some(namespace) = netns::find(&place.sandbox, place.namespace)? else {
         return Err(Error::Failed("its sandbox is gone".to_owned()));
     };
     let made = || -> io::Result<Socket> {
-        let socket = Socket::new(Domain::for_address((place.ip, 0).into()), Type::STREAM, None)?;
+        let socket = Socket::new(Domain::for_address((ip, 0).into()), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     };

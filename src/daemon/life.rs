@@ -1,37 +1,32 @@
 //! The daemon's life: start, restore, run, end.
 
-use std::io;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use nix::sys::prctl;
 use nix::sys::utsname::uname;
-use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;
 
-use super::address;
-use super::change;
 use super::cluster::driver::Sockets;
 use super::cluster::fleet;
-use super::edge;
-use super::health;
-use super::metrics;
-use super::names;
+use super::health::Health;
+use super::manager::{self, notify};
 use super::server::Socket;
-use super::state::{self, Control, Facts};
+use super::state::{self, Shared};
+use super::{Control, address, change, metrics, names};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
 use crate::dataplane::{self, Dataplane, Event};
 use crate::host::ciphers::Ability;
 use crate::host::config::{Mode, Options};
+use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::flows::{self, Durable, Keeper};
+use crate::host::held;
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
@@ -46,11 +41,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// restores them. `engines` starts the services for container engines.
 pub fn run(options: Options, engines: fn(&Arc<Control>) -> Result<(), Error>) -> Result<(), Error> {
     abort_on_panic();
+    descriptors::raise();
     if let Err(e) = prctl::set_dumpable(false) {
         tracing::warn!("a core dump of this process would contain the cluster's keys: {e}");
     }
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
-    super::static_glibc::look_up_without_modules();
+    crate::host::static_glibc::look_up_without_modules();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Each change that waits for a slow disk uses one, and other requests need some too.
@@ -71,12 +67,14 @@ pub fn run(options: Options, engines: fn(&Arc<Control>) -> Result<(), Error>) ->
 /// its threads. Only the thread that opens the state may panic: its result then says that the file
 /// is damaged.
 fn abort_on_panic() {
+    let started = Instant::now();
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if std::thread::current().name() == Some(store::OPENER) {
             return;
         }
         report(panic);
+        manager::give_up(started, "a fault in vxmesh has ended it: see the log");
         std::process::abort();
     }));
 }
@@ -91,19 +89,19 @@ async fn live(
     let store = Store::open(&options.data_dir)?;
     // Bind the socket before the rest is ready. Clients wait in its queue meanwhile.
     let socket = Socket::bind(&options.socket)?;
-    let (control, events) = start(options, store, Handle::current())?;
+    let (control, events) = start(options, store)?;
     let control = Arc::new(control);
     let sockets = Sockets::bind(control.lock().host.machine.own().control)?;
     fleet::start(&control)?;
     tokio::spawn(address::run(control.clone(), sockets));
-    tokio::spawn(change::run(control.clone()));
+    tokio::spawn(change::run(control.shared.clone()));
     tokio::spawn(watch(control.clone(), events));
-    tokio::spawn(health::run(control.clone()));
-    tokio::spawn(edge::run(control.clone()));
+    tokio::spawn(Health::new(control.shared.clone()).run());
+    tokio::spawn(tend_edge(control.clone()));
     tokio::spawn(tend_disk(control.clone()));
     tokio::spawn(metrics::listener::run(control.clone()));
     let questions = control.dataplane.questions();
-    tokio::spawn(names::gateway::run(control.clone(), questions));
+    tokio::spawn(names::gateway::run(control.shared.clone(), questions));
 
     // Serve clients once it is clear whether another host runs as this node, or after some seconds.
     control.identity_decided().await;
@@ -113,7 +111,7 @@ async fn live(
         let _ = end.await;
     }));
     engines(&control)?;
-    ready(&control)?;
+    ready(&control);
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -129,27 +127,25 @@ async fn live(
         Err(_) => Ok(()),
     };
     control.write_the_rest();
-    // Save flows last, so that few change before the next start.
-    let flows = control.dataplane.save_flows();
+    let handover = control.start_handover();
+    // From here on, no frames pass until the next start.
+    let (flows, taps) = control.dataplane.end();
+    if let Some(handover) = handover {
+        control.leave_open(handover, taps);
+    }
     let left = flows::leave(&control.options.data_dir, &flows, Durable::Yes);
     left.map_err(failed("cannot leave connections to services to the next start"))?;
     served
 }
 
 /// Starts everything but the API: the underlay, the data plane, and the stored endpoints. Blocks,
-/// but nothing else runs yet.
-pub(super) fn start(
-    options: Options,
-    store: Store,
-    runtime: Handle,
-) -> Result<(Control, Receiver<Event>), Error> {
-    let ability = Ability::find(options.cipher)?;
+/// but nothing else runs yet. Call this on the runtime.
+pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver<Event>), Error> {
+    let ability = Ability::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
     let underlay =
         own.run(|| underlay::discover(&Netlink::open()?, options.advertise.as_deref()))?;
-    let mut seed = [0; 8];
-    getrandom::fill(&mut seed).map_err(failed("the system has no random bytes"))?;
-    let seed = u64::from_ne_bytes(seed);
+    let seed = u64::from_ne_bytes(state::random()?);
     let mut secret = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *secret).map_err(failed("the system has no random bytes"))?;
     let facts = tables::Underlay { vtep: underlay.vtep, mtu: underlay.mtu };
@@ -180,13 +176,26 @@ pub(super) fn start(
         (0, true) => {}
         (flows, true) => tracing::info!(flows, "connections to services go on"),
     }
-    let facts = Facts { underlay, own, ability };
-    let control = Control::new(options, facts, store, (dataplane, plan), tables, runtime)?;
-    control.restore();
+    let held = held::take(&options.data_dir);
+    let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
+    let control = Control::new(Arc::new(shared), ability)?;
+    control.restore(held);
     Ok((control, events))
 }
 
-/// Saves flows for the next daemon, and checks whether the disk is full. May wait for the disk.
+/// Updates the edge after each change of the tables.
+async fn tend_edge(control: Arc<Control>) {
+    loop {
+        control.edge_changed.notified().await;
+        let control = control.clone();
+        if tokio::task::spawn_blocking(move || control.edge.tend()).await.is_err() {
+            return; // the daemon ends
+        }
+    }
+}
+
+/// Saves flows for the next daemon, and checks whether the disk is full, and who can write to the data
+/// directory. May wait for the disk.
 async fn tend_disk(control: Arc<Control>) {
     let mut keeper = Keeper::default();
     let mut tick = tokio::time::interval(flows::INTERVAL);
@@ -196,8 +205,11 @@ async fn tend_disk(control: Arc<Control>) {
         let control = control.clone();
         let keep = move || {
             keeper.keep(&control.dataplane, &control.options.data_dir);
-            let is_full = store::is_full(&control.options.data_dir);
-            control.lock().is_disk_full = is_full;
+            let dir = &control.options.data_dir;
+            let (is_full, is_exposed) = (store::is_full(dir), store::is_writable_for_others(dir));
+            let mut state = control.lock();
+            (state.problems.is_disk_full, state.problems.is_data_exposed) = (is_full, is_exposed);
+            drop(state);
             keeper
         };
         match tokio::task::spawn_blocking(keep).await {
@@ -223,8 +235,9 @@ async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
         let look = move || match event {
             Some(Event::PortGone(port)) => control.port_gone(port),
             Some(Event::PortSlow(port)) => control.port_slow(port),
-            Some(Event::EdgeGone) => control.edge_gone(),
-            Some(Event::Refused(refusal)) => control.container_refused(refusal),
+            Some(Event::EdgeGone) => control.edge.tend(),
+            Some(Event::EdgeFull(full)) => control.edge.limit_reached(&full),
+            Some(Event::Refused(refusal)) => control.edge.container_refused(refusal),
             None => control.sweep(),
         };
         if let Err(e) = tokio::task::spawn_blocking(look).await {
@@ -233,7 +246,7 @@ async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
     }
 }
 
-fn ready(control: &Control) -> Result<(), Error> {
+fn ready(control: &Control) {
     let status = control.status();
     let id = control.lock().host.machine.me().id();
     tracing::info!(
@@ -249,23 +262,4 @@ fn ready(control: &Control) -> Result<(), Error> {
         "ready"
     );
     notify("READY=1");
-    Ok(())
-}
-
-/// Sends a state to the service manager, if there is one: sd_notify(3).
-fn notify(state: &str) {
-    let Some(address) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let sent = address_of(&address)
-        .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
-    if let Err(e) = sent {
-        tracing::warn!("cannot tell the service manager {state}: {e}");
-    }
-}
-
-/// A leading `@` stands for the zero byte of an abstract address.
-fn address_of(text: &std::ffi::OsStr) -> io::Result<SocketAddr> {
-    match text.as_encoded_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(text),
-    }
 }

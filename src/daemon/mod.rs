@@ -1,31 +1,54 @@
 //! The daemon: everything that is not a frame.
 //!
-//! | module | what it does |
+//! Calls run one way: from the commands to the parts, and from both to `Shared`.
+//!
+//! | `Shared` | what it does |
 //! | --- | --- |
-//! | [`life`] | start, restore, run, end |
-//! | [`state`] | the state and its lock; imports none of the modules below |
+//! | `state` | the state and its lock, the disk, the data plane |
 //! | `change` | every change of the state: made, stored, undone, published |
+//! | `ask` | requests to other hosts |
+//! | `seal` | encrypted networks: keys and sessions |
+//!
+//! | part, with state of its own | what it does |
+//! | --- | --- |
+//! | `edge::Edge` | the process that connects containers and the outside |
+//! | `names::Names` | which containers have DNS |
+//! | `followed::Followed` | endpoints that come back with their containers |
+//! | `health::Health`, `drain::Drains` | backends of services: tested, and detached without losing a request |
+//!
+//! | commands of [`Control`], which joins the parts | what they do |
+//! | --- | --- |
+//! | [`life`], [`manager`] | start, restore, run, end; systemd hears of it |
 //! | `cluster` | runs the cluster's machine: its port, its commands |
 //! | `networks`, `service` | networks and services: created, changed, shown |
-//! | [`attach`], `endpoints`, `detach` | endpoints: attached, restored, listed, detached from any host |
-//! | `followed` | endpoints that come back with their containers |
+//! | [`attach`], `restore`, `endpoints`, `detach` | endpoints: attached, restored, listed, detached from any host |
 //! | [`engine`] | requests of container engines, with ids and addresses of their own |
-//! | `names` | which containers have DNS |
-//! | `health`, `drain` | backends of services: tested, and detached without losing a request |
-//! | `edge` | the process that connects containers and the outside |
-//! | `seal` | encrypted networks: keys and sessions |
 //! | `address`, [`watch`], `napi` | this host's address changes; containers that vanish, or receive slowly |
 //! | [`server`] | the API on its unix socket |
 //! | `status`, `problems`, `view` | the state as the API shows it |
 //! | [`events`], `metrics` | what the daemons have logged lately; numbers for Prometheus |
 //!
-//! One lock protects the state, and is held only briefly. Work that blocks (the disk, other hosts,
-//! namespaces, netlink, TAPs) happens outside the lock, on blocking threads.
+//! # What may be called when
+//!
+//! One thread runs all tasks. A command of [`Control`] that is not `async` may wait for the disk, for other
+//! hosts, or in a namespace. Call such a command on a blocking thread, and without the state's lock.
+//!
+//! | locks, in the order of taking | held |
+//! | --- | --- |
+//! | the turn to write, to tend the edge, to serve names, or to verify | while that work blocks |
+//! | the state | briefly: never over the disk, the network, a namespace, or another thread's answer |
+//! | the records and findings of a part | briefly |
+//!
+//! # Panics
+//!
+//! A command that waits for another host panics in a task. After a panic, [`life::run`] aborts the process.
 
 mod address;
+mod ask;
 pub mod attach;
 mod change;
 mod cluster;
+mod control;
 mod detach;
 mod drain;
 mod edge;
@@ -36,18 +59,22 @@ mod extract;
 mod followed;
 mod health;
 pub mod life;
+pub mod manager;
 mod metrics;
 mod names;
 mod napi;
 mod networks;
 mod problems;
+mod restore;
 mod seal;
 pub mod server;
 mod service;
-pub mod state;
+mod state;
 mod status;
 #[cfg(test)]
 mod tests;
 mod verify;
 mod view;
 pub mod watch;
+
+pub use self::control::Control;

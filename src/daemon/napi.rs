@@ -1,7 +1,7 @@
 //! Containers that receive slowly: the kernel receives for them in a thread, and the worker
 //! does not wait.
 
-use super::state::Control;
+use super::Control;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::tables::Endpoint;
@@ -24,11 +24,8 @@ impl Control {
         // The kernel opens a TAP once only.
         drop(self.dataplane.remove_port(port));
         match reopen(&attachment, &endpoint, mtu) {
-            Ok(made) => self.resume(port, &endpoint, made),
-            Err(e) => {
-                tracing::warn!(endpoint = endpoint.name, "its interface is opened again: {e}");
-                self.port_gone(port);
-            }
+            Ok(Some(made)) => self.resume(port, &endpoint, made),
+            _ => self.port_gone(port),
         }
     }
 

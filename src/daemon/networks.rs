@@ -6,13 +6,11 @@ use std::time::SystemTime;
 use ipnet::IpNet;
 
 use super::cluster::fleet::check_settled;
-use super::state::{Control, random};
-use super::view;
+use super::state::random;
+use super::{Control, view};
 use crate::api;
-use crate::core::tables::{Allocator, Network, NewNetwork};
+use crate::core::tables::{Network, NewNetwork};
 use crate::host::error::Error;
-use crate::host::netlink::Netlink;
-use crate::host::underlay;
 
 impl Control {
     /// All networks, by name.
@@ -32,38 +30,37 @@ impl Control {
 
     /// Creates a network.
     pub fn create_network(&self, request: api::NetworkCreate) -> Result<api::Network, Error> {
-        let routes = self.own.run(|| underlay::host_routes(&Netlink::open()?))?;
-        let new = NewNetwork {
-            name: request.name,
-            subnets: request.subnets,
-            gateways: request.gateways,
-            ip_range: request.ip_range,
-            vni: request.vni,
-            mtu: request.mtu,
-            internal: request.internal,
-            options: request.options,
-            labels: request.labels,
-            allocator: Allocator::Vxmesh,
-        };
-        let network = self.found_network(&new, random()?, &routes)?;
+        let network = self.found_network(&request, random()?)?;
         Ok(view::network(self, &self.lock(), &network))
     }
 
     /// Creates a network with an id that follows from `seed`.
-    pub(super) fn found_network(
-        &self,
-        new: &NewNetwork,
-        seed: [u8; 32],
-        routes: &[IpNet],
-    ) -> Result<Network, Error> {
+    pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
         check_settled(&self.lock())?;
+        let routes = match new.subnets.is_empty() {
+            true => self.taken_subnets()?,
+            false => self.host_routes()?,
+        };
         let created = SystemTime::now();
         let network =
-            self.decide(|host, now| host.create_network(now, new, seed, created, routes))?;
+            self.decide(|host, now| host.create_network(now, new, seed, created, &routes))?;
         let subnets: Vec<IpNet> = network.pools.iter().map(|pool| pool.net).collect();
         tracing::debug!(network = network.name, vni = %network.vni, ?subnets, "subnets allocated");
         tracing::info!(network = network.name, vni = network.vni.get(), "network created");
         Ok(network)
+    }
+
+    /// Changes a network while containers use it.
+    pub fn update_network(
+        &self,
+        reference: &str,
+        update: &api::NetworkUpdate,
+    ) -> Result<api::Network, Error> {
+        let id = self.find_network(reference)?.1.id;
+        let routes = self.host_routes()?;
+        let network = self.decide(|host, now| host.update_network(now, &id, update, &routes))?;
+        tracing::info!(network = network.name, "network changed");
+        Ok(view::network(self, &self.lock(), &network))
     }
 
     /// Removes a network that is not in use.

@@ -2,17 +2,11 @@
 
 use std::time::Instant;
 
-use super::state::{Control, State};
-use super::{cluster, seal, service, view};
+use super::state::{Fault, State};
+use super::{Control, cluster, restore, seal, service, view};
 use crate::api;
 
 impl Control {
-    /// Logs a fault that is mended already. `status` names the fault for some seconds.
-    pub(super) fn warn_of_mended(&self, sentence: String) {
-        tracing::warn!("{sentence}");
-        self.lock().problems.note_mended(sentence, Instant::now());
-    }
-
     /// Logs the problems that have begun or ended.
     pub(super) fn follow_problems(&self) {
         let now = Instant::now();
@@ -21,7 +15,8 @@ impl Control {
             if !state.problems.is_due(now) {
                 return;
             }
-            let found = find(self, &state);
+            state.problems.served = service::view::served(&state);
+            let found = find(self, &state).into_iter().map(|fault| fault.what).collect();
             state.problems.follow(found, now)
         };
         news.begun.iter().for_each(|problem| tracing::warn!("{problem}"));
@@ -33,15 +28,38 @@ impl Control {
 pub(super) fn present(control: &Control, state: &State) -> Vec<api::Problem> {
     let now = Instant::now();
     let found = find(control, state).into_iter();
-    let found =
-        found.map(|what| api::Problem { seconds: state.problems.seconds(&what, now), what });
-    // The sentence on the wait changes with each host that answers, and the log has it once.
-    cluster::fleet::problem(state).into_iter().chain(found).collect()
+    let found = found.map(|Fault { kind, object, what }| api::Problem {
+        seconds: state.problems.seconds(&what, now),
+        what,
+        kind: kind.to_owned(),
+        object,
+    });
+    // These sentences have numbers that change, and the log has them once.
+    let changing = [cluster::fleet::problem(state), control.edge.old_process()];
+    changing.into_iter().flatten().chain(found).collect()
 }
 
-fn find(control: &Control, state: &State) -> Vec<String> {
-    let data = control.options.data_dir.display();
-    let unwritten = match (state.is_disk_full, state.host.machine.store_failed()) {
+fn find(control: &Control, state: &State) -> Vec<Fault> {
+    let mut found = cluster::problems::find(control, state);
+    found.extend(of_disk(control, state));
+    let vtep = state.underlay.vtep.to_string();
+    found.extend(state.problems.address.clone().map(|what| Fault::of("address", &vtep, what)));
+    found.extend(Fault::about("cluster", state.problems.mended(Instant::now())));
+    found.extend(restore::unopened(state));
+    found.extend(view::network_problems(state));
+    found.extend(seal::view::warnings(&state.host.tables));
+    found.extend(Fault::about("outside", control.edge.problems()));
+    found.extend(Fault::about("engine", state.problems.engine.iter().cloned()));
+    found.extend(Fault::about("metrics", state.problems.metrics.clone()));
+    found.extend(control.followed.problems());
+    found.extend(service::view::all_warnings(control, state));
+    found.extend(view::without_names(control, state));
+    found
+}
+
+fn of_disk(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
+    let data = control.options.data_dir.display().to_string();
+    let unwritten = match (state.problems.is_disk_full, state.host.machine.store_failed()) {
         (true, _) => Some(format!(
             "the disk of {data} is full, so changes are refused, and other hosts hear nothing new of this one: make room there"
         )),
@@ -50,17 +68,10 @@ fn find(control: &Control, state: &State) -> Vec<String> {
         )),
         (false, false) => None,
     };
-    let mut found = cluster::problems::find(control, state);
-    found.extend(unwritten);
-    found.extend(state.address_problem.clone());
-    found.extend(state.problems.mended(Instant::now()));
-    found.extend(view::network_problems(state));
-    found.extend(seal::view::warnings(&state.host.tables));
-    found.extend(state.edge_problems.iter().cloned());
-    found.extend(state.engine_problems.iter().cloned());
-    found.extend(state.metrics_problem.clone());
-    found.extend(control.followed.problems());
-    found.extend(service::view::all_warnings(control, state));
-    found.extend(view::without_names(state));
-    found
+    let exposed = state.problems.is_data_exposed.then(|| {
+        format!(
+            "other users of this host can write to {data}, which has the keys of this host and the cluster: run `chmod 700 {data}`"
+        )
+    });
+    unwritten.into_iter().chain(exposed).map(move |what| Fault::of("disk", &data, what))
 }

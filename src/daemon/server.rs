@@ -3,9 +3,7 @@
 use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::os::unix::net::UnixStream;
-use std::path::{Path as FsPath, PathBuf};
+use std::path::Path as FsPath;
 use std::sync::Arc;
 
 use axum::Router;
@@ -16,15 +14,14 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::serve::IncomingStream;
-use nix::sys::stat::{Mode, fchmod};
 use serde::Deserialize;
 use tokio::net::UnixListener;
 
 use super::extract::{BODY_LIMIT, Failure, Json, Params, Path};
-use super::metrics;
-use super::state::Control;
+use super::{Control, metrics};
 use crate::api;
 use crate::host::error::{Error, blocking, failed};
+use crate::host::socket_file::{self, SocketFile};
 
 /// For root and the socket's group.
 const MODE: u32 = 0o660;
@@ -32,8 +29,8 @@ const MODE: u32 = 0o660;
 /// The socket, bound; its file is removed when this is dropped.
 #[derive(Debug)]
 pub struct Socket {
-    listener: Option<UnixListener>,
-    path: PathBuf,
+    listener: UnixListener,
+    _file: SocketFile,
 }
 
 impl Socket {
@@ -44,61 +41,28 @@ impl Socket {
             fs::create_dir_all(dir)
                 .map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
         }
-        match UnixStream::connect(path) {
-            Ok(_) => {
-                return Err(Error::conflict(format!(
-                    "a daemon is listening at {} already: stop it, or give another --socket",
-                    path.display()
-                )));
-            }
-            Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && is_socket(path) => {
-                fs::remove_file(path)
-                    .map_err(failed(format!("cannot replace the socket {}", path.display())))?;
-            }
-            // `listen` reports any other obstacle.
-            Err(_) => {}
-        }
-        let listener = listen(path).map_err(failed(format!(
-            "cannot listen at {}; give another --socket",
-            path.display()
-        )))?;
-        Ok(Socket { listener: Some(listener), path: path.to_owned() })
+        let bound = socket_file::listen(path, Some(MODE)).and_then(|(listener, file)| {
+            listener.set_nonblocking(true)?;
+            Ok(Socket { listener: UnixListener::from_std(listener)?, _file: file })
+        });
+        let path = path.display();
+        bound.map_err(|e| match e.kind() {
+            io::ErrorKind::AddrInUse => Error::conflict(format!(
+                "a daemon is listening at {path} already: stop it, or give another --socket"
+            )),
+            _ => failed(format!("cannot listen at {path}; give another --socket"))(e),
+        })
     }
 
     /// Serves until `end` is ready, then lets running requests finish.
     pub async fn serve(
-        mut self,
+        self,
         control: Arc<Control>,
         end: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), Error> {
-        let Some(listener) = self.listener.take() else { return Ok(()) };
         let service = router(control).into_make_service_with_connect_info::<Caller>();
-        let served = axum::serve(listener, service).with_graceful_shutdown(end).await;
+        let served = axum::serve(self.listener, service).with_graceful_shutdown(end).await;
         served.map_err(failed("cannot serve the API"))
-    }
-}
-
-/// Binds the socket. Sets the mode before the socket has a name, so that the file is never open to
-/// more than its group, and again to make up for the umask.
-fn listen(path: &FsPath) -> io::Result<UnixListener> {
-    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
-    fchmod(&socket, Mode::from_bits_truncate(MODE))?;
-    socket.bind(&socket2::SockAddr::unix(path)?)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(MODE))?;
-    socket.listen(1024)?;
-    socket.set_nonblocking(true)?;
-    UnixListener::from_std(socket.into())
-}
-
-/// Whether a socket is at this path. Connections to other files are refused, too.
-pub fn is_socket(path: &FsPath) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket())
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        // The file may be gone already.
-        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -112,7 +76,8 @@ impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     }
 }
 
-type Shared = State<Arc<Control>>;
+type Daemon = State<Arc<Control>>;
+type Reply = Result<Response, Failure>;
 
 /// All paths of [`crate::api`].
 pub fn router(control: Arc<Control>) -> Router {
@@ -123,11 +88,13 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks", get(networks).post(create_network))
         .route("/v1/networks/prune", post(prune))
         .route("/v1/networks/{network}", get(network).delete(remove_network))
+        .route("/v1/networks/{network}/update", post(update_network))
         .route("/v1/networks/{network}/verify", post(verify))
         .route("/v1/networks/{network}/vteps", get(vteps))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
         .route("/v1/endpoints/{endpoint}", get(endpoint).delete(detach))
+        .route("/v1/endpoints/{endpoint}/ping", get(ping_endpoint))
         .route("/v1/services", get(services).post(create_service))
         .route("/v1/services/{service}", get(service).delete(remove_service))
         .route("/v1/services/{service}/update", post(update_service))
@@ -149,11 +116,11 @@ pub fn router(control: Arc<Control>) -> Router {
         .with_state(control)
 }
 
-async fn status(State(control): Shared) -> Result<Response, Failure> {
+async fn status(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || Ok(control.status())).await
 }
 
-async fn metrics(State(control): Shared) -> Result<Response, Failure> {
+async fn metrics(State(control): Daemon) -> Reply {
     let page = blocking(move || Ok(control.metrics())).await?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response())
 }
@@ -165,91 +132,81 @@ struct After {
     after: Option<u64>,
 }
 
-async fn events(State(control): Shared, Params(After { after }): Params<After>) -> Response {
+async fn events(State(control): Daemon, Params(After { after }): Params<After>) -> Response {
     Json(control.events(after).await).into_response()
 }
 
 async fn node_events(
-    State(control): Shared,
+    State(control): Daemon,
     Path(node): Path<String>,
     Params(After { after }): Params<After>,
-) -> Result<Response, Failure> {
+) -> Reply {
     Ok(Json(control.events_of(&node, after).await?).into_response())
 }
 
-async fn networks(State(control): Shared) -> Result<Response, Failure> {
+async fn networks(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || Ok(control.networks())).await
 }
 
-async fn create_network(
-    State(control): Shared,
-    Json(request): Json<api::NetworkCreate>,
-) -> Result<Response, Failure> {
+async fn create_network(State(control): Daemon, Json(request): Json<api::NetworkCreate>) -> Reply {
     answer(StatusCode::CREATED, move || control.create_network(request)).await
 }
 
-async fn prune(State(control): Shared) -> Result<Response, Failure> {
+async fn prune(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.prune()).await
 }
 
-async fn network(State(control): Shared, Path(network): Path<String>) -> Result<Response, Failure> {
+async fn network(State(control): Daemon, Path(network): Path<String>) -> Reply {
     answer(StatusCode::OK, move || control.network(&network)).await
 }
 
-async fn remove_network(
-    State(control): Shared,
+async fn update_network(
+    State(control): Daemon,
     Path(network): Path<String>,
-) -> Result<StatusCode, Failure> {
+    Json(request): Json<api::NetworkUpdate>,
+) -> Reply {
+    answer(StatusCode::OK, move || control.update_network(&network, &request)).await
+}
+
+async fn remove_network(State(control): Daemon, Path(network): Path<String>) -> Reply {
     done(move || control.remove_network(&network)).await
 }
 
 async fn verify(
-    State(control): Shared,
+    State(control): Daemon,
     Path(network): Path<String>,
     Json(request): Json<api::Verify>,
-) -> Result<Response, Failure> {
+) -> Reply {
     answer(StatusCode::OK, move || control.verify(&network, request.node.as_deref())).await
 }
 
-async fn vteps(State(control): Shared, Path(network): Path<String>) -> Result<Response, Failure> {
+async fn vteps(State(control): Daemon, Path(network): Path<String>) -> Reply {
     answer(StatusCode::OK, move || control.vteps(&network)).await
 }
 
-async fn add_vtep(
-    State(control): Shared,
-    Path((network, ip)): Path<(String, String)>,
-) -> Result<StatusCode, Failure> {
+async fn add_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
     let ip = address(&ip)?;
     done(move || control.add_vtep(&network, ip)).await
 }
 
-async fn remove_vtep(
-    State(control): Shared,
-    Path((network, ip)): Path<(String, String)>,
-) -> Result<StatusCode, Failure> {
+async fn remove_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
     let ip = address(&ip)?;
     done(move || control.remove_vtep(&network, ip)).await
 }
 
-async fn endpoints(
-    State(control): Shared,
-    Params(filter): Params<api::EndpointFilter>,
-) -> Result<Response, Failure> {
+async fn endpoints(State(control): Daemon, Params(filter): Params<api::EndpointFilter>) -> Reply {
     answer(StatusCode::OK, move || control.endpoints(&filter)).await
 }
 
 async fn attach(
-    State(control): Shared,
+    State(control): Daemon,
     ConnectInfo(Caller(caller)): ConnectInfo<Caller>,
     Json(request): Json<api::Attach>,
-) -> Result<Response, Failure> {
+) -> Reply {
     answer(StatusCode::CREATED, move || control.attach(request, caller)).await
 }
 
-async fn endpoint(
-    State(control): Shared,
-    Path(endpoint): Path<String>,
-) -> Result<Response, Failure> {
+async fn endpoint(State(control): Daemon, Path(endpoint): Path<String>) -> Reply {
     answer(StatusCode::OK, move || control.endpoint(&endpoint)).await
 }
 
@@ -261,103 +218,89 @@ struct Drain {
 }
 
 async fn detach(
-    State(control): Shared,
+    State(control): Daemon,
     Path(endpoint): Path<String>,
     Params(Drain { drain }): Params<Drain>,
-) -> Result<StatusCode, Failure> {
+) -> Reply {
     // A separate task goes on when the client does not wait.
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(|e| Error::Failed(format!("the request was not carried out: {e}")))??;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn services(State(control): Shared) -> Result<Response, Failure> {
+async fn services(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || Ok(control.services())).await
 }
 
-async fn create_service(
-    State(control): Shared,
-    Json(request): Json<api::ServiceCreate>,
-) -> Result<Response, Failure> {
+async fn create_service(State(control): Daemon, Json(request): Json<api::ServiceCreate>) -> Reply {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
 }
 
-async fn service(State(control): Shared, Path(service): Path<String>) -> Result<Response, Failure> {
+async fn service(State(control): Daemon, Path(service): Path<String>) -> Reply {
     answer(StatusCode::OK, move || control.service(&service)).await
 }
 
 async fn update_service(
-    State(control): Shared,
+    State(control): Daemon,
     Path(service): Path<String>,
     Json(request): Json<api::ServiceUpdate>,
-) -> Result<Response, Failure> {
+) -> Reply {
     answer(StatusCode::OK, move || control.update_service(&service, &request)).await
 }
 
-async fn remove_service(
-    State(control): Shared,
-    Path(service): Path<String>,
-) -> Result<StatusCode, Failure> {
+async fn remove_service(State(control): Daemon, Path(service): Path<String>) -> Reply {
     done(move || control.remove_service(&service)).await
 }
 
-async fn cluster(State(control): Shared) -> Result<Response, Failure> {
+async fn cluster(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.cluster()).await
 }
 
-async fn cluster_init(
-    State(control): Shared,
-    Json(request): Json<api::ClusterInit>,
-) -> Result<Response, Failure> {
+async fn cluster_init(State(control): Daemon, Json(request): Json<api::ClusterInit>) -> Reply {
     answer(StatusCode::OK, move || control.cluster_init(request)).await
 }
 
-async fn cluster_token(State(control): Shared) -> Result<Response, Failure> {
+async fn cluster_token(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.cluster_token(false)).await
 }
 
-async fn rotate_token(State(control): Shared) -> Result<Response, Failure> {
+async fn rotate_token(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.cluster_token(true)).await
 }
 
-async fn recover(State(control): Shared) -> Result<Response, Failure> {
+async fn recover(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.cluster_recover()).await
 }
 
-async fn rotate_key(State(control): Shared) -> Result<Response, Failure> {
+async fn rotate_key(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.cluster_rotate_key()).await
 }
 
-async fn join(
-    State(control): Shared,
-    Json(request): Json<api::ClusterJoin>,
-) -> Result<Response, Failure> {
+async fn join(State(control): Daemon, Json(request): Json<api::ClusterJoin>) -> Reply {
     answer(StatusCode::OK, move || control.cluster_join(request)).await
 }
 
-async fn leave(
-    State(control): Shared,
-    Json(request): Json<api::ClusterLeave>,
-) -> Result<StatusCode, Failure> {
+async fn leave(State(control): Daemon, Json(request): Json<api::ClusterLeave>) -> Reply {
     done(move || control.cluster_leave(&request)).await
 }
 
-async fn nodes(State(control): Shared) -> Result<Response, Failure> {
+async fn nodes(State(control): Daemon) -> Reply {
     answer(StatusCode::OK, move || control.nodes()).await
 }
 
-async fn node(State(control): Shared, Path(node): Path<String>) -> Result<Response, Failure> {
+async fn node(State(control): Daemon, Path(node): Path<String>) -> Reply {
     answer(StatusCode::OK, move || control.node(&node)).await
 }
 
-async fn ping(State(control): Shared, Path(node): Path<String>) -> Result<Response, Failure> {
+async fn ping(State(control): Daemon, Path(node): Path<String>) -> Reply {
     Ok(Json(control.ping(&node).await?).into_response())
 }
 
-async fn remove_node(
-    State(control): Shared,
-    Path(nodes): Path<String>,
-) -> Result<StatusCode, Failure> {
+async fn ping_endpoint(State(control): Daemon, Path(endpoint): Path<String>) -> Reply {
+    answer(StatusCode::OK, move || control.ping_endpoint(&endpoint)).await
+}
+
+async fn remove_node(State(control): Daemon, Path(nodes): Path<String>) -> Reply {
     done(move || control.remove_nodes(&nodes)).await
 }
 
@@ -380,13 +323,11 @@ fn address(text: &str) -> Result<IpAddr, Error> {
 async fn answer<T: serde::Serialize + Send + 'static>(
     status: StatusCode,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<Response, Failure> {
+) -> Reply {
     Ok((status, Json(blocking(work).await?)).into_response())
 }
 
-async fn done(
-    work: impl FnOnce() -> Result<(), Error> + Send + 'static,
-) -> Result<StatusCode, Failure> {
+async fn done(work: impl FnOnce() -> Result<(), Error> + Send + 'static) -> Reply {
     blocking(work).await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT.into_response())
 }

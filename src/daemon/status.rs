@@ -2,37 +2,41 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster;
 use super::problems;
 use super::seal;
-use super::state::{Control, State};
+use super::state::State;
+use super::{Control, cluster};
 use crate::api;
 use crate::core::drops::Reason;
 use crate::core::node::TapKind;
+use crate::core::seal::SessionReport;
 use crate::core::tables::Holder;
 use crate::host::config::Mode;
 
 impl Control {
     /// The daemon's state.
     pub fn status(&self) -> api::Status {
-        status(self, &self.lock())
+        let sessions = self.dataplane.sessions();
+        status(self, &self.lock(), &sessions)
     }
 }
 
 /// The daemon's state.
-fn status(control: &Control, state: &State) -> api::Status {
+fn status(control: &Control, state: &State, sessions: &[SessionReport]) -> api::Status {
     let counters = control.dataplane.counters();
     let mut named: BTreeMap<String, u64> =
         counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
     named.insert("endpoints_released".to_owned(), state.released);
-    named.extend(control.names.counters().map(|(name, n)| (name.to_owned(), n)));
+    named.extend(control.dns.counters().map(|(name, n)| (name.to_owned(), n)));
     let drops = Reason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
+    let uptime = control.started.elapsed().as_secs();
     let endpoints = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here).count();
     api::Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: control.options.name.clone(),
         pid: std::process::id(),
-        uptime: control.started.elapsed().as_secs(),
+        uptime,
+        uptime_seconds: Some(uptime),
         data_dir: control.options.data_dir.display().to_string(),
         docker: control.docker().map(|socket| socket.display().to_string()),
         underlay: api::Underlay {
@@ -42,10 +46,10 @@ fn status(control: &Control, state: &State) -> api::Status {
             port: control.options.data_port,
         },
         offload: offload(control, state),
-        cluster: cluster::view::state(control, state),
-        encrypted: seal::view::encrypted(control, state),
+        cluster: cluster::view::state(state, control.now()),
+        encrypted: seal::view::encrypted(&control.ability, state, sessions),
         networks: state.host.tables.networks().count(),
-        services: state.host.tables.services().count(),
+        services: state.host.tables.shown_services().count(),
         endpoints,
         remote_endpoints: state.host.tables.endpoints().count() - endpoints,
         counters: named,

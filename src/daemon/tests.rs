@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use nix::sys::stat::{self, SFlag, mknod};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -62,7 +62,7 @@ impl Daemon {
         let store = Store::open(&options.data_dir).unwrap();
         let bound = Socket::bind(&options.socket).unwrap();
         let socket = options.socket.clone();
-        let (control, _) = super::life::start(options, store, Handle::current()).unwrap();
+        let (control, _) = super::life::start(options, store).unwrap();
         let (end, ended) = oneshot::channel();
         let serving = tokio::spawn(bound.serve(Arc::new(control), async {
             let _ = ended.await;
@@ -104,7 +104,7 @@ impl Daemon {
 async fn networks_and_what_is_on_them_outlive_the_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());
-    let body = json!({"name": "web", "subnets": ["172.31.255.0/24"], "mtu": 1400}).to_string();
+    let body = json!({"name": "web", "subnets": ["172.31.255.0/24"], "mtu": 1300}).to_string();
     let (status, made) = daemon.call("POST", "/networks", &body).await;
     assert_eq!((status, &made["VNI"]), (201, &json!(4096)));
     let spare = daemon.call("POST", "/networks", r#"{"name": "spare"}"#).await.1;
@@ -117,7 +117,7 @@ async fn networks_and_what_is_on_them_outlive_the_daemon() {
     let pruned = daemon.call("POST", "/networks/prune", "").await;
     assert_eq!(pruned, (200, json!({"networks": ["spare"]})), "web has a foreign VTEP");
     let web = daemon.call("GET", "/networks/web", "").await.1;
-    assert_eq!((&web["Id"], &web["MTU"]), (&made["Id"], &json!(1400)));
+    assert_eq!((&web["Id"], &web["MTU"]), (&made["Id"], &json!(1300)));
     assert_eq!(daemon.call("GET", "/networks/web/vteps", "").await.1, json!(["192.0.2.9"]));
     assert_eq!(daemon.call("DELETE", "/networks/web", "").await.0, 204);
     daemon.end().await;
@@ -125,6 +125,28 @@ async fn networks_and_what_is_on_them_outlive_the_daemon() {
     let daemon = Daemon::start(dir.path());
     assert_eq!(daemon.call("GET", "/networks", "").await.1, json!([]));
     assert_eq!(daemon.call("GET", "/status", "").await.1["networks"], 0);
+    daemon.end().await;
+}
+
+/// Other hosts refuse entries that are too long. This host would refuse them at its next start.
+#[tokio::test]
+async fn what_is_too_long_to_be_kept_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(dir.path());
+    let labelled = |name, length| json!({"name": name, "labels": {"a": "x".repeat(length)}});
+    let long = labelled("long", 20_000).to_string();
+    daemon.refused("POST", "/networks", &long, 400, "fewer or shorter labels").await;
+    let short = labelled("short", 15_000).to_string();
+    assert_eq!(daemon.call("POST", "/networks", &short).await.0, 201);
+    let aliases: Vec<String> = (0..400).map(|n| format!("{n:063}")).collect();
+    let service = json!({"name": "web", "networks": ["short"], "aliases": aliases}).to_string();
+    assert_eq!(daemon.call("POST", "/services", &service).await.0, 400);
+    daemon.end().await;
+
+    let daemon = Daemon::start(dir.path());
+    let networks = daemon.call("GET", "/networks", "").await.1;
+    assert_eq!(networks.as_array().unwrap().len(), 1, "{networks}");
+    assert_eq!(daemon.call("GET", "/services", "").await.1, json!([]));
     daemon.end().await;
 }
 
@@ -167,7 +189,7 @@ async fn a_new_key_is_named_before_it_is_used() {
 async fn encrypted_networks_are_so_for_good_and_say_so() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());
-    let encrypted = json!({"name": "red", "options": {"encrypted": ""}, "mtu": 1424});
+    let encrypted = json!({"name": "red", "options": {"encrypted": ""}, "mtu": 1300});
     let red = daemon.call("POST", "/networks", &encrypted.to_string()).await.1;
     assert_eq!(red["Options"], json!({"encrypted": ""}), "as given");
     assert!(red["Id"].as_str().unwrap().ends_with("5ea1"));
@@ -197,7 +219,7 @@ async fn bad_requests_get_a_sentence_and_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());
     daemon.call("POST", "/networks", r#"{"name": "web", "subnets": ["172.31.255.0/24"]}"#).await;
-    let large = " ".repeat(2 << 20);
+    let large = " ".repeat(5 << 20);
     for (method, path, body, status, part) in [
         ("POST", "/networks", "{", 400, "no JSON"),
         ("POST", "/networks", r#"{"name": "x", "foo": 1}"#, 400, "unknown field `foo`"),
@@ -247,8 +269,7 @@ async fn the_socket_is_for_its_group_and_for_one_daemon() {
     drop(first);
     assert!(!path.exists());
 
-    let left = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None).unwrap();
-    left.bind(&socket2::SockAddr::unix(&path).unwrap()).unwrap();
+    mknod(&path, SFlag::S_IFSOCK, stat::Mode::S_IRWXU, 0).unwrap();
     assert!(path.exists(), "left by a daemon that was killed");
     drop(Socket::bind(&path).unwrap());
 
@@ -263,14 +284,14 @@ async fn only_the_host_that_holds_an_endpoint_drains_it() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     let store = Store::open(&options.data_dir).unwrap();
-    let (control, _) = super::life::start(options, store, Handle::current()).unwrap();
+    let (control, _) = super::life::start(options, store).unwrap();
     let [holder, other] = [NodeId([1; 32]), NodeId([2; 32])];
     control.lock().host.remote_nodes.insert(Id([7; 32]), holder);
     for reset in [false, true] {
-        assert_eq!(control.answer_drain(holder, Id([7; 32]), reset), Response::Flows(0));
-        let refused = control.answer_drain(other, Id([7; 32]), reset);
+        assert_eq!(control.drains.answer(holder, Id([7; 32]), reset), Response::Flows(0));
+        let refused = control.drains.answer(other, Id([7; 32]), reset);
         assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
-        assert_eq!(control.answer_drain(other, Id([8; 32]), reset), Response::Flows(0), "unknown");
+        assert_eq!(control.drains.answer(other, Id([8; 32]), reset), Response::Flows(0), "unknown");
     }
 }
 
@@ -280,7 +301,7 @@ async fn services_that_name_one_address_say_which_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     let store = Store::open(&options.data_dir).unwrap();
-    let (control, _) = super::life::start(options, store, Handle::current()).unwrap();
+    let (control, _) = super::life::start(options, store).unwrap();
     let (net, gateway) = ("10.1.0.0/24".parse().unwrap(), "10.1.0.1".parse().unwrap());
     let web = Network {
         id: Id([1; 32]),

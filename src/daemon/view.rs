@@ -3,66 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-
-use super::service;
-use super::state::{Control, State};
+use super::state::{Fault, State};
+use super::{Control, service};
 use crate::api;
 use crate::core::node::TapKind;
-use crate::core::tables::{Allocator, Endpoint, Holder, Network};
+use crate::core::tables::{Endpoint, Holder, Network};
 
 /// A network in the shape of `docker network inspect`.
 pub(super) fn network(control: &Control, state: &State, network: &Network) -> api::Network {
-    let config = network.pools.iter().map(|p| api::IpamConfig {
-        subnet: p.net,
-        ip_range: p.range,
-        gateway: p.gateway,
-    });
-    let local = state.host.tables.endpoints_of(&network.id).filter(|e| e.holder == Holder::Here);
-    let allocator = match network.allocator {
-        Allocator::Vxmesh => "vxmesh",
-        Allocator::Engine => "engine",
-    };
-    api::Network {
-        name: network.name.clone(),
-        id: network.id.to_string(),
-        created: network.created.clone(),
-        scope: "swarm".to_owned(),
-        driver: "vxmesh".to_owned(),
-        enable_ipv6: network.has_ipv6(),
-        ipam: api::Ipam {
-            driver: "default".to_owned(),
-            allocator: allocator.to_owned(),
-            config: config.collect(),
-        },
-        internal: network.internal,
-        vni: network.vni,
-        mtu: state.host.tables.mtu(network),
-        containers: local.map(|e| (e.id.to_string(), container(network, e))).collect(),
-        options: network.options.clone(),
-        labels: network.labels.clone(),
-        peers: peers(control, state, network),
-    }
-}
-
-fn container(network: &Network, endpoint: &Endpoint) -> api::Container {
-    let prefixes = endpoint.prefixes(network);
-    let first = |ipv4: bool| {
-        let found = prefixes.iter().find(|p| p.addr().is_ipv4() == ipv4);
-        found.map(IpNet::to_string).unwrap_or_default()
-    };
-    api::Container {
-        name: endpoint.name.clone(),
-        endpoint_id: endpoint.id.to_string(),
-        mac_address: endpoint.mac,
-        ipv4_address: first(true),
-        ipv6_address: first(false),
-    }
+    api::Network::new(&state.host.tables, network, peers(control, state, network))
 }
 
 /// The hosts with endpoints on a network, by name, then the foreign VTEPs. Only the latter differ
 /// between hosts.
-fn peers(control: &Control, state: &State, network: &Network) -> Vec<api::Peer> {
+fn peers(control: &Control, state: &State, network: &Network) -> Vec<api::NetworkVtep> {
     let mut hosts: BTreeSet<(String, IpAddr)> = BTreeSet::new();
     for endpoint in state.host.tables.endpoints_of(&network.id) {
         hosts.insert(match endpoint.holder {
@@ -71,11 +25,11 @@ fn peers(control: &Control, state: &State, network: &Network) -> Vec<api::Peer> 
         });
     }
     let foreign = state.host.tables.foreign(&network.id).into_iter().map(|ip| (ip.to_string(), ip));
-    hosts.into_iter().chain(foreign).map(|(name, ip)| api::Peer { name, ip }).collect()
+    hosts.into_iter().chain(foreign).map(|(name, ip)| api::NetworkVtep { name, ip }).collect()
 }
 
 /// An endpoint.
-pub(super) fn endpoint(state: &State, endpoint: &Endpoint) -> api::Endpoint {
+pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) -> api::Endpoint {
     let network = state.host.tables.network_of(endpoint);
     let holder = match (endpoint.holder, state.host.attachments.get(&endpoint.id)) {
         (Holder::Here, Some(attachment)) => api::Holder::Local {
@@ -101,16 +55,19 @@ pub(super) fn endpoint(state: &State, endpoint: &Endpoint) -> api::Endpoint {
         service: service::view::membership(state, endpoint),
         default_route: endpoint.default_route,
         container: endpoint.container.clone(),
-        published: endpoint.published.clone(),
-        closed: state.closed_ports(&endpoint.id),
+        published: endpoint.published.iter().cloned().map(Into::into).collect(),
+        closed: control.edge.closed_ports(&endpoint.id),
+        allowed: endpoint.allowed.clone(),
+        origin: state.host.attachments.get(&endpoint.id).and_then(|a| a.origin.clone()),
         holder,
-        warnings: unserved(state, endpoint).cloned().into_iter().collect(),
+        away: false,
+        warnings: unserved(control, state, endpoint).into_iter().collect(),
     }
 }
 
 /// Why names are not served in an endpoint's sandbox, if they are not.
-fn unserved<'a>(state: &'a State, endpoint: &Endpoint) -> Option<&'a String> {
-    state.unserved.get(&state.host.attachments.get(&endpoint.id)?.namespace)
+fn unserved(control: &Control, state: &State, endpoint: &Endpoint) -> Option<String> {
+    control.names.failure(state.host.attachments.get(&endpoint.id)?.namespace)
 }
 
 fn kind(kind: TapKind) -> &'static str {
@@ -122,37 +79,62 @@ fn kind(kind: TapKind) -> &'static str {
     }
 }
 
-/// Sentences about networks that are not carried as they should be.
-pub(super) fn network_problems(state: &State) -> Vec<String> {
+/// Networks that are not carried as they should be.
+pub(super) fn network_problems(state: &State) -> Vec<Fault> {
     let displaced = state.host.tables.displaced().into_iter().map(|(one, other)| {
-        format!(
+        let what = format!(
             "networks {} and {} have the same VNI, {}, so that nothing of {} is carried: remove one of them",
             one.name, other.name, one.vni, one.name
-        )
+        );
+        Fault::of("network", &one.name, what)
     });
-    too_large(state).into_iter().chain(displaced).collect()
+    too_large(state).into_iter().chain(displaced).chain(namesakes(state)).collect()
 }
 
-/// Sentences about networks whose MTU the underlay no longer carries.
-fn too_large(state: &State) -> Vec<String> {
-    let largest = |n: &Network| state.host.tables.underlay().largest_mtu(n.encrypted());
+/// The most pairs of names that `status` lists.
+const NAMED: usize = 10;
+
+/// Names that differ only in case.
+fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
+    let tables = &state.host.tables;
+    let networks = tables.network_namesakes().into_iter().map(|(one, other)| {
+        let what = format!(
+            "networks {one} and {other} have the same name in DNS, which ignores case: create one of them again with another name"
+        );
+        Fault::of("network", other, what)
+    });
+    let endpoints = tables.endpoint_namesakes().into_iter().map(|(network, one, other)| {
+        let network = tables.get_network(&network).map_or("", |network| &network.name);
+        let what = format!(
+            "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that clients of one reach the other: attach one of them again with another name"
+        );
+        Fault::of("endpoint", other, what)
+    });
+    networks.chain(endpoints).take(NAMED)
+}
+
+/// Networks whose MTU the underlay no longer carries.
+fn too_large(state: &State) -> Vec<Fault> {
+    let largest =
+        |n: &Network| state.host.tables.underlay().largest_mtu(n.encrypted(), n.has_ipv6());
     let too_large = state.host.tables.networks().filter(|n| state.host.tables.mtu(n) > largest(n));
     too_large
         .map(|n| {
-            format!(
+            let what = format!(
                 "network {} has an MTU of {}, but the underlay takes {} only: raise the underlay's, or create the network anew",
                 n.name,
                 state.host.tables.mtu(n),
                 largest(n)
-            )
+            );
+            Fault::of("network", &n.name, what)
         })
         .collect()
 }
 
-/// Sentences about endpoints without DNS.
-pub(super) fn without_names(state: &State) -> impl Iterator<Item = String> {
+/// Endpoints without DNS.
+pub(super) fn without_names(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
     state.host.tables.endpoints().filter_map(|e| {
-        let why = unserved(state, e)?;
-        Some(format!("endpoint {}: {why}", e.name))
+        let why = unserved(control, state, e)?;
+        Some(Fault::of("endpoint", &e.name, format!("endpoint {}: {why}", e.name)))
     })
 }

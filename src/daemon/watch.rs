@@ -5,30 +5,44 @@
 //! to the namespace and no process is inside.
 
 use std::collections::BTreeSet;
+use std::io;
 
-use super::state::Control;
+use super::Control;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
-use crate::core::plan::PortId;
 use crate::core::tables::{Endpoint, Holder, Id};
-use crate::host::interface::own_link;
-use crate::host::netlink::Netlink;
 use crate::host::netns;
 
 impl Control {
     /// Releases the endpoints whose sandboxes are gone, and does other regular work.
     pub(super) fn sweep(&self) {
-        self.names.follow_host();
-        self.release_vanished();
+        self.dns.follow_host();
+        if let Err(e) = self.release_vanished() {
+            tracing::debug!("sandboxes cannot be looked for: {e}");
+        }
+        self.open_interfaces();
         self.attach_returned();
-        self.serve_names();
-        self.tend_edge();
+        self.names.serve();
+        self.edge.tend();
         self.check_unheard();
         self.remove_absent();
+        self.follow_clock();
         self.follow_problems();
         self.log_handshakes();
     }
 
-    fn release_vanished(&self) {
+    /// Attaches containers that have started again.
+    fn attach_returned(&self) {
+        for (id, container) in self.followed.away() {
+            let attached = self.followed.find(&id, &container).and_then(|request| match request {
+                Some(request) => self.attach(request, None).and_then(|_| self.followed.forget(&id)),
+                None => Ok(()),
+            });
+            self.followed.set_refused(&id, attached.err());
+        }
+    }
+
+    /// Fails if it cannot be known which sandboxes are gone. Then none counts as gone.
+    fn release_vanished(&self) -> io::Result<()> {
         let attached: Vec<(Id, Attachment)> = {
             let state = self.lock();
             let bound = state
@@ -41,13 +55,18 @@ impl Control {
         for id in self.orphans() {
             self.release(&id, "its network was removed");
         }
-        let missing: Vec<_> = attached.into_iter().filter(|(_, a)| !in_place(a)).collect();
+        let mut missing = Vec::new();
+        for (id, attachment) in attached {
+            if !in_place(&attachment)? {
+                missing.push((id, attachment));
+            }
+        }
         let kept = netns::all_kept();
         if missing.is_empty() && kept.is_empty() {
-            return;
+            return Ok(());
         }
         let held: BTreeSet<NamespaceId> =
-            netns::of_processes().into_iter().map(|(id, _)| id).collect();
+            netns::of_processes()?.into_iter().map(|(id, _)| id).collect();
         let gone = |a: &Attachment| !held.contains(&a.namespace) && !kept.contains(&a.namespace);
         for (id, _) in missing.iter().filter(|(_, a)| gone(a)) {
             self.release(id, "its sandbox is gone");
@@ -55,6 +74,7 @@ impl Control {
         let in_use: BTreeSet<NamespaceId> =
             self.lock().host.attachments.values().map(|a| a.namespace).collect();
         netns::keep_only(|id| in_use.contains(id) && !held.contains(id));
+        Ok(())
     }
 
     /// Endpoints here whose network another host has removed, because it did not see them.
@@ -64,26 +84,6 @@ impl Control {
             |e: &&Endpoint| e.holder == Holder::Here && state.host.tables.network_of(e).is_none();
         let bound = |e: &&Endpoint| state.host.tables.port(&e.id).is_some();
         state.host.tables.endpoints().filter(gone).filter(bound).map(|e| e.id).collect()
-    }
-
-    /// Handles a TAP that the data plane no longer reads. If the interface was deleted, the
-    /// endpoint is released. If it exists, its TAP is opened again: the event may be an old one, of
-    /// an earlier endpoint with this number.
-    pub(super) fn port_gone(&self, port: PortId) {
-        let Some((endpoint, attachment, mtu)) = self.lock().attached_at(port) else { return };
-        if !exists(&attachment, &endpoint) {
-            return self.release(&endpoint.id, "its interface was deleted");
-        }
-        let old = {
-            let mut state = self.lock();
-            if state.host.tables.port(&endpoint.id) != Some(port) {
-                return;
-            }
-            self.unplug(&mut state, &endpoint.id)
-        };
-        drop(old);
-        self.take_up(&endpoint, Some(&attachment), mtu);
-        self.publish(&mut self.lock());
     }
 
     fn release(&self, id: &Id, why: &str) {
@@ -100,20 +100,13 @@ impl Control {
 }
 
 /// Whether a sandbox's path still leads to its namespace.
-fn in_place(attachment: &Attachment) -> bool {
+fn in_place(attachment: &Attachment) -> io::Result<bool> {
     if matches!(attachment.sandbox, Sandbox::Tap(_)) {
-        return true;
+        return Ok(true);
     }
-    let path = netns::path(&attachment.sandbox).ok().flatten();
-    path.is_some_and(|p| netns::id_at(&p).is_ok_and(|id| id == attachment.namespace))
-}
-
-fn exists(attachment: &Attachment, endpoint: &Endpoint) -> bool {
-    let Some(namespace) = netns::of(attachment) else {
-        return false;
-    };
-    // If netlink fails, nothing is known, and nothing is released.
-    namespace
-        .run(|| own_link(&Netlink::open()?, attachment, endpoint))
-        .map_or(true, |link| link.is_some())
+    let Ok(Some(path)) = netns::path(&attachment.sandbox) else { return Ok(false) };
+    match netns::id_at(&path) {
+        Err(e) if netns::is_nowhere(&e) => Ok(false),
+        found => Ok(found? == attachment.namespace),
+    }
 }

@@ -7,14 +7,18 @@
 //! are in one shared page.
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::bpf::{self, Instruction, Kind, NewMap, op};
 
 /// Bytes that may wait, with [`OVERHEAD`] for each frame.
 const LIMIT: i32 = 24 << 20;
 /// Overhead of the kernel for each frame, in bytes.
 const OVERHEAD: i32 = 1024;
+/// The kind of program that a TAP takes.
+const SOCKET_FILTER: Kind = Kind(1, 0);
 
 /// A counter in the shared page. It only rises. Each counter has its own cache line, since two
 /// processors write them.
@@ -46,7 +50,7 @@ impl Budget {
     pub(super) fn attach(tap: RawFd) -> io::Result<Budget> {
         let map = make_map()?;
         let budget = Budget { shared: map_page(&map)? };
-        let program = load(&program(map.as_raw_fd()))?;
+        let program = bpf::load(SOCKET_FILTER, &program(map.as_raw_fd()))?;
         let fd = program.as_raw_fd();
         // SAFETY: TUNSETFILTEREBPF reads one int from the pointer, which outlives the call.
         let result = unsafe { libc::ioctl(tap, libc::TUNSETFILTEREBPF, &raw const fd) };
@@ -79,23 +83,6 @@ impl Drop for Budget {
     }
 }
 
-/// One instruction, as in linux/bpf.h.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Instruction {
-    code: u8,
-    /// Destination in the low, source in the high four bits.
-    registers: u8,
-    offset: i16,
-    value: i32,
-}
-
-const fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instruction {
-    // On big-endian machines the two halves of the byte are swapped.
-    let registers = if cfg!(target_endian = "big") { to << 4 | from } else { from << 4 | to };
-    Instruction { code, registers, offset, value }
-}
-
 /// The program returns 0 to drop a frame, or a number larger than any frame to let it pass.
 fn program(map: RawFd) -> [Instruction; 12] {
     const LOAD_MAP_VALUE: u8 = 2;
@@ -116,22 +103,11 @@ fn program(map: RawFd) -> [Instruction; 12] {
     ]
 }
 
-/// The part of `union bpf_attr` that makes a map.
-#[repr(C)]
-struct NewMap {
-    kind: u32,
-    key_size: u32,
-    value_size: u32,
-    entries: u32,
-    flags: u32,
-}
-
 fn make_map() -> io::Result<OwnedFd> {
-    const MAP_CREATE: libc::c_int = 0;
     const ARRAY: u32 = 2;
     const MMAPABLE: u32 = 1 << 10;
     let value_size = size_of::<Shared>() as u32;
-    bpf(MAP_CREATE, &NewMap { kind: ARRAY, key_size: 4, value_size, entries: 1, flags: MMAPABLE })
+    bpf::make_map(&NewMap { kind: ARRAY, key_size: 4, value_size, entries: 1, flags: MMAPABLE })
 }
 
 fn map_page(map: &OwnedFd) -> io::Result<NonNull<Shared>> {
@@ -144,40 +120,4 @@ fn map_page(map: &OwnedFd) -> io::Result<NonNull<Shared>> {
         Some(page) => Ok(page),
         None => Err(io::Error::last_os_error()),
     }
-}
-
-/// The part of `union bpf_attr` that loads a program.
-#[repr(C)]
-struct NewProgram {
-    kind: u32,
-    count: u32,
-    instructions: u64,
-    license: u64,
-}
-
-fn load(program: &[Instruction]) -> io::Result<OwnedFd> {
-    const PROG_LOAD: libc::c_int = 5;
-    const SOCKET_FILTER: u32 = 1;
-    bpf(
-        PROG_LOAD,
-        &NewProgram {
-            kind: SOCKET_FILTER,
-            count: program.len() as u32,
-            instructions: program.as_ptr() as u64,
-            license: c"Dual MIT/GPL".as_ptr() as u64,
-        },
-    )
-}
-
-/// Calls bpf(2) with a command that returns a descriptor.
-fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
-    // SAFETY: the kernel reads the attributes, and what they point to, within the call, and
-    // takes what lies beyond their length for zero.
-    let fd =
-        unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: a new descriptor that nobody else has. The kernel sets close-on-exec.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }

@@ -121,6 +121,8 @@ counters! {
     flows_evicted,
     /// Flows through virtual IPs that were reset because their backend is gone.
     flows_reset,
+    /// Flows through virtual IPs that have got another backend, because the first one has refused them.
+    flows_moved,
     /// TCP connections to the outside that containers began.
     outside_out_tcp,
     /// UDP flows to the outside that containers began.

@@ -82,7 +82,6 @@ pub(super) struct Forwarder {
     fair: FairShare<(Vni, IpAddr)>,
     /// When the underlay's socket was last empty.
     dry_at: Now,
-    seed: u64,
     counters: Arc<CachePadded<Counters>>,
     /// The packets and bytes read from a TAP in this turn.
     sent: Volume,
@@ -105,7 +104,6 @@ impl Forwarder {
             questions: Vec::new(),
             probes: Vec::new(),
             edge: None,
-            seed,
             fair: FairShare::new(seed),
             dry_at: Now::ZERO,
             counters,
@@ -157,7 +155,7 @@ impl Forwarder {
 
     /// Replaces the socket to the edge process, and returns the old one.
     pub(super) fn set_edge(&mut self, link: Option<Link>) -> Option<Link> {
-        self.switch.forget_edge(self.seed);
+        self.switch.outside.forget_edge();
         self.count_flows();
         std::mem::replace(&mut self.edge, link)
     }
@@ -183,7 +181,7 @@ impl Forwarder {
     /// flow, the worker therefore reads the reports first.
     fn hear_of_client(&mut self, plan: &Plan, now: Now, len: usize) {
         let (_, frame) = self.outbox.read(len);
-        if View::parse(frame).is_ok_and(|view| !self.switch.knows_flow(&view)) {
+        if View::parse(frame).is_ok_and(|view| !self.switch.outside.knows_flow(&view)) {
             // If the edge process is gone, epoll reports it.
             let _ = self.take_reports(plan, now);
         }
@@ -191,8 +189,8 @@ impl Forwarder {
 
     /// Sends the switch's orders to the edge process. Must happen before frames go there.
     fn tell_edge(&mut self) {
-        if self.switch.has_orders() {
-            let orders = self.switch.take_orders();
+        if self.switch.outside.has_orders() {
+            let orders = self.switch.outside.take_orders();
             self.edge.iter_mut().for_each(|link| link.send(&orders));
         }
     }
@@ -219,6 +217,14 @@ impl Forwarder {
                 }
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => break Batch::Dry,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+                    frames += 1;
+                    match tap.cut_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
+                        Ok(true) => {}
+                        Ok(false) => self.counters.dropped(Reason::BadOffload),
+                        Err(_) => break Batch::Gone,
+                    }
+                }
                 Err(_) => break Batch::Gone,
             }
         };
@@ -274,7 +280,7 @@ impl Forwarder {
                 self.outbox.send(plan, now, &out, &[to]);
             }
             Verdict::Tunnel(to) => {
-                let network = self.switch.entered().and_then(|vni| plan.network(vni));
+                let network = self.switch.outside.entered().and_then(|vni| plan.network(vni));
                 let Some(network) = network else { return };
                 let out = OutFrame::new(network, None, len, &view, &offload);
                 self.outbox.send(plan, now, &out, &[to]);
@@ -532,13 +538,14 @@ impl Forwarder {
     }
 
     fn count_flows(&self) {
-        let Stats { active, made, expired, evicted, reset } = self.switch.flow_stats();
+        let Stats { active, made, expired, evicted, reset, moved } = self.switch.flow_stats();
         self.counters.flows_active.set(active);
         self.counters.flows_made.set(made);
         self.counters.flows_expired.set(expired);
         self.counters.flows_evicted.set(evicted);
         self.counters.flows_reset.set(reset);
-        let outside = self.switch.outside_stats();
+        self.counters.flows_moved.set(moved);
+        let outside = self.switch.outside.stats();
         self.counters.outside_out_tcp.set(outside.out_tcp);
         self.counters.outside_out_udp.set(outside.out_udp);
         self.counters.outside_out_refused.set(outside.out_refused);

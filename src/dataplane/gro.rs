@@ -12,7 +12,7 @@ use crate::core::Now;
 use crate::core::plan::PortId;
 use crate::wire::coalesce::{Append, Checksum, GroFlow};
 use crate::wire::frame::View;
-use crate::wire::vnet::Offload;
+use crate::wire::vnet::{Kind, Offload};
 
 /// Most flows that are open at a time.
 const FLOWS: usize = 8;
@@ -77,7 +77,11 @@ impl Gro {
         view: &View,
         mut offload: Offload,
     ) {
-        let checksum = Checksum::of(offload, view).filter(|_| ports.takes_super_frames(port, now));
+        let mut joinable = |kind| ports.takes_super_frames(port, kind, now);
+        let checksum = match Kind::of(view) {
+            Some(kind) if joinable(kind) => Checksum::of(offload, view),
+            _ => None,
+        };
         let same = |o: &Open| o.port == port && o.view.flow() == view.flow();
         if let Some(i) = self.open.iter().position(same) {
             let open = &mut self.open[i];

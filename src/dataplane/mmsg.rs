@@ -32,6 +32,8 @@ pub(super) struct Message<'a> {
     pub(super) size: usize,
     /// The caller's number for the first datagram; the others count up from it.
     pub(super) first: usize,
+    /// Whether datagrams that are too big for the path may leave in fragments.
+    pub(super) fragments: bool,
 }
 
 impl<'a> Message<'a> {
@@ -277,8 +279,24 @@ mod tests {
         let batch = [&[1u8; 100][..], &[2; 100], &[3; 7]].concat();
         let single = [4; 55];
         let messages = [
-            Message { sender: 3, to, ecn: Ecn::Ect0, bytes: &batch, size: 100, first: 0 },
-            Message { sender: 3, to, ecn: Ecn::NotEct, bytes: &single, size: 55, first: 3 },
+            Message {
+                sender: 3,
+                to,
+                ecn: Ecn::Ect0,
+                bytes: &batch,
+                size: 100,
+                first: 0,
+                fragments: false,
+            },
+            Message {
+                sender: 3,
+                to,
+                ecn: Ecn::NotEct,
+                bytes: &single,
+                size: 55,
+                first: 3,
+                fragments: false,
+            },
         ];
         let from = underlay.senders[3].local_addr().unwrap().as_socket().unwrap();
         assert_eq!(send(&underlay.senders[3], &messages).unwrap(), 2);
@@ -317,7 +335,8 @@ mod tests {
     #[test]
     fn a_message_falls_apart_into_its_datagrams() {
         let (to, ecn) = ("127.0.0.1:1".parse().unwrap(), Ecn::NotEct);
-        let message = Message { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5 };
+        let message =
+            Message { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5, fragments: false };
         assert_eq!(message.datagrams(), 2);
         let alone: Vec<_> = message.alone().map(|m| (m.first, m.bytes.len())).collect();
         assert_eq!(alone, [(5, 28), (6, 11)]);

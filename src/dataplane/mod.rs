@@ -12,18 +12,21 @@
 //! | budget | how many bytes a container can have waiting in its TAP |
 //! | udp | the underlay's sockets and their options |
 //! | mmsg | recvmmsg with UDP_GRO, sendmmsg with UDP_SEGMENT |
+//! | answer | what the worker answers, and who may wait for that |
 //! | worker, busy_poll | the thread: epoll, turns, commands and events |
 //! | forwarder | reads a batch, asks the switch, writes the frames |
 //! | layout | how many datagrams the kernel has joined |
 //! | flows | the age of flows that the next daemon takes over |
 //! | outbox | frames for other hosts: memory, queue, messages |
 //! | datagrams | the frames encapsulated, plain or sealed |
-//! | sender, paths | sends messages, and remembers which ones the kernel refused |
+//! | sender, gso_paths | sends messages, and remembers which ones the kernel refused |
 //! | ports, gro | frames for TAPs: coalescing, checksums, fallbacks |
 //! | stalls | which containers take long to receive |
 //! | [`edge`] | the socket to the edge process |
 //! | peers, [`counters`] | traffic by VTEP, traffic in total, dropped frames |
 
+mod answer;
+pub(crate) mod bpf;
 mod budget;
 mod busy_poll;
 pub mod counters;
@@ -32,12 +35,12 @@ pub mod edge;
 mod flows;
 mod forwarder;
 mod gro;
+mod gso_paths;
 mod layout;
 mod mmsg;
 pub mod monitor;
 mod outbox;
 mod packet;
-mod paths;
 mod peers;
 mod ports;
 mod sender;
@@ -46,7 +49,9 @@ pub mod tap;
 mod udp;
 mod worker;
 
+pub use answer::{Answer, NoWaiting};
 pub use udp::never_fragment;
+pub use worker::Event;
 
 use std::io;
 use std::net::IpAddr;
@@ -64,13 +69,12 @@ use zeroize::Zeroizing;
 use crate::core::Now;
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{self, Seal};
-use crate::core::switch::Refusal;
 use crate::core::traffic::Traffic;
 use counters::{Counters, Snapshot};
 use datagrams::Datagrams;
 use forwarder::Forwarder;
+use gso_paths::{GsoPaths, GsoTrouble};
 use outbox::Outbox;
-use paths::{Paths, Report};
 use sender::Sender;
 use tap::Tap;
 use udp::Underlay;
@@ -99,21 +103,6 @@ pub struct Config {
     /// The flows that the previous daemon saved with [`Dataplane::save_flows`]; empty if there was
     /// none.
     pub flows: Vec<u8>,
-}
-
-/// News from the worker for the daemon.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The port's interface is gone: somebody deleted it or its namespace. The worker no longer
-    /// reads it.
-    PortGone(PortId),
-    /// The container at this port receives slowly, and delays the others.
-    PortSlow(PortId),
-    /// The edge process has ended.
-    EdgeGone,
-    /// A container's packets to the outside are dropped. At most one event for each container and
-    /// reason every ten seconds.
-    Refused(Refusal),
 }
 
 /// An offload of the underlay, and whether it is in use.
@@ -150,7 +139,7 @@ pub struct Dataplane {
     seed: u64,
     receiver: ArcSwap<Socket>,
     no_gso: Option<String>,
-    gso_refused: Report,
+    gso_refused: GsoTrouble,
     no_gro: Option<String>,
     restored: (usize, bool),
 }
@@ -170,13 +159,13 @@ impl Dataplane {
             Underlay::bind(config.vtep, config.port, config.seed)?;
         let receiver = Arc::new(receiver);
         let counters = Arc::new(CachePadded::new(Counters::default()));
-        let gso_refused = Report::default();
+        let gso_refused = GsoTrouble::default();
         let poll = mio::Poll::new()?;
         let waker = mio::Waker::new(poll.registry(), worker::COMMANDS)?;
         let (commands, orders) = channel::bounded(COMMANDS);
         let (events, heard) = mpsc::channel(EVENTS);
 
-        let paths = Paths::new(config.no_udp_gso.is_some(), gso_refused.clone());
+        let paths = GsoPaths::new(config.no_udp_gso.is_some(), gso_refused.clone());
         let sender = Sender::new(senders, receiver.clone(), config.port, paths, counters.clone());
         let seal = Seal::new(Now::ZERO, LANE, config.offer, config.generation, *config.secret);
         let outbox = Outbox::new(sender, Datagrams::new(seal), config.seed);
@@ -225,10 +214,12 @@ impl Dataplane {
     /// because the kernel first delivers the frames in progress. Hold no lock then.
     #[must_use = "closing the TAP may take seconds: decide where"]
     pub fn remove_port(&self, id: PortId) -> Option<Tap> {
-        let (done, removed) = channel::bounded(1);
-        self.command(Command::Remove(id, done));
-        // An error means that the worker has ended and closed all TAPs.
-        removed.recv().ok().flatten()
+        self.begin_removal(id).wait()
+    }
+
+    /// As [`Dataplane::remove_port`], without waiting for the TAP. From now on, another TAP can have the number.
+    pub fn begin_removal(&self, id: PortId) -> Answer<Option<Tap>> {
+        self.ask(|done| Command::Remove(id, done))
     }
 
     /// Sets the other hosts. The worker keeps encrypted sessions with those that are wanted.
@@ -278,27 +269,18 @@ impl Dataplane {
     }
 
     /// The state of all sessions with other hosts. Waits for the worker.
-    pub fn sessions(&self) -> Vec<seal::Report> {
-        let (tell, told) = channel::bounded(1);
-        self.command(Command::Sessions(tell));
-        // An error means that the worker has ended, and with it all sessions.
-        told.recv().unwrap_or_default()
+    pub fn sessions(&self) -> Vec<seal::SessionReport> {
+        self.ask(Command::Sessions).wait()
     }
 
     /// The datagrams exchanged with each VTEP. Waits for the worker.
     pub fn peer_traffic(&self) -> Vec<(IpAddr, Traffic)> {
-        let (tell, told) = channel::bounded(1);
-        self.command(Command::PeerTraffic(tell));
-        // An error means that the worker has ended.
-        told.recv().unwrap_or_default()
+        self.ask(Command::PeerTraffic).wait()
     }
 
     /// The number of open flows through virtual IPs to these backends. Waits for the worker.
     pub fn flows(&self, vni: Vni, backends: &[IpAddr]) -> u64 {
-        let (tell, told) = channel::bounded(1);
-        self.command(Command::Flows(vni, backends.to_vec(), tell));
-        // An error means that the worker has ended, and with it all flows.
-        told.recv().unwrap_or_default()
+        self.ask(|tell| Command::Flows(vni, backends.to_vec(), tell)).wait()
     }
 
     /// Ends all flows to these backends. Both ends of each TCP connection get a reset. Does not
@@ -310,10 +292,14 @@ impl Dataplane {
     /// Serializes all flows through virtual IPs, for [`Config::flows`] of the next daemon. Waits
     /// for the worker. The flows go on here too.
     pub fn save_flows(&self) -> Vec<u8> {
-        let (tell, told) = channel::bounded(1);
-        self.command(Command::SaveFlows(tell));
-        let flows = told.recv().unwrap_or_default();
-        flows::dated(&flows, SystemTime::now())
+        flows::dated(&self.ask(Command::SaveFlows).wait(), SystemTime::now())
+    }
+
+    /// Ends the worker. Returns its flows as [`Dataplane::save_flows`] does, and all TAPs. If the worker went on,
+    /// the next daemon would not know the connections that begin meanwhile.
+    pub fn end(&self) -> worker::Left {
+        let (flows, taps) = self.ask(Command::End).wait();
+        (flows::dated(&flows, SystemTime::now()), taps)
     }
 
     /// How many flows of [`Config::flows`] were taken over, and whether all could be read.
@@ -351,6 +337,12 @@ impl Dataplane {
             state("udp-gso", self.no_gso.as_ref(), refused),
             state("udp-gro", self.no_gro.as_ref(), None),
         ]
+    }
+
+    fn ask<T>(&self, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
+        let (tell, told) = channel::bounded(1);
+        self.command(question(tell));
+        Answer(told)
     }
 
     fn command(&self, command: Command) {

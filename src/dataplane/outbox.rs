@@ -29,7 +29,7 @@ use crate::core::seal::Route;
 use crate::core::switch::Encap;
 use crate::core::traffic::Volume;
 use crate::wire::ecn::Ecn;
-use crate::wire::frame::{View, protocol};
+use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
 use crate::wire::gso::Split;
 use crate::wire::sealed;
 use crate::wire::vnet::{self, Gso, Offload};
@@ -103,6 +103,7 @@ struct GsoBatch {
     head: Range<usize>,
     view: View,
     port: Option<PortId>,
+    fragments: bool,
 }
 
 /// A frame in the outbox's memory.
@@ -117,6 +118,7 @@ struct Queued {
     step: usize,
     frame: Range<usize>,
     port: Option<PortId>,
+    fragments: bool,
 }
 
 /// A datagram that is ready to leave.
@@ -209,6 +211,7 @@ impl Outbox {
                 step: 0,
                 frame: frame.clone(),
                 port,
+                fragments: needs_fragments(view, len),
             });
         }
     }
@@ -248,6 +251,7 @@ impl Outbox {
                 bytes: self.datagrams.bytes(bytes),
                 size,
                 first: at,
+                fragments: self.queue[first.queued].fragments,
             });
             at = last + 1;
         }
@@ -321,14 +325,17 @@ impl Outbox {
         let (sender, to) = way(&self.sender, route, sender_of(hash, view), vtep);
         let ecn = Ecn::from_tos(view.tos);
         let head = start..start + split.segment_len();
-        Ok(GsoBatch { hash, tunnel, sender, to, ecn, bytes: range, size, head, view: *view, port })
+        let (bytes, view, fragments) = (range, *view, needs_fragments(view, head.len()));
+        Ok(GsoBatch { hash, tunnel, sender, to, ecn, bytes, size, head, view, port, fragments })
     }
 
     /// Sends the GSO batches, sorted by socket and flow.
     fn send_gso_batches(&mut self, now: Now) {
         self.gso_batches.sort_by_key(|t| (t.sender, t.hash, t.tunnel.vtep));
         let mut messages = Vec::with_capacity(self.gso_batches.len());
-        for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, .. } in &self.gso_batches {
+        for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, fragments, .. } in
+            &self.gso_batches
+        {
             let volume = Volume::new(bytes.len().div_ceil(size), bytes.len());
             self.peers.count_sent(tunnel.vtep, volume);
             let most = self.sender.most(to.ip(), size, now) * size;
@@ -336,7 +343,7 @@ impl Outbox {
                 // Each datagram's number is its offset in `Datagrams`, so `bytes.contains` finds
                 // its super-frame below.
                 let bytes = self.datagrams.bytes(first..bytes.end.min(first + most));
-                messages.push(Message { sender, to, ecn, bytes, size, first });
+                messages.push(Message { sender, to, ecn, bytes, size, first, fragments });
             }
         }
         let refused = self.sender.send(now, &messages);
@@ -425,6 +432,12 @@ fn inner_mtu(sender: &mut Sender, to: IpAddr, encap: Encap, now: Now) -> Option<
 
 fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<TooBig> {
     Some(TooBig { port: port?, frame, mtu: mtu? })
+}
+
+/// Whether a frame of `len` bytes must reach every host, also over a path that is too narrow for it:
+/// IPv6 has no smaller packets (RFC 8200 section 5).
+fn needs_fragments(view: &View, len: usize) -> bool {
+    view.net == Net::V6 && len <= View::L3 + usize::from(SMALLEST_MTU_V6)
 }
 
 /// The sending socket of a flow with this hash. TCP flows spread over all source ports, because

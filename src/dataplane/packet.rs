@@ -4,21 +4,71 @@
 //! a packet socket that passes super-frames with virtio headers, as a TAP's descriptor does. The kernel's own IP stack
 //! is at the interface, too: [`Netlink::isolate`](crate::host::netlink::Netlink::isolate) keeps the machine away from
 //! it.
+//!
+//! The kernel takes long datagrams from a monitor (UFO), but cannot write a virtio header for them. A read fails with
+//! EINVAL, and loses the datagram. The daemon therefore peeks before each read, and reads such a datagram without a header.
 
-use std::fs::File;
-use std::io;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, Read};
+use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 use super::udp::set;
+use crate::wire::frame::{SMALLEST_MTU_V6, View};
+use crate::wire::{ufo, vnet};
 
 /// Bytes that may wait for the worker, with the kernel's own overhead.
 const RECEIVE_BUFFER: libc::c_int = 8 << 20;
+/// The longest frame: Ethernet, the header of IPv6, and its longest payload.
+const LONGEST: usize = View::L3 + 40 + 65_535;
+
+/// The daemon's end of a machine's TAP.
+#[derive(Debug)]
+pub(super) struct Interface {
+    pub(super) socket: Socket,
+    /// The unread fragments of one datagram.
+    fragments: RefCell<VecDeque<Vec<u8>>>,
+}
+
+impl From<OwnedFd> for Interface {
+    fn from(socket: OwnedFd) -> Interface {
+        Interface { socket: socket.into(), fragments: RefCell::default() }
+    }
+}
+
+impl Interface {
+    /// Reads a virtio header and a frame. After `InvalidInput`, call [`Interface::cut_datagram`].
+    pub(super) fn read(&self, slot: &mut [u8]) -> io::Result<usize> {
+        if let Some(fragment) = self.fragments.borrow_mut().pop_front() {
+            let (header, frame) = slot.split_at_mut(vnet::LEN);
+            header.fill(0);
+            return Ok(vnet::LEN + fragment.as_slice().read(frame)?);
+        }
+        self.socket.peek(&mut [MaybeUninit::uninit(); vnet::LEN])?;
+        (&self.socket).read(slot)
+    }
+
+    /// Takes the next frame, and keeps its fragments for the next reads. Returns `false` if the frame cannot be cut.
+    pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
+        let mut frame = vec![0; LONGEST];
+        set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 0)?;
+        let length = (&self.socket).read(&mut frame);
+        set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+        // The size that the machine has chosen for the path is lost with the header.
+        let mtu = mtu.min(SMALLEST_MTU_V6);
+        let id = getrandom::u32().map_err(io::Error::other)?;
+        let Some(fragments) = ufo::cut(&mut frame[..length?], mtu, id) else { return Ok(false) };
+        self.fragments.replace(fragments.into());
+        Ok(true)
+    }
+}
 
 /// Opens a packet socket on an interface of the calling thread's namespace.
-pub(super) fn open(name: &str) -> io::Result<File> {
+pub(super) fn open(name: &str) -> io::Result<Interface> {
     let index = if_nametoindex(name)?;
     // With protocol 0, nothing arrives before the socket is bound.
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
@@ -28,7 +78,7 @@ pub(super) fn open(name: &str) -> io::Result<File> {
     set(&socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)?;
     set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, RECEIVE_BUFFER)?;
     socket.bind(&everything_at(index)?)?;
-    Ok(File::from(OwnedFd::from(socket)))
+    Ok(Interface::from(OwnedFd::from(socket)))
 }
 
 /// The address of all frames at an interface.

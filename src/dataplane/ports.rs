@@ -8,7 +8,7 @@ use std::time::Instant;
 use crossbeam::utils::CachePadded;
 
 use super::counters::Counters;
-use super::paths::RETRY;
+use super::gso_paths::RETRY;
 use super::stalls::{Stalls, Stopwatch};
 use super::tap::{self, Tap};
 use crate::core::Now;
@@ -23,9 +23,35 @@ use crate::wire::vnet::{self, Gso, Offload};
 /// One TAP.
 struct Port {
     tap: Tap,
-    /// The kernel refused a super-frame. Until this time, super-frames are split in software.
-    whole_until: Option<Now>,
+    refused: Refused,
     stalls: Stalls,
+}
+
+/// The kinds of super-frames that the kernel has refused, such as UDP before Linux 6.2. Software splits such frames
+/// until the given time.
+#[derive(Default)]
+struct Refused {
+    tcp: Option<Now>,
+    udp: Option<Now>,
+}
+
+impl Refused {
+    fn note(&mut self, kind: vnet::Kind, now: Now) {
+        *self.until(kind) = Some(now + RETRY);
+    }
+
+    fn has(&mut self, kind: vnet::Kind, now: Now) -> bool {
+        let until = self.until(kind);
+        *until = until.filter(|until| *until > now);
+        until.is_some()
+    }
+
+    fn until(&mut self, kind: vnet::Kind) -> &mut Option<Now> {
+        match kind {
+            vnet::Kind::Tcp => &mut self.tcp,
+            vnet::Kind::Udp => &mut self.udp,
+        }
+    }
 }
 
 /// All TAPs, by number.
@@ -48,12 +74,18 @@ impl Ports {
             self.ports.resize_with(slot + 1, || None);
         }
         let stalls = Stalls::new(Instant::now());
-        self.ports[slot] = Some(Port { tap, whole_until: None, stalls });
+        self.ports[slot] = Some(Port { tap, refused: Refused::default(), stalls });
     }
 
     /// Removes a TAP, and returns it.
     pub(super) fn remove(&mut self, id: PortId) -> Option<Tap> {
         self.ports.get_mut(id.0 as usize)?.take().map(|port| port.tap)
+    }
+
+    /// Removes all TAPs.
+    pub(super) fn take_all(&mut self) -> Vec<(PortId, Tap)> {
+        let ports = std::mem::take(&mut self.ports).into_iter().zip(0..);
+        ports.filter_map(|(port, id)| Some((PortId(id), port?.tap))).collect()
     }
 
     /// The TAP of this number.
@@ -77,9 +109,9 @@ impl Ports {
         }
     }
 
-    /// Whether frames for this TAP should be joined.
-    pub(super) fn takes_super_frames(&mut self, id: PortId, now: Now) -> bool {
-        self.get_mut(id).is_some_and(|port| port.takes_super_frames(now))
+    /// Whether frames of this kind should be joined for this TAP.
+    pub(super) fn takes_super_frames(&mut self, id: PortId, kind: vnet::Kind, now: Now) -> bool {
+        self.get_mut(id).is_some_and(|port| port.takes_super_frames(kind, now))
     }
 
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
@@ -143,9 +175,14 @@ impl Ports {
 }
 
 impl Port {
-    fn takes_super_frames(&mut self, now: Now) -> bool {
-        self.whole_until = self.whole_until.filter(|until| *until > now);
-        self.tap.kind() != TapKind::Plain && self.whole_until.is_none()
+    fn takes_super_frames(&mut self, kind: vnet::Kind, now: Now) -> bool {
+        match self.tap.kind() {
+            TapKind::Plain => false,
+            // The kernel handles 64 frames of a slow container without interruption. A UDP
+            // super-frame would count as one, and take it as long as 64.
+            TapKind::Threaded if kind == vnet::Kind::Udp => false,
+            _ => !self.refused.has(kind, now),
+        }
     }
 
     /// Returns `false` if the TAP does not take this super-frame.
@@ -157,17 +194,15 @@ impl Port {
         view: &View,
         offload: &Offload,
     ) -> bool {
-        // The kernel handles 64 frames of a slow container without interruption. A UDP
-        // super-frame would count as one, and take it as long as 64.
-        let udp = offload.gso.is_some_and(|gso| gso.kind == vnet::Kind::Udp);
-        if !self.takes_super_frames(now) || (udp && self.tap.kind() == TapKind::Threaded) {
+        let Some(kind) = offload.gso.map(|gso| gso.kind) else { return false };
+        if !self.takes_super_frames(kind, now) {
             return false;
         }
         let bytes = frame.iter().map(|s| s.len()).sum();
         match self.put(&offload.header(view).to_bytes(), frame) {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
                 counters.tap_gso_refused.add(1);
-                self.whole_until = Some(now + RETRY);
+                self.refused.note(kind, now);
                 return false;
             }
             result => {
@@ -213,5 +248,21 @@ fn count(counters: &Counters, bytes: usize, result: &io::Result<()>) {
             counters.tap_write_bytes.add(bytes);
         }
         Err(_) => counters.dropped(Reason::TapRefused),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_kind_of_super_frames_leaves_the_other_alone() {
+        let (start, mut refused) = (Now::ZERO + RETRY, Refused::default());
+        refused.note(vnet::Kind::Udp, start);
+        assert!(refused.has(vnet::Kind::Udp, start + RETRY / 2));
+        assert!(!refused.has(vnet::Kind::Tcp, start));
+        refused.note(vnet::Kind::Tcp, start + RETRY / 2);
+        assert!(!refused.has(vnet::Kind::Udp, start + RETRY));
+        assert!(refused.has(vnet::Kind::Tcp, start + RETRY));
     }
 }

@@ -8,8 +8,8 @@ use crossbeam::utils::CachePadded;
 use socket2::Socket;
 
 use super::counters::Counters;
+use super::gso_paths::GsoPaths;
 use super::mmsg::{self, Message};
-use super::paths::Paths;
 use super::udp::{self, VXLAN_PORT};
 use crate::core::Now;
 use crate::core::drops::Reason;
@@ -36,7 +36,7 @@ pub(super) struct Sender {
     /// The socket at the VXLAN port.
     receiver: Arc<Socket>,
     port: u16,
-    paths: Paths,
+    paths: GsoPaths,
     counters: Arc<CachePadded<Counters>>,
 }
 
@@ -45,7 +45,7 @@ impl Sender {
         sockets: Vec<Socket>,
         receiver: Arc<Socket>,
         port: u16,
-        paths: Paths,
+        paths: GsoPaths,
         counters: Arc<CachePadded<Counters>>,
     ) -> Sender {
         Sender { sockets, receiver, port, paths, counters }
@@ -63,7 +63,7 @@ impl Sender {
     /// Sends a datagram from the VXLAN port.
     pub(super) fn send_one(&mut self, now: Now, to: SocketAddr, bytes: &[u8]) {
         let (sender, ecn, size) = (VXLAN_PORT, Ecn::NotEct, bytes.len().max(1));
-        self.send(now, &[Message { sender, to, ecn, bytes, size, first: 0 }]);
+        self.send(now, &[Message { sender, to, ecn, bytes, size, first: 0, fragments: false }]);
     }
 
     /// The VTEP's address and port.
@@ -138,10 +138,26 @@ impl Sender {
             return self.send_alone(now, message, error, outcome);
         }
         let reason = reason(error);
+        if reason == Reason::TooBig && message.fragments && self.send_in_fragments(message) {
+            return;
+        }
         self.counters.dropped_many(reason, message.datagrams());
         if reason == Reason::TooBig {
             outcome.too_big.extend(message.first..message.first + message.datagrams());
         }
+    }
+
+    /// Lets the kernel cut a datagram into fragments. `false` if it refuses.
+    fn send_in_fragments(&self, message: &Message<'_>) -> bool {
+        let (socket, ip) = (self.socket(message.sender), message.to.ip());
+        let sent = udp::fragment(socket, ip, true)
+            .and_then(|()| mmsg::send(socket, std::slice::from_ref(message)));
+        // The kernel has taken the same options before.
+        let _ = udp::fragment(socket, ip, false);
+        if sent.is_ok() {
+            self.count(message);
+        }
+        sent.is_ok()
     }
 
     /// Sends the datagrams of a refused message one by one. UDP_SEGMENT may fail for a single
@@ -194,21 +210,21 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::dataplane::paths::Report;
+    use crate::dataplane::gso_paths::GsoTrouble;
     use crate::dataplane::udp::{self, Underlay};
 
     struct Lab {
         sender: Sender,
         receiver: Arc<Socket>,
-        report: Report,
+        report: GsoTrouble,
         counters: Arc<CachePadded<Counters>>,
     }
 
     fn lab() -> Lab {
         let underlay = Underlay::bind([127, 0, 0, 1].into(), 0, 6).unwrap();
-        let (report, counters) = (Report::default(), Arc::default());
+        let (report, counters) = (GsoTrouble::default(), Arc::default());
         let receiver = Arc::new(underlay.receiver);
-        let paths = Paths::new(false, report.clone());
+        let paths = GsoPaths::new(false, report.clone());
         let senders = underlay.senders;
         let sender = Sender::new(senders, receiver.clone(), 0, paths, Arc::clone(&counters));
         Lab { sender, receiver, report, counters }
@@ -217,7 +233,8 @@ mod tests {
     /// Sends three datagrams of 100 bytes as one message.
     fn send(lab: &mut Lab, to: SocketAddr) -> Vec<usize> {
         let (sender, ecn) = (0, Ecn::NotEct);
-        let message = Message { sender, to, ecn, bytes: &[7; 300], size: 100, first: 0 };
+        let bytes = &[7; 300];
+        let message = Message { sender, to, ecn, bytes, size: 100, first: 0, fragments: false };
         lab.sender.send(Duration::ZERO, &[message])
     }
 

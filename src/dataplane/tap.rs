@@ -6,7 +6,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -30,6 +30,7 @@ pub struct Tap {
 enum Device {
     Fast(File),
     Plain(tun_tap::Iface),
+    Machine(Box<packet::Interface>),
 }
 
 /// The libc crate lacks this constant.
@@ -64,12 +65,15 @@ impl Tap {
                 open_fast(name, kind).map(|(file, lack)| (Device::Fast(file), lack))
             }
             TapKind::Plain => open_plain(name).map(|iface| (Device::Plain(iface), None)),
-            TapKind::Machine => packet::open(name).map(|file| (Device::Fast(file), None)),
+            TapKind::Machine => {
+                packet::open(name).map(|end| (Device::Machine(Box::new(end)), None))
+            }
         };
         let (device, lack) = opened.map_err(|e| explain(name, kind, &e))?;
         if kind == TapKind::Machine {
             return Ok((Tap { kind, device, budget: None, guest: None }, lack)); // the socket's buffer has a limit in bytes
         }
+        give(&device, None).map_err(|e| explain(name, kind, &e))?;
         let budget = Budget::attach(device.as_raw_fd());
         let unbounded = budget.as_ref().err().map(|e| {
             format!("the kernel takes no BPF program that bounds its queue in bytes ({e}): the queue is shorter instead")
@@ -77,9 +81,28 @@ impl Tap {
         Ok((Tap { kind, device, budget: budget.ok(), guest: None }, lack.or(unbounded)))
     }
 
-    /// Makes a TAP that a virtual machine's monitor can open by its name, and that stays until it is deleted.
-    pub fn make_for_machine(name: &str) -> io::Result<()> {
-        let made = open_with_header(name, 0).and_then(|file| {
+    /// Goes on with a TAP that another process had open. `None` for a plain one, which the tun-tap crate only opens by its
+    /// name.
+    pub fn resume(file: OwnedFd, kind: TapKind) -> Option<Tap> {
+        let device = match kind {
+            TapKind::Fast | TapKind::Threaded => Device::Fast(file.into()),
+            TapKind::Machine => Device::Machine(Box::new(file.into())),
+            TapKind::Plain => return None,
+        };
+        let budget = match kind {
+            TapKind::Machine => None,
+            _ => Budget::attach(device.as_raw_fd()).ok(),
+        };
+        Some(Tap { kind, device, budget, guest: None })
+    }
+
+    /// Makes a TAP that a virtual machine's monitor can open by its name, and that stays until it is deleted. Other
+    /// users than `owner`, or else the daemon's, need CAP_NET_ADMIN to open the TAP. The kernel refuses a monitor that
+    /// differs from `multi_queue`.
+    pub fn make_for_machine(name: &str, owner: Option<u32>, multi_queue: bool) -> io::Result<()> {
+        let flags = if multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
+        let made = open_with_header(name, flags).and_then(|file| {
+            give(&file, owner)?;
             // SAFETY: TUNSETPERSIST takes its argument by value; the descriptor is open.
             check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, 1 as libc::c_ulong) })
         });
@@ -126,12 +149,13 @@ impl Tap {
 
     /// Reads one frame, and returns its length. The first [`Tap::HEADROOM`] bytes of `slot` get the
     /// virtio header, and the frame follows. A plain TAP has no such header, so the bytes are zero,
-    /// which means that no offload is left to do. Returns `WouldBlock` if there is no frame. Any
-    /// other error means that the device is gone.
+    /// which means that no offload is left to do. Returns `WouldBlock` if there is no frame, and
+    /// `InvalidInput` if the frame needs [`Tap::cut_datagram`]. Any other error means that the device is gone.
     pub(super) fn read(&self, slot: &mut [u8]) -> io::Result<usize> {
         match &self.device {
-            Device::Fast(file) => {
-                let length = (&*file).read(slot)?.saturating_sub(Tap::HEADROOM);
+            Device::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
+            Device::Machine(end) => {
+                let length = end.read(slot)?.saturating_sub(Tap::HEADROOM);
                 if let (Some(guest), Some((header, frame))) =
                     (&self.guest, slot.split_first_chunk_mut())
                 {
@@ -144,6 +168,16 @@ impl Tap {
                 header.fill(0);
                 iface.recv(frame)
             }
+        }
+    }
+
+    /// Cuts a virtual machine's long datagram into fragments, which the next reads return. Returns `false` if the frame
+    /// is dropped. An error means that the device is gone.
+    #[cold]
+    pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
+        match &self.device {
+            Device::Machine(end) => end.cut_datagram(mtu),
+            _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
@@ -168,6 +202,7 @@ impl Tap {
     fn put(&self, header_and_frame: &[IoSlice<'_>]) -> io::Result<()> {
         match &self.device {
             Device::Fast(file) => (&*file).write_vectored(header_and_frame)?,
+            Device::Machine(end) => end.socket.send_vectored(header_and_frame)?,
             Device::Plain(iface) => match header_and_frame {
                 [_, frame] => iface.send(frame)?,
                 [_, pieces @ ..] => iface.send(&concat(pieces))?,
@@ -184,10 +219,18 @@ impl AsRawFd for Tap {
     }
 }
 
+impl AsFd for Tap {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        // SAFETY: the descriptor is open for as long as the TAP is borrowed.
+        unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }
+    }
+}
+
 impl AsRawFd for Device {
     fn as_raw_fd(&self) -> RawFd {
         match self {
             Device::Fast(file) => file.as_raw_fd(),
+            Device::Machine(end) => end.socket.as_raw_fd(),
             Device::Plain(iface) => iface.as_raw_fd(),
         }
     }
@@ -258,6 +301,14 @@ fn attach(file: &File, name: &str, more: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
+/// Gives the device to a user, or else to the daemon's. Without an owner, any user can open a persistent TAP by its
+/// name while the daemon is away.
+fn give(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
+    let user = libc::c_ulong::from(owner.unwrap_or(nix::unistd::geteuid().as_raw()));
+    // SAFETY: TUNSETOWNER takes its argument by value; the descriptor is open.
+    check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOWNER, user) })
+}
+
 /// Turns on all offloads that the kernel has, and returns a sentence about missing ones. The
 /// setting belongs to the device, so each open must repeat it.
 fn offload(file: &File) -> io::Result<Option<String>> {
@@ -290,6 +341,9 @@ fn explain(name: &str, kind: TapKind, error: &io::Error) -> io::Error {
             "; load the tun module or give the sandbox /dev/net/tun"
         }
         Some(libc::EPERM | libc::EACCES) => "; CAP_NET_ADMIN and access to /dev/net/tun are needed",
+        Some(libc::EINVAL) if kind == TapKind::Machine => {
+            "; the interface may be no TAP, or made with --multi-queue"
+        }
         Some(libc::EINVAL) => "; an interface of this name and another kind may exist",
         Some(libc::EBUSY) => "; another program has it open",
         _ => "",

@@ -26,6 +26,9 @@ const BUFFER: libc::c_int = 16 << 20;
 /// Returns when the last read datagram arrived. The libc crate lacks this constant.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
+/// Accepts datagrams over IPv6 without a checksum. The libc crate lacks this constant.
+const UDP_NO_CHECK6_RX: libc::c_int = 102;
+
 /// All sockets of one VTEP.
 #[derive(Debug)]
 pub(super) struct Underlay {
@@ -50,6 +53,10 @@ impl Underlay {
             IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
         };
         set(&receiver, level, option, 1)?;
+        if vtep.is_ipv6() {
+            // RFC 7348 section 5 tells senders to leave the checksum out. The inner packet has its own.
+            set(&receiver, libc::IPPROTO_UDP, UDP_NO_CHECK6_RX, 1)?;
+        }
         let no_gro = set(&receiver, libc::SOL_UDP, libc::UDP_GRO, 1)
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
@@ -160,14 +167,23 @@ fn sender(socket: Socket, vtep: IpAddr) -> io::Result<Socket> {
 /// Sets the options of a socket that sends VXLAN.
 fn set_sending(socket: &Socket, vtep: IpAddr) -> io::Result<()> {
     set_buffer(socket, libc::SO_SNDBUFFORCE, libc::SO_SNDBUF);
-    // The outer packet is never fragmented. If it is too big, the container gets an ICMP error
-    // instead.
-    match vtep {
-        IpAddr::V4(_) => set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO),
+    fragment(socket, vtep, false)
+}
+
+/// Lets the kernel cut datagrams that are too big for the path into fragments, or refuse them. Refused
+/// ones are the rule: the container gets an ICMP error. IPv6 has a smallest packet size, below which no
+/// error helps. `ip` must be of the socket's family.
+pub(super) fn fragment(socket: &Socket, ip: IpAddr, may: bool) -> io::Result<()> {
+    let choose = |yes, no| if may { yes } else { no };
+    match ip {
+        IpAddr::V4(_) => {
+            let discover = choose(libc::IP_PMTUDISC_WANT, libc::IP_PMTUDISC_DO);
+            set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, discover)
+        }
         IpAddr::V6(_) => {
-            let discover = libc::IPV6_PMTUDISC_DO;
+            let discover = choose(libc::IPV6_PMTUDISC_WANT, libc::IPV6_PMTUDISC_DO);
             set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, discover)?;
-            set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, 1)
+            set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, choose(0, 1))
         }
     }
 }
@@ -253,6 +269,20 @@ mod tests {
         ports.dedup();
         assert_eq!(ports.len(), SENDERS);
         assert!(ports.iter().all(|p| SOURCE_PORTS.contains(p)));
+    }
+
+    #[test]
+    fn datagrams_over_ipv6_need_no_checksum() {
+        /// Sends without a checksum.
+        const UDP_NO_CHECK6_TX: libc::c_int = 101;
+        let here = IpAddr::V6(std::net::Ipv6Addr::LOCALHOST);
+        let underlay = Underlay::bind(here, 0, 5).unwrap();
+        let sender = socket(SocketAddr::new(here, 0)).unwrap();
+        set(&sender, libc::IPPROTO_UDP, UDP_NO_CHECK6_TX, 1).unwrap();
+        sender.send_to(b"frame", &underlay.receiver.local_addr().unwrap()).unwrap();
+        // The loopback delivers before `send_to` returns.
+        let mut buffer = [std::mem::MaybeUninit::uninit(); 9];
+        assert_eq!(underlay.receiver.recv(&mut buffer).unwrap(), 5);
     }
 
     #[test]

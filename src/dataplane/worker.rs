@@ -20,13 +20,14 @@ use socket2::Socket;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::Event;
 use super::busy_poll::BusyPoll;
 use super::edge::Link;
 use super::forwarder::{Batch, Forwarder};
 use super::tap::Tap;
+use crate::core::edge::message::Full;
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal;
+use crate::core::switch::RefusedPacket;
 use crate::core::traffic::Traffic;
 use crate::wire::vxlan::Vni;
 
@@ -37,6 +38,26 @@ const UNDERLAY: Token = Token(usize::MAX - 1);
 
 /// The socket to the edge process.
 const EDGE: Token = Token(usize::MAX - 2);
+
+/// The serialized flows and the TAPs of a worker that has ended.
+pub(super) type Left = (Vec<u8>, Vec<(PortId, Tap)>);
+
+/// News from the worker for the daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The port's interface is gone: somebody deleted it or its namespace. The worker no longer
+    /// reads it.
+    PortGone(PortId),
+    /// The container at this port receives slowly, and delays the others.
+    PortSlow(PortId),
+    /// The edge process has ended.
+    EdgeGone,
+    /// The edge process refuses flows, or ends old ones early.
+    EdgeFull(Full),
+    /// A container's packets to the outside are dropped. At most one event for each container and
+    /// reason every ten seconds.
+    Refused(RefusedPacket),
+}
 
 /// Orders from the daemon.
 pub(super) enum Command {
@@ -61,7 +82,7 @@ pub(super) enum Command {
     /// Write a frame to a TAP.
     Answer(PortId, Vec<u8>),
     /// Report the state of all sessions.
-    Sessions(channel::Sender<Vec<seal::Report>>),
+    Sessions(channel::Sender<Vec<seal::SessionReport>>),
     /// Report the traffic with each VTEP.
     PeerTraffic(channel::Sender<Vec<(IpAddr, Traffic)>>),
     /// Count the open flows to these backends.
@@ -72,6 +93,8 @@ pub(super) enum Command {
     SaveFlows(channel::Sender<Vec<u8>>),
     /// Use this socket to the edge process, or none.
     SetEdge(Option<Link>),
+    /// Serialize all flows for the next daemon, give all TAPs back, and stop the thread.
+    End(channel::Sender<Left>),
     /// Stop the thread.
     Stop,
 }
@@ -152,6 +175,9 @@ impl Worker {
             }
             for refusal in self.forwarder.switch.take_refusals() {
                 self.tell(Event::Refused(refusal));
+            }
+            for full in self.forwarder.switch.outside.take_full() {
+                self.tell(Event::EdgeFull(full));
             }
             for answer in self.forwarder.take_verified() {
                 // `network verify` repeats frames without an answer.
@@ -253,6 +279,11 @@ impl Worker {
                     let _ = asker.send(self.forwarder.switch.save_flows(self.started.elapsed()));
                 }
                 Command::SetEdge(link) => self.set_edge(link),
+                Command::End(asker) => {
+                    let flows = self.forwarder.switch.save_flows(self.started.elapsed());
+                    let _ = asker.send((flows, self.forwarder.ports.take_all()));
+                    return ControlFlow::Break(());
+                }
                 Command::Stop => return ControlFlow::Break(()),
             }
         }
@@ -287,7 +318,9 @@ impl Worker {
 
     fn hear_edge(&mut self) {
         let plan = self.plan.load_full();
-        if self.forwarder.hear_edge(&plan, self.started.elapsed()).is_err() {
+        let now = self.started.elapsed();
+        if self.forwarder.hear_edge(&plan, now).is_err() {
+            self.forwarder.switch.outside.lose_edge(now);
             self.set_edge(None);
             self.tell(Event::EdgeGone);
         }

@@ -1,31 +1,22 @@
 //! One TCP connection: a socket outside, a socket inside, and what is between them.
 
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use mio::event::Event;
 use rustix::io::{Errno, Result};
 use rustix::net::{Shutdown, shutdown, sockopt};
 
+use super::handover::ago;
+use super::keepalive::Pulse;
 use super::relay::{End, Tools, Way};
+use super::tcp::reset_at_close;
+use crate::core::edge::Flow;
+use crate::core::edge::handover::{self, Stage};
 use crate::core::edge::message::Origin;
 
 /// The container's connection must have arrived so long after the one outside is there.
 const ARRIVAL: Duration = Duration::from_secs(30);
-/// The most containers of a service that the edge calls for one client.
-const CALLS: u8 = 3;
-
-/// How far a connection has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
-    /// Connecting to a server outside.
-    Reaching,
-    /// The server has accepted, and the container's own connection has not arrived yet.
-    Awaiting,
-    /// Connecting to the container, for a client outside.
-    Calling,
-    /// Both sides are connected.
-    Open,
-}
 
 /// The result of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +33,6 @@ pub(super) enum Outcome {
     Over,
     /// One side has been reset: reset the other.
     Reset,
-    /// The container that was called does not listen. Another one may.
-    Refused,
 }
 
 #[derive(Debug)]
@@ -56,8 +45,7 @@ pub(super) struct Connection {
     ways: [Way; 2],
     /// When the stage began.
     since: Instant,
-    /// Containers that have refused the client.
-    refusals: u8,
+    pulse: Pulse,
 }
 
 impl Connection {
@@ -75,7 +63,7 @@ impl Connection {
             inner,
             ways: Default::default(),
             since: now,
-            refusals: 0,
+            pulse: Pulse::new(now),
         }
     }
 
@@ -85,15 +73,16 @@ impl Connection {
         self.stage = Stage::Open;
     }
 
-    /// Takes another socket to call a container with.
-    pub(super) fn call_again(&mut self, inner: End) {
-        self.inner = Some(inner);
-        self.refusals += 1;
-    }
-
     /// Whether it has waited too long for the container.
     pub(super) fn is_late(&self, now: Instant) -> bool {
         self.stage == Stage::Awaiting && now.saturating_duration_since(self.since) > ARRIVAL
+    }
+
+    /// Keeps the connection alive outside as often as the container does it.
+    pub(super) fn keep_alive(&mut self, now: Instant) {
+        if let Some(inner) = self.inner.as_ref().filter(|_| self.stage == Stage::Open) {
+            self.pulse.follow(&inner.socket, &self.outer.socket, now);
+        }
     }
 
     /// Handles an event of either socket.
@@ -104,9 +93,14 @@ impl Connection {
         now: Instant,
         tools: &mut Tools,
     ) -> Outcome {
+        let other = if inside { Some(&mut self.outer) } else { self.inner.as_mut() };
+        if let Some(other) = other {
+            other.is_ahead |= other.readable;
+        }
         let end = if inside { self.inner.as_mut() } else { Some(&mut self.outer) };
         let Some(end) = end else { return Outcome::Waits };
         end.note(event);
+        self.pulse.has_data();
         let failed = event.is_error();
         match self.stage {
             Stage::Reaching if failed => {
@@ -121,7 +115,6 @@ impl Connection {
                 self.stage = Stage::Open;
                 self.run(tools)
             }
-            Stage::Calling if inside && failed && self.refusals + 1 < CALLS => Outcome::Refused,
             // Data that arrived before the reset goes on first.
             Stage::Open if failed => {
                 while self.run(tools) == Outcome::Again {}
@@ -153,13 +146,48 @@ impl Connection {
         Ok(if done { Outcome::Waits } else { Outcome::Again })
     }
 
+    /// Describes the connection for the new process, and lists its descriptors.
+    pub(super) fn give(
+        &self,
+        flow: Flow,
+        now: Instant,
+    ) -> (handover::Connection, Vec<BorrowedFd<'_>>) {
+        let inner = self.inner.as_ref().map(|end| end.socket.as_fd());
+        let mut descriptors: Vec<_> =
+            [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
+        let ways = self.ways.each_ref().map(|way| way.give(&mut descriptors));
+        let Connection { origin, stage, .. } = *self;
+        let age = now.saturating_duration_since(self.since);
+        let inner = inner.is_some();
+        (handover::Connection { flow, origin, stage, age, inner, ways }, descriptors)
+    }
+
+    /// Takes a connection from the old process. `None` if a descriptor is missing.
+    pub(super) fn take(
+        given: handover::Connection,
+        descriptors: &mut impl Iterator<Item = OwnedFd>,
+        now: Instant,
+        tools: &mut Tools,
+    ) -> Option<Connection> {
+        let handover::Connection { origin, stage, age, inner, ways, .. } = given;
+        // What the sockets are ready for comes as their first event.
+        let mut end = || Some(End::new(descriptors.next()?, false));
+        let outer = end()?;
+        let inner = if inner { Some(end()?) } else { None };
+        let [out, back] = ways;
+        let out = Way::take(out, descriptors, &mut tools.pipes)?;
+        let ways = [out, Way::take(back, descriptors, &mut tools.pipes)?];
+        let (since, pulse) = (ago(now, age), Pulse::new(now));
+        Some(Connection { origin, stage, outer, inner, ways, since, pulse })
+    }
+
     /// Closes both sockets. With `reset` both peers learn that the connection was broken.
     pub(super) fn close(mut self, reset: bool, tools: &mut Tools) {
         self.ways.iter_mut().for_each(|way| way.close(&mut tools.pipes));
         let inner = self.inner.as_ref().map(|end| &end.socket);
-        for socket in inner.into_iter().chain([&self.outer.socket]).filter(|_| reset) {
-            // Closing a socket that lingers for no time resets it.
-            let _ = sockopt::set_socket_linger(socket, Some(Duration::ZERO));
+        for socket in inner.into_iter().chain([&self.outer.socket]) {
+            // This fails only for a socket that is closed already.
+            let _ = reset_at_close(socket, reset);
         }
     }
 }

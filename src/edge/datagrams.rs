@@ -3,17 +3,19 @@
 //! A container's port has one socket outside for all it talks to, so that it always looks the
 //! same from there. A published port has one socket for all clients.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use super::handover::{Line, ago};
 use super::inbox::{Arrival, groups};
 use super::outbox::{Way, send};
-use super::ports::{Owner, Ports};
+use super::ports::Ports;
 use super::returned::next_error;
 use super::shared::Shared;
-use super::shares::{Shares, Side};
-use super::tcp::owner;
+use super::shares::{Counted, Shares, Side, User};
+use crate::core::edge::handover::{self, Item, Owner};
 use crate::core::edge::message::{Container, Origin, Placement, Report};
 use crate::core::edge::{Flow, PORT};
 use crate::core::map::{Map, map};
@@ -22,8 +24,10 @@ use crate::core::map::{Map, map};
 const IDLE: Duration = Duration::from_secs(300);
 /// The same for a question to a DNS server that has been answered.
 const ANSWERED: Duration = Duration::from_secs(10);
-/// Flows in all. Each takes some hundred bytes, and no descriptor.
-const MOST: usize = 1 << 17;
+/// Flows that are given to the new process with one message.
+const GIVEN: usize = 256;
+/// The port of TFTP servers.
+const TFTP: u16 = 69;
 
 /// All flows of datagrams.
 #[derive(Debug)]
@@ -31,7 +35,8 @@ pub(super) struct Datagrams {
     flows: Map<Flow, Remote>,
     /// The flow of a socket, a peer, and the address that the peer calls.
     peers: Map<(u32, SocketAddr, Option<IpAddr>), Flow>,
-    shares: Shares,
+    /// The flows take no descriptors, so their limit is another one than that of connections.
+    pub(super) shares: Shares,
     pub(super) ports: Ports,
     /// Whether several datagrams may leave as one message.
     joined: bool,
@@ -48,8 +53,9 @@ struct Remote {
 }
 
 impl Datagrams {
-    pub(super) fn new(joined: bool, seed: u64) -> Datagrams {
-        let (shares, ports) = (Shares::new(MOST, seed), Ports::new(seed));
+    /// For `most` flows in all.
+    pub(super) fn new(most: usize, joined: bool, seed: u64) -> Datagrams {
+        let (shares, ports) = (Shares::new(most, seed), Ports::new(seed));
         Datagrams { flows: map(seed), peers: map(seed), shares, ports, joined }
     }
 
@@ -68,29 +74,31 @@ impl Datagrams {
     }
 
     fn add(&mut self, flow: Flow, origin: Origin, port: u32, way: Way, shared: &mut Shared) {
-        let (side, who) = owner(&origin);
+        let user = User::of(&origin);
         // Held first: making room must not close the socket.
         self.ports.hold(port);
-        if !self.shares.add(side, who) {
-            self.make_room(side, who, shared);
-            if !self.shares.add(side, who) {
+        if let Err(who) = self.shares.add(user) {
+            self.make_room(user.side(), who, shared);
+            if self.shares.add(user).is_err() {
                 self.ports.release(port, shared);
                 return shared.link.tell(&Report::Ended { flow });
             }
         }
-        self.shares.opened(side, who);
+        self.shares.opened(user);
         let remote = Remote { origin, port, way, last: shared.now, answered: false };
         // If two flows have the same ends, the newer one gets the answers.
         self.peers.insert((port, way.to, way.source), flow);
         self.flows.insert(flow, remote);
     }
 
-    /// Ends a sixteenth of a host's flows, beginning with the longest idle. If the host has few,
-    /// flows of all hosts on its side count.
-    fn make_room(&mut self, side: Side, who: IpAddr, shared: &mut Shared) {
-        let flows = self.flows.iter().map(|(flow, remote)| (remote.last, *flow, &remote.origin));
-        let all = flows.filter(|(.., origin)| owner(origin).0 == side);
-        let (mut own, others): (Vec<_>, Vec<_>) = all.partition(|f| owner(f.2) == (side, who));
+    /// Ends a sixteenth of the flows that count in somebody's share, beginning with the longest idle.
+    /// If these are few, all flows of this side count.
+    fn make_room(&mut self, side: Side, who: Counted, shared: &mut Shared) {
+        let flows = self.flows.iter();
+        let flows = flows.map(|(flow, remote)| (remote.last, *flow, User::of(&remote.origin)));
+        let all = flows.filter(|(.., user)| user.side() == side);
+        let (mut own, others): (Vec<_>, Vec<_>) =
+            all.partition(|(.., user)| user.counted().any(|counted| counted == who));
         if own.len() < 16 {
             own.extend(others);
         }
@@ -148,7 +156,9 @@ impl Datagrams {
         if let Some(flow) = known {
             return Some(*flow);
         }
-        let Owner::Listener(listener) = self.ports.get(port)?.owner else { return None };
+        let Owner::Listener(listener) = self.ports.get(port)?.owner else {
+            return self.tftp_transfer(port, arrival, shared);
+        };
         let called = arrival.called?.to_canonical();
         let flow = shared.numbers.choose(shared.now)?;
         let client = SocketAddr::new(arrival.from.ip().to_canonical(), arrival.from.port());
@@ -158,6 +168,25 @@ impl Datagrams {
         let way = Way { to: arrival.from, source: arrival.called, hop_limit: None };
         let origin = Origin::Client { client, listener, placed: None, udp: true };
         self.add(flow, origin, port, way, shared);
+        Some(flow)
+    }
+
+    /// Begins a flow for a TFTP server that a container has asked. Such a server answers from a new port (RFC 1350).
+    fn tftp_transfer(
+        &mut self,
+        port: u32,
+        arrival: &Arrival<'_>,
+        shared: &mut Shared,
+    ) -> Option<Flow> {
+        let to = arrival.from;
+        let request = self.peers.get(&(port, SocketAddr::new(to.ip(), TFTP), None))?;
+        let Origin::Container { from, .. } = self.flows.get(request)?.origin else { return None };
+        let flow = shared.numbers.choose(shared.now)?;
+        let origin = Origin::Container { from, to, udp: true };
+        shared.link.tell(&Report::Known { flow, origin });
+        // The daemon must have the report before the datagram arrives.
+        shared.link.flush(true);
+        self.add(flow, origin, port, Way { to, source: None, hop_limit: None }, shared);
         Some(flow)
     }
 
@@ -196,8 +225,7 @@ impl Datagrams {
         if self.peers.get(&key) == Some(&flow) {
             self.peers.remove(&key);
         }
-        let (side, who) = owner(&origin);
-        self.shares.remove(side, who, false);
+        self.shares.remove(User::of(&origin), false);
         self.ports.release(port, shared);
         shared.numbers.ended(flow, shared.now);
         true
@@ -230,7 +258,38 @@ impl Datagrams {
         }
     }
 
+    /// Gives all sockets and flows to the new process.
+    pub(super) fn give(&self, line: &Line, now: Instant) -> io::Result<()> {
+        self.ports.give(line)?;
+        let flows = self.flows.iter().map(|(flow, remote)| remote.give(*flow, now));
+        let flows: Vec<_> = flows.collect();
+        flows.chunks(GIVEN).try_for_each(|some| line.give(&Item::Datagrams(some.to_vec()), &[]))
+    }
+
+    /// Takes a flow from the old process.
+    pub(super) fn take(&mut self, given: handover::Datagrams, shared: &mut Shared) {
+        let handover::Datagrams { flow, origin, port, to, source, idle, answered } = given;
+        let user = User::of(&origin);
+        self.ports.hold(port);
+        self.shares.keep(user);
+        self.shares.opened(user);
+        shared.numbers.take(flow);
+        let way = Way { to, source, hop_limit: None };
+        self.peers.insert((port, to, source), flow);
+        let last = ago(shared.now, idle);
+        self.flows.insert(flow, Remote { origin, port, way, last, answered });
+    }
+
     pub(super) fn has_flows(&self) -> bool {
         !self.flows.is_empty()
+    }
+}
+
+impl Remote {
+    fn give(&self, flow: Flow, now: Instant) -> handover::Datagrams {
+        let Remote { origin, port, way, last, answered } = *self;
+        let Way { to, source, .. } = way;
+        let idle = now.saturating_duration_since(last);
+        handover::Datagrams { flow, origin, port, to, source, idle, answered }
     }
 }

@@ -7,6 +7,8 @@ use seccompiler::{
     SeccompFilter, SeccompRule, apply_filter,
 };
 
+use super::relay::SIOCATMARK;
+
 /// System calls that are allowed with any arguments.
 const CALLS: &[libc::c_long] = &[
     // Sockets.
@@ -73,8 +75,13 @@ fn program() -> Result<BpfProgram, Error> {
     let headers = [libc::IP_HDRINCL, libc::IPV6_HDRINCL];
     let headers = headers.map(|option| compare(2, SeccompCmpOp::Ne, option));
     let options = SeccompRule::new(headers.into_iter().collect::<Result<_, _>>()?)?;
+    let mark = SeccompRule::new(vec![compare(1, SeccompCmpOp::Eq, SIOCATMARK)?])?;
     let calls = CALLS.iter().map(|call| (*call, Vec::new()));
-    let some = [(libc::SYS_socket, sockets), (libc::SYS_setsockopt, vec![options])];
+    let some = [
+        (libc::SYS_socket, sockets),
+        (libc::SYS_setsockopt, vec![options]),
+        (libc::SYS_ioctl, vec![mark]),
+    ];
     let rules = calls.chain(some).collect();
     let refusal = SeccompAction::Errno(libc::EPERM as u32);
     let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, ARCH.try_into()?)?;

@@ -4,7 +4,7 @@
 //! namespace therefore make sockets in advance, and the thread that moves the bytes takes
 //! them ready-made, without a system call.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -12,7 +12,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvTtl, Ipv6RecvHopLimit, UdpGroSegment};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
@@ -41,6 +41,18 @@ pub(super) struct Inside {
 }
 
 impl Inside {
+    /// Starts a thread that makes more sockets. It lives in the caller's namespace.
+    fn new(address: IpAddr, sockets: Sockets, user: Identity) -> io::Result<Inside> {
+        let [listener, datagrams] = sockets;
+        let (batches, callers) = mpsc::sync_channel(1);
+        let maker = thread::Builder::new().name("edge-sockets".into());
+        maker.spawn(move || {
+            drop_privileges(user);
+            supply(address, &batches);
+        })?;
+        Ok(Inside { listener, datagrams, callers, stock: Vec::new() })
+    }
+
     /// A socket that is ready to connect to a flow's address. `None` where the process has no
     /// descriptors left.
     pub(super) fn caller(&mut self) -> Option<OwnedFd> {
@@ -51,12 +63,49 @@ impl Inside {
     }
 }
 
+/// The listener and the datagram socket of one address family.
+type Sockets = [OwnedFd; 2];
+
 /// Makes the namespace. Returns a descriptor of it, and the sockets for IPv4 and IPv6.
 pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
+    let make = || {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        let namespace = File::open("/proc/thread-self/ns/net")?;
+        let [v4, v6] = [EDGE_V4.into(), EDGE_V6.into()].map(sockets);
+        // A host without IPv6 has one family.
+        Ok((namespace, [Some(v4?), v6.ok()].into_iter().flatten().collect()))
+    };
+    open_by(make, user)
+}
+
+/// Enters the namespace of the old edge process, and takes over its sockets.
+pub(super) fn enter(
+    namespace: File,
+    sockets: Vec<Sockets>,
+    user: Identity,
+) -> io::Result<(File, Vec<Inside>)> {
+    let enter = || {
+        setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+        Ok((namespace, sockets))
+    };
+    open_by(enter, user)
+}
+
+/// Enters a namespace with a new thread, which stays there.
+fn open_by(
+    enter: impl FnOnce() -> io::Result<(File, Vec<Sockets>)> + Send + 'static,
+    user: Identity,
+) -> io::Result<(File, Vec<Inside>)> {
     let (ready, opened) = mpsc::sync_channel(1);
     let maker = thread::Builder::new().name("edge-inside".into());
     maker.spawn(move || {
-        let made = make(user);
+        // Threads that are started here live in the namespace too.
+        let made = enter().and_then(|(namespace, sockets)| {
+            share_clock();
+            let addresses = [EDGE_V4.into(), EDGE_V6.into()].into_iter();
+            let inside = addresses.zip(sockets).map(|(at, sockets)| Inside::new(at, sockets, user));
+            Ok((namespace, inside.collect::<io::Result<_>>()?))
+        });
         drop_privileges(user);
         // The receiver waits for exactly this.
         let _ = ready.send(made);
@@ -64,17 +113,17 @@ pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
     opened.recv().map_err(io::Error::other)?
 }
 
-/// Threads that are started here live in the new namespace too.
-fn make(user: Identity) -> io::Result<(File, Vec<Inside>)> {
-    unshare(CloneFlags::CLONE_NEWNET)?;
-    let namespace = File::open("/proc/thread-self/ns/net")?;
-    let families = [EDGE_V4.into(), EDGE_V6.into()].map(|address| family(address, user));
-    // A host without IPv6 has one family.
-    let [v4, v6] = families;
-    Ok((namespace, [Some(v4?), v6.ok()].into_iter().flatten().collect()))
+/// Gives all connections from this namespace the same TCP timestamps. A container may still remember
+/// an ended connection with a client's address and port when the client uses the port again. It takes
+/// the new connection at once if the timestamps go on, and with random ones the client often waits for
+/// a second.
+fn share_clock() {
+    if let Err(e) = fs::write("/proc/sys/net/ipv4/tcp_timestamps", "2") {
+        tracing::info!("clients that soon use a port again may wait: tcp_timestamps: {e}");
+    }
 }
 
-fn family(address: IpAddr, user: Identity) -> io::Result<Inside> {
+fn sockets(address: IpAddr) -> io::Result<Sockets> {
     let listener = bound(address, PORT, SocketType::STREAM)?;
     listen(&listener, 4096)?;
     let datagrams = bound(address, PORT, SocketType::DGRAM)?;
@@ -88,13 +137,7 @@ fn family(address: IpAddr, user: Identity) -> io::Result<Inside> {
     if set_socket_recv_buffer_size_force(&datagrams, BUFFER).is_err() {
         set_socket_recv_buffer_size(&datagrams, BUFFER)?;
     }
-    let (batches, callers) = mpsc::sync_channel(1);
-    let maker = thread::Builder::new().name("edge-sockets".into());
-    maker.spawn(move || {
-        drop_privileges(user);
-        supply(address, &batches);
-    })?;
-    Ok(Inside { listener, datagrams, callers, stock: Vec::new() })
+    Ok([listener, datagrams])
 }
 
 /// Makes sockets until the receiver of the channel is gone.

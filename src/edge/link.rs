@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use nix::sys::stat::{Mode, umask};
@@ -27,7 +28,7 @@ const UNREAD: usize = 1024;
 pub(super) struct Link {
     pub(super) listener: OwnedFd,
     pub(super) daemon: Option<OwnedFd>,
-    namespace: File,
+    pub(super) namespace: File,
     /// The message that the next report joins.
     message: Vec<u8>,
     /// Whether a report in it cannot wait for others.
@@ -37,14 +38,16 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Listens at a path that only root may connect to. A file that an earlier process has left
+    /// Listens at a path that only root may connect to. A socket that an earlier process has left
     /// is replaced.
     pub(super) fn open(path: &Path) -> io::Result<OwnedFd> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         let address = SocketAddrUnix::new(path)?;
         let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
-        if connect(&probe, &address) == Err(Errno::CONNREFUSED) {
+        // The kernel also refuses connections to other kinds of files.
+        let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+        if is_socket && connect(&probe, &address) == Err(Errno::CONNREFUSED) {
             fs::remove_file(path)?;
         }
         let before = umask(Mode::from_bits_truncate(0o177));
@@ -103,6 +106,18 @@ impl Link {
         }
     }
 
+    /// As [`Link::tell`], for a report that version 0.1 does not have: the report is alone in its
+    /// message.
+    pub(super) fn tell_alone(&mut self, report: &Report) {
+        if self.daemon.is_none() {
+            return;
+        }
+        let (before, mut message) = (std::mem::take(&mut self.message), Vec::new());
+        encode(report, &mut message);
+        let messages = [before, message].into_iter();
+        self.unsent.extend(messages.filter(|message| !message.is_empty()));
+    }
+
     /// Whether the daemon has not read what was sent before.
     pub(super) fn is_stuck(&self) -> bool {
         !self.unsent.is_empty()
@@ -159,6 +174,8 @@ impl Link {
 fn greet(daemon: &OwnedFd, namespace: &File) -> io::Result<()> {
     let mut message = Vec::new();
     encode(&Report::Hello, &mut message);
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    encode(&Report::Program { version }, &mut message);
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let namespace = [namespace.as_fd()];

@@ -1,17 +1,20 @@
 //! Published ports: sockets that the daemon has opened, and their clients.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use mio::unix::SourceFd;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{SocketFlags, acceptfrom_with, getsockname};
 
+use super::handover::Line;
 use super::inside::Inside;
 use super::shared::{Shared, Source};
-use super::shares::Side;
-use super::tcp::{Client, Tcp, prepare};
+use super::tcp::{Client, Tcp, prepare_outer};
+use crate::core::edge::handover::Item;
 use crate::core::edge::message::Report;
 use crate::core::map::{Map, map};
 
@@ -28,19 +31,25 @@ struct Listener {
     ready: bool,
     /// Whether the kernel lacked something to accept with, such as a descriptor.
     starved: bool,
+    /// Whether clients may wait that came before the listener had its options.
+    early: bool,
 }
 
 /// All listeners, by their numbers.
 #[derive(Debug)]
-pub(super) struct Listeners(Map<u32, Listener>);
+pub(super) struct Listeners {
+    all: Map<u32, Listener>,
+    /// The listeners that are ready. There can be thousands of others.
+    ready: BTreeSet<u32>,
+}
 
 impl Listeners {
     pub(super) fn new(seed: u64) -> Listeners {
-        Listeners(map(seed))
+        Listeners { all: map(seed), ready: BTreeSet::new() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     /// Takes over a socket that is bound and listens.
@@ -50,17 +59,19 @@ impl Listeners {
         let Some(at) = at else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
-        let ready =
-            rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| prepare(&socket));
+        let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK)
+            .and_then(|()| prepare_outer(&socket));
         let watched = shared.watch(&socket, Source::Listener(number));
         if let Err(e) = ready.map_err(Into::into).and(watched) {
             return tracing::warn!("cannot accept connections at {at}: {e}");
         }
-        self.0.insert(number, Listener { socket, at, v6, ready: true, starved: false });
+        self.ready.insert(number);
+        self.all
+            .insert(number, Listener { socket, at, v6, ready: true, starved: false, early: true });
     }
 
     pub(super) fn close(&mut self, number: u32, shared: &Shared) {
-        if let Some(listener) = self.0.remove(&number) {
+        if let Some(listener) = self.all.remove(&number) {
             // The daemon may still hold the socket, so that closing it here is not enough.
             let descriptor = listener.socket.as_raw_fd();
             let _ = shared.registry.deregister(&mut SourceFd(&descriptor));
@@ -69,15 +80,17 @@ impl Listeners {
 
     /// Handles a client that connects.
     pub(super) fn event(&mut self, number: u32) {
-        if let Some(listener) = self.0.get_mut(&number) {
+        if let Some(listener) = self.all.get_mut(&number) {
             listener.ready = true;
+            self.ready.insert(number);
         }
     }
 
     /// Lets listeners try again that could not accept. The kernel says nothing when it can.
     pub(super) fn retry(&mut self) {
-        for listener in self.0.values_mut().filter(|listener| listener.starved) {
+        for (number, listener) in self.all.iter_mut().filter(|(_, listener)| listener.starved) {
             (listener.ready, listener.starved) = (true, false);
+            self.ready.insert(*number);
         }
     }
 
@@ -92,28 +105,39 @@ impl Listeners {
         if shared.link.daemon.is_none() {
             return false;
         }
-        for (number, listener) in self.0.iter_mut().filter(|(_, listener)| listener.ready) {
+        for number in std::mem::take(&mut self.ready) {
+            let Some(listener) = self.all.get_mut(&number) else { continue };
             for _ in 0..TURN {
                 // Without room clients wait in the kernel's queue.
-                if !listener.ready || !shared.shares.has_room(Side::Client) {
+                if !listener.ready || !shared.shares.takes_client(number) {
                     break;
                 }
-                let Some(client) = listener.accept(*number) else { continue };
+                let Some(client) = listener.accept(number) else { continue };
                 let family = usize::from(listener.v6);
                 if let Some(inside) = inside.get_mut(family) {
                     tcp.take(client, inside, shared);
                 }
             }
+            if listener.ready {
+                self.ready.insert(number);
+            }
         }
-        shared.shares.has_room(Side::Client) && self.0.values().any(|listener| listener.ready)
+        self.ready.iter().any(|number| shared.shares.takes_client(*number))
     }
 
     /// Tells a new daemon of all listeners.
     pub(super) fn tell_known(&self, shared: &mut Shared) {
-        for (listener, Listener { at, .. }) in &self.0 {
+        for (listener, Listener { at, .. }) in &self.all {
             let report = Report::Listening { listener: *listener, udp: false, at: *at };
             shared.link.tell(&report);
         }
+    }
+
+    /// Gives all listeners to the new process.
+    pub(super) fn give(&self, line: &Line) -> io::Result<()> {
+        self.all.iter().try_for_each(|(listener, Listener { socket, v6, .. })| {
+            line.give(&Item::Listener { listener: *listener, v6: *v6 }, &[socket.as_fd()])
+        })
     }
 }
 
@@ -125,9 +149,13 @@ impl Listener {
             Err(Errno::INTR | Errno::CONNABORTED) => return None,
             Err(e) => {
                 (self.ready, self.starved) = (false, e != Errno::AGAIN);
+                self.early &= self.starved;
                 return None;
             }
         };
+        if self.early {
+            prepare_outer(&socket).ok()?;
+        }
         let peer = SocketAddr::try_from(peer?).ok()?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let called = self.called(&socket)?;

@@ -16,12 +16,14 @@
 //! | `link` | the daemon's connection |
 //! | `run` | the loop: events and time |
 //! | `orders` | the daemon's orders |
+//! | `handover` | the change from one edge process to the next |
 //! | `shared` | state that TCP, UDP and ping use together |
 //! | `numbers` | numbers of flows from outside |
 //! | `shares` | how many flows each may have |
 //! | `tcp` | TCP connections: how they begin and end |
 //! | `listeners` | published ports |
 //! | `connection` | one TCP connection |
+//! | `keepalive` | signs of life on silent connections |
 //! | `relay` | bytes from one socket to another |
 //! | `pipes` | pipes for `splice` |
 //! | `datagrams` | UDP flows |
@@ -37,8 +39,10 @@ mod datagrams;
 mod echo;
 mod failure;
 mod filter;
+mod handover;
 mod inbox;
 mod inside;
+mod keepalive;
 mod link;
 mod listeners;
 mod numbers;
@@ -55,12 +59,16 @@ mod shared;
 mod shares;
 mod tcp;
 
+use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Instant;
 
 use datagrams::Datagrams;
+use handover::Line;
 use inbox::Inbox;
+use inside::Inside;
 use link::Link;
 use listeners::Listeners;
 use mio::Poll;
@@ -76,53 +84,91 @@ use tcp::Tcp;
 
 /// Descriptors that no flow may take: the process's own, listeners, the daemon.
 const RESERVED: usize = 256;
+/// Bytes of the host's memory for each connection that may be open. A silent one takes a quarter.
+const CONNECTION: usize = 64 << 10;
+/// The same for a flow of datagrams, which takes less than a kilobyte.
+const DATAGRAMS: usize = 16 << 10;
+/// Half of the numbers for flows from outside: numbers rest for a while after their flow.
+const MOST_DATAGRAMS: usize = 1 << 20;
 
 /// How the edge process runs.
 #[derive(Debug)]
 pub struct Settings<'a> {
     /// Where a daemon connects.
     pub socket: &'a Path,
-    /// The user that the process becomes, or `nobody`.
+    /// The user that the process becomes. `None`: one that no other process has.
     pub user: Option<&'a str>,
     /// Whether the kernel may segment datagrams (UDP_SEGMENT).
     pub udp_gso: bool,
+    /// A connection to the old edge process, which hands over.
+    pub old: Option<OwnedFd>,
+}
+
+/// What needs privileges.
+struct Place {
+    /// The socket at which daemons connect.
+    daemons: OwnedFd,
+    namespace: File,
+    inside: Vec<Inside>,
+    /// The number of the next flow from outside, if the old process has named it.
+    next: Option<u32>,
 }
 
 /// Runs the edge process until the daemon stops it, or until nobody needs it.
-pub fn run(settings: &Settings<'_>) -> io::Result<()> {
+pub fn run(settings: Settings<'_>) -> io::Result<()> {
     // The daemon starts /proc/self/exe, after which the kernel would name the process.
     rustix::thread::set_name(c"vxmesh-edge")?;
     let user = Identity::of(settings.user).map_err(io::Error::other)?;
+    let memory = process::memory();
     let seed = getrandom::u64().map_err(io::Error::other)?;
     let descriptors = process::raise_descriptors();
-    let daemons = Link::open(settings.socket)?;
-    let (namespace, inside) = inside::open(user)?;
     let sockets = ping::open();
     let poll = Poll::new()?;
+    let mut old = settings.old.map(Line::new).transpose()?;
+    let place = match &mut old {
+        Some(line) => line.take_place(user)?,
+        None => Place::open(settings.socket, user)?,
+    };
+    let Place { daemons, namespace, inside, next } = place;
     process::drop_privileges(user);
 
     let pipes = (descriptors / 32).min(512);
     let flows = descriptors.saturating_sub(RESERVED + inside::SPARE + 2 * pipes) / 2;
+    let flows = flows.min(memory / CONNECTION);
+    let datagrams = (memory / DATAGRAMS).min(MOST_DATAGRAMS);
     tracing::info!("the edge process is ready for {flows} connections");
     let shared = Shared {
         registry: poll.registry().try_clone()?,
         link: Link::new(daemons, namespace),
-        numbers: Numbers::new(seed),
+        numbers: Numbers::new(seed, next),
         shares: Shares::new(flows, seed),
         now: Instant::now(),
     };
     let tcp = Tcp::new(Tools::new(Pipes::new(pipes)), seed);
-    let edge = Edge {
+    let mut edge = Edge {
         poll,
         inside,
         tcp,
         listeners: Listeners::new(seed),
-        datagrams: Datagrams::new(settings.udp_gso, seed),
+        datagrams: Datagrams::new(datagrams, settings.udp_gso, seed),
         inbox: Inbox::new(),
         pings: Pings::new(sockets, seed),
         shared,
         stopped: false,
+        next: None,
         full: Vec::new(),
     };
+    if let Some(line) = &mut old {
+        edge.take_over(line)?;
+        tracing::info!("this edge process has taken over from the old one");
+    }
     edge.run()
+}
+
+impl Place {
+    fn open(socket: &Path, user: Identity) -> io::Result<Place> {
+        let daemons = Link::open(socket)?;
+        let (namespace, inside) = inside::open(user)?;
+        Ok(Place { daemons, namespace, inside, next: None })
+    }
 }

@@ -20,8 +20,10 @@ pub(super) struct Numbers {
 }
 
 impl Numbers {
-    pub(super) fn new(seed: u64) -> Numbers {
-        Numbers { next: INCOMING, used: map(seed), ended: [None; BLOCKS] }
+    /// `next` is the number at which another process has stopped.
+    pub(super) fn new(seed: u64, next: Option<u32>) -> Numbers {
+        let next = next.map_or(INCOMING, |next| next.clamp(INCOMING, FLOWS - 1));
+        Numbers { next, used: map(seed), ended: [None; BLOCKS] }
     }
 
     /// A free number. `None` if all numbers are in use or rest.
@@ -42,6 +44,18 @@ impl Numbers {
             }
         }
         None
+    }
+
+    /// The number that would be tried next.
+    pub(super) fn next(&self) -> u32 {
+        self.next
+    }
+
+    /// Remembers that a flow is in use.
+    pub(super) fn take(&mut self, flow: Flow) {
+        if (INCOMING..FLOWS).contains(&flow.0) {
+            self.used.insert(flow, ());
+        }
     }
 
     fn advance(&mut self, by: u32) {
@@ -74,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_number_in_use_is_not_given_again() {
-        let (mut numbers, start) = (Numbers::new(1), Instant::now());
+        let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
         let first = numbers.choose(start).unwrap();
         assert_eq!(first, Flow(INCOMING));
         for _ in INCOMING + 1..FLOWS {
@@ -86,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_number_rests_for_a_minute_after_its_flow() {
-        let (mut numbers, start) = (Numbers::new(1), Instant::now());
+        let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
         for number in INCOMING..FLOWS {
             assert_eq!(numbers.choose(start), Some(Flow(number)));
             numbers.ended(Flow(number), start);
@@ -97,7 +111,7 @@ mod tests {
 
     #[test]
     fn numbers_beside_an_old_flow_rest_with_it() {
-        let (mut numbers, start) = (Numbers::new(1), Instant::now());
+        let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
         let flows: Vec<Flow> = (INCOMING..FLOWS).filter_map(|_| numbers.choose(start)).collect();
         let (old, others) = flows.split_last().unwrap();
         others.iter().for_each(|flow| numbers.ended(*flow, start));

@@ -21,6 +21,8 @@ impl Edge {
             tracing::warn!("cannot listen to the daemon: {e}");
             return shared.link.hang_up();
         }
+        let flows = self.datagrams.shares.most().try_into().unwrap_or(u32::MAX);
+        shared.link.tell_alone(&Report::Room { flows });
         self.listeners.tell_known(shared);
         self.datagrams.tell_known(shared);
         self.tcp.tell_known(shared);
@@ -70,6 +72,7 @@ impl Edge {
                 self.datagrams.place(flow, at);
             }
             Order::Stop => self.stopped = true,
+            Order::HandOver => self.next = socket.take(),
         }
     }
 

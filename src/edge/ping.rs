@@ -114,7 +114,10 @@ impl Pings {
             return Some(pinger.identifier);
         }
         if self.flows.len() >= MOST {
-            return None;
+            // One container may ask many hosts. The longest silent flow makes room for others.
+            let oldest = self.flows.iter().min_by_key(|(_, pinger)| pinger.last);
+            let oldest = oldest.map(|(flow, _)| *flow)?;
+            self.remove(oldest);
         }
         while self.identifiers.contains_key(&self.next) {
             self.next = self.next.wrapping_add(1);

@@ -39,6 +39,12 @@ impl Pipes {
         })
     }
 
+    /// Counts a pipe that another process has made.
+    pub(super) fn adopt(&mut self, pipe: Pipe) -> Pipe {
+        self.count += 1;
+        pipe
+    }
+
     /// Takes a pipe back. One with bytes in it is closed.
     pub(super) fn put(&mut self, pipe: Pipe, empty: bool) {
         if empty && self.empty.len() < SPARE {

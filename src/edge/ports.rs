@@ -1,15 +1,18 @@
 //! UDP sockets outside: one for each port of a container, and one for each published port.
 
+use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use mio::unix::SourceFd;
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, getsockname, socket_with};
 
+use super::handover::Line;
 use super::shared::{Shared, Source};
-use super::shares::Side;
+use super::shares::User;
+use crate::core::edge::handover::{Item, Owner};
 use crate::core::edge::message::{Container, Report};
 use crate::core::map::{Map, map};
 
@@ -19,6 +22,8 @@ pub(super) struct Ports {
     ports: Map<u32, Port>,
     /// The sockets of containers' ports.
     containers: Map<Container, u32>,
+    /// The sockets of published ports, by listener.
+    listeners: Map<u32, u32>,
     next: u32,
 }
 
@@ -31,17 +36,9 @@ pub(super) struct Port {
     flows: usize,
 }
 
-/// The owner of a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
-    Container(Container),
-    /// The number that the daemon gave to a published port.
-    Listener(u32),
-}
-
 impl Ports {
     pub(super) fn new(seed: u64) -> Ports {
-        Ports { ports: map(seed), containers: map(seed), next: 0 }
+        Ports { ports: map(seed), containers: map(seed), listeners: map(seed), next: 0 }
     }
 
     pub(super) fn get(&self, number: u32) -> Option<&Port> {
@@ -59,18 +56,16 @@ impl Ports {
         if let Some(number) = self.containers.get(&from) {
             return Some(*number);
         }
-        let who = from.at.ip();
-        if !shared.shares.add(Side::Container, who) {
-            return None;
-        }
-        shared.shares.opened(Side::Container, who);
+        let user = User::Container(from.at.ip());
+        shared.shares.add(user).ok()?;
+        shared.shares.opened(user);
         let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(family, SocketType::DGRAM, flags, None).ok();
         let number = socket.and_then(|s| self.open(s, v6, Owner::Container(from), shared));
         match number {
             Some(number) => drop(self.containers.insert(from, number)),
-            None => shared.shares.remove(Side::Container, who, false),
+            None => shared.shares.remove(user, false),
         }
         number
     }
@@ -98,18 +93,20 @@ impl Ports {
             return None;
         }
         self.next = self.next.wrapping_add(1);
+        if let Owner::Listener(listener) = owner {
+            self.listeners.insert(listener, number);
+        }
         self.ports.insert(number, Port { socket, owner, v6, flows: 0 });
         Some(number)
     }
 
     /// The number of a published port's socket.
     pub(super) fn listener(&self, listener: u32) -> Option<u32> {
-        let owner = Owner::Listener(listener);
-        self.ports.iter().find(|(_, port)| port.owner == owner).map(|(number, _)| *number)
+        self.listeners.get(&listener).copied()
     }
 
     pub(super) fn has_listeners(&self) -> bool {
-        self.ports.values().any(|port| matches!(port.owner, Owner::Listener(_)))
+        !self.listeners.is_empty()
     }
 
     /// One more flow uses a socket.
@@ -126,16 +123,51 @@ impl Ports {
         if let (0, Owner::Container(container)) = (port.flows, port.owner) {
             self.containers.remove(&container);
             self.ports.remove(&number);
-            shared.shares.remove(Side::Container, container.at.ip(), false);
+            shared.shares.remove(User::Container(container.at.ip()), false);
         }
     }
 
     /// Closes a published port, which no flow uses any more.
     pub(super) fn close(&mut self, number: u32, shared: &Shared) {
         if let Some(port) = self.ports.remove(&number) {
+            if let Owner::Listener(listener) = port.owner {
+                self.listeners.remove(&listener);
+            }
             // The daemon may still hold the socket, so that closing it here is not enough.
             let _ = shared.registry.deregister(&mut SourceFd(&port.socket.as_raw_fd()));
         }
+    }
+
+    /// Gives all sockets to the new process.
+    pub(super) fn give(&self, line: &Line) -> io::Result<()> {
+        self.ports.iter().try_for_each(|(number, Port { socket, owner, v6, .. })| {
+            let item = Item::Port { port: *number, owner: *owner, v6: *v6 };
+            line.give(&item, &[socket.as_fd()])
+        })
+    }
+
+    /// Takes a socket from the old process. `None` if that fails.
+    pub(super) fn take(
+        &mut self,
+        number: u32,
+        socket: OwnedFd,
+        owner: Owner,
+        v6: bool,
+        shared: &mut Shared,
+    ) -> Option<()> {
+        shared.watch(&socket, Source::Port(number)).ok()?;
+        if let Owner::Container(container) = owner {
+            self.containers.insert(container, number);
+            let user = User::Container(container.at.ip());
+            shared.shares.keep(user);
+            shared.shares.opened(user);
+        }
+        if let Owner::Listener(listener) = owner {
+            self.listeners.insert(listener, number);
+        }
+        self.next = self.next.max(number.wrapping_add(1));
+        self.ports.insert(number, Port { socket, owner, v6, flows: 0 });
+        Some(())
     }
 
     /// Tells a new daemon of all published ports.

@@ -1,15 +1,21 @@
 //! Privileges: what the process gives up before it listens to anybody.
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::process;
 
+use nix::sys::prctl::set_dumpable;
 use nix::unistd::User;
-use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
+use rustix::process::{Gid, Resource, Rlimit, Uid, getgid, getrlimit, getuid, setrlimit};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use super::filter;
 
-/// The uid and gid of `nobody`, the default.
-const NOBODY: u32 = 65534;
+/// The user that the package makes for the process.
+const OWN: &str = "vxmesh-edge";
+/// The ids from 65520 on are given to nobody, neither by distributions nor by systemd. 65534 is the
+/// user `nobody`, as whom other services may run.
+const HIGHEST: u32 = 65533;
 
 /// The user that the process becomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,18 +25,67 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Looks up a user by name. The default is `nobody`.
+    /// Looks up a user by name. The default is a user of the process's own, because processes of one
+    /// user can end each other.
     pub(super) fn of(name: Option<&str>) -> Result<Identity, String> {
-        let (uid, gid) = match name {
-            None => (NOBODY, NOBODY),
-            Some(name) => {
-                let user = User::from_name(name).map_err(|e| format!("user {name:?}: {e}"))?;
-                let user = user.ok_or_else(|| format!("there is no user {name:?} on this host"))?;
-                (user.uid.as_raw(), user.gid.as_raw())
-            }
-        };
-        Ok(Identity { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) })
+        let Some(name) = name else { return Ok(Identity::own()) };
+        let user = User::from_name(name).map_err(|e| format!("user {name:?}: {e}"))?;
+        let user = user.ok_or_else(|| format!("there is no user {name:?} on this host"))?;
+        Ok(Identity::new(user.uid.as_raw(), user.gid.as_raw()))
     }
+
+    fn new(uid: u32, gid: u32) -> Identity {
+        Identity { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }
+    }
+
+    /// The package's user, or ids that nobody has.
+    fn own() -> Identity {
+        // Without a file there are no users. glibc would load modules, which a static program cannot.
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let [users, groups] = ["/etc/passwd", "/etc/group"].map(read);
+        let line = users.lines().find(|line| line.split(':').next() == Some(OWN));
+        if let Some([uid, gid]) = line.and_then(|line| Some([id(line, 2)?, id(line, 3)?])) {
+            return Identity::new(uid, gid);
+        }
+        let uid = free(&read("/proc/self/uid_map"), &users);
+        let gid = free(&read("/proc/self/gid_map"), &groups);
+        if uid.is_none() {
+            tracing::warn!(
+                "the edge process has no user of its own: other processes of this user can end it"
+            );
+        }
+        Identity::new(
+            uid.unwrap_or_else(|| getuid().as_raw()),
+            gid.unwrap_or_else(|| getgid().as_raw()),
+        )
+    }
+}
+
+/// A number in a line of /etc/passwd or /etc/group.
+fn id(line: &str, field: usize) -> Option<u32> {
+    line.split(':').nth(field)?.parse().ok()
+}
+
+/// The highest id that exists in this user namespace and belongs to nobody. `map` is
+/// /proc/self/uid_map, and `names` is /etc/passwd; or the same for groups.
+fn free(map: &str, names: &str) -> Option<u32> {
+    let ranges = map.lines().filter_map(|line| {
+        let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());
+        let (first, _, count) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        Some(first..first.saturating_add(count))
+    });
+    let ranges: Vec<_> = ranges.collect();
+    let taken: BTreeSet<u32> = names.lines().filter_map(|line| id(line, 2)).collect();
+    let exists = |id: &u32| ranges.iter().any(|range| range.contains(id));
+    (1..=HIGHEST).rev().find(|id| exists(id) && !taken.contains(id))
+}
+
+/// The host's memory in bytes. One gigabyte if the kernel does not say.
+pub(super) fn memory() -> usize {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kilobytes = total.and_then(|rest| rest.split_whitespace().next()?.parse::<usize>().ok());
+    kilobytes.unwrap_or(1 << 20).saturating_mul(1024)
 }
 
 /// Raises the limit of open descriptors as far as the kernel lets us, and returns it.
@@ -53,6 +108,8 @@ pub(super) fn drop_privileges(user: Identity) {
     report("leave its groups", thread::set_thread_groups(&[]));
     report("change its group", thread::set_thread_res_gid(gid, gid, gid));
     report("change its user", thread::set_thread_res_uid(uid, uid, uid));
+    // Other processes of the same user could read the memory.
+    report("close its memory to others", set_dumpable(false));
     let none = CapabilitySet::empty();
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
     report("give up its capabilities", thread::set_capabilities(None, none));
@@ -68,5 +125,22 @@ pub(super) fn drop_privileges(user: Identity) {
 fn report<E: std::fmt::Display>(step: &str, result: Result<(), E>) {
     if let Err(e) = result {
         tracing::warn!("the edge process cannot {step}: {e}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_process_gets_an_id_that_exists_and_is_nobodys() {
+        let users = "root:x:0:0::/root:/bin/sh\nbeta:x:65533:65533::/:/bin/sh\n";
+        let whole = "         0          0 4294967295\n";
+        assert_eq!(free(whole, ""), Some(65533));
+        assert_eq!(free(whole, users), Some(65532));
+        // Containers may have few ids, or only one.
+        assert_eq!(free("0 1000 1\n1 100000 65536\n", users), Some(65532));
+        assert_eq!(free("0 231072 1024\n", users), Some(1023));
+        assert_eq!(free("0 1000 1\n", users), None);
     }
 }

@@ -4,7 +4,7 @@
 //! moves it through a pipe without copying it. Nothing is read while the other side does not
 //! take what was read before, so that the sender has to wait.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use mio::event::Event;
 use rustix::io::{Errno, Result, retry_on_intr};
@@ -12,11 +12,14 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use rustix::pipe::{SpliceFlags, splice};
 
 use super::pipes::{Pipe, Pipes, SIZE};
+use crate::core::edge::handover;
 
 /// Bytes that one read takes. A full read means that more bytes wait.
 const LITTLE: usize = 16 << 10;
 /// Turns after which other connections have theirs.
 const TURNS: usize = 16;
+/// The `ioctl` that asks whether a socket's next byte is urgent.
+pub(super) const SIOCATMARK: libc::c_int = 0x8905;
 
 /// One end of a connection. The flags follow edge-triggered events: one is cleared only when
 /// the kernel has said that there is nothing to do.
@@ -27,14 +30,23 @@ pub(super) struct End {
     pub(super) writable: bool,
     /// The peer has said that it sends nothing more.
     pub(super) finished: bool,
-    /// The peer has sent urgent data, at which a read stops although there is more.
+    /// An urgent byte may wait. A read stops before such a byte, although there is more.
     pub(super) urgent: bool,
+    /// The socket may have been read after the kernel made its next event. That event can miss an urgent byte.
+    pub(super) is_ahead: bool,
 }
 
 impl End {
     /// Takes a socket. A connected one is writable.
     pub(super) fn new(socket: OwnedFd, connected: bool) -> End {
-        End { socket, readable: false, writable: connected, finished: false, urgent: false }
+        End {
+            socket,
+            readable: false,
+            writable: connected,
+            finished: false,
+            urgent: false,
+            is_ahead: false,
+        }
     }
 
     /// Notes what an event says.
@@ -43,7 +55,7 @@ impl End {
         self.writable |= event.is_writable();
         // A reset looks like an end too.
         self.finished |= event.is_read_closed() && !event.is_error();
-        self.urgent |= event.is_priority();
+        self.urgent |= std::mem::take(&mut self.is_ahead) || event.is_priority();
     }
 }
 
@@ -107,10 +119,45 @@ impl Way {
         }
     }
 
+    /// Describes the way for the new process, and adds its descriptors.
+    pub(super) fn give<'a>(&'a self, descriptors: &mut Vec<BorrowedFd<'a>>) -> handover::Way {
+        let rest = match &self.rest {
+            Rest::None => handover::Rest::Bytes(Vec::new()),
+            Rest::Bytes(bytes, done) => handover::Rest::Bytes(bytes[*done..].to_vec()),
+            Rest::Pipe(pipe, length) => {
+                descriptors.extend([pipe.read.as_fd(), pipe.write.as_fd()]);
+                handover::Rest::Pipe(*length as u32)
+            }
+        };
+        handover::Way { over: self.over, rest }
+    }
+
+    /// Takes a way from the old process. `None` if a descriptor is missing.
+    pub(super) fn take(
+        handover::Way { over, rest }: handover::Way,
+        descriptors: &mut impl Iterator<Item = OwnedFd>,
+        pipes: &mut Pipes,
+    ) -> Option<Way> {
+        let rest = match rest {
+            handover::Rest::Bytes(bytes) if bytes.is_empty() => Rest::None,
+            handover::Rest::Bytes(bytes) => Rest::Bytes(bytes, 0),
+            handover::Rest::Pipe(length) => {
+                let (read, write) = (descriptors.next()?, descriptors.next()?);
+                Rest::Pipe(pipes.adopt(Pipe { read, write }), length as usize)
+            }
+        };
+        Some(Way { over, much: false, rest })
+    }
+
     fn read(&mut self, from: &mut End, to: &mut End, tools: &mut Tools) -> Result<()> {
         let pipe = if self.much { tools.pipes.take() } else { None };
         if let Some(pipe) = pipe {
             return self.splice(from, pipe, &mut tools.pipes);
+        }
+        // During a long read, an urgent byte can come before its event.
+        from.urgent |= self.much;
+        if from.urgent && !pass_urgent(from, to)? {
+            return Ok(());
         }
         let buffer = &mut tools.buffer[..];
         let read = retry_on_intr(|| recv(&from.socket, &mut *buffer, RecvFlags::empty()));
@@ -127,7 +174,7 @@ impl Way {
         }
         self.over = length == 0 || (!from.readable && from.finished);
         let bytes = &tools.buffer[..length];
-        let written = if length == 0 { 0 } else { send_to(to, bytes)? };
+        let written = if length == 0 { 0 } else { send_to(to, bytes, SendFlags::empty())? };
         if written < length {
             self.rest = Rest::Bytes(bytes[written..].to_vec(), 0);
         }
@@ -137,15 +184,15 @@ impl Way {
     fn splice(&mut self, from: &mut End, pipe: Pipe, pipes: &mut Pipes) -> Result<()> {
         let read = move_bytes(&from.socket, &pipe.write, SIZE);
         if let Ok(length @ 1..) = read {
-            self.much = length >= LITTLE;
             self.rest = Rest::Pipe(pipe, length);
             return Ok(());
         }
         pipes.put(pipe, true);
+        self.much = false;
+        // Before an urgent byte, `splice` answers as if nothing were left. The next read tells.
         match read {
-            // Either all is over, or urgent data is next: the next read tells.
-            Ok(_) => self.much = false,
-            Err(Errno::AGAIN) => (from.readable, self.much) = (false, false),
+            Ok(_) => from.urgent = true,
+            Err(Errno::AGAIN) => from.readable = from.urgent,
             Err(e) => return Err(e),
         }
         Ok(())
@@ -157,7 +204,7 @@ impl Way {
             match std::mem::take(&mut self.rest) {
                 Rest::None => return Ok(()),
                 Rest::Bytes(bytes, done) => {
-                    let done = done + send_to(to, &bytes[done..])?;
+                    let done = done + send_to(to, &bytes[done..], SendFlags::empty())?;
                     if done < bytes.len() {
                         self.rest = Rest::Bytes(bytes, done);
                     }
@@ -181,6 +228,32 @@ impl Way {
     }
 }
 
+/// Passes the next byte on if it is urgent (RFC 6093). Oracle's clients, telnet and FTP interrupt a server with such a
+/// byte. Returns whether an ordinary read is next.
+fn pass_urgent(from: &mut End, to: &mut End) -> Result<bool> {
+    let mut byte = [0];
+    // The byte stays in its socket until the other socket has taken it.
+    match retry_on_intr(|| recv(&from.socket, &mut byte, RecvFlags::PEEK)) {
+        Err(Errno::AGAIN) => (from.readable, from.urgent) = (false, false),
+        Err(e) => return Err(e),
+        Ok((length, _)) if length == 0 || !is_at_mark(&from.socket) => return Ok(true),
+        Ok(_) => {
+            if send_to(to, &byte, SendFlags::OOB)? == 1 {
+                retry_on_intr(|| recv(&from.socket, &mut byte, RecvFlags::empty()))?;
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the next byte of a socket is urgent.
+fn is_at_mark(socket: &OwnedFd) -> bool {
+    let mut at_mark: libc::c_int = 0;
+    // SAFETY: the kernel writes one integer to `at_mark`.
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCATMARK as _, &raw mut at_mark) };
+    result == 0 && at_mark != 0
+}
+
 /// Moves bytes from or to a pipe. Returns how many.
 fn move_bytes(from: &OwnedFd, to: &OwnedFd, length: usize) -> Result<usize> {
     let flags = SpliceFlags::NONBLOCK | SpliceFlags::MOVE;
@@ -188,8 +261,8 @@ fn move_bytes(from: &OwnedFd, to: &OwnedFd, length: usize) -> Result<usize> {
 }
 
 /// Sends what the socket takes, and notes when it takes no more.
-fn send_to(to: &mut End, bytes: &[u8]) -> Result<usize> {
-    let sent = match retry_on_intr(|| send(&to.socket, bytes, SendFlags::NOSIGNAL)) {
+fn send_to(to: &mut End, bytes: &[u8], flags: SendFlags) -> Result<usize> {
+    let sent = match retry_on_intr(|| send(&to.socket, bytes, flags | SendFlags::NOSIGNAL)) {
         Err(Errno::AGAIN) => 0,
         sent => sent?,
     };

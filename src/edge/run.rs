@@ -14,6 +14,7 @@ use super::listeners::Listeners;
 use super::ping::Pings;
 use super::shared::{Shared, Source};
 use super::tcp::Tcp;
+use crate::core::edge::message::{Full, Report};
 
 /// How often time limits are looked at.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -39,6 +40,8 @@ pub(super) struct Edge {
     pub(super) shared: Shared,
     /// Whether the daemon has said stop.
     pub(super) stopped: bool,
+    /// A socket to the new process, which takes over.
+    pub(super) next: Option<OwnedFd>,
     /// Sockets that had more datagrams than one turn allows.
     pub(super) full: Vec<Source>,
 }
@@ -66,6 +69,12 @@ impl Edge {
             if sweep {
                 swept = self.shared.now;
                 self.sweep();
+            }
+            if let Some(next) = self.next.take()
+                && self.hand_over(next)
+            {
+                tracing::info!("the new edge process has taken over");
+                return Ok(());
             }
             if self.is_needed() {
                 needed = self.shared.now;
@@ -114,7 +123,7 @@ impl Edge {
             self.pass(source);
         }
         let clients = self.listeners.accept(&mut self.tcp, &mut self.inside, &mut self.shared);
-        self.tcp.call(&mut self.inside, &mut self.shared);
+        self.tcp.call(&mut self.shared);
         clients || self.tcp.is_busy() || !self.full.is_empty()
     }
 
@@ -155,8 +164,20 @@ impl Edge {
         self.datagrams.sweep(&mut self.shared);
         self.pings.sweep(&mut self.shared);
         self.listeners.retry();
+        self.tell_full();
         for inside in &self.inside {
             self.tcp.arrive(&inside.listener, &mut self.shared);
+        }
+    }
+
+    /// Tells the daemon who has used up the room for flows, if somebody was refused.
+    fn tell_full(&mut self) {
+        let Shared { shares, link, .. } = &mut self.shared;
+        for (shares, udp) in [(shares, false), (&mut self.datagrams.shares, true)] {
+            let most = shares.most().try_into().unwrap_or(u32::MAX);
+            for by in shares.greediest() {
+                link.tell_alone(&Report::Full(Full { by, most, udp }));
+            }
         }
     }
 

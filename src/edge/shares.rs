@@ -1,25 +1,49 @@
-//! How many flows there may be: in all, in each direction, and of one host.
+//! How many flows there may be: in all, in each direction, and of one container, published port or
+//! client.
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::core::edge::message::{Origin, Sharer};
 use crate::core::map::{Map, map};
 
-/// Counts flows for each container and each client outside.
+/// A user may have this many times as many flows as there are free places.
+const GREED: usize = 3;
+
+/// Counts the flows of containers, published ports, and clients outside.
 #[derive(Debug)]
 pub(super) struct Shares {
     most: usize,
     /// Flows of all containers, and of all clients.
     count: [usize; 2],
-    of: Map<(Side, IpAddr), Share>,
+    of: Map<Counted, Share>,
+    /// Whether a container or a client was refused since the last look.
+    refused: [bool; 2],
 }
 
 /// The side that began a flow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
     /// A container.
     Container,
     /// A client outside.
     Client,
+}
+
+/// Who began a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum User {
+    Container(IpAddr),
+    /// A client outside, and the published port that it has called.
+    Client(IpAddr, u32),
+}
+
+/// Someone in whose share a flow counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Counted {
+    /// A container or a published port.
+    Here(Sharer),
+    /// A client outside. One with IPv6 has a whole /64 of addresses.
+    Client(IpAddr),
 }
 
 #[derive(Debug, Default)]
@@ -28,72 +52,137 @@ struct Share {
     half_open: usize,
 }
 
+impl User {
+    pub(super) fn of(origin: &Origin) -> User {
+        match origin {
+            Origin::Container { from, .. } => User::Container(from.at.ip()),
+            Origin::Client { client, listener, .. } => User::Client(client.ip(), *listener),
+        }
+    }
+
+    pub(super) fn side(self) -> Side {
+        match self {
+            User::Container(_) => Side::Container,
+            User::Client(..) => Side::Client,
+        }
+    }
+
+    /// All in whose shares the flow counts.
+    pub(super) fn counted(self) -> impl Iterator<Item = Counted> {
+        let (here, client) = match self {
+            User::Container(ip) => (Sharer::Container(ip), None),
+            User::Client(ip, listener) => (Sharer::Listener(listener), Some(subnet(ip))),
+        };
+        [Some(Counted::Here(here)), client.map(Counted::Client)].into_iter().flatten()
+    }
+}
+
 impl Shares {
     /// For `most` flows in all.
     pub(super) fn new(most: usize, seed: u64) -> Shares {
-        Shares { most, count: [0; 2], of: map(seed) }
+        Shares { most, count: [0; 2], of: map(seed), refused: [false; 2] }
     }
 
-    /// Whether there is room for a flow of anybody from this side. A quarter is left for the
-    /// other side.
-    pub(super) fn has_room(&self, side: Side) -> bool {
+    /// The most flows in all.
+    pub(super) fn most(&self) -> usize {
+        self.most
+    }
+
+    /// How many flows this side may still begin. A quarter is left for the other side.
+    fn room(&self, side: Side) -> usize {
         let all: usize = self.count.iter().sum();
-        all < self.most && self.count[side as usize] < self.most - self.most / 4
+        let own = self.most - self.most / 4;
+        self.most.saturating_sub(all).min(own.saturating_sub(self.count[side as usize]))
     }
 
-    /// Counts a new flow, which is half-open. Returns `false` if `who` has too many: a container
-    /// may have a quarter of all, and a sixteenth half-open. Many clients can share an address,
-    /// so that a client may have half of all, open or not.
-    pub(super) fn add(&mut self, side: Side, who: IpAddr) -> bool {
-        if !self.has_room(side) {
-            return false;
+    /// Whether a published port may have one more client.
+    pub(super) fn takes_client(&mut self, listener: u32) -> bool {
+        let takes = self.takes(Side::Client, Counted::Here(Sharer::Listener(listener)));
+        self.refused[Side::Client as usize] |= !takes;
+        takes
+    }
+
+    fn takes(&self, side: Side, who: Counted) -> bool {
+        let (room, share) = (self.room(side), self.of.get(&who));
+        let (flows, half_open) = share.map_or((0, 0), |share| (share.flows, share.half_open));
+        // Many clients connect at once. A container that does so looks for open ports.
+        let hurries = side == Side::Container && half_open >= self.most / 16;
+        room > 0 && (flows == 0 || flows < GREED * room && !hurries)
+    }
+
+    /// Counts a new flow, which is half-open. An error names who has too many flows.
+    pub(super) fn add(&mut self, user: User) -> Result<(), Counted> {
+        let side = user.side();
+        match user.counted().find(|who| !self.takes(side, *who)) {
+            Some(who) => {
+                self.refused[side as usize] = true;
+                Err(who)
+            }
+            None => {
+                self.keep(user);
+                Ok(())
+            }
         }
-        let (flows, half_open) = match side {
-            Side::Container => (self.most / 4, self.most / 16),
-            Side::Client => (self.most / 2, self.most / 2),
-        };
-        let share = self.of.entry((side, owner(side, who))).or_default();
-        if share.flows > 0 && (share.flows >= flows || share.half_open >= half_open) {
-            return false;
+    }
+
+    /// Counts a half-open flow that exists already.
+    pub(super) fn keep(&mut self, user: User) {
+        for who in user.counted() {
+            let share = self.of.entry(who).or_default();
+            share.flows += 1;
+            share.half_open += 1;
         }
-        share.flows += 1;
-        share.half_open += 1;
-        self.count[side as usize] += 1;
-        true
+        self.count[user.side() as usize] += 1;
     }
 
     /// A half-open flow is open now.
-    pub(super) fn opened(&mut self, side: Side, who: IpAddr) {
-        if let Some(share) = self.of.get_mut(&(side, owner(side, who))) {
-            share.half_open -= 1;
+    pub(super) fn opened(&mut self, user: User) {
+        for who in user.counted() {
+            if let Some(share) = self.of.get_mut(&who) {
+                share.half_open -= 1;
+            }
         }
     }
 
     /// A flow is over, which was half-open until now or not.
-    pub(super) fn remove(&mut self, side: Side, who: IpAddr, half_open: bool) {
-        let key = (side, owner(side, who));
-        let Some(share) = self.of.get_mut(&key) else { return };
-        share.flows -= 1;
-        share.half_open -= usize::from(half_open);
-        self.count[side as usize] -= 1;
-        if share.flows == 0 {
-            self.of.remove(&key);
+    pub(super) fn remove(&mut self, user: User, half_open: bool) {
+        for who in user.counted() {
+            let Some(share) = self.of.get_mut(&who) else { continue };
+            share.flows -= 1;
+            share.half_open -= usize::from(half_open);
+            if share.flows == 0 {
+                self.of.remove(&who);
+            }
         }
+        self.count[user.side() as usize] -= 1;
     }
 
     /// Whether there is no flow at all.
     pub(super) fn is_empty(&self) -> bool {
         self.count == [0; 2]
     }
+
+    /// If somebody was refused since the last call: those who have the most flows, on either side.
+    pub(super) fn greediest(&mut self) -> Vec<Sharer> {
+        let [container, client] = std::mem::take(&mut self.refused);
+        let here = self.of.iter().filter_map(|(who, share)| match who {
+            Counted::Here(who) => Some((share.flows, *who)),
+            Counted::Client(_) => None,
+        });
+        let (containers, ports): (Vec<_>, Vec<_>) =
+            here.partition(|(_, who)| matches!(who, Sharer::Container(_)));
+        let sides = [(container, containers), (client, ports)].into_iter();
+        let refused = sides.filter(|(refused, _)| *refused);
+        refused
+            .filter_map(|(_, all)| Some(all.into_iter().max_by_key(|(flows, _)| *flows)?.1))
+            .collect()
+    }
 }
 
-/// A client with IPv6 has a whole /64 of addresses.
-fn owner(side: Side, who: IpAddr) -> IpAddr {
-    match who {
-        IpAddr::V6(ip) if side == Side::Client => {
-            Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into()
-        }
-        other => other,
+fn subnet(client: IpAddr) -> IpAddr {
+    match client {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+        v4 => v4,
     }
 }
 
@@ -101,12 +190,20 @@ fn owner(side: Side, who: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn count(shares: &mut Shares, side: Side, who: &str, opened: bool) -> usize {
-        let who = who.parse().unwrap();
+    fn container(last: u8) -> User {
+        User::Container([10, 1, 0, last].into())
+    }
+
+    fn client(ip: &str, listener: u32) -> User {
+        User::Client(ip.parse().unwrap(), listener)
+    }
+
+    /// How many flows a user may have.
+    fn count(shares: &mut Shares, user: User, opened: bool) -> usize {
         let added = |_: &usize| {
-            let added = shares.add(side, who);
+            let added = shares.add(user).is_ok();
             if added && opened {
-                shares.opened(side, who);
+                shares.opened(user);
             }
             added
         };
@@ -116,31 +213,53 @@ mod tests {
     #[test]
     fn one_container_leaves_room_for_others() {
         let mut shares = Shares::new(160, 1);
-        assert_eq!(count(&mut shares, Side::Container, "10.1.0.2", false), 10);
-        assert_eq!(count(&mut shares, Side::Container, "10.1.0.3", true), 40);
-        assert_eq!(count(&mut shares, Side::Container, "10.1.0.4", true), 40);
-        assert_eq!(count(&mut shares, Side::Container, "10.1.0.5", true), 30, "120 in all");
-        assert!(!shares.has_room(Side::Container) && shares.has_room(Side::Client));
-        assert_eq!(count(&mut shares, Side::Client, "192.0.2.1", false), 40);
+        assert_eq!(count(&mut shares, container(2), false), 10, "half-open");
+        assert_eq!(count(&mut shares, container(3), true), 83);
+        assert_eq!(count(&mut shares, container(4), true), 21);
+        assert!(count(&mut shares, container(5), true) > 0);
+        assert_eq!(shares.greediest(), [Sharer::Container([10, 1, 0, 3].into())]);
+        assert_eq!(shares.greediest(), []);
+    }
+
+    #[test]
+    fn neither_side_uses_up_the_others_share() {
+        let mut shares = Shares::new(160, 1);
+        let all: usize = (0..200).map(|last| count(&mut shares, container(last), true)).sum();
+        assert_eq!((all, shares.room(Side::Client)), (120, 40));
+        let mut shares = Shares::new(160, 1);
+        let clients = (0..200).map(|n| client(&format!("192.0.2.{n}"), n));
+        let all: usize = clients.map(|client| count(&mut shares, client, true)).sum();
+        assert_eq!((all, shares.room(Side::Container)), (120, 40));
+    }
+
+    #[test]
+    fn a_published_port_leaves_room_for_others() {
+        let mut shares = Shares::new(160, 1);
+        let clients = (0..200).filter(|n| shares.add(client(&format!("192.0.2.{n}"), 1)).is_ok());
+        assert_eq!(clients.count(), 90);
+        assert!(!shares.takes_client(1) && shares.takes_client(2));
+        assert_eq!(shares.greediest(), [Sharer::Listener(1)]);
+        assert!(shares.add(client("192.0.2.1", 2)).is_ok());
     }
 
     #[test]
     fn addresses_of_one_subnet_are_one_client() {
         let mut shares = Shares::new(160, 1);
-        assert_eq!(count(&mut shares, Side::Client, "2001:db8::1", true), 80);
-        assert_eq!(count(&mut shares, Side::Client, "2001:db8::2", true), 0);
-        assert_eq!(count(&mut shares, Side::Client, "2001:db8:0:1::1", true), 40);
+        assert_eq!(count(&mut shares, client("2001:db8::1", 1), true), 90);
+        let who = Counted::Client("2001:db8::".parse().unwrap());
+        assert_eq!(shares.add(client("2001:db8::2", 2)), Err(who));
+        assert!(count(&mut shares, client("2001:db8:0:1::1", 2), true) > 0);
     }
 
     #[test]
     fn flows_that_end_give_their_room_back() {
-        let (mut shares, who) = (Shares::new(160, 1), "10.1.0.2".parse().unwrap());
-        assert_eq!(count(&mut shares, Side::Container, "10.1.0.2", false), 10);
-        shares.opened(Side::Container, who);
-        assert!(shares.add(Side::Container, who));
-        (0..10).for_each(|_| shares.remove(Side::Container, who, true));
+        let (mut shares, who) = (Shares::new(160, 1), container(2));
+        assert_eq!(count(&mut shares, who, false), 10);
+        shares.opened(who);
+        assert!(shares.add(who).is_ok());
+        (0..10).for_each(|_| shares.remove(who, true));
         assert!(!shares.is_empty());
-        shares.remove(Side::Container, who, false);
+        shares.remove(who, false);
         assert!(shares.is_empty() && shares.of.is_empty());
     }
 }

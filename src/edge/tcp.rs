@@ -1,21 +1,26 @@
 //! TCP connections between containers and the outside: how they begin and end.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 
 use mio::event::Event;
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, SocketAddrAny, SocketFlags, SocketType, acceptfrom_with, connect, getsockname,
-    socket_with, sockopt,
+    AddressFamily, SocketAddrAny, SocketFlags, SocketType, acceptfrom_with, connect, socket_with,
+    sockopt,
 };
 
-use super::connection::{Connection, Outcome, Stage};
+use super::connection::{Connection, Outcome};
 use super::failure::of_errno;
+use super::handover::Line;
 use super::inside::Inside;
+use super::keepalive::{EVERY, keep_alive};
 use super::relay::{End, Tools};
 use super::shared::{Shared, Source};
-use super::shares::Side;
+use super::shares::User;
+use crate::core::edge::handover::{self, Item, Stage};
 use crate::core::edge::message::{Container, Failure, Origin, Placement, Report};
 use crate::core::edge::{Flow, PORT};
 use crate::core::map::{Map, map};
@@ -26,8 +31,6 @@ pub(super) struct Tcp {
     connections: Map<Flow, Connection>,
     /// Clients whose container has not been called yet, and whether they have IPv6.
     calls: Vec<(Flow, bool)>,
-    /// Clients whose container has refused them.
-    refused: Vec<Flow>,
     /// Connections that have more to do than one turn allows.
     busy: Vec<Flow>,
     tools: Tools,
@@ -46,13 +49,7 @@ pub(super) struct Client {
 
 impl Tcp {
     pub(super) fn new(tools: Tools, seed: u64) -> Tcp {
-        Tcp {
-            connections: map(seed),
-            calls: Vec::new(),
-            refused: Vec::new(),
-            busy: Vec::new(),
-            tools,
-        }
+        Tcp { connections: map(seed), calls: Vec::new(), busy: Vec::new(), tools }
     }
 
     /// Begins to connect to a server outside.
@@ -63,9 +60,9 @@ impl Tcp {
         to: SocketAddr,
         shared: &mut Shared,
     ) {
-        let who = from.at.ip();
+        let origin = Origin::Container { from, to, udp: false };
         // Without room the container hears nothing, and tries again later.
-        if !shared.shares.add(Side::Container, who) {
+        if shared.shares.add(User::of(&origin)).is_err() {
             return shared.link.tell(&Report::Failed { flow, failure: Failure::Silence });
         }
         let begun = begin(to).and_then(|socket| {
@@ -74,13 +71,12 @@ impl Tcp {
         });
         match begun {
             Ok(socket) => {
-                let origin = Origin::Container { from, to, udp: false };
                 let outer = End::new(socket, false);
                 let connection = Connection::new(origin, Stage::Reaching, outer, None, shared.now);
                 self.connections.insert(flow, connection);
             }
             Err(error) => {
-                shared.shares.remove(Side::Container, who, true);
+                shared.shares.remove(User::of(&origin), true);
                 shared.link.tell(&Report::Failed { flow, failure: of_errno(error) });
             }
         }
@@ -104,29 +100,28 @@ impl Tcp {
         let flow = peer.and_then(|peer| Flow::at(peer.ip()));
         let connection = flow.and_then(|flow| self.connections.get_mut(&flow));
         let awaiting = connection.filter(|connection| connection.stage == Stage::Awaiting);
-        let Some((flow, connection)) = flow.zip(awaiting) else { return reset(&socket) };
+        let Some((flow, connection)) = flow.zip(awaiting) else { return };
         if shared.watch(&socket, Source::Inner(flow)).is_err() {
             return self.end(flow, shared);
         }
-        let (side, who) = owner(&connection.origin);
-        shared.shares.opened(side, who);
+        shared.shares.opened(User::of(&connection.origin));
         connection.arrived(End::new(socket, true));
     }
 
     /// Takes a client. The connection to its container begins with [`Tcp::call`].
     pub(super) fn take(&mut self, client: Client, inside: &mut Inside, shared: &mut Shared) {
         let Client { socket, address, called, listener, v6 } = client;
-        if !shared.shares.add(Side::Client, address.ip()) {
-            return reset(&socket);
+        let origin = Origin::Client { client: address, listener, placed: None, udp: false };
+        if shared.shares.add(User::of(&origin)).is_err() {
+            return;
         }
         let inner = shared.numbers.choose(shared.now).zip(inside.caller());
         let Some((flow, caller)) = inner else {
-            shared.shares.remove(Side::Client, address.ip(), true);
-            return reset(&socket);
+            shared.shares.remove(User::of(&origin), true);
+            return;
         };
         shared.link.tell(&Report::Incoming { flow, listener, client: address, called });
         let watched = shared.watch(&socket, Source::Outer(flow));
-        let origin = Origin::Client { client: address, listener, placed: None, udp: false };
         let (outer, inner) = (End::new(socket, true), Some(End::new(caller, false)));
         let connection = Connection::new(origin, Stage::Calling, outer, inner, shared.now);
         self.connections.insert(flow, connection);
@@ -138,10 +133,7 @@ impl Tcp {
 
     /// Connects the clients that were taken to the addresses of their flows. The daemon must have
     /// the reports before the first packet arrives, or the packet is lost.
-    pub(super) fn call(&mut self, inside: &mut [Inside], shared: &mut Shared) {
-        for flow in std::mem::take(&mut self.refused) {
-            self.call_again(flow, inside, shared);
-        }
+    pub(super) fn call(&mut self, shared: &mut Shared) {
         if !self.calls.is_empty() {
             shared.link.flush(true);
         }
@@ -156,29 +148,13 @@ impl Tcp {
         }
     }
 
-    /// Calls the flow's address with another socket. The daemon leads it to another container if
-    /// the service has one.
-    fn call_again(&mut self, flow: Flow, inside: &mut [Inside], shared: &mut Shared) {
-        let Some(connection) = self.connections.get_mut(&flow) else { return };
-        let before = connection.inner.as_ref().and_then(|end| getsockname(&end.socket).ok());
-        let v6 = before.is_some_and(|at| at.address_family() == AddressFamily::INET6);
-        match inside.get_mut(usize::from(v6)).and_then(Inside::caller) {
-            Some(caller) => {
-                connection.call_again(End::new(caller, false));
-                self.calls.push((flow, v6));
-            }
-            None => self.end(flow, shared),
-        }
-    }
-
     /// Handles an event of a connection's inner or outer socket.
     pub(super) fn event(&mut self, flow: Flow, inside: bool, event: &Event, shared: &mut Shared) {
         let Some(connection) = self.connections.get_mut(&flow) else { return };
         let before = connection.stage;
         let outcome = connection.event(inside, event, shared.now, &mut self.tools);
         if (before, connection.stage) == (Stage::Calling, Stage::Open) {
-            let (side, who) = owner(&connection.origin);
-            shared.shares.opened(side, who);
+            shared.shares.opened(User::of(&connection.origin));
         }
         self.follow(flow, outcome, shared);
     }
@@ -212,7 +188,6 @@ impl Tcp {
                 shared.link.tell(&Report::Ended { flow });
             }
             Outcome::Reset => self.end(flow, shared),
-            Outcome::Refused => self.refused.push(flow),
         }
     }
 
@@ -226,15 +201,15 @@ impl Tcp {
     /// Closes a connection without a report. Returns whether there was one.
     pub(super) fn remove(&mut self, flow: Flow, reset: bool, shared: &mut Shared) -> bool {
         let Some(connection) = self.connections.remove(&flow) else { return false };
-        let (side, who) = owner(&connection.origin);
-        shared.shares.remove(side, who, connection.stage != Stage::Open);
+        shared.shares.remove(User::of(&connection.origin), connection.stage != Stage::Open);
         shared.numbers.ended(flow, shared.now);
         connection.close(reset, &mut self.tools);
         true
     }
 
-    /// Ends connections whose container has not arrived in time.
+    /// Ends connections whose container has not arrived in time, and keeps the others alive.
     pub(super) fn sweep(&mut self, shared: &mut Shared) {
+        self.connections.values_mut().for_each(|connection| connection.keep_alive(shared.now));
         let late = self.connections.iter().filter(|(_, connection)| connection.is_late(shared.now));
         let late: Vec<Flow> = late.map(|(flow, _)| *flow).collect();
         late.into_iter().for_each(|flow| self.end(flow, shared));
@@ -246,6 +221,37 @@ impl Tcp {
         if let Some(Origin::Client { placed, .. }) = connection.map(|c| &mut c.origin) {
             *placed = Some(at);
         }
+    }
+
+    /// Gives all connections to the new process.
+    pub(super) fn give(&self, line: &Line, now: Instant) -> io::Result<()> {
+        self.connections.iter().try_for_each(|(flow, connection)| {
+            let (given, descriptors) = connection.give(*flow, now);
+            line.give(&Item::Connection(Box::new(given)), &descriptors)
+        })
+    }
+
+    /// Takes a connection from the old process. `None` if that fails.
+    pub(super) fn take_over(
+        &mut self,
+        given: handover::Connection,
+        descriptors: &mut impl Iterator<Item = OwnedFd>,
+        shared: &mut Shared,
+    ) -> Option<()> {
+        let flow = given.flow;
+        let connection = Connection::take(given, descriptors, shared.now, &mut self.tools)?;
+        shared.watch(&connection.outer.socket, Source::Outer(flow)).ok()?;
+        if let Some(inner) = &connection.inner {
+            shared.watch(&inner.socket, Source::Inner(flow)).ok()?;
+        }
+        let user = User::of(&connection.origin);
+        shared.shares.keep(user);
+        if connection.stage == Stage::Open {
+            shared.shares.opened(user);
+        }
+        shared.numbers.take(flow);
+        self.connections.insert(flow, connection);
+        Some(())
     }
 
     /// Tells a new daemon of all connections.
@@ -261,7 +267,7 @@ fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-    prepare(&socket)?;
+    prepare_outer(&socket)?;
     match connect(&socket, &to) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(e) => Err(e),
@@ -271,22 +277,22 @@ fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
 /// Options of all sockets. Accepted ones have them from their listener.
 pub(super) fn prepare(socket: &OwnedFd) -> rustix::io::Result<()> {
     sockopt::set_tcp_nodelay(socket, true)?;
-    // Peers that vanish without a word are noticed after some hours.
+    // Peers that vanish without a word are noticed after two hours.
     sockopt::set_socket_keepalive(socket, true)?;
-    // Urgent data goes on as ordinary bytes.
-    sockopt::set_socket_oobinline(socket, true)
+    // Urgent bytes keep their place among the others.
+    sockopt::set_socket_oobinline(socket, true)?;
+    // If the process dies, both peers get a reset. An ordinary end could pass for the end of a file.
+    reset_at_close(socket, true)
 }
 
-/// Makes the close of a socket a reset for its peer.
-fn reset(socket: &OwnedFd) {
-    // Without this the peer sees an ordinary end.
-    let _ = sockopt::set_socket_linger(socket, Some(std::time::Duration::ZERO));
+/// Options of the sockets outside.
+pub(super) fn prepare_outer(socket: &OwnedFd) -> rustix::io::Result<()> {
+    prepare(socket)?;
+    keep_alive(socket, EVERY)
 }
 
-/// The host whose share a flow counts in.
-pub(super) fn owner(origin: &Origin) -> (Side, IpAddr) {
-    match origin {
-        Origin::Container { from, .. } => (Side::Container, from.at.ip()),
-        Origin::Client { client, .. } => (Side::Client, client.ip()),
-    }
+/// Chooses whether the peer gets a reset or an ordinary end when a socket is closed.
+pub(super) fn reset_at_close(socket: &OwnedFd, reset: bool) -> rustix::io::Result<()> {
+    // Closing a socket that lingers for no time resets its connection.
+    sockopt::set_socket_linger(socket, reset.then_some(Duration::ZERO))
 }

@@ -3,8 +3,11 @@
 use std::fs::File;
 use std::os::fd::AsRawFd;
 
+use ipnet::IpNet;
+
 use crate::api::{self, Holder, Protocol, Sandbox};
-use crate::client::{Client, encode, path};
+use crate::client::{Client, Unknown, encode, path};
+use crate::host::config::destination;
 
 /// The endpoints of this host.
 pub(super) fn endpoints(daemon: &Client) -> anyhow::Result<Vec<api::Endpoint>> {
@@ -18,7 +21,14 @@ pub(super) fn attach(daemon: &Client, mut request: api::Attach) -> anyhow::Resul
         _ => None,
     };
     request.descriptor = namespace.as_ref().map(AsRawFd::as_raw_fd);
-    daemon.post(&path(&["endpoints"]), &request)
+    match daemon.post(&path(&["endpoints"]), &request) {
+        // A daemon of version 0.1 keeps no origins.
+        Err(e) if request.origin.is_some() && e.is::<Unknown>() => {
+            request.origin = None;
+            daemon.post(&path(&["endpoints"]), &request)
+        }
+        done => done,
+    }
 }
 
 /// Whether an endpoint is this interface of a container.
@@ -37,12 +47,12 @@ pub(super) fn detach(daemon: &Client, endpoint: &api::Endpoint) -> anyhow::Resul
     }
 }
 
-/// The protocol of a published port.
+/// The protocol of a published port. Engines write the name in any case.
 pub(super) fn protocol(name: &str) -> Option<Protocol> {
-    match name.to_ascii_lowercase().as_str() {
-        "tcp" => Some(Protocol::Tcp),
-        "udp" => Some(Protocol::Udp),
-        "sctp" => Some(Protocol::Sctp),
-        _ => None,
-    }
+    Protocol::named(&name.to_ascii_lowercase())
+}
+
+/// Reads a list of addresses that a container may use besides its own, divided by commas or spaces.
+pub(super) fn allowed(text: &str) -> Result<Vec<IpNet>, String> {
+    text.split([',', ' ']).filter(|part| !part.is_empty()).map(destination).collect()
 }

@@ -10,7 +10,7 @@ pub mod steps;
 
 use std::sync::Arc;
 
-use crate::daemon::state::Control;
+use crate::daemon::Control;
 use crate::host::Error;
 
 /// Starts to serve the engines that this host has. To be called on the runtime.

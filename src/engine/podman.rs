@@ -1,7 +1,6 @@
 //! `vxmesh install podman`: the plug-in for this host's Podman. Podman up to 4.4 runs CNI plug-ins, and
 //! later versions run netavark's.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,12 +9,14 @@ use anyhow::{Context, bail, ensure};
 use super::{cni, netavark};
 use crate::api;
 use crate::client::{Client, path};
-use crate::engine::steps::{Steps, link, remove};
+use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
 
 /// Podman's settings for vxmesh.
 const SETTINGS: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
 /// vxmesh listens at published ports. By default, Podman opens the same ports, to keep other programs out.
 const NO_RESERVATION: &str = "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
+/// The settings that vxmesh has written have these words.
+const MARK: &str = "# vxmesh opens the published ports";
 /// Where netavark looks for plug-ins.
 const PLUGINS: [&str; 4] = [
     "/usr/local/libexec/netavark",
@@ -29,34 +30,25 @@ const WITH_PLUGINS: (u32, u32) = (4, 5);
 /// Makes vxmesh available to Podman, and a network, if one is named. Steps that were taken before are left out.
 pub fn install(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<()> {
     let (version, backend) = version()?;
-    let file = Path::new(SETTINGS);
-    let is_there = fs::read_to_string(file).is_ok_and(|text| text == NO_RESERVATION);
     match (backend.as_str(), network) {
         ("cni", None) => bail!(
             "Podman {version} takes networks from CNI, one by one: name a network, as in `vxmesh install podman web`"
         ),
-        ("cni", Some(network)) => cni::install::install(daemon, network, steps)?,
+        ("cni", Some(network)) => cni::install::provide(daemon, network, &[], steps)?,
         _ if !has_plugins(&version) => bail!(
             "Podman {version} has no plug-ins for networks with netavark: set network_backend = \"cni\" in containers.conf, or update Podman"
         ),
         _ => install_netavark(daemon, network, steps)?,
     }
-    steps.take(SETTINGS, is_there, || {
-        let directory = file.parent().unwrap_or(file);
-        fs::create_dir_all(directory)
-            .and_then(|()| fs::write(file, NO_RESERVATION))
-            .with_context(|| format!("cannot write {SETTINGS}"))
-    })?;
-    Ok(())
+    write(Path::new(SETTINGS), NO_RESERVATION, MARK, steps)
 }
 
 /// Removes the plug-ins, and Podman's settings for vxmesh.
 pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     cni::install::uninstall(steps)?;
     let plugins = PLUGINS.iter().map(|directory| Path::new(directory).join(netavark::DRIVER));
-    for file in
-        plugins.chain([PathBuf::from(SETTINGS)]).filter(|file| file.symlink_metadata().is_ok())
-    {
+    let settings = Some(PathBuf::from(SETTINGS)).filter(|file| has_mark(file, MARK));
+    for file in plugins.filter(|link| is_own_link(link)).chain(settings) {
         steps.take(&format!("{} removed", file.display()), false, || remove(&file))?;
     }
     Ok(())

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 /// How steps are taken.
 pub struct Steps<'a> {
@@ -18,6 +18,7 @@ pub struct Steps<'a> {
 /// Makes a link to this program, unless the link exists.
 pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     let program = std::env::current_exe().context("this program has no file")?;
+    check_own(link, is_own_link(link))?;
     let is_there = fs::read_link(link).is_ok_and(|to| to == program);
     steps.take(&link.display().to_string(), is_there, || {
         fs::create_dir_all(link.parent().unwrap_or(link))
@@ -25,6 +26,39 @@ pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
         remove(link)?;
         symlink(&program, link).with_context(|| format!("cannot make {}", link.display()))
     })?;
+    Ok(())
+}
+
+/// Whether a file is a link to this program, or to a vxmesh in another place.
+pub(super) fn is_own_link(link: &Path) -> bool {
+    fs::read_link(link).is_ok_and(|to| {
+        to.file_name().is_some_and(|name| name.to_string_lossy().starts_with("vxmesh"))
+            || std::env::current_exe().is_ok_and(|program| program == to)
+    })
+}
+
+/// Writes a file, unless the file has this text. Replaces only a file that has `mark` in it.
+pub(super) fn write(file: &Path, text: &str, mark: &str, steps: &Steps<'_>) -> anyhow::Result<()> {
+    let before = fs::read_to_string(file).ok();
+    // A full disk leaves an empty file.
+    check_own(file, before.as_deref() == Some("") || has_mark(file, mark))?;
+    steps.take(&file.display().to_string(), before.as_deref() == Some(text), || {
+        fs::create_dir_all(file.parent().unwrap_or(file))
+            .and_then(|()| fs::write(file, text))
+            .with_context(|| format!("cannot write {}", file.display()))
+    })?;
+    Ok(())
+}
+
+/// Whether a file has the words by which vxmesh knows its own.
+pub(super) fn has_mark(file: &Path, mark: &str) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text.contains(mark))
+}
+
+/// Refuses to replace somebody else's file.
+fn check_own(file: &Path, is_own: bool) -> anyhow::Result<()> {
+    let is_free = is_own || file.symlink_metadata().is_err();
+    ensure!(is_free, "vxmesh has not made {}: move the file away", file.display());
     Ok(())
 }
 

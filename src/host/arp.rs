@@ -14,6 +14,8 @@ use smoltcp::wire::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::error::nothing_came;
+
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_millis(200);
 
@@ -40,7 +42,7 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
         socket.set_read_timeout(Some(left))?;
         let len = match socket.read(&mut frame) {
             Ok(len) => len,
-            Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(None),
+            Err(e) if nothing_came(&e) => continue,
             Err(e) => return Err(e),
         };
         // This host's other interfaces on the link answer too.

@@ -2,24 +2,41 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
-use crate::core::tables::Binding;
+use super::netlink::has_ipv6;
+use crate::core::tables::{Bind, Binding, Protocol, Published};
 
 /// Connections that may wait until the edge takes them.
 const BACKLOG: i32 = 4096;
 
-/// Opens a port. An error says why not, in a few words.
-pub(crate) fn open(binding: Binding) -> Result<Socket, String> {
+/// Opens a port. An error says why not, in a few words. With `names_holder`, the words name the program that has
+/// the port.
+pub(crate) fn open(binding: Binding, names_holder: bool) -> Result<Socket, String> {
     listen(binding).map_err(|e| match e.kind() {
-        ErrorKind::AddrInUse => match holder(binding) {
+        ErrorKind::AddrInUse => match names_holder.then(|| holder(binding)).flatten() {
             Some(holder) => format!("{holder} has it"),
             None if binding.udp => "another program or a vxlan device has it".to_owned(),
             None => "another program has it".to_owned(),
         },
         _ => e.to_string(),
+    })
+}
+
+/// Opens a port and closes it again. Fails as [`open`] does.
+pub(crate) fn try_out(port: &Published, names_holder: bool) -> Result<(), String> {
+    let places: Vec<IpAddr> = match port.bind {
+        _ if !port.protocol.opens_on_hosts() => Vec::new(),
+        Some(Bind::Address(ip)) => vec![ip],
+        _ if has_ipv6() => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        _ => vec![Ipv4Addr::UNSPECIFIED.into()],
+    };
+    places.into_iter().try_for_each(|ip| {
+        let at = SocketAddr::new(ip, port.published.unwrap_or_default());
+        open(Binding { at, udp: port.protocol == Protocol::Udp }, names_holder).map(drop)
     })
 }
 
@@ -83,7 +100,7 @@ mod tests {
         for (udp, any) in [(false, "0.0.0.0:0"), (true, "0.0.0.0:0"), (false, "[::]:0")] {
             let held = listen(Binding { at: any.parse().unwrap(), udp }).unwrap();
             let at = held.local_addr().unwrap().as_socket().unwrap();
-            let problem = open(Binding { at, udp }).unwrap_err();
+            let problem = open(Binding { at, udp }, true).unwrap_err();
             let own = format!("(process {}) has it", std::process::id());
             assert!(problem.contains(&own), "{problem}");
         }

@@ -10,14 +10,18 @@
 //! forget-after = "24h"
 //! ```
 
+mod mistake;
+
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use super::error::{Error, failed};
+use super::text;
 use crate::api::DEFAULT_SOCKET;
 use crate::core::named;
 use crate::wire::vxlan;
@@ -103,6 +107,7 @@ pub struct Settings {
     /// The allowed ciphers for encrypted networks.
     pub cipher: Option<Cipher>,
     /// Destinations that containers may reach although they are refused by default.
+    #[serde(default, deserialize_with = "destinations")]
     pub allow_egress: Option<Vec<IpNet>>,
     /// The address of Docker's API, as `unix://PATH`, if vxmesh is the network of this host's
     /// Docker.
@@ -169,13 +174,11 @@ pub struct Options {
 impl Settings {
     /// Reads a configuration file.
     pub fn load(path: &Path) -> Result<Settings, Error> {
-        let text = std::fs::read_to_string(path)
+        let bytes = std::fs::read(path)
             .map_err(failed(format!("cannot read the configuration file {}", path.display())))?;
-        toml::from_str(&text).map_err(|e| {
-            let before = e.span().and_then(|s| text.get(..s.start)).unwrap_or_default();
-            let line = 1 + before.matches('\n').count();
-            Error::invalid(format!("{}, line {line}: {}", path.display(), e.message().trim_end()))
-        })
+        let wrong = |why| Error::invalid(format!("{}, {why}", path.display()));
+        let text = text::decode(&bytes).map_err(wrong)?;
+        toml::from_str(&text).map_err(|error| wrong(mistake::explain(&text, &error)))
     }
 
     /// These settings. Missing ones come from `below`.
@@ -290,6 +293,20 @@ pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
     }
 }
 
+/// An address or a subnet.
+pub(crate) fn destination(text: &str) -> Result<IpNet, String> {
+    let address = || text.parse::<IpAddr>().map(IpNet::from);
+    text.parse().or_else(|_| address()).map_err(|_| {
+        format!("{text:?} is not an address or subnet: write 192.0.2.1 or 192.0.2.0/24")
+    })
+}
+
+fn destinations<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Vec<IpNet>>, D::Error> {
+    let texts = Vec::<String>::deserialize(value)?;
+    let all: Result<Vec<IpNet>, String> = texts.iter().map(|text| destination(text)).collect();
+    all.map(Some).map_err(D::Error::custom)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -311,6 +328,16 @@ mod tests {
         assert_eq!((options.data_port, options.gossip_port), (8472, 7947));
         assert_eq!((options.offload, options.udp_gso), (Mode::Off, Mode::Auto));
         assert_eq!(options.data_dir, Path::new(DEFAULT_DATA_DIR));
+    }
+
+    #[test]
+    fn containers_may_be_let_to_an_address_or_a_subnet() {
+        let options = load("allow-egress = [\"192.0.2.1\", \"fd00::/64\"]").unwrap().resolve();
+        let allowed: Vec<String> =
+            options.unwrap().allow_egress.iter().map(ToString::to_string).collect();
+        assert_eq!(allowed, ["192.0.2.1/32", "fd00::/64"]);
+        let message = load("allow-egress = [\"192.0.2\"]").unwrap_err().to_string();
+        assert!(message.contains("\"192.0.2\" is not an address or subnet"), "{message}");
     }
 
     #[test]

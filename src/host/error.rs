@@ -1,5 +1,7 @@
 //! Why a request was not carried out.
 
+use std::io::{self, ErrorKind};
+
 use crate::core::tables::Refusal;
 
 /// A sentence for the user, and whose fault it is.
@@ -11,6 +13,9 @@ pub enum Error {
     /// The system has failed.
     #[error("{0}")]
     Failed(String),
+    /// The daemon cannot start until somebody changes its configuration or its state.
+    #[error("{0}")]
+    Setup(String),
 }
 
 impl Error {
@@ -23,6 +28,23 @@ impl Error {
     pub(crate) fn conflict(sentence: impl Into<String>) -> Error {
         Refusal::Conflict(sentence.into()).into()
     }
+
+    /// For `map_err`, where only a change of the configuration helps.
+    pub(crate) fn of_setup(self) -> Error {
+        Error::Setup(self.to_string())
+    }
+}
+
+impl From<Error> for io::Error {
+    fn from(e: Error) -> io::Error {
+        io::Error::other(e)
+    }
+}
+
+/// Whether a receive with a timeout only came back early: nothing had arrived in time, or this process was stopped and
+/// went on, after which the kernel does not resume such calls.
+pub(crate) fn nothing_came(e: &io::Error) -> bool {
+    matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
 
 /// For `map_err`: what was being done, then why it failed.

@@ -41,7 +41,7 @@ const MOST: u64 = 20_000;
 /// The state of the last save by a running daemon.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
-    counted: [u64; 4],
+    counted: [u64; 5],
 }
 
 impl Keeper {
@@ -50,7 +50,9 @@ impl Keeper {
         let counters = dataplane.counters();
         let count = |name| counters.get(name);
         let active = count("flows_active");
-        let counted = ["flows_made", "flows_expired", "flows_evicted", "flows_reset"].map(count);
+        let counted =
+            ["flows_made", "flows_expired", "flows_evicted", "flows_reset", "flows_moved"]
+                .map(count);
         if counted == self.counted {
             return;
         }

@@ -1,5 +1,6 @@
 //! Interfaces of containers: TAPs, opened, found again, and deleted.
 
+use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::net::IpAddr;
 use std::thread;
@@ -10,15 +11,16 @@ use rustix::fs::{Mode as Permissions, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::config::Mode;
-use super::error::Error;
+use super::error::{Error, failed};
 use super::netlink::{Link, Netlink, Setup};
 use super::netns;
 use crate::core::guest::{Guest, GuestAddress};
-use crate::core::node::{Attachment, TapKind};
+use crate::core::node::{Attachment, TapKind, interface_exists};
 use crate::core::tables::Endpoint;
 use crate::dataplane::tap::Tap;
+use crate::wire::mac::Mac;
 
-/// Frames that wait for a virtual machine. Each may have 64 KiB.
+/// Frames that wait in each queue of a virtual machine. Each may have 64 KiB.
 const QUEUE_TO_MACHINE: u32 = 400;
 
 /// An open TAP, and its interface.
@@ -61,22 +63,19 @@ impl Made {
     }
 }
 
-/// Opens the TAP of an interface that was made before.
+/// Opens the TAP of an interface that was made before. `None` if the interface is gone for certain.
 pub(crate) fn reopen(
     attachment: &Attachment,
     endpoint: &Endpoint,
     mtu: u16,
-) -> Result<Made, Error> {
-    let Some(namespace) = netns::of(attachment) else {
-        return Err(Error::Failed("its sandbox is gone".to_owned()));
-    };
-    namespace.run(|| {
-        let netlink = Netlink::open()?;
-        let Some(link) = own_link(&netlink, attachment, endpoint)? else {
-            return Err(Error::Failed(format!("its interface {} is gone", attachment.ifname)));
-        };
-        if link.mtu != u32::from(mtu) {
-            netlink.set_mtu(&link, mtu)?;
+) -> Result<Option<Made>, Error> {
+    at_interface(attachment, endpoint, mtu, |link| {
+        // The packet socket of a machine's TAP hears nothing then, and fails at each start.
+        if attachment.kind == TapKind::Machine && !link.up {
+            return Err(Error::Failed(format!(
+                "interface {0} is down: set it up with `ip link set {0} up`",
+                link.name
+            )));
         }
         let (tap, mut reason) =
             reopen_tap(&link.name, attachment.kind).map_err(|e| Error::Failed(e.to_string()))?;
@@ -88,6 +87,32 @@ pub(crate) fn reopen(
             ));
         }
         Ok(Made { tap, index: Some(link.index), reason }.for_guest(attachment, endpoint))
+    })
+}
+
+/// Gives an interface that was made before the MTU of today, and marks the interface as one of vxmesh.
+pub(crate) fn adjust(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> Result<(), Error> {
+    at_interface(attachment, endpoint, mtu, |_| Ok(())).map(drop)
+}
+
+/// Adjusts an interface that was made before, and does the work in its namespace. `None` if the interface is gone for
+/// certain.
+fn at_interface<T: Send>(
+    attachment: &Attachment,
+    endpoint: &Endpoint,
+    mtu: u16,
+    work: impl FnOnce(&Link) -> Result<T, Error> + Send,
+) -> Result<Option<T>, Error> {
+    let Some(namespace) = netns::of(attachment)? else { return Ok(None) };
+    namespace.run(|| {
+        let netlink = Netlink::open()?;
+        let Some(link) = own_link(&netlink, attachment, endpoint)? else { return Ok(None) };
+        if link.mtu != u32::from(mtu) {
+            netlink.set_mtu(&link, mtu)?;
+        }
+        // Without the alias, only an attach after a loss of the state would be refused.
+        let _ = netlink.adopt(&link);
+        work(&link).map(Some)
     })
 }
 
@@ -114,21 +139,22 @@ pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &Endpoint, tap
     if attachment.engine && closes {
         return;
     }
-    let Some(namespace) = netns::of(attachment) else { return };
-    let deleted = namespace.run(|| {
+    let delete = || {
         let netlink = Netlink::open()?;
         match own_link(&netlink, attachment, endpoint)? {
             Some(link) => {
                 // An interface that is down has no receivers: the kernel soon finishes the
                 // frames that still wait, and the TAP closes at once.
                 netlink.set_down(&link)?;
+                netlink.unroute_answers(&link, &endpoint.addresses);
                 drop(tap);
                 if closes { Ok(()) } else { netlink.delete(&link) }
             }
             None => Ok(()),
         }
-    });
-    if let Err(e) = deleted {
+    };
+    let namespace = netns::of(attachment);
+    if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(delete))) {
         tracing::warn!(endpoint = endpoint.name, "its interface stays: {e}");
     }
 }
@@ -149,16 +175,60 @@ pub(crate) fn open_tap(ifname: &str, offload: Mode) -> Result<Made, Error> {
     }
 }
 
-/// Makes a TAP for a virtual machine's monitor, and opens its interface.
-pub(crate) fn make_for_machine(netlink: &Netlink, setup: &Setup) -> Result<Made, Error> {
+/// The MAC and the addresses of a container's interface that vxmesh has made. After the loss of the daemon's state, the
+/// interface is still there.
+pub(crate) fn left_behind(ifname: &str) -> Result<Option<(Mac, Vec<IpAddr>)>, Error> {
+    let netlink = Netlink::open()?;
+    let Some(link) = netlink.link(ifname)?.filter(Link::is_ours) else { return Ok(None) };
+    let own = netlink.addresses()?.into_iter().filter(|a| a.index == link.index && a.global);
+    Ok(link.mac.zip(Some(own.map(|a| a.net.addr()).collect())))
+}
+
+/// Makes room for a container's interface: deletes one that an earlier daemon has left behind. Fails if somebody else
+/// has made the interface, or a daemon still has it open.
+pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), Error> {
+    let Some(link) = netlink.link(ifname)? else { return Ok(()) };
+    if !link.is_ours() {
+        return Err(interface_exists(ifname).into());
+    }
+    let (tap, _) = Tap::open(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
+    tap.persist(false).map_err(failed(format!("cannot delete the earlier interface {ifname}")))
+}
+
+/// Whether a program receives at an interface of the calling thread's namespace, as the daemon of a virtual machine
+/// does.
+fn is_heard(link: &Link) -> Result<bool, Error> {
+    let sockets = fs::read_to_string("/proc/thread-self/net/packet")
+        .map_err(failed("cannot look for programs at an interface"))?;
+    let index = link.index.to_string();
+    Ok(sockets.lines().any(|line| line.split_whitespace().nth(4) == Some(&index)))
+}
+
+/// Makes a TAP for a virtual machine's monitor, and opens its interface. Takes over a TAP that an earlier daemon has left
+/// behind, since a machine may run there. `owner` is the user who may open the TAP. A TAP that is taken over keeps
+/// its owner and its queues.
+pub(crate) fn make_for_machine(
+    netlink: &Netlink,
+    setup: &Setup,
+    owner: Option<u32>,
+    multi_queue: bool,
+) -> Result<Made, Error> {
     let failed = |e: io::Error| Error::Failed(e.to_string());
-    Tap::make_for_machine(&setup.ifname).map_err(failed)?;
+    let left = netlink.link(&setup.ifname)?;
+    match &left {
+        None => Tap::make_for_machine(&setup.ifname, owner, multi_queue).map_err(failed)?,
+        Some(link) if !link.is_ours() || is_heard(link)? => {
+            return Err(interface_exists(&setup.ifname).into());
+        }
+        Some(_) => {}
+    }
     let made = netlink.isolate(&setup.ifname).and_then(|()| {
         netlink.configure(setup, QUEUE_TO_MACHINE)?;
         let (tap, reason) = Tap::open(&setup.ifname, TapKind::Machine).map_err(failed)?;
         Ok(Made { tap, index: if_nametoindex(setup.ifname.as_str()).ok(), reason })
     });
     if made.is_err()
+        && left.is_none()
         && let Ok(Some(link)) = netlink.link(&setup.ifname)
     {
         // The first error says more than one about the rest.

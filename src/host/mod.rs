@@ -4,11 +4,17 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`config`] | flags over the configuration file over defaults |
+//! | [`text`] | text files as people save them |
 //! | [`store`], [`flows`] | the state on disk, and connections to services that outlive the process |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
+//! | [`descriptors`] | how many files the daemon may have open |
+//! | `held` | interfaces that stay open while the daemon restarts |
+//! | `socket_file` | listens at unix sockets, and removes no files of others |
 //! | [`home`] | containers that have started again |
 //! | [`underlay`], [`arp`] | this host's address, and whether another machine has it too |
 //! | [`names`] | DNS sockets in the containers, resolv.conf, upstream resolvers |
+//! | [`ping`] | pings of this host |
+//! | `progress` | one line on a terminal that shows how far a command is |
 //! | [`stream`] | encrypted connections to other hosts |
 //! | [`bindings`] | published ports, and who has them |
 //! | [`ciphers`] | which ciphers this host can use, and how fast |
@@ -19,18 +25,24 @@ pub mod arp;
 pub mod bindings;
 pub mod ciphers;
 pub mod config;
+pub mod descriptors;
 pub mod doctor;
 pub mod error;
 pub mod flows;
+pub(crate) mod held;
 pub mod home;
 pub mod interface;
 pub mod names;
 pub mod netlink;
 pub mod netns;
+pub mod ping;
+pub(crate) mod progress;
+pub(crate) mod socket_file;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
 pub mod store;
 pub mod stream;
+pub mod text;
 pub mod underlay;
 
 pub use error::Error;

@@ -4,18 +4,27 @@
 //! thread of [`super::netns::Namespace::run`]. The socket belongs to the namespace in which it was
 //! opened.
 
+mod answers;
+
 use std::fs;
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
+use std::pin::Pin;
 
 use futures_util::{StreamExt, TryStreamExt};
 use ipnet::IpNet;
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressScope};
-use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
+};
+use rtnetlink::packet_route::link::{
+    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State,
+};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
 };
@@ -26,6 +35,9 @@ use tokio::runtime::Runtime;
 use super::error::{Error, failed};
 use crate::core::edge;
 use crate::wire::mac::Mac;
+
+/// The alias of interfaces that vxmesh has made. `ip link` shows it.
+const ALIAS: &str = "vxmesh";
 
 /// A connection to the kernel's tables.
 #[derive(Debug)]
@@ -47,6 +59,19 @@ pub struct Link {
     pub mtu: u32,
     /// Whether the interface is up.
     pub up: bool,
+    /// Whether the interface has a carrier, and passes frames.
+    pub operational: bool,
+    /// Whether the interface leads nowhere, as `lo` and dummy interfaces do. Routed hosts have their address on one.
+    pub dead_end: bool,
+    /// The alias that somebody has given to the interface.
+    pub alias: Option<String>,
+}
+
+impl Link {
+    /// Whether vxmesh has made the interface.
+    pub fn is_ours(&self) -> bool {
+        self.alias.as_deref() == Some(ALIAS)
+    }
 }
 
 /// An address of this namespace.
@@ -106,10 +131,16 @@ impl Netlink {
         Ok(Netlink { runtime, handle })
     }
 
+    /// Waits for an answer. The box keeps the runtime's code from being compiled for each request.
+    fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
+        let answer: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(answer);
+        self.runtime.block_on(answer)
+    }
+
     /// Finds an interface by its name.
     pub fn link(&self, name: &str) -> Result<Option<Link>, Error> {
         let request = self.handle.link().get().match_name(name).execute();
-        match self.runtime.block_on(request.try_collect::<Vec<_>>()) {
+        match self.wait(request.try_collect::<Vec<_>>()) {
             Ok(found) => Ok(found.into_iter().next().map(link)),
             Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
             Err(e) => Err(refused(format!("cannot look for interface {name}"))(e)),
@@ -119,7 +150,7 @@ impl Netlink {
     /// Finds an interface by its index.
     pub fn link_at(&self, index: u32) -> Result<Option<Link>, Error> {
         let request = self.handle.link().get().match_index(index).execute();
-        match self.runtime.block_on(request.try_collect::<Vec<_>>()) {
+        match self.wait(request.try_collect::<Vec<_>>()) {
             Ok(found) => Ok(found.into_iter().next().map(link)),
             Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
             Err(e) => Err(refused(format!("cannot look for interface {index}"))(e)),
@@ -128,18 +159,33 @@ impl Netlink {
 
     /// All interfaces.
     pub fn links(&self) -> Result<Vec<Link>, Error> {
-        let request = self.handle.link().get().execute().map_ok(link);
-        self.runtime.block_on(request.try_collect()).map_err(refused("cannot list interfaces"))
+        let all = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
+        let one = |message| match message {
+            RouteNetlinkMessage::NewLink(message) => Some(link(message)),
+            _ => None,
+        };
+        Ok(all.map_err(refused("cannot list interfaces"))?.into_iter().filter_map(one).collect())
+    }
+
+    /// Reads a whole table.
+    fn dump(
+        &self,
+        question: &RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
+        let mut request = NetlinkMessage::from(question.clone());
+        request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+        whole(|| {
+            self.wait(async {
+                Ok(self.handle.clone().request(request.clone())?.collect::<Vec<_>>().await)
+            })
+        })
     }
 
     /// All addresses.
     pub fn addresses(&self) -> Result<Vec<Address>, Error> {
-        let request = self.handle.address().get().execute();
-        let all: Vec<_> = self
-            .runtime
-            .block_on(request.try_collect())
-            .map_err(refused("cannot list addresses"))?;
-        let one = |message: rtnetlink::packet_route::address::AddressMessage| {
+        let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
+        let one = |message| {
+            let RouteNetlinkMessage::NewAddress(message) = message else { return None };
             let mut ip = None;
             for attribute in &message.attributes {
                 match attribute {
@@ -155,7 +201,7 @@ impl Netlink {
                 global: message.header.scope == AddressScope::Universe,
             })
         };
-        Ok(all.into_iter().filter_map(one).collect())
+        Ok(all.map_err(refused("cannot list addresses"))?.into_iter().filter_map(one).collect())
     }
 
     /// The unicast routes of the main table, both families.
@@ -170,12 +216,13 @@ impl Netlink {
                 rtnetlink::packet_route::AddressFamily::Inet => [0; 4].into(),
                 _ => [0u8; 16].into(),
             };
-            let request = self.handle.route().get(family).execute();
-            let all: Vec<RouteMessage> = self
-                .runtime
-                .block_on(request.try_collect())
-                .map_err(refused("cannot list routes"))?;
-            routes.extend(all.iter().filter_map(|message| route(message, unspecified)));
+            let all = self.dump(&RouteNetlinkMessage::GetRoute(family));
+            routes.extend(all.map_err(refused("cannot list routes"))?.iter().filter_map(
+                |message| match message {
+                    RouteNetlinkMessage::NewRoute(message) => route(message, unspecified),
+                    _ => None,
+                },
+            ));
         }
         Ok(routes)
     }
@@ -191,7 +238,12 @@ impl Netlink {
         for address in &setup.addresses {
             self.add_address(&link, *address)?;
         }
-        self.add_default_routes(&link, &setup.gateways)
+        for gateway in &setup.gateways {
+            if !self.add_default_route(&link, *gateway)? {
+                self.route_answers(&link, *gateway, &setup.addresses);
+            }
+        }
+        Ok(())
     }
 
     /// Sets what an interface keeps in any namespace: MAC, MTU and the sizes of its queue and
@@ -209,6 +261,7 @@ impl Netlink {
                 .address(setup.mac.0.to_vec())
                 .mtu(setup.mtu.into())
                 .append_extra_attribute(LinkAttribute::TxQueueLen(queue))
+                .append_extra_attribute(LinkAttribute::IfAlias(ALIAS.to_owned()))
                 .build(),
             format!("cannot set MAC {} and MTU {} of {name}", setup.mac, setup.mtu),
         )?;
@@ -223,7 +276,7 @@ impl Netlink {
     /// Adds default routes through an interface, one for each family. A family that has a default
     /// route keeps it.
     pub fn add_default_routes(&self, link: &Link, gateways: &[IpAddr]) -> Result<(), Error> {
-        gateways.iter().try_for_each(|gateway| self.add_default_route(link, *gateway))
+        gateways.iter().try_for_each(|gateway| self.add_default_route(link, *gateway).map(drop))
     }
 
     /// Removes the queueing discipline. A TAP's own ring holds the frames, and never tells a qdisc
@@ -235,7 +288,7 @@ impl Netlink {
         message.attributes.push(TcAttribute::Kind("noqueue".to_owned()));
         let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        self.runtime.block_on(async {
+        self.wait(async {
             // After a refusal the kernel uses its default, which works too.
             if let Ok(mut answers) = self.handle.clone().request(request) {
                 while answers.next().await.is_some() {}
@@ -267,44 +320,50 @@ impl Netlink {
         set("ipv6/conf/*/disable_ipv6")
     }
 
-    /// Adds a route to a subnet through an interface of the switch.
-    pub fn add_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
-        let request = self.handle.route().add(to_switch(link, to)).execute();
-        self.runtime
-            .block_on(request)
-            .map_err(refused(format!("cannot lead {to} to {}", link.name)))
+    /// Adds a route to a subnet through an interface of the switch. IPv4 packets have at most `mtu`
+    /// bytes there.
+    pub fn add_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
+        let mut route = to_switch(link, to);
+        route.attributes.extend(metrics(to, mtu, None));
+        self.put_route(route).map_err(failed(format!("cannot lead {to} to {}", link.name)))
     }
 
     /// As [`Netlink::add_route`], and TCP connections over the route use cubic if the kernel has
     /// it. BBR, the default of many hosts, would be paced by timers.
-    pub fn add_unpaced_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
+    pub fn add_unpaced_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
-        route.attributes.push(RouteAttribute::Metrics(vec![cubic]));
-        match self.runtime.block_on(self.handle.route().add(route).execute()) {
-            Ok(()) => Ok(()),
-            Err(_) => self.add_route(link, to),
-        }
+        route.attributes.extend(metrics(to, mtu, Some(cubic)));
+        self.put_route(route).or_else(|_| self.add_route(link, to, mtu))
     }
 
     /// Removes a route that [`Netlink::add_route`] has added.
     pub fn remove_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
         let request = self.handle.route().del(to_switch(link, to)).execute();
-        self.runtime
-            .block_on(request)
+        self.wait(request)
             .map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
     }
 
     /// Makes an interface.
     pub fn add_link(&self, message: LinkMessage) -> io::Result<()> {
         let request = self.handle.link().add(message).execute();
-        self.runtime.block_on(request).map_err(reason)
+        self.wait(request).map_err(reason)
     }
 
     /// Sets an interface's MTU.
     pub fn set_mtu(&self, link: &Link, mtu: u16) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into()).build();
         self.change(message, format!("cannot set MTU {mtu} of {}", link.name))
+    }
+
+    /// Marks an interface of version 0.1 with the alias of later versions. An alias of the user stays.
+    pub fn adopt(&self, link: &Link) -> Result<(), Error> {
+        if link.alias.is_some() {
+            return Ok(());
+        }
+        let alias = LinkAttribute::IfAlias(ALIAS.to_owned());
+        let message = LinkUnspec::new_with_index(link.index).append_extra_attribute(alias).build();
+        self.change(message, format!("cannot set the alias of {}", link.name))
     }
 
     /// Sets an interface up.
@@ -321,47 +380,96 @@ impl Netlink {
     /// Deletes an interface.
     pub fn delete(&self, link: &Link) -> Result<(), Error> {
         let request = self.handle.link().del(link.index).execute();
-        self.runtime
-            .block_on(request)
-            .map_err(refused(format!("cannot delete interface {}", link.name)))
+        self.wait(request).map_err(refused(format!("cannot delete interface {}", link.name)))
     }
 
-    fn change(&self, message: LinkMessage, what: impl std::fmt::Display) -> Result<(), Error> {
-        self.runtime.block_on(self.handle.link().change(message).execute()).map_err(refused(what))
+    /// Adds a route as it is.
+    pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {
+        self.wait(self.handle.route().add(route).execute()).map_err(reason)
     }
 
-    fn add_address(&self, link: &Link, address: IpNet) -> Result<(), Error> {
+    /// Changes an interface. An error begins with `what`.
+    pub fn change(&self, message: LinkMessage, what: impl std::fmt::Display) -> Result<(), Error> {
+        self.wait(self.handle.link().change(message).execute()).map_err(refused(what))
+    }
+
+    /// Gives an interface an address, which can be used at once.
+    pub fn add_address(&self, link: &Link, address: IpNet) -> Result<(), Error> {
         let mut request =
             self.handle.address().add(link.index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
+            if !has_ipv6() {
+                return Err(Error::Failed(format!(
+                    "cannot give address {address} to {}, because this kernel has no IPv6: boot without ipv6.disable=1, or choose a network with IPv4 only",
+                    link.name
+                )));
+            }
             // Addresses are unique by allocation; detection would only delay them.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        self.runtime
-            .block_on(request.execute())
+        self.wait(request.execute())
             .map_err(refused(format!("cannot give address {address} to {}", link.name)))
     }
 
-    /// Adds a default route. A sandbox on several networks keeps the one of the first network.
-    fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<(), Error> {
-        let message = match gateway {
-            IpAddr::V4(ip) => {
-                let to = RouteMessageBuilder::<std::net::Ipv4Addr>::new();
-                to.gateway(ip).output_interface(link.index).build()
-            }
-            IpAddr::V6(ip) => {
-                let to = RouteMessageBuilder::<std::net::Ipv6Addr>::new();
-                to.gateway(ip).output_interface(link.index).build()
-            }
-        };
-        match self.runtime.block_on(self.handle.route().add(message).execute()) {
+    /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the first
+    /// network.
+    fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<bool, Error> {
+        let route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
+        match self.wait(self.handle.route().add(route).execute()) {
             Err(e) if errno(&e) != Some(libc::EEXIST) => Err(refused(format!(
                 "cannot set the default route of {} to {gateway}",
                 link.name
             ))(e)),
-            _ => Ok(()),
+            added => Ok(added.is_ok()),
         }
     }
+}
+
+/// Whether the kernel has IPv6. Hardened hosts often boot with `ipv6.disable=1`.
+pub fn has_ipv6() -> bool {
+    Path::new("/proc/net/if_inet6").exists()
+}
+
+/// Leaves out the addresses or subnets of IPv6 if the kernel has no IPv6.
+pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
+    let ipv6 = has_ipv6();
+    all.into_iter().map(Into::into).filter(|net| ipv6 || net.addr().is_ipv4()).collect()
+}
+
+fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMessage {
+    match gateway {
+        IpAddr::V4(ip) => {
+            let to = RouteMessageBuilder::<std::net::Ipv4Addr>::new();
+            to.gateway(ip).output_interface(link.index).table_id(table).build()
+        }
+        IpAddr::V6(ip) => {
+            let to = RouteMessageBuilder::<std::net::Ipv6Addr>::new();
+            to.gateway(ip).output_interface(link.index).table_id(table).build()
+        }
+    }
+}
+
+/// How often a table is read again because it has changed meanwhile. A table that never rests is taken as it is.
+const READS: usize = 10;
+
+/// Asks for a table until the answer is whole. If the table changes while the kernel writes the answer, entries may
+/// be missing, and the kernel marks the answer.
+fn whole(
+    mut ask: impl FnMut() -> Result<Vec<NetlinkMessage<RouteNetlinkMessage>>, rtnetlink::Error>,
+) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
+    let mut answers = ask()?;
+    for _ in 1..READS {
+        if !answers.iter().any(|answer| answer.header.flags & NLM_F_DUMP_INTR != 0) {
+            break;
+        }
+        answers = ask()?;
+    }
+    let content = |answer: NetlinkMessage<RouteNetlinkMessage>| match answer.payload {
+        NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
+        NetlinkPayload::Error(e) => Some(Err(rtnetlink::Error::NetlinkError(e))),
+        _ => None,
+    };
+    answers.into_iter().filter_map(content).collect()
 }
 
 /// Makes a route through a gateway that does not exist. Without a gateway, each neighbour would
@@ -381,6 +489,13 @@ fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
             .onlink()
             .build(),
     }
+}
+
+/// The metrics of a route. IPv6 packets have the interface's MTU, which is never below their minimum.
+fn metrics(to: IpNet, mtu: u16, other: Option<RouteMetric>) -> Option<RouteAttribute> {
+    let mtu = matches!(to, IpNet::V4(_)).then_some(RouteMetric::Mtu(mtu.into()));
+    let metrics: Vec<_> = mtu.into_iter().chain(other).collect();
+    (!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics))
 }
 
 /// Configures IPv6 on a container's interface: our addresses and no others. Changes nothing where
@@ -407,13 +522,26 @@ fn sysctls(setup: &Setup) {
 }
 
 fn link(message: LinkMessage) -> Link {
-    let up = message.header.flags.contains(LinkFlags::Up);
-    let mut link = Link { index: message.header.index, name: String::new(), mac: None, mtu: 0, up };
+    let has = |flag| message.header.flags.contains(flag);
+    let mut link = Link {
+        index: message.header.index,
+        name: String::new(),
+        mac: None,
+        mtu: 0,
+        up: has(LinkFlags::Up),
+        operational: message.attributes.contains(&LinkAttribute::OperState(State::Up)),
+        dead_end: has(LinkFlags::Loopback),
+        alias: None,
+    };
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
+            LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::Address(bytes) if bytes.len() == 6 => link.mac = Mac::read(&bytes),
+            LinkAttribute::LinkInfo(info) => {
+                link.dead_end |= info.contains(&LinkInfo::Kind(InfoKind::Dummy));
+            }
             _ => {}
         }
     }
@@ -436,6 +564,8 @@ fn route(message: &RouteMessage, unspecified: IpAddr) -> Option<Route> {
         match attribute {
             RouteAttribute::Destination(destination) => to = ip(destination)?,
             RouteAttribute::Oif(oif) => index = Some(*oif),
+            // The kernel spreads connections over these ways. All are equal, so the first one will do.
+            RouteAttribute::MultiPath(ways) => index = ways.first().map(|way| way.interface_index),
             RouteAttribute::PrefSource(address) => source = ip(address),
             RouteAttribute::Priority(priority) => metric = *priority,
             _ => {}
@@ -469,5 +599,38 @@ fn reason(e: rtnetlink::Error) -> io::Error {
     match errno(&e) {
         Some(errno) => io::Error::from_raw_os_error(errno),
         None => io::Error::other(e),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(index: u32, flags: u16) -> NetlinkMessage<RouteNetlinkMessage> {
+        let mut link = LinkMessage::default();
+        link.header.index = index;
+        let mut answer = NetlinkMessage::from(RouteNetlinkMessage::NewLink(link));
+        answer.header.flags = flags;
+        answer
+    }
+
+    #[test]
+    fn a_table_that_changes_while_it_is_read_is_read_again() {
+        let indexes = |interrupted: usize| {
+            let mut asked = 0;
+            let read = whole(|| {
+                asked += 1;
+                let missing = if asked <= interrupted { NLM_F_DUMP_INTR } else { 0 };
+                Ok(vec![answer(asked as u32, 0), answer(100, missing)])
+            });
+            let index = |message| match message {
+                RouteNetlinkMessage::NewLink(link) => link.header.index,
+                other => panic!("{other:?}"),
+            };
+            read.unwrap().into_iter().map(index).collect::<Vec<_>>()
+        };
+        assert_eq!(indexes(0), [1, 100]);
+        assert_eq!(indexes(2), [3, 100]);
+        assert_eq!(indexes(usize::MAX), [READS as u32, 100]);
     }
 }

@@ -6,15 +6,17 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, setns, unshare};
 
+use super::descriptors;
 use super::error::{Error, failed};
+use super::netlink::Netlink;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::Refusal;
 
@@ -51,7 +53,28 @@ pub struct Namespace {
     id: NamespaceId,
 }
 
+impl AsFd for Namespace {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
 impl Namespace {
+    /// Creates a namespace without a name, with its loopback interface up. The kernel removes it with its
+    /// last descriptor and process, also after a crash. Needs CAP_SYS_ADMIN.
+    pub fn new() -> io::Result<Namespace> {
+        Namespace::own()?.run_io(|| {
+            unshare(CloneFlags::CLONE_NEWNET)?;
+            Netlink::open()?.set_up("lo")?;
+            Ok(Namespace::open(Path::new("/proc/thread-self/ns/net"))?)
+        })
+    }
+
+    /// A path to the namespace for other processes of this user, while this value lives.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
+    }
+
     /// The namespace that the daemon runs in.
     pub fn own() -> Result<Namespace, Error> {
         Namespace::open(Path::new("/proc/self/ns/net"))
@@ -65,6 +88,7 @@ impl Namespace {
             .custom_flags(libc::O_NONBLOCK)
             .open(path)
             .map_err(|e| unopened(path, e))?;
+        descriptors::check_room(&file)?;
         let meta = file.metadata().map_err(|e| unopened(path, e))?;
         // SAFETY: the descriptor is open, and this request takes no argument.
         let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
@@ -85,15 +109,18 @@ impl Namespace {
     /// Keeps the namespace open if the daemon sees neither its path nor a process inside. An engine starts
     /// the container's first process after the attach.
     pub fn keep(&self, sandbox: &Sandbox) {
-        if find(sandbox, self.id).is_none()
-            && let Some(copy) = self.copy()
+        if !matches!(find(sandbox, self.id), Ok(Some(_)))
+            && let Ok(copy) = self.try_clone()
         {
             kept().push(copy);
         }
     }
 
-    fn copy(&self) -> Option<Namespace> {
-        Some(Namespace { file: self.file.try_clone().ok()?, id: self.id })
+    /// Another descriptor of the same namespace.
+    pub fn try_clone(&self) -> Result<Namespace, Error> {
+        let file =
+            self.file.try_clone().map_err(failed("cannot open a network namespace again"))?;
+        Ok(Namespace { file, id: self.id })
     }
 
     /// The namespace's id.
@@ -103,16 +130,23 @@ impl Namespace {
 
     /// Does the work on a new thread inside the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> Result<T, Error> + Send) -> Result<T, Error> {
+        let mut result = None;
+        self.run_boxed(Box::new(|| result = Some(work())))?;
+        result.unwrap_or_else(|| unreachable!("the thread has done the work"))
+    }
+
+    /// As [`Namespace::run`], for work whose errors keep their kind.
+    pub fn run_io<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        self.run(|| Ok(work()))?
+    }
+
+    /// The part of [`Namespace::run`] that is compiled once, and not for each kind of work.
+    fn run_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<(), Error> {
         thread::scope(|scope| {
             let inside = || {
-                // No capability is needed if the thread is already there.
-                let here = id_at(Path::new("/proc/thread-self/ns/net"));
-                if here.ok() != Some(self.id) {
-                    setns(&self.file, CloneFlags::CLONE_NEWNET).map_err(failed(
-                        "cannot enter the network namespace; the daemon needs CAP_SYS_ADMIN",
-                    ))?;
-                }
-                work()
+                self.enter()?;
+                work();
+                Ok(())
             };
             let thread = thread::Builder::new().name("netns".to_owned());
             let started =
@@ -120,6 +154,16 @@ impl Namespace {
             let died = |_| Error::Failed("the work in the network namespace panicked".to_owned());
             started.join().map_err(died)?
         })
+    }
+
+    /// Moves the calling thread into the namespace.
+    pub fn enter(&self) -> Result<(), Error> {
+        // No capability is needed if the thread is already there.
+        if id_at(Path::new("/proc/thread-self/ns/net")).ok() == Some(self.id) {
+            return Ok(());
+        }
+        setns(&self.file, CloneFlags::CLONE_NEWNET)
+            .map_err(failed("cannot enter the network namespace; the daemon needs CAP_SYS_ADMIN"))
     }
 }
 
@@ -145,36 +189,67 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
 }
 
 /// The namespaces of all processes, with a path through which each can be opened.
-pub fn of_processes() -> Vec<(NamespaceId, PathBuf)> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes
-        .filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit))
-        .map(|entry| entry.path().join("ns/net"))
-        // A process may have ended since; then it holds nothing.
-        .filter_map(|path| Some((id_at(&path).ok()?, path)))
-        .collect()
+pub fn of_processes() -> io::Result<Vec<(NamespaceId, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let entry = entry?;
+        if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
+            continue;
+        }
+        let path = entry.path().join("ns/net");
+        match id_at(&path) {
+            Ok(id) => found.push((id, path)),
+            Err(e) if is_nowhere(&e) || e.kind() == io::ErrorKind::PermissionDenied => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(found)
+}
+
+/// Whether an error says that nothing is at a path, or that the process there has ended.
+pub fn is_nowhere(e: &io::Error) -> bool {
+    matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ESRCH))
 }
 
 /// Opens a namespace that was seen before: at its path, as a kept one, or through a process inside.
-/// `None` if the namespace is gone.
-pub fn find(sandbox: &Sandbox, wanted: NamespaceId) -> Option<Namespace> {
-    let open = |path: &Path| Namespace::open(path).ok().filter(|n| n.id == wanted);
-    let known = match path(sandbox).ok()? {
-        Some(path) => open(&path),
-        None => return Namespace::own().ok().filter(|n| n.id == wanted),
+/// `None` if the namespace is gone for certain.
+pub fn find(sandbox: &Sandbox, wanted: NamespaceId) -> Result<Option<Namespace>, Error> {
+    let Some(path) = path(sandbox)? else {
+        return Namespace::own().map(|own| Some(own).filter(|n| n.id == wanted));
     };
-    let held = || kept().iter().find(|namespace| namespace.id == wanted)?.copy();
-    known.or_else(held).or_else(|| {
-        of_processes().into_iter().filter(|(id, _)| *id == wanted).find_map(|(_, path)| open(&path))
-    })
+    if let Some(found) = open_at(&path)?.filter(|n| n.id == wanted) {
+        return Ok(Some(found));
+    }
+    if let Some(held) = kept().iter().find(|namespace| namespace.id == wanted) {
+        return held.try_clone().map(Some);
+    }
+    let processes = of_processes().map_err(failed("cannot look for a network namespace"))?;
+    for (_, path) in processes.into_iter().filter(|(id, _)| *id == wanted) {
+        if let Some(found) = open_at(&path)?.filter(|n| n.id == wanted) {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
 }
 
-/// Opens the namespace that an endpoint's interface is in. `None` if the namespace is gone.
-pub fn of(attachment: &Attachment) -> Option<Namespace> {
+/// Opens the namespace that an endpoint's interface is in. `None` if the namespace is gone for certain.
+pub fn of(attachment: &Attachment) -> Result<Option<Namespace>, Error> {
     // The engine makes the sandbox after the interface, at a path that it never uses again.
-    let of_engine = || Namespace::open(&path(&attachment.sandbox).ok()??).ok();
-    let moved = attachment.engine.then(of_engine).flatten();
-    moved.or_else(|| find(&attachment.sandbox, attachment.namespace))
+    if attachment.engine
+        && let Some(path) = path(&attachment.sandbox)?
+        && let Some(moved) = open_at(&path)?
+    {
+        return Ok(Some(moved));
+    }
+    find(&attachment.sandbox, attachment.namespace)
+}
+
+/// Opens the network namespace at a path. `None` if there is none.
+fn open_at(path: &Path) -> Result<Option<Namespace>, Error> {
+    match Namespace::open(path) {
+        Err(Error::Refused(_)) => Ok(None),
+        opened => opened.map(Some),
+    }
 }
 
 fn is_nsfs(file: &File) -> bool {
@@ -183,13 +258,13 @@ fn is_nsfs(file: &File) -> bool {
 }
 
 fn unopened(path: &Path, e: io::Error) -> Error {
-    match e.kind() {
-        io::ErrorKind::NotFound => Refusal::NotFound(format!(
+    match is_nowhere(&e) {
+        true => Refusal::NotFound(format!(
             "there is no network namespace {}: see `ip netns list`, or whether the process has ended",
             path.display()
         ))
         .into(),
-        _ => Error::Failed(format!("cannot open the network namespace {}: {e}", path.display())),
+        false => Error::Failed(format!("cannot open the network namespace {}: {e}", path.display())),
     }
 }
 
@@ -221,7 +296,17 @@ mod tests {
     #[test]
     fn this_process_is_found_by_its_namespace() {
         let own = Namespace::own().unwrap().id();
-        assert!(of_processes().iter().any(|(id, _)| *id == own));
-        assert!(find(&Sandbox::Netns("gone".into()), own).is_some());
+        assert!(of_processes().unwrap().iter().any(|(id, _)| *id == own));
+        assert!(find(&Sandbox::Netns("gone".into()), own).unwrap().is_some());
+    }
+
+    #[test]
+    fn only_a_path_that_leads_nowhere_says_that_a_namespace_is_gone() {
+        let gone = NamespaceId { dev: 0, ino: 0 };
+        for nowhere in ["/run/netns/none", "/proc/0/ns/net", "/etc/passwd/net", "/etc/passwd"] {
+            assert!(find(&Sandbox::Netns(nowhere.into()), gone).unwrap().is_none(), "{nowhere}");
+        }
+        let too_long = format!("/{}", "x".repeat(300));
+        find(&Sandbox::Netns(too_long), gone).unwrap_err();
     }
 }

@@ -12,8 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redb::{
-    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
-    WriteTransaction,
+    Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageError,
+    TableDefinition, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -41,10 +41,14 @@ pub const ENGINE_NETWORKS: Table = TableDefinition::new("engine_networks");
 pub const FOLLOWED: Table = TableDefinition::new("followed");
 /// This host's identity, under `self`.
 pub const NODE: Table = TableDefinition::new("node");
-/// The format of the state, under `state`.
+/// The format of the state, under `state`, and the first version that reads the format, under `reader`.
+/// The format rises only when something is written that earlier versions cannot read. Until then, a host can
+/// go back to an earlier version.
 const FORMATS: Table = TableDefinition::new("formats");
-/// The present format. Count it up when an old state could not be read any more.
-const FORMAT: u8 = 2;
+/// The format that version 0.1 reads.
+const FIRST_FORMAT: u8 = 2;
+/// The format of a state with extensions.
+const WITH_EXTENSIONS: u8 = 3;
 
 /// The thread that opens the database. redb may panic over a damaged file, and such a panic becomes
 /// an error.
@@ -76,17 +80,21 @@ impl Store {
         let (mut lock, was_used) = lock(dir)?;
         let path = dir.join("state.redb");
         if was_used && fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
-            return Err(Error::Failed(format!(
+            return Err(Error::Setup(format!(
                 "the state in {} is missing or empty, but a daemon has used {} before: put a copy from a backup in its place, or move the whole directory away to start as a new host",
                 path.display(),
                 dir.display()
             )));
         }
-        let database = open(&path).map_err(|why| {
-            Error::Failed(format!(
+        let database = open(&path).map_err(|why| match why {
+            // The kernel's error numbers are about the disk, not about what the file contains.
+            DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => {
+                unwritten(e)
+            }
+            why => Error::Setup(format!(
                 "the state in {} cannot be read ({why}): put a copy from a backup in its place, or move the whole directory away to start as a new host",
                 path.display()
-            ))
+            )),
         })?;
         // After this, a missing state counts as lost.
         sign(&mut lock).map_err(failed(format!("cannot write {}", dir.join("lock").display())))?;
@@ -162,19 +170,34 @@ impl Store {
 }
 
 impl Changes<'_> {
-    /// Fails if another version of the program has written the state. Notes the format of a new state.
+    /// Fails if this version cannot read the state. Notes the format of a new state.
     fn check_format(&self, dir: &Path) -> Result<(), Error> {
         let is_new = self.0.open_table(NODE).map_err(unwritten)?.is_empty().map_err(unread)?;
         let mut formats = self.0.open_table(FORMATS).map_err(unwritten)?;
-        let is_known =
-            formats.get("state").map_err(unread)?.is_some_and(|format| format.value() == [FORMAT]);
-        if !is_known && !is_new {
-            return Err(Error::Failed(format!(
-                "another version of vxmesh has written the state in {}: start that version, or move the whole directory away to start as a new host",
-                dir.display()
-            )));
+        let known = {
+            let format = formats.get("state").map_err(unread)?;
+            format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=WITH_EXTENSIONS]))
+        };
+        if known {
+            return Ok(());
         }
-        formats.insert("state", &[FORMAT][..]).map_err(unwritten)?;
+        if !is_new {
+            let reader = formats.get("reader").map_err(unread)?;
+            let reader = reader.map(|reader| String::from_utf8_lossy(reader.value()).into_owned());
+            return Err(unknown_format(dir, reader));
+        }
+        formats.insert("state", &[FIRST_FORMAT][..]).map_err(unwritten)?;
+        Ok(())
+    }
+
+    /// Notes that earlier versions than `reader` cannot read the state any more.
+    fn raise_format(&self, format: u8, reader: &str) -> Result<(), Error> {
+        let mut formats = self.0.open_table(FORMATS).map_err(unwritten)?;
+        let present = formats.get("state").map_err(unread)?.map(|format| format.value().to_vec());
+        if present.is_none_or(|present| present < vec![format]) {
+            formats.insert("state", &[format][..]).map_err(unwritten)?;
+            formats.insert("reader", reader.as_bytes()).map_err(unwritten)?;
+        }
         Ok(())
     }
 
@@ -188,6 +211,9 @@ impl Changes<'_> {
 
     /// Writes an entry.
     pub fn put_entry(&self, entry: &Entry) -> Result<(), Error> {
+        if let Key::Extension(_) = entry.key {
+            self.raise_format(WITH_EXTENSIONS, "0.2")?;
+        }
         let key = postcard::to_allocvec(&entry.key).map_err(unwritten)?;
         let value = postcard::to_allocvec(entry).map_err(unwritten)?;
         let mut table = self.0.open_table(ENTRIES).map_err(unwritten)?;
@@ -218,29 +244,41 @@ impl Changes<'_> {
     }
 }
 
+/// `reader` is the first version that can read the state, if the state says so.
+fn unknown_format(dir: &Path, reader: Option<String>) -> Error {
+    let reader = match reader {
+        Some(version) => format!("vxmesh {version} or later"),
+        None => "the version that has written it".to_owned(),
+    };
+    Error::Setup(format!(
+        "vxmesh {} cannot read the state in {}: start {reader}, or move the whole directory away to start as a new host",
+        env!("CARGO_PKG_VERSION"),
+        dir.display()
+    ))
+}
+
 /// The size of redb's cache, in bytes. Entries are read at the start only.
 const CACHE: usize = 4 << 20;
 
 /// Opens the database and checks every page, so that damage is found before anything is read. If
 /// the last change was torn, the one before it counts.
-fn open(path: &Path) -> Result<Database, String> {
+fn open(path: &Path) -> Result<Database, DatabaseError> {
     let path = path.to_owned();
     let opener = thread::Builder::new().name(OPENER.to_owned()).spawn(move || {
-        drop(open_private(&path).map_err(|e| e.to_string())?);
+        drop(open_private(&path).map_err(StorageError::Io)?);
         let mut database = Database::builder()
             .set_cache_size(CACHE)
             .set_repair_callback(|_| {
                 tracing::debug!("the state was not closed in good order: checking it");
             })
-            .create(&path)
-            .map_err(|e| e.to_string())?;
-        if !database.check_integrity().map_err(|e| e.to_string())? {
+            .create(&path)?;
+        if !database.check_integrity()? {
             tracing::warn!("the state was damaged: going on from its last whole change");
         }
         Ok(database)
     });
-    let opened = opener.map_err(|e| e.to_string())?.join();
-    opened.unwrap_or_else(|_panic| Err("it is damaged".to_owned()))
+    let opened = opener.map_err(StorageError::Io)?.join();
+    opened.unwrap_or_else(|_panic| Err(StorageError::Corrupted("damaged pages".to_owned()).into()))
 }
 
 /// Opens a file that only its owner can open, and makes it if it is missing. The state holds keys,
@@ -258,7 +296,7 @@ fn table_name(table: Table) -> String {
 }
 
 fn unread(why: impl std::fmt::Display) -> Error {
-    Error::Failed(format!(
+    Error::Setup(format!(
         "the stored state cannot be read ({why}): put a copy from a backup in its place, or move the whole data directory away to start as a new host"
     ))
 }
@@ -275,6 +313,11 @@ const ROOM: u64 = 1 << 20;
 /// Whether the disk of a directory is full, or nearly so.
 pub fn is_full(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < ROOM)
+}
+
+/// Whether other users may put files of their own into a directory, as the one with the cluster's keys.
+pub fn is_writable_for_others(dir: &Path) -> bool {
+    fs::metadata(dir).is_ok_and(|dir| dir.permissions().mode() & 0o022 != 0)
 }
 
 /// Locks the data directory with flock(2): the kernel releases the lock when the process ends.
@@ -324,8 +367,9 @@ fn lock_soon(file: &File) -> Result<(), TryLockError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::cluster::entry::Version;
+    use crate::core::cluster::entry::{Body, Extension, Realm, Secret, Version};
     use crate::core::cluster::secret::identity::Identity;
+    use crate::core::tables::Id;
 
     #[test]
     fn what_was_committed_is_there_after_opening_again() {
@@ -345,18 +389,48 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_another_version_is_refused() {
+    fn a_state_of_a_later_version_is_refused_with_that_versions_name() {
         let dir = tempfile::tempdir().unwrap();
-        {
-            let store = Store::open(dir.path()).unwrap();
-            store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
-        }
-        {
-            let store = Store::open(dir.path()).unwrap();
-            store.commit(|c| c.delete(FORMATS, "state")).unwrap();
-        }
+        let store = Store::open(dir.path()).unwrap();
+        store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
+        store.commit(|c| c.raise_format(WITH_EXTENSIONS + 1, "7.5")).unwrap();
+        drop(store);
         let message = Store::open(dir.path()).unwrap_err().to_string();
-        assert!(message.contains("another version of vxmesh"), "{message}");
+        assert!(message.contains("start vxmesh 7.5 or later, or move"), "{message}");
+    }
+
+    #[test]
+    fn earlier_versions_can_read_the_state_until_it_has_an_extension() {
+        let dir = tempfile::tempdir().unwrap();
+        let identity = Identity::from_seed(&[1; 32]);
+        let format = |store: &Store| {
+            let mut format = Vec::new();
+            store
+                .commit(|c| {
+                    let formats = c.0.open_table(FORMATS).map_err(unread)?;
+                    let value = formats.get("state").map_err(unread)?;
+                    format = value.map(|value| value.value().to_vec()).unwrap_or_default();
+                    Ok(())
+                })
+                .unwrap();
+            format
+        };
+        let put = |store: &Store, key, body| {
+            let entry = identity.sign_entry(key, Version(1), Some(body));
+            store.commit(|c| c.put_entry(&entry)).unwrap();
+        };
+        let store = Store::open(dir.path()).unwrap();
+        store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
+        put(&store, Key::Token, Body::Secret(Secret([1; 32])));
+        assert_eq!(format(&store), [FIRST_FORMAT]);
+        let (realm, id) = (Realm::Cluster, Id::FIRST);
+        let extension = Extension { owner: None, realm, kind: 9, id };
+        put(&store, Key::Extension(extension), Body::Extension(vec![1, 2]));
+        assert_eq!(format(&store), [WITH_EXTENSIONS]);
+        drop(store);
+        let store = Store::open(dir.path()).unwrap();
+        assert_eq!(store.entries().unwrap().len(), 2);
+        assert_eq!(format(&store), [WITH_EXTENSIONS], "it never falls");
     }
 
     #[test]
@@ -446,8 +520,21 @@ mod tests {
         for damaged in [vec![0xa5; whole.len()], whole[..100].to_vec(), b"not a database".to_vec()]
         {
             fs::write(&path, damaged).unwrap();
-            let message = Store::open(dir.path()).unwrap_err().to_string();
-            assert!(message.contains("state.redb cannot be read"), "{message}");
+            let refused = Store::open(dir.path()).unwrap_err();
+            assert!(matches!(refused, Error::Setup(_)), "{refused:?}");
+            assert!(refused.to_string().contains("state.redb cannot be read"), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_disk_that_fails_may_work_again() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Store::open(dir.path()).unwrap());
+        let path = dir.path().join("state.redb");
+        fs::remove_file(&path).unwrap();
+        // The kernel does not open a directory for writing.
+        fs::create_dir(&path).unwrap();
+        let refused = Store::open(dir.path()).unwrap_err();
+        assert!(matches!(refused, Error::Failed(_)), "{refused:?}");
     }
 }

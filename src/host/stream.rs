@@ -69,7 +69,8 @@ async fn initiate(
     .await??;
     timeout(patience, async {
         send(&mut stream, &mut session, request).await?;
-        receive(&mut stream, &mut session).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        let answer = receive(&mut stream, &mut session).await?;
+        decode(&answer.ok_or(ErrorKind::UnexpectedEof)?)
     })
     .await?
 }
@@ -120,9 +121,21 @@ impl Caller {
         self.session.peer_static()
     }
 
-    /// The host's next request; `None` when there are no more.
+    /// The host's next request; `None` when there are no more. A request of a later version gets an answer
+    /// that says so.
     pub(crate) async fn request(&mut self) -> io::Result<Option<Request>> {
-        timeout(EXCHANGE, receive(&mut self.stream, &mut self.session)).await?
+        loop {
+            let message = timeout(EXCHANGE, receive(&mut self.stream, &mut self.session)).await??;
+            let Some(message) = message else { return Ok(None) };
+            if let Ok(request) = decode(&message) {
+                return Ok(Some(request));
+            }
+            let program = env!("CARGO_PKG_VERSION");
+            self.respond(&Response::Refused(format!(
+                "the host that was asked runs vxmesh {program}, and does not know this request: upgrade it"
+            )))
+            .await?;
+        }
     }
 
     /// Answers the request.
@@ -162,10 +175,8 @@ async fn send<T: Serialize>(
     stream.write_all(&session.seal(&bytes).map_err(broken)?).await
 }
 
-async fn receive<T: DeserializeOwned>(
-    stream: &mut TcpStream,
-    session: &mut Session,
-) -> io::Result<Option<T>> {
+/// Returns the next message, or `None` if the other host has closed the connection.
+async fn receive(stream: &mut TcpStream, session: &mut Session) -> io::Result<Option<Vec<u8>>> {
     let mut buffer = [0; 16 << 10];
     loop {
         let read = stream.read(&mut buffer).await?;
@@ -174,12 +185,23 @@ async fn receive<T: DeserializeOwned>(
         }
         let mut input = &buffer[..read];
         if let Some(message) = session.open(&mut input).map_err(broken)? {
-            return match postcard::take_from_bytes(&message) {
-                // One message at a time: nothing may follow it unasked.
-                Ok((message, [])) if input.is_empty() => Ok(Some(message)),
-                _ => Err(ErrorKind::InvalidData.into()),
+            // One message at a time: nothing may follow it unasked.
+            return if input.is_empty() {
+                Ok(Some(message))
+            } else {
+                Err(ErrorKind::InvalidData.into())
             };
         }
+    }
+}
+
+fn decode<T: DeserializeOwned>(message: &[u8]) -> io::Result<T> {
+    match postcard::take_from_bytes(message) {
+        Ok((message, [])) => Ok(message),
+        _ => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the message is damaged, or of a later version of vxmesh",
+        )),
     }
 }
 

@@ -7,6 +7,9 @@ use ipnet::IpNet;
 use super::error::Error;
 use super::netlink::{Address, Link, Netlink, Route};
 
+/// The interface by which a host's own programs reach containers.
+pub const HOST_PORT: &str = "vxmesh0";
+
 /// This host's VTEP and the interface that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Underlay {
@@ -20,7 +23,7 @@ pub struct Underlay {
 
 /// The kernel's tables.
 #[derive(Debug)]
-struct Host {
+struct Interfaces {
     links: Vec<Link>,
     addresses: Vec<Address>,
     routes: Vec<Route>,
@@ -29,7 +32,7 @@ struct Host {
 /// Finds the VTEP: the address given, the first of the interface given, or
 /// that of the default route.
 pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<Underlay, Error> {
-    let host = Host::read(netlink)?;
+    let host = Interfaces::read(netlink)?;
     match advertise {
         None => host.by_default_route(),
         Some(text) => match text.parse() {
@@ -46,18 +49,22 @@ pub fn follow(
     before: &Underlay,
     advertise: Option<&str>,
 ) -> Result<Underlay, Error> {
-    Host::read(netlink)?.follow(before, advertise)
+    Interfaces::read(netlink)?.follow(before, advertise)
 }
 
-/// The destinations of this host's own routes, without default routes.
+/// The destinations of this host's own routes, without default routes. After the loss of the daemon's state, routes to
+/// its networks are still there, and must not prevent that these are created again.
 pub fn host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
-    let routes = netlink.routes()?.into_iter().map(|r| r.destination);
-    Ok(routes.filter(|net| net.prefix_len() > 0).collect())
+    let ours = netlink.links()?.into_iter().filter(Link::is_ours).map(|link| link.index);
+    let ours: Vec<u32> = ours.collect();
+    let routes = netlink.routes()?.into_iter();
+    let routes = routes.filter(|route| route.index.is_none_or(|index| !ours.contains(&index)));
+    Ok(routes.map(|route| route.destination).filter(|net| net.prefix_len() > 0).collect())
 }
 
-impl Host {
-    fn read(netlink: &Netlink) -> Result<Host, Error> {
-        Ok(Host {
+impl Interfaces {
+    fn read(netlink: &Netlink) -> Result<Interfaces, Error> {
+        Ok(Interfaces {
             links: netlink.links()?,
             addresses: netlink.addresses()?,
             routes: netlink.routes()?,
@@ -135,14 +142,30 @@ impl Host {
     }
 
     fn underlay(&self, vtep: IpAddr, index: u32) -> Result<Underlay, Error> {
-        match self.links.iter().find(|l| l.index == index) {
-            Some(link) => Ok(Underlay {
-                vtep,
-                interface: link.name.clone(),
-                mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
-            }),
-            None => Err(Error::Failed(format!("the interface of {vtep} is gone: try again"))),
-        }
+        let Some(link) = self.link(index) else {
+            return Err(Error::Failed(format!("the interface of {vtep} is gone: try again")));
+        };
+        let way = if link.dead_end { self.way(vtep.is_ipv6()) } else { None };
+        let mtu = u16::try_from(way.unwrap_or(link).mtu).unwrap_or(u16::MAX);
+        Ok(Underlay { vtep, interface: link.name.clone(), mtu })
+    }
+
+    fn link(&self, index: u32) -> Option<&Link> {
+        self.links.iter().find(|link| link.index == index)
+    }
+
+    /// The interface by which packets leave a host whose VTEP is on none of them: that of the default route, or the one
+    /// with the smallest MTU among those that have routes.
+    fn way(&self, ipv6: bool) -> Option<&Link> {
+        let of_family = |r: &&Route| r.destination.addr().is_ipv6() == ipv6;
+        let routes = self.routes.iter().filter(of_family);
+        let ways = routes.filter_map(|route| Some((route, self.link(route.index?)?)));
+        let ways = ways.filter(|(_, link)| !link.dead_end && link.name != HOST_PORT);
+        let rank = |(route, link): &(&Route, &Link)| match route.destination.prefix_len() {
+            0 => (false, route.metric),
+            _ => (true, link.mtu),
+        };
+        ways.min_by_key(rank).map(|(_, link)| link)
     }
 }
 
@@ -150,9 +173,17 @@ impl Host {
 mod tests {
     use super::*;
 
-    fn host() -> Host {
-        let link =
-            |index, name: &str, mtu| Link { index, name: name.into(), mac: None, mtu, up: true };
+    fn host() -> Interfaces {
+        let link = |index, name: &str, mtu| Link {
+            index,
+            name: name.into(),
+            mac: None,
+            mtu,
+            up: true,
+            operational: true,
+            dead_end: name == "lo",
+            alias: None,
+        };
         let address =
             |index, net: &str, global| Address { index, net: net.parse().unwrap(), global };
         let route = |to: &str, index, metric| Route {
@@ -161,7 +192,7 @@ mod tests {
             source: None,
             metric,
         };
-        Host {
+        Interfaces {
             links: vec![link(1, "lo", 65536), link(2, "eth0", 1500), link(3, "eth1", 9000)],
             addresses: vec![
                 address(1, "127.0.0.1/8", false),
@@ -196,11 +227,40 @@ mod tests {
     fn an_address_or_an_interface_can_be_advertised() {
         let found = host().by_interface("eth1", None).unwrap();
         assert_eq!((found.vtep.to_string().as_str(), found.mtu), ("198.51.100.3", 9000));
-        assert_eq!(host().by_address("127.0.0.1".parse().unwrap()).unwrap().mtu, u16::MAX);
         let message = host().by_address("203.0.113.1".parse().unwrap()).unwrap_err().to_string();
         assert!(message.contains("it has 2001:db8::2, 192.0.2.2, 198.51.100.3"), "{message}");
         assert!(host().by_interface("lo", None).is_err(), "no global address");
     }
+
+    #[test]
+    fn the_mtu_is_that_of_the_way_and_not_of_the_loopback() {
+        let mut host = host();
+        let on_lo = |net: &str| Address { index: 1, net: net.parse().unwrap(), global: true };
+        host.addresses.extend([on_lo("203.0.113.7/32"), on_lo("2001:db8:7::1/128")]);
+        let mtu = |host: &Interfaces, ip: &str| host.by_address(ip.parse().unwrap()).unwrap().mtu;
+        assert_eq!(mtu(&host, "203.0.113.7"), 1500);
+        assert_eq!(mtu(&host, "2001:db8:7::1"), 1500);
+        // Without default routes: the smallest, except that of the containers' own interface.
+        host.links.push(Link {
+            index: 4,
+            name: HOST_PORT.into(),
+            mtu: 1280,
+            ..host.links[1].clone()
+        });
+        let route = |to: &str, index| Route {
+            destination: to.parse().unwrap(),
+            index: Some(index),
+            source: None,
+            metric: 0,
+        };
+        host.routes = vec![route("198.51.100.0/24", 3), route("10.0.0.0/8", 4)];
+        assert_eq!(mtu(&host, "203.0.113.7"), 9000);
+        host.routes.push(route("192.0.2.0/24", 2));
+        assert_eq!(mtu(&host, "203.0.113.7"), 1500);
+        host.routes.clear();
+        assert_eq!(mtu(&host, "203.0.113.7"), u16::MAX, "nothing is known");
+    }
+
     #[test]
     fn a_running_daemon_follows_the_address_of_its_interface() {
         let mut host = host();

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::namespace::{Namespace, joined};
+use crate::host::netns::Namespace;
+use crate::lab::joined;
 
 /// Bytes written, and compared, at a time.
 const BLOCK: usize = 128 << 10;
@@ -66,9 +67,10 @@ struct Shared {
 impl Bulk {
     /// Connects from one namespace to an address of another, and starts sending.
     pub fn start(from: &Namespace, to: &Namespace, ip: IpAddr, limit: Limit) -> io::Result<Bulk> {
-        let listener = to.run(|| TcpListener::bind((ip, 0)))?;
+        let listener = to.run_io(|| TcpListener::bind((ip, 0)))?;
         let address: SocketAddr = listener.local_addr()?;
-        let client = from.run(|| TcpStream::connect_timeout(&address, Duration::from_secs(5)))?;
+        let client =
+            from.run_io(|| TcpStream::connect_timeout(&address, Duration::from_secs(5)))?;
         let (server, _) = listener.accept()?;
         client.set_write_timeout(Some(STALLED))?;
         server.set_read_timeout(Some(STALLED))?;

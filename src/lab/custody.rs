@@ -13,12 +13,12 @@ use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{Pid, getppid, mkdtemp};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::namespace;
 use crate::core::edge::message::{self, Order};
 
 /// How long an edge process may take to end.
@@ -55,7 +55,7 @@ impl Custody {
         let prepare = move || {
             // SAFETY: the descriptor is borrowed for as long as `spawn` runs
             // below, and the fork has a copy of it.
-            namespace::enter(unsafe { BorrowedFd::borrow_raw(fd) })?;
+            setns(unsafe { BorrowedFd::borrow_raw(fd) }, CloneFlags::CLONE_NEWNET)?;
             SigSet::empty().thread_set_mask()?;
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             // The parent may have died before the line above.
@@ -171,8 +171,8 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::process::ExitStatusExt;
 
-    use super::super::namespace::Namespace;
     use super::*;
+    use crate::host::netns::Namespace;
 
     /// Long enough on a busy machine.
     const SOON: Duration = Duration::from_secs(20);

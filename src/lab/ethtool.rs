@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-use super::namespace::Namespace;
+use crate::host::netns::Namespace;
 
 // linux/ethtool.h
 const GSTRINGS: u32 = 0x1b;
@@ -26,7 +26,7 @@ pub fn set_features(
     names: &[&str],
     on: bool,
 ) -> io::Result<()> {
-    namespace.run(|| {
+    namespace.run_io(|| {
         let known = feature_names(ifname)?;
         // A block is two words: which features are meant, and their values.
         let mut request = vec![0; SFEATURES_HEADER + known.len().div_ceil(32) * 2];
@@ -94,7 +94,7 @@ mod tests {
     fn enabled(namespace: &Namespace, ifname: &str, feature: &str) -> bool {
         const GFEATURES: u32 = 0x3a;
         namespace
-            .run(|| {
+            .run_io(|| {
                 let names = feature_names(ifname)?;
                 let bit = names.iter().position(|name| name == feature).unwrap();
                 // A block is four words: available, requested, active, never changed.

@@ -1,22 +1,20 @@
-//! Links, addresses and routes inside namespaces, by rtnetlink.
+//! The kernel's devices that only the laboratory makes, with their addresses and routes.
 
-use std::ffi::CString;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use rtnetlink::packet_route::address::AddressHeaderFlags;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, State};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMetric};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
 use rtnetlink::{
-    Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+    LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
 };
 
 use super::custody::until;
-use super::namespace::Namespace;
+use crate::host::netlink::{Link, Netlink};
+use crate::host::netns::Namespace;
 
 /// One end of a veth pair.
 #[derive(Clone, Copy, Debug)]
@@ -40,10 +38,11 @@ pub fn veth(a: End<'_>, b: End<'_>, mtu: u32) -> io::Result<()> {
         .mtu(mtu)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(there)))
         .build();
-    a.namespace.run(|| netlink(async |handle| handle.link().add(here).execute().await))?;
+    add(a.namespace, here)?;
     // A veth end refuses to be up before it has its peer.
-    set_up(a.namespace, a.name)?;
-    set_up(b.namespace, b.name)?;
+    for end in [a, b] {
+        end.namespace.run(|| Netlink::open()?.set_up(end.name))?;
+    }
     await_carrier(a)?;
     await_carrier(b)
 }
@@ -51,7 +50,8 @@ pub fn veth(a: End<'_>, b: End<'_>, mtu: u32) -> io::Result<()> {
 /// Waits for an interface's carrier. The kernel sets it with a delay, and drops frames that are
 /// sent before.
 fn await_carrier(end: End<'_>) -> io::Result<()> {
-    let up = until(Duration::from_secs(5), || match is_operational(end) {
+    let look = || with(end.namespace, end.name, |_, link| Ok(link.operational));
+    let up = until(Duration::from_secs(5), || match look() {
         Ok(false) => None,
         looked => Some(looked.map(drop)),
     });
@@ -61,21 +61,9 @@ fn await_carrier(end: End<'_>) -> io::Result<()> {
     })
 }
 
-fn is_operational(end: End<'_>) -> io::Result<bool> {
-    end.namespace.run(|| {
-        let index = index(end.name)?;
-        netlink(async |handle| {
-            let mut links = handle.link().get().match_index(index).execute();
-            let link = links.try_next().await?;
-            Ok(link.is_some_and(|l| l.attributes.contains(&LinkAttribute::OperState(State::Up))))
-        })
-    })
-}
-
 /// Makes a bridge that is up and has no port yet.
 pub fn bridge(namespace: &Namespace, name: &str, mtu: u32) -> io::Result<()> {
-    let bridge = LinkBridge::new(name).mtu(mtu).up().build();
-    namespace.run(|| netlink(async |handle| handle.link().add(bridge).execute().await))
+    add(namespace, LinkBridge::new(name).mtu(mtu).up().build())
 }
 
 /// One end of a kernel VXLAN tunnel with a single peer.
@@ -103,62 +91,41 @@ pub fn vxlan(namespace: &Namespace, tunnel: Tunnel<'_>) -> io::Result<()> {
         .mtu(tunnel.mtu)
         .up()
         .build();
-    namespace.run(|| netlink(async |handle| handle.link().add(device).execute().await))
+    add(namespace, device)
 }
 
 /// Makes an interface a port of a bridge in the same namespace.
 pub fn enslave(namespace: &Namespace, port: &str, bridge: &str) -> io::Result<()> {
-    namespace.run(|| {
-        let change = LinkUnspec::new_with_index(index(port)?).controller(index(bridge)?).build();
-        netlink(async |handle| handle.link().set(change).execute().await)
+    with(namespace, bridge, |netlink, link| {
+        let change = LinkUnspec::new_with_name(port).controller(link.index).build();
+        Ok(netlink.change(change, format!("cannot make {port} a port of {bridge}"))?)
     })
 }
 
 /// Gives an interface an address, usable at once (no duplicate address detection).
 pub fn add_address(namespace: &Namespace, ifname: &str, address: IpNet) -> io::Result<()> {
-    namespace.run(|| {
-        let index = index(ifname)?;
-        netlink(async |handle| {
-            let mut request = handle.address().add(index, address.addr(), address.prefix_len());
-            if address.addr().is_ipv6() {
-                request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
-            }
-            request.execute().await
-        })
-    })
+    with(namespace, ifname, |netlink, link| Ok(netlink.add_address(link, address)?))
 }
 
 /// Routes a prefix to an interface's own link, with no gateway.
 pub fn add_link_route(namespace: &Namespace, ifname: &str, prefix: IpNet) -> io::Result<()> {
-    namespace.run(|| {
-        let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(prefix.addr(), prefix.prefix_len())
-            .map_err(io::Error::other)?
-            .output_interface(index(ifname)?)
-            .build();
-        netlink(async |handle| handle.route().add(route).execute().await)
-    })
+    with(namespace, ifname, |netlink, link| netlink.put_route(link_route(link, prefix)?))
 }
 
 /// Sends everything that has no other route to a gateway.
 pub fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
-    namespace.run(|| netlink(async |handle| handle.route().add(route).execute().await))
+    namespace.run_io(|| Netlink::open()?.put_route(route))
 }
 
 /// Lets TCP connections to a host on an interface's own link use cubic, whatever the system's
 /// default is. Changes nothing if the kernel has no cubic.
 pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<()> {
-    namespace.run(|| {
-        let host = IpNet::from(to);
-        let mut route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(host.addr(), host.prefix_len())
-            .map_err(io::Error::other)?
-            .output_interface(index(ifname)?)
-            .build();
+    with(namespace, ifname, |netlink, link| {
+        let mut route = link_route(link, to.into())?;
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
         route.attributes.push(RouteAttribute::Metrics(vec![cubic]));
-        match netlink(async |handle| handle.route().add(route).execute().await) {
+        match netlink.put_route(route) {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
             added => added,
         }
@@ -167,50 +134,34 @@ pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<
 
 /// Sets the largest IP packet of an interface, in bytes.
 pub fn set_mtu(namespace: &Namespace, ifname: &str, mtu: u32) -> io::Result<()> {
-    namespace.run(|| {
-        let change = LinkUnspec::new_with_index(index(ifname)?).mtu(mtu).build();
-        netlink(async |handle| handle.link().set(change).execute().await)
-    })
+    let mtu = mtu.try_into().map_err(io::Error::other)?;
+    with(namespace, ifname, |netlink, link| Ok(netlink.set_mtu(link, mtu)?))
 }
 
 /// The names of a namespace's interfaces.
 pub fn interfaces(namespace: &Namespace) -> io::Result<Vec<String>> {
-    namespace.run(|| {
-        let all = nix::net::if_::if_nameindex()?;
-        Ok(all.iter().map(|i| i.name().to_string_lossy().into_owned()).collect())
-    })
+    let links = namespace.run(|| Netlink::open()?.links())?;
+    Ok(links.into_iter().map(|link| link.name).collect())
 }
 
-/// Sets the calling thread's loopback interface up.
-pub(super) fn loopback_up() -> io::Result<()> {
-    set_up_here("lo")
+fn link_route(link: &Link, to: IpNet) -> io::Result<RouteMessage> {
+    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len());
+    Ok(route.map_err(io::Error::other)?.output_interface(link.index).build())
 }
 
-fn set_up(namespace: &Namespace, ifname: &str) -> io::Result<()> {
-    namespace.run(|| set_up_here(ifname))
+fn add(namespace: &Namespace, device: LinkMessage) -> io::Result<()> {
+    namespace.run_io(|| Netlink::open()?.add_link(device))
 }
 
-fn set_up_here(ifname: &str) -> io::Result<()> {
-    let up = LinkUnspec::new_with_index(index(ifname)?).up().build();
-    netlink(async |handle| handle.link().set(up).execute().await)
-}
-
-/// The number of an interface in the calling thread's namespace.
-fn index(ifname: &str) -> io::Result<u32> {
-    let name = CString::new(ifname)?;
-    nix::net::if_::if_nametoindex(name.as_c_str())
-        .map_err(|e| io::Error::other(format!("no interface {ifname}: {e}")))
-}
-
-/// Talks to the kernel in the calling thread's namespace.
-fn netlink<T>(ask: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    runtime.block_on(async {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
-        tokio::spawn(connection);
-        ask(handle).await.map_err(|e| match e {
-            rtnetlink::Error::NetlinkError(e) => e.to_io(),
-            e => io::Error::other(e.to_string()),
-        })
+/// Works on an interface, inside its namespace.
+fn with<T: Send>(
+    namespace: &Namespace,
+    ifname: &str,
+    work: impl FnOnce(&Netlink, &Link) -> io::Result<T> + Send,
+) -> io::Result<T> {
+    namespace.run_io(|| {
+        let netlink = Netlink::open()?;
+        let missing = || io::Error::other(format!("no interface {ifname}"));
+        work(&netlink, &netlink.link(ifname)?.ok_or_else(missing)?)
     })
 }

@@ -1,16 +1,16 @@
 //! A laboratory on one machine: hosts and containers are network namespaces, connected by veth
-//! pairs. vxmesh builds all of it without other programs.
+//! pairs. vxmesh builds all of it without other programs, with the namespaces and netlink of
+//! [`crate::host`]. Only the verbs `demo` and `bench` use the laboratory.
 //!
 //! | module | what it has |
 //! | --- | --- |
 //! | [`privilege`] | gets the needed capabilities, or explains what is missing |
-//! | [`namespace`] | network namespaces that vanish with the process |
 //! | [`link`] | veth pairs, a bridge, a VXLAN device, addresses, routes |
 //! | [`ethtool`] | offload features of interfaces |
 //! | [`underlay`] | the hosts' namespaces, and the network between them |
 //! | [`custody`] | child processes and files, which are removed at the end |
 //! | [`host`] | a daemon on each host |
-//! | [`ping`] | echo requests, IPv4 and IPv6 |
+//! | [`ping`] | series of echo requests |
 //! | [`bulk`] | TCP transfers whose every byte is checked |
 //! | [`neighbours`] | attacks from a container, and a victim that measures its delays |
 //! | [`interrupt`] | handles Ctrl-C, so that the lab is removed first |
@@ -25,8 +25,12 @@ pub mod ethtool;
 pub mod host;
 pub mod interrupt;
 pub mod link;
-pub mod namespace;
 pub mod neighbours;
 pub mod ping;
 pub mod privilege;
 pub mod underlay;
+
+/// Waits for a thread, and passes its panic on.
+fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use super::link::{self, End};
-use super::namespace::Namespace;
+use crate::host::netns::Namespace;
 
 /// The hosts' interface to the underlay.
 const IFNAME: &str = "eth0";

@@ -14,6 +14,8 @@ pub const IPV4: u16 = 0x0800;
 pub const ARP: u16 = 0x0806;
 /// EtherType of IPv6.
 pub const IPV6: u16 = 0x86dd;
+/// Every path carries IPv6 packets of this many bytes (RFC 8200 section 5).
+pub const SMALLEST_MTU_V6: u16 = 1280;
 
 /// IP protocol numbers that the data path knows.
 pub mod protocol {

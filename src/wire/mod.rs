@@ -12,8 +12,10 @@
 //! | [`vnet`] | the ten bytes in front of a frame on a TAP | virtio 1.2, 5.1.6 |
 //! | [`checksum`] | Internet checksums, whole, partial and incremental | RFC 1071, 1624 |
 //! | [`mss`] | the segment size in a TCP SYN, lowered to fit the path MTU | RFC 9293, 6691 |
+//! | [`echo`] | pings as raw sockets send and receive them | RFC 792, 4443 |
 //! | [`ecn`] | congestion marks across a tunnel's ends | RFC 6040 |
 //! | [`gso`] | a super-frame cut into frames that fit the path | – |
+//! | [`ufo`] | a virtual machine's long datagram cut into fragments | RFC 791, 8200 |
 //! | [`coalesce`] | frames of a flow joined into a super-frame (GRO) | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
 //! | [`readdress`] | address translation, with incremental checksums | RFC 1624 |
@@ -24,6 +26,7 @@
 
 pub mod checksum;
 pub mod coalesce;
+pub mod echo;
 pub mod ecn;
 pub mod frame;
 pub mod gso;
@@ -38,6 +41,7 @@ pub mod sealed;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod ufo;
 pub mod verify;
 pub mod vnet;
 pub mod vxlan;

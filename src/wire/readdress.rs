@@ -90,6 +90,41 @@ pub fn readdress_quoted(frame: &mut [u8], view: &View, quote: &Quote, side: Side
     put16(frame, field, checksum::update(get16(frame, field), before, after));
 }
 
+/// Replaces both ends of the packet that an ICMP error quotes.
+pub fn translate_quoted(
+    frame: &mut [u8],
+    view: &View,
+    quote: &Quote,
+    (source, destination): (SocketAddr, SocketAddr),
+) {
+    readdress_quoted(frame, view, quote, Side::Source, source.ip());
+    readdress_quoted(frame, view, quote, Side::Destination, destination.ip());
+    for (at, new) in [(quote.l4, source.port()), (quote.l4 + 2, destination.port())] {
+        exchange_quoted_port(frame, view, quote, at, new);
+    }
+}
+
+/// Replaces a port in the packet that an ICMP error quotes, and updates the quoted checksum, if the
+/// quote has one, and the error's.
+fn exchange_quoted_port(frame: &mut [u8], view: &View, quote: &Quote, at: usize, new: u16) {
+    let old = get16(frame, at);
+    if old == new || !matches!(quote.protocol, protocol::TCP | protocol::UDP) {
+        return;
+    }
+    put16(frame, at, new);
+    let sum = view.l4 + 2;
+    put16(frame, sum, checksum::update(get16(frame, sum), old, new));
+    let kind = if quote.protocol == protocol::TCP { Kind::Tcp } else { Kind::Udp };
+    let field = quote.l4 + kind.checksum_offset();
+    let none = kind == Kind::Udp && field + 2 <= view.end && get16(frame, field) == 0;
+    if field + 2 <= view.end && !none {
+        let before = get16(frame, field);
+        let after = checksum::update_finished(before, old, new);
+        put16(frame, field, after);
+        put16(frame, sum, checksum::update(get16(frame, sum), before, after));
+    }
+}
+
 /// Replaces the same host's address in an ICMP error and in the quoted packet. `side` is the side
 /// in the error. In the quoted packet, the host is on the other side.
 pub fn readdress_error(frame: &mut [u8], view: &View, quote: &Quote, side: Side, new: IpAddr) {

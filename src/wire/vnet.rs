@@ -292,7 +292,7 @@ mod tests {
             for lie in [
                 Header { flags: 0, ..good },
                 Header { gso_size: 0, ..good },
-                Header { gso_type: 3, ..good }, // UFO, which nobody may send any more
+                Header { gso_type: 3, ..good }, // UFO, which the kernel never writes
                 Header { gso_type: 0x7f, ..good },
                 Header { gso_type: other, ..good },
                 Header { csum_start: good.csum_start + 1, ..good },

@@ -46,7 +46,7 @@ fn status() -> Value {
         ],
         "cluster": {
             "id": "fedcba9876543210", "nodes": 3, "up": 2, "control": "192.0.2.1:7946",
-            "health": 2, "key": 5, "differing": ["host-b"],
+            "health": 2, "key": 5, "level": "0.1", "older": ["host-c"], "differing": ["host-b"],
             "refused": [
                 {"node": "host-c", "reason": "future-version", "count": 7},
                 {"node": "", "reason": "bad-seal", "count": 9},
@@ -361,6 +361,7 @@ fn status_reads_well_and_as_json() {
         "  endpoints    3 here, 4 on other hosts\n  network of   /run/docker.sock\n",
         "Cluster\n  id        fedcba9876543210\n  nodes     2 of 3 up\n",
         "  health    2 (is late at times, and gives others more time)\n  key       5\n",
+        "  level     0.1, until these hosts are upgraded, or removed with `vxmesh node rm`: host-c\n",
         "  tables    differ from those of host-b\n",
         "Capacity\n  RESOURCE   TOTAL      USED   SHARES\n",
         "  vni        16773120   2      host-b 16764120 (16764120 free), host-a 9000 (8998 free)\n",
@@ -406,7 +407,9 @@ fn events_are_lines_without_control_characters() {
     assert_eq!(serde_json::from_str::<Value>(ok(&output)).unwrap(), event);
     run_at(&daemon, &["events", "--follow"]);
     let asked: Vec<String> = daemon.requests().into_iter().skip(4).map(|r| r.line).collect();
-    assert_eq!(asked, ["GET /v1/nodes", "GET /v1/events", "GET /v1/events?after=7"]);
+    // The last answer is no list of events, so the program asks for the daemon's version too.
+    let expected = ["GET /v1/nodes", "GET /v1/events", "GET /v1/events?after=7", "GET /v1/status"];
+    assert_eq!(asked, expected);
 }
 
 #[test]

@@ -39,7 +39,8 @@ fn nodes() -> Value {
 fn cluster() -> Value {
     json!({
         "id": "fedcba9876543210", "default_addr_pool": ["10.0.0.0/8", "172.20.0.0/14"],
-        "default_addr_pool_mask_length": 26, "key": 5, "next_key": null, "nodes": nodes(),
+        "default_addr_pool_mask_length": 26, "key": 5, "next_key": null, "level": "0.2",
+        "nodes": nodes(),
     })
 }
 
@@ -79,7 +80,8 @@ fn init_posts_the_pools_and_says_how_others_join() {
         "Cluster fedcba9876543210 is set up, and this host is its first node. \
          Subnets that nobody chooses are /26 of 10.0.0.0/8,172.20.0.0/14.\n\n\
          To add a host to this cluster, run there:\n\n    \
-         vxmesh cluster join --token secret-1 192.0.2.1:7946\n"
+         vxmesh cluster join --token - 192.0.2.1:7946\n\n\
+         The command asks for the token. Paste this one:\n\n    secret-1\n"
     );
     let output = run_at(&daemon, &["cluster", "init", "--format", "json"]);
     assert_eq!(serde_json::from_str::<Value>(ok(&output)).unwrap(), cluster());
@@ -109,7 +111,8 @@ fn init_without_a_token_says_that_the_cluster_stands() {
 fn the_token_is_printed_alone_or_in_a_command_and_rotated() {
     let daemon = FakeDaemon::start((0..4).map(|_| (200, token())));
     let page = run_at(&daemon, &["cluster", "token"]);
-    assert!(ok(&page).contains("\n    vxmesh cluster join --token secret-1 192.0.2.1:7946\n"));
+    assert!(ok(&page).contains("\n    vxmesh cluster join --token - 192.0.2.1:7946\n"));
+    assert!(ok(&page).ends_with("\n    secret-1\n"));
     assert_eq!(ok(&run_at(&daemon, &["cluster", "token", "-q"])), "secret-1\n");
     let rotated = run_at(&daemon, &["cluster", "token", "--rotate", "--quiet"]);
     assert_eq!(ok(&rotated), "secret-1\n");
@@ -192,7 +195,7 @@ fn leave_names_the_cluster_that_was_left() {
     assert_eq!(err(&output, 1), expected);
     let requests = daemon.requests();
     assert_eq!(requests[1].line, "POST /v1/cluster/leave");
-    assert_eq!(requests[1].body, json!({"force": false}));
+    assert_eq!(requests[1].body, json!({}));
     assert_eq!(requests[3].body, json!({"force": true}));
 }
 
@@ -268,7 +271,8 @@ fn node_inspect_says_how_it_is_sealed_for() {
 fn nodes_are_removed_together() {
     let daemon = FakeDaemon::start([(204, Value::Null), (204, Value::Null)]);
     let output = run_at(&daemon, &["node", "rm", "host-b", "a/b"]);
-    assert_eq!(ok(&output), "Removed host-b, a/b.\n");
+    assert!(ok(&output).starts_with("Removed host-b, a/b. "), "{}", ok(&output));
+    assert!(ok(&output).contains("`vxmesh cluster token --rotate`"), "{}", ok(&output));
     let output = run_at(&daemon, &["node", "rm", "host-c", "--format", "json"]);
     assert_eq!(serde_json::from_str::<Value>(ok(&output)).unwrap(), json!(["host-c"]));
     assert_eq!(lines(&daemon), ["DELETE /v1/nodes/host-b,a%2Fb", "DELETE /v1/nodes/host-c"]);

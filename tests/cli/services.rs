@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::fake::FakeDaemon;
-use crate::{err, ok, run_at};
+use crate::{err, ok, run_at, text};
 
 fn backend(name: &str, state: &str, reason: Option<&str>) -> Value {
     let mut backend = json!({
@@ -66,10 +66,23 @@ fn create_posts_all_options_and_prints_the_id() {
     assert_eq!(
         short.body,
         json!({
-            "name": "shop", "networks": ["web"], "mode": "vip", "scheduler": "rr",
-            "affinity": null, "health": null, "drain": 10, "aliases": [], "published": [],
+            "name": "shop", "networks": ["web"], "mode": "vip", "scheduler": "rr", "drain": 10,
         })
     );
+}
+
+#[test]
+fn create_accepts_ports_of_sctp_and_says_that_they_are_closed() {
+    let daemon = FakeDaemon::start([(201, service("shop"))]);
+    let line = "service create shop --network web -p 80:80 -p 53:53/udp -p 7-8:17-18/sctp";
+    let output = run_at(&daemon, &line.split_whitespace().collect::<Vec<_>>());
+    assert_eq!(output.status.code(), Some(0));
+    assert_eq!(text(&output.stdout), "0123456789abcdef".repeat(4) + "\n");
+    assert_eq!(
+        text(&output.stderr),
+        "warning: published port *:7-8->17-18/sctp is closed: ports of SCTP are not opened on hosts\n"
+    );
+    assert_eq!(daemon.requests()[0].body["published"][3]["protocol"], "sctp");
 }
 
 #[test]

@@ -27,6 +27,7 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["node", "rm"],
     &["network"],
     &["network", "create"],
+    &["network", "update"],
     &["network", "ls"],
     &["network", "inspect"],
     &["network", "rm"],
@@ -180,10 +181,10 @@ fn the_daemon_refuses_a_configuration_with_a_mistake() {
     let arg = config.to_str().unwrap();
     let output = run(&["daemon", "--config", arg]);
     let expected = format!("vxmesh: cannot read the configuration file {arg}: ");
-    assert!(err(&output, 1).starts_with(&expected), "{}", text(&output.stderr));
+    assert!(err(&output, 78).starts_with(&expected), "{}", text(&output.stderr));
     std::fs::write(&config, "name = \"a\"\ndata-prt = 4789\n").unwrap();
     let output = run(&["daemon", "--config", arg]);
-    assert!(err(&output, 1).starts_with(&format!("vxmesh: {arg}, line ")));
+    assert!(err(&output, 78).starts_with(&format!("vxmesh: {arg}, line ")));
     assert!(text(&output.stderr).contains("data-prt"), "{}", text(&output.stderr));
 }
 
@@ -199,7 +200,7 @@ fn a_failed_start_is_a_line_of_json_if_the_log_is() {
         (&missing, "cannot read the configuration file /nonexistent.toml"),
     ] {
         let output = run(args);
-        let line: serde_json::Value = serde_json::from_str(err(&output, 1)).unwrap();
+        let line: serde_json::Value = serde_json::from_str(err(&output, 78)).unwrap();
         assert_eq!(line["level"], "error");
         assert!(line["message"].as_str().unwrap().starts_with(says), "{line}");
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use vxmesh::core::cluster::entry::{NodeId, Secret};
 use vxmesh::core::cluster::secret::identity::Identity;
-use vxmesh::core::seal::{self, Peer, Report};
+use vxmesh::core::seal::{self, Peer, SessionReport};
 
 use super::*;
 
@@ -53,11 +53,11 @@ impl Sealed {
         }
     }
 
-    fn report(&self, me: usize) -> Report {
+    fn report(&self, me: usize) -> SessionReport {
         self.lab.planes[me].sessions().remove(0)
     }
 
-    fn wait(&self, what: &str, condition: impl Fn(&Report) -> bool) {
+    fn wait(&self, what: &str, condition: impl Fn(&SessionReport) -> bool) {
         wait_until(what, || (0..2).all(|me| condition(&self.report(me))));
     }
 

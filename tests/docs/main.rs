@@ -31,8 +31,8 @@ use page::{Block, Kind, Page};
 
 /// How many blocks of each page cannot run in a test. Count a new one here.
 const NOT_RUN: &[(&str, usize)] = &[
-    ("README.md", 1),
-    ("docs/cluster.md", 2),
+    ("README.md", 2),
+    ("docs/cluster.md", 3),
     ("docs/docker-compared.md", 1),
     ("docs/fleet.md", 2),
     ("docs/guide.md", 1),
@@ -40,6 +40,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/machines.md", 1),
     ("docs/metrics.md", 3),
     ("docs/simulation.md", 1),
+    ("docs/upgrades.md", 2),
 ];
 
 fn can_run() -> Result<(), String> {

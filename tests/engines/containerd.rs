@@ -1,10 +1,14 @@
 //! containerd, which runs the CNI plug-in for pods. The tests call containerd as a kubelet does.
 
 use std::fs;
+use std::path::Path;
 use std::process::Output;
 
 use crate::ability;
 use crate::lab::{self, Host, Underlay, wait_until};
+
+/// `tests/run` puts a newer containerd here.
+const NEWER: &str = "/usr/local/lib/vxmesh-tests/containerd/usr/bin";
 
 /// Starts containerd. Pods run the image `pod`, which serves a page on port 80.
 pub(crate) const CONTAINERD: &str = r#"
@@ -38,10 +42,11 @@ curl --silent --show-error --max-time 60 --http2-prior-knowledge \
 grep -i '^grpc-' /run/headers
 "#;
 
-/// Two hosts of a cluster, whose pods are on the network `web`.
-fn hosts(underlay: &Underlay) -> [Host; 2] {
+/// Two hosts of a cluster, whose pods are on the network `web`. `prepare` runs first on each.
+fn hosts(underlay: &Underlay, prepare: &str) -> [Host; 2] {
     let hosts = Host::cluster(underlay);
     for host in &hosts {
+        host.run(prepare);
         host.run("vxmesh install cni web");
         host.run(CONTAINERD);
         wait_until("containerd answers", || host.try_run("ctr version").status.success());
@@ -125,7 +130,7 @@ fn pods_of_two_hosts_are_on_one_network() {
         return ability::skip(&why);
     }
     let underlay = Underlay::new();
-    let [a, b] = hosts(&underlay);
+    let [a, b] = hosts(&underlay, "");
     let shop = Pod::start(&a, "shop", Some(8080));
     let visitor = Pod::start(&b, "visitor", None);
     assert!(visitor.run("get shop").starts_with("shop 10.9.0."));
@@ -147,4 +152,53 @@ fn pods_of_two_hosts_are_on_one_network() {
     assert_eq!(a.run("vxmesh endpoint ls --format json"), "[]");
     a.run("vxmesh uninstall cni");
     assert!(!a.try_run("ls /opt/cni/bin/* /etc/cni/net.d/*").status.success());
+}
+
+#[test]
+fn an_installation_names_the_file_that_wins() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    let host = Host::without_engine(&Underlay::new(), 1);
+    host.start_daemon("");
+    assert!(!host.run("vxmesh install cni web").contains("pods get"));
+    host.run(r#"echo '{"name": "cbr0"}' >/etc/cni/net.d/10-flannel.conflist"#);
+    let said = host.run("vxmesh install cni web");
+    assert!(said.contains("pods get cbr0") && said.contains("10-flannel.conflist"), "{said}");
+}
+
+/// Whether containerd says that pods get a network.
+fn is_ready(host: &Host) -> bool {
+    // The condition's name, and its field 2 with the value 1.
+    let condition = b"NetworkReady\x10\x01";
+    call(host, "Status", &[]).windows(condition.len()).any(|part| part == condition)
+}
+
+#[test]
+fn each_host_leads_a_port_to_its_own_pod_and_says_when_pods_get_no_network() {
+    let newer = || match Path::new(NEWER).exists() {
+        true => Ok(()),
+        false => Err(format!("there is no {NEWER}: tests/run gets it from Debian's next release")),
+    };
+    if let Err(why) = lab::can_run().and_then(|()| newer()) {
+        return ability::skip(&why);
+    }
+    let underlay = Underlay::new();
+    let hosts = hosts(&underlay, &format!("ln -s {NEWER}/* /run/bin/"));
+    assert!(hosts[0].run("containerd --version").contains(" 2."));
+    let names = ["ingress-1", "ingress-2"];
+    let pods = [0, 1].map(|n| Pod::start(&hosts[n], names[n], Some(8080)));
+    for (host, name) in hosts.iter().zip(names) {
+        let url = format!("http://{}:8080/cgi-bin/page", host.address());
+        let page = underlay.run(&format!("curl --silent --show-error --max-time 9 {url}"));
+        assert_eq!(page, format!("{name} 192.0.2.254"));
+    }
+    // containerd asks a plug-in of CNI 1.1 how it is.
+    wait_until("pods get a network", || is_ready(&hosts[0]));
+    hosts[0].kill_vxmesh();
+    wait_until("pods get no network", || !is_ready(&hosts[0]));
+    hosts[0].start_daemon("");
+    wait_until("pods get a network again", || is_ready(&hosts[0]));
+    pods.into_iter().for_each(Pod::remove);
+    assert_eq!(hosts[0].run("vxmesh endpoint ls --format json"), "[]");
 }

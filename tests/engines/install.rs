@@ -35,9 +35,9 @@ fn hosts_are_set_up_by_one_command_each() {
     let again = a.run("vxmesh install docker");
     assert_eq!(again.replace("is there", "done    "), first);
 
-    let next = first.lines().find(|line| line.contains("--join")).unwrap().trim();
-    b.run(next);
-    assert!(!b.run(next).contains("done"));
+    let next = lab::invitation(&first);
+    b.run(&next);
+    assert!(!b.run(&next).contains("done"));
     assert_eq!(a.run("vxmesh node ls").lines().count(), 3);
 
     a.docker(&["swarm", "init", "--advertise-addr", &a.address()]);

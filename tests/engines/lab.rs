@@ -86,6 +86,17 @@ ln -s page www/cgi-bin/index.cgi
 chmod +x bin/web bin/get www/cgi-bin/page
 "#;
 
+/// Makes images with well-known names from `busybox`, and the program of `serve.c`.
+const SERVERS: &str = r#"
+cc -static -o /run/serve /run/serve.c
+docker create --name base busybox
+docker cp /run/serve base:/bin/
+docker commit --change 'EXPOSE 80' --change 'CMD ["serve"]' base nginx
+docker tag nginx nginx:new
+docker commit --change 'CMD ["serve", "53"]' base dns-cache
+docker rm base
+"#;
+
 /// Prints the state of a host, to explain a failed test.
 const STATE: &str = r#"
 set +e
@@ -94,7 +105,10 @@ vxmesh endpoint ls
 tail -n 20 /var/log/vxmesh.log
 [ -e /var/log/dockerd.log ] || exit
 docker ps --all --no-trunc
-grep -v 'unknown to memberlist' /var/log/dockerd.log | tail -n 30
+# Why tasks wait, also those that attach single containers.
+curl -sg --unix-socket /run/docker.sock 'http://docker/tasks?filters={"runtime":["container","attachment"]}' |
+    grep -o '"State":[^{}]*'
+grep -v -e 'unknown to memberlist' -e 'kernel parameter' /var/log/dockerd.log | tail -n 30
 "#;
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
@@ -109,7 +123,7 @@ pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
 /// Whether this machine can have Docker hosts.
 pub(crate) fn can_run() -> Result<(), String> {
     ability::root()?;
-    let tools = ["dockerd", "docker", "busybox", "iptables", "curl", "unshare", "nsenter"];
+    let tools = ["dockerd", "docker", "busybox", "iptables", "curl", "unshare", "nsenter", "cc"];
     tools.into_iter().try_for_each(ability::tool)
 }
 
@@ -161,6 +175,10 @@ impl Host {
     /// Starts `host-NUMBER` with the address 192.0.2.NUMBER, dockerd and the image `busybox`.
     pub(crate) fn start(underlay: &Underlay, number: u8) -> Host {
         let host = Host::without_engine(underlay, number);
+        let later = later_docker(number).filter(|directory| directory.exists());
+        if let Some(directory) = later {
+            host.run(&format!("ln -s {}/usr/*bin/docker* /run/bin/", directory.display()));
+        }
         host.start_docker();
         host.run("tar -c -C /run/image . | docker import --change 'CMD [\"sh\"]' - busybox");
         host.run("rm -r /run/image");
@@ -211,9 +229,23 @@ impl Host {
         self.run("ip route add default via 192.0.2.254");
     }
 
+    /// Makes the images `nginx`, `nginx:new` and `dns-cache`.
+    pub(crate) fn add_servers(&self) {
+        fs::write(self.file("/run/serve.c"), include_str!("serve.c")).unwrap();
+        self.run(SERVERS);
+    }
+
+    /// Connects a further interface to the hosts' network. `address` has a prefix length.
+    pub(crate) fn add_interface(&self, name: &str, address: &str) {
+        let (port, host) = (format!("p{}{name}", self.number), self.holder.id());
+        self.underlay.run(&format!("ip link add {port} type veth peer name {name} netns {host}"));
+        self.underlay.run(&format!("ip link set {port} master br0 up"));
+        self.run(&format!("ip address add {address} dev {name}; ip link set {name} up"));
+    }
+
     /// Starts dockerd, and waits until it answers.
     pub(crate) fn start_docker(&self) {
-        self.run("dockerd >>/var/log/dockerd.log 2>&1 &");
+        self.run("setsid dockerd >>/var/log/dockerd.log 2>&1 &");
         wait_until("dockerd answers", || self.try_run("docker version").status.success());
     }
 
@@ -230,7 +262,9 @@ impl Host {
     /// Starts the daemon with an option, and waits until it answers.
     pub(crate) fn start_daemon(&self, option: &str) {
         let log = "/var/log/vxmesh.log";
-        self.run(&format!("vxmesh daemon {option} >>{log} 2>&1 & echo $! >/run/vxmesh.pid"));
+        // As under systemd, the kernel gives the daemon its own share of the processors.
+        let daemon = "setsid vxmesh daemon";
+        self.run(&format!("{daemon} {option} >>{log} 2>&1 & echo $! >/run/vxmesh.pid"));
         wait_until("vxmesh answers", || self.try_run("vxmesh status").status.success());
     }
 
@@ -269,6 +303,13 @@ impl Host {
     /// background need a redirection of their output.
     pub(crate) fn run(&self, script: &str) -> String {
         succeed(self.command("sh").args(["-ec", script]), script)
+    }
+
+    /// Runs shell commands that must fail with these words.
+    pub(crate) fn refuses(&self, script: &str, words: &str) {
+        let output = self.try_run(script);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains(words), "{script}: {said}");
     }
 
     /// Runs shell commands that may fail.
@@ -312,6 +353,13 @@ impl Drop for Host {
         self.disk.end();
         self.remove_cgroups();
     }
+}
+
+/// Where `tests/run` puts a later Docker for a host. The first host has this machine's own.
+fn later_docker(number: u8) -> Option<PathBuf> {
+    let release = std::env::var("VXMESH_DOCKER_FROM").ok();
+    let release = release.or_else(|| (number == 2).then(|| "trixie".to_owned()))?;
+    Some(format!("/usr/local/lib/vxmesh-tests/dockerd-{release}").into())
 }
 
 /// Starts a host's first process.
@@ -369,4 +417,12 @@ fn succeed(command: &mut Command, name: &str) -> String {
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
     assert!(output.status.success(), "{name}: {}{}", text(&output.stdout), text(&output.stderr));
     text(&output.stdout)
+}
+
+/// The command for the next host that vxmesh has printed, with the token pasted as it says.
+pub(crate) fn invitation(printed: &str) -> String {
+    let find = |wanted: fn(&str) -> bool| printed.lines().map(str::trim).find(|line| wanted(line));
+    let command = find(|line| line.contains(" --token -")).unwrap();
+    let token = find(|line| line.starts_with("vxmesh-1-")).unwrap();
+    format!("echo {token} | {command}")
 }

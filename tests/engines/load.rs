@@ -1,67 +1,76 @@
-//! Requests at a steady pace, from a client on the hosts' network.
+//! Requests at a steady pace, each on a new connection.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::lab::Underlay;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{interval, timeout};
 
-/// Fifty requests a second.
-const PACE: Duration = Duration::from_millis(20);
-/// How long one request may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a client waits for its answer.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A client that asks until [`Load::end`].
 pub(crate) struct Load {
-    client: JoinHandle<(usize, Vec<String>)>,
-    over: Arc<AtomicBool>,
+    client: JoinHandle<Vec<Request>>,
+    /// The client stops when this channel closes.
+    running: Sender<()>,
+}
+
+/// A request that is over.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) began: Instant,
+    pub(crate) took: Duration,
+    /// Why the request got no answer.
+    pub(crate) lost: Option<String>,
 }
 
 impl Load {
-    /// Starts to ask a web server for its page `/cgi-bin/page`.
-    pub(crate) fn start(underlay: &Underlay, server: &str) -> Load {
-        let (server, over) = (server.parse().unwrap(), Arc::new(AtomicBool::new(false)));
-        let (end, namespace) = (over.clone(), underlay.namespace());
+    /// Starts to ask a web server for a page, from a network namespace.
+    pub(crate) fn start(namespace: File, server: &str, per_second: u32) -> Load {
+        let server = server.parse().unwrap();
+        let (running, stop) = mpsc::channel();
         let client = thread::spawn(move || {
             nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            let mut requests = Vec::new();
-            let mut next = Instant::now();
-            while !end.load(Ordering::Relaxed) {
-                requests.push(thread::spawn(move || ask(server)));
-                next += PACE;
-                thread::sleep(next.saturating_duration_since(Instant::now()));
-            }
-            let (mut answered, mut lost) = (0, Vec::new());
-            for request in requests {
-                match request.join().unwrap() {
-                    Ok(()) => answered += 1,
-                    Err(why) => lost.push(why),
-                }
-            }
-            (answered, lost)
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(keep_asking(server, per_second, stop))
         });
-        Load { client, over }
+        Load { client, running }
     }
 
-    /// Returns how many requests were answered, and why others were not.
-    pub(crate) fn end(self) -> (usize, Vec<String>) {
-        self.over.store(true, Ordering::Relaxed);
-        self.client.join().unwrap()
+    /// Begins no further request. The iterator waits for the requests that have begun.
+    pub(crate) fn end(self) -> impl Iterator<Item = Request> {
+        drop(self.running);
+        std::iter::once(self.client).flat_map(|client| client.join().unwrap())
     }
 }
 
-fn ask(server: SocketAddr) -> Result<(), String> {
-    let asked = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(b"GET /cgi-bin/page HTTP/1.0\r\n\r\n")?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page)?;
-        Ok(page)
-    };
-    let page = asked().map_err(|e| e.to_string())?;
-    if page.contains("192.0.2.254") { Ok(()) } else { Err(format!("the answer {page:?}")) }
+async fn keep_asking(server: SocketAddr, per_second: u32, stop: Receiver<()>) -> Vec<Request> {
+    let (mut pace, mut requests) = (interval(Duration::from_secs(1) / per_second), JoinSet::new());
+    while stop.try_recv() == Err(TryRecvError::Empty) {
+        pace.tick().await;
+        requests.spawn(async move {
+            let began = Instant::now();
+            let asked = timeout(PATIENCE, ask(server)).await;
+            let lost = asked.unwrap_or_else(|_| Err("no answer".to_owned())).err();
+            Request { began, took: began.elapsed(), lost: lost.map(|e| format!("{server}: {e}")) }
+        });
+    }
+    requests.join_all().await
+}
+
+async fn ask(server: SocketAddr) -> Result<(), String> {
+    let mut stream = TcpStream::connect(server).await.map_err(|e| e.to_string())?;
+    let (client, mut page) = (stream.local_addr().unwrap().ip(), String::new());
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.map_err(|e| e.to_string())?;
+    match stream.read_to_string(&mut page).await {
+        Ok(_) if page.ends_with(&format!(" {client}\n")) => Ok(()),
+        Ok(_) => Err(format!("the answer {page:?}")),
+        Err(e) => Err(format!("{e}, after {} bytes", page.len())),
+    }
 }

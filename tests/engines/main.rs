@@ -6,7 +6,12 @@
 //! | [`load`] | a client that asks a server all the time |
 //! | [`hosts`] | what a test may expect of a host |
 //! | [`swarm`] | Docker's Swarm, with the commands of a tutorial |
+//! | [`manual`] | the commands of Docker's own pages |
+//! | [`long`] | tests that only `tests/long` runs |
 //! | [`plain`] | Docker without Swarm |
+//! | [`options`] | Docker's commands and options beside those of tutorials |
+//! | [`files`] | files that vxmesh has not made stay |
+//! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
@@ -17,12 +22,17 @@
 #[path = "../namespaces/common/ability.rs"]
 mod ability;
 mod containerd;
+mod files;
+mod firewalls;
 mod hosts;
 mod install;
 mod lab;
 mod load;
+mod long;
 #[path = "../namespaces/common/machine.rs"]
 mod machine;
+mod manual;
+mod options;
 #[path = "../docs/page.rs"]
 mod page;
 mod pages;

@@ -85,6 +85,16 @@ fn containers_of_two_podmans_are_on_one_network() {
         let page = underlay.run(&format!("curl --silent --show-error --max-time 9 {url}"));
         assert_eq!(page, "shop 192.0.2.254");
     }
+    // The other host's port leads to its own container, while it has one.
+    let answers = |host: &Host, name| {
+        let ask = format!("curl -s --max-time 9 {}:8080/cgi-bin/page || true", host.address());
+        wait_until(name, || underlay.run(&ask).starts_with(name));
+    };
+    run(&b, "-d --name twin --hostname twin -p 8080:80 busybox web");
+    answers(&b, "twin");
+    answers(&a, "shop");
+    b.run("podman rm --force --time 0 twin");
+    answers(&b, "shop");
     a.run("podman restart --time 0 shop");
     let address = a.run("podman exec shop ip -4 -o address show eth0");
     assert!(address.contains("10.9.0.77/"), "{address}");
@@ -129,6 +139,19 @@ fn an_installation_repairs_a_network_and_takes_none_of_others() {
     host.run("vxmesh install podman web");
     run(&host, "--rm busybox true");
     assert!(host.run("vxmesh install podman web").lines().all(|line| line.starts_with("is there")));
+    host.run("vxmesh network create clear");
+    let refused = host.try_run("podman network create -d vxmesh --opt encrypted=true clear");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("without encrypted=true"));
+    host.run("vxmesh network create safe --opt encrypted=true");
+    host.run("podman network create -d vxmesh safe");
+    assert!(host.run("podman network inspect safe").contains(r#""encrypted": "true""#));
+    let refused = host.try_run("podman network create -d vxmesh --disable-dns new");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--disable-dns: leave it out"));
+    let refused = host.try_run("podman network create -d vxmesh --route 10.7.0.0/24,10.9.0.9 new");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--route: leave it out"));
+    host.run("podman network create -d vxmesh --ipv6 both");
+    let address = "podman run --cgroup-parent /$CGROUP --rm --network both busybox ip -6 address";
+    assert!(host.run(address).contains("inet6 fd"));
     host.run("podman network create other");
     let refused = host.try_run("vxmesh install podman other");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("with the driver bridge"));

@@ -1,14 +1,17 @@
 //! The socket on which `overlay` means vxmesh, between Docker's command line and a real dockerd.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixListener;
 use std::process::{Child, Stdio};
 use std::thread;
 
+use serde_json::{Value, json};
 use vxmesh::engine::docker::proxy;
 
 use crate::ability;
 use crate::lab::{self, Host, Underlay, wait_until};
+use crate::swarm::eventually;
 
 /// The proxy's socket, for `docker --host`.
 const PROXY: &str = "unix:///run/proxy.sock";
@@ -22,7 +25,7 @@ fn open(host: &Host) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = tokio::net::UnixListener::from_std(listener).unwrap();
-            proxy::serve(listener, docker).await;
+            proxy::serve(listener, docker, Box::new(|_| BTreeMap::new())).await;
         });
     });
 }
@@ -128,6 +131,8 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     docker(&host, &["swarm", "init", "--advertise-addr", &host.address()]);
+    host.start_vxmesh();
+    host.run("vxmesh install docker");
     let create = "docker service create --detach --no-resolve-image";
     shell(&host, &format!("{create} --name web --publish 8080:80 --publish 81 busybox sleep 1000"));
     let ports = || docker(&host, &["service", "ls", "--format", "{{.Ports}}"]);
@@ -140,6 +145,13 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
         "map[]"
     );
 
+    // A network of vxmesh leads to the service, and the client does not see it there.
+    let networks = |spec: &Value| spec["TaskTemplate"]["Networks"].clone();
+    let mesh = host.api("/networks/vxmesh-ingress")["Id"].clone();
+    assert_eq!(networks(&stored()), json!([{ "Target": mesh }]));
+    let shown = docker(&host, &["service", "inspect", "--format", "{{json .Spec}}", "web"]);
+    assert_eq!(networks(&serde_json::from_str(&shown).unwrap()), Value::Null);
+
     let update = |change: &[&str]| {
         docker(&host, &[&["service", "update", "--detach"], change, &["web"]].concat());
     };
@@ -148,9 +160,25 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     let refused = shell(&host, &format!("{create} --name other --publish 8080:80 busybox"));
     assert!(refused.contains("port 8080/tcp is published by service web already"), "{refused}");
     update(&["--publish-rm", "80", "--publish-rm", "53/udp"]);
-    assert_eq!((ports(), stored()["Labels"]["vxmesh.publish"].clone()), (String::new(), ().into()));
+    assert_eq!((ports(), stored()["Labels"].clone()), (String::new(), json!({})));
+    assert_eq!(networks(&stored()), Value::Null);
     update(&["--rollback"]);
     assert_eq!(ports(), "*:8080->80/tcp, *:5353->53/udp");
+
+    // The answers of a service on a host's own bridge leave by that bridge.
+    shell(&host, &format!("{create} --name own --network bridge --publish 8081:80 busybox"));
+    let spec = host.api("/services/own")["Spec"].clone();
+    assert_eq!(spec["EndpointSpec"]["Ports"][0]["PublishedPort"], 8081);
+
+    // Who encrypts Docker's network for published ports means that of vxmesh too.
+    host.run("docker service rm own");
+    eventually(&host, "echo y | docker network rm ingress");
+    eventually(&host, "docker network create -d overlay --ingress --opt encrypted closed");
+    eventually(&host, "docker network inspect closed | grep encrypted");
+    shell(&host, &format!("{create} --name secret --publish 8082:80 busybox sleep 1000"));
+    eventually(&host, "vxmesh service ls | grep 'secret .* vxmesh-ingress-encrypted '");
+    let network = host.run("vxmesh network inspect vxmesh-ingress-encrypted");
+    assert!(network.contains(r#""encrypted": """#), "{network}");
 }
 
 #[test]

@@ -30,28 +30,25 @@ networks:
 ";
 
 /// Two hosts in a swarm, with vxmesh as their network.
-struct Swarm {
-    underlay: Underlay,
-    a: Host,
-    b: Host,
+pub(crate) struct Swarm {
+    pub(crate) underlay: Underlay,
+    /// The manager.
+    pub(crate) a: Host,
+    pub(crate) b: Host,
 }
 
 impl Swarm {
-    fn start() -> Swarm {
+    pub(crate) fn start() -> Swarm {
         let underlay = Underlay::new();
-        let [a, b] = [1, 2].map(|number| Host::start(&underlay, number));
-        [&a, &b].into_iter().for_each(Host::start_vxmesh);
-        let installed = a.run("vxmesh install docker");
-        b.run(installed.lines().find(|line| line.contains("--join")).unwrap().trim());
-        a.docker(&["swarm", "init", "--advertise-addr", &a.address()]);
-        let token = a.run("docker swarm join-token --quiet worker");
-        b.run(&format!("docker swarm join --token {token} {}", a.address()));
+        let hosts = installed(&underlay);
+        form(&hosts);
+        let [a, b] = hosts;
         Swarm { underlay, a, b }
     }
 
     /// Waits until every node answers on a port with this many servers, and each server has seen
     /// the client's own address.
-    fn serves(&self, port: u16, servers: usize) {
+    pub(crate) fn serves(&self, port: u16, servers: usize) {
         for host in [&self.a, &self.b] {
             let url = format!("http://{}:{port}/cgi-bin/page", host.address());
             let ask = format!("for i in 1 2 3 4 5 6; do curl -s --max-time 2 {url} || true; done");
@@ -64,8 +61,33 @@ impl Swarm {
     }
 }
 
+/// Starts Docker hosts that form a cluster of vxmesh.
+pub(crate) fn installed<const N: usize>(underlay: &Underlay) -> [Host; N] {
+    let hosts: [Host; N] = std::array::from_fn(|index| Host::start(underlay, index as u8 + 1));
+    hosts.iter().for_each(Host::start_vxmesh);
+    let invitation = lab::invitation(&hosts[0].run("vxmesh install docker"));
+    for host in &hosts[1..] {
+        host.run(&invitation);
+    }
+    hosts
+}
+
+/// Forms a swarm. The first host is the manager.
+pub(crate) fn form(hosts: &[Host]) {
+    hosts[0].docker(&["swarm", "init", "--advertise-addr", &hosts[0].address()]);
+    join(hosts);
+}
+
+/// Lets the other hosts join the swarm of the first.
+pub(crate) fn join(hosts: &[Host]) {
+    let token = hosts[0].run("docker swarm join-token --quiet worker");
+    for host in &hosts[1..] {
+        host.run(&format!("docker swarm join --token {token} {}", hosts[0].address()));
+    }
+}
+
 /// Waits until a command succeeds.
-fn eventually(host: &Host, script: &str) {
+pub(crate) fn eventually(host: &Host, script: &str) {
     wait_until(script, || host.try_run(script).status.success());
 }
 
@@ -108,7 +130,8 @@ fn a_tutorial_runs_as_typed() {
 
     // Services: a virtual IP or several addresses, and ports on every host.
     let create = "docker service create --detach --no-resolve-image --network my-net";
-    a.run(&format!("{create} --name web --replicas 3 --publish 8080:80 busybox web"));
+    [a, b].into_iter().for_each(Host::add_servers);
+    a.run(&format!("{create} --name web --replicas 3 --publish 8080:80 nginx"));
     a.run(&format!("{create} --name rr --replicas 2 --endpoint-mode dnsrr busybox web"));
     swarm.serves(8080, 3);
     for host in [a, b] {
@@ -121,15 +144,19 @@ fn a_tutorial_runs_as_typed() {
     a.run(&format!("{update} --network-add other web"));
     wait_until("the service is on a second network", || servers(b, "other", "web").len() == 3);
 
-    // No request is lost while all containers are replaced.
+    // No request is lost while containers are replaced, added and removed.
     swarm.serves(8080, 3);
-    let load = Load::start(&swarm.underlay, &format!("{}:8080", a.address()));
-    a.run("docker tag busybox busybox:new");
-    b.run("docker tag busybox busybox:new");
-    a.run("docker service update --no-resolve-image --image busybox:new web");
-    let (answered, lost) = load.end();
-    assert!(answered > 100 && lost.is_empty(), "{answered} answers; lost: {lost:?}");
+    let load = Load::start(swarm.underlay.namespace(), &format!("{}:8080", a.address()), 50);
+    // The new servers refuse connections at first.
+    let slow = r#"--args 'sh -c "sleep 0.5; exec serve"'"#;
+    a.run(&format!("docker service update --no-resolve-image --image nginx:new {slow} web"));
+    a.run("docker service scale --detach web=5");
+    // Each container is a backend on both networks.
+    eventually(a, "vxmesh service ls | grep ' web  *10/10 '");
     a.run("docker service scale --detach web=1");
+    eventually(a, "vxmesh service ls | grep ' web  *2/2 '");
+    let (lost, answered): (Vec<_>, Vec<_>) = load.end().partition(|r| r.lost.is_some());
+    assert!(answered.len() > 100 && lost.is_empty(), "{} answers; lost: {lost:?}", answered.len());
     swarm.serves(8080, 1);
 }
 
@@ -187,4 +214,54 @@ fn stacks_run_as_written() {
     wait_until("a service on a given network", || servers(b, "my-net", "guest").len() == 1);
     let ports = a.run("docker service ls --format '{{.Ports}}' --filter name=shop_front");
     assert_eq!(ports, "*:8080->8080/tcp");
+
+    // Ports need no network, and a network for them comes and goes with each update.
+    let create = "docker service create --detach --no-resolve-image --replicas 2";
+    a.run(&format!("{create} --name open --publish published=8081,target=80 busybox web"));
+    a.run(&format!("{create} --name late busybox web"));
+    a.run("docker service update --detach --publish-add 8082:80 late");
+    [8081, 8082].into_iter().for_each(|port| swarm.serves(port, 2));
+    a.run("docker service update --detach --network-add my-net --publish-add 8083:80 open");
+    swarm.serves(8083, 2);
+    // A port leads to the old network for as long as containers are there.
+    let stuck = "--update-order start-first --constraint-add node.hostname==none";
+    a.run(&format!("docker service update --detach {stuck} --network-add my-net late"));
+    eventually(a, "vxmesh service ls | grep ' late .*my-net'");
+    swarm.serves(8082, 2);
+
+    // A service without a network of vxmesh is none of vxmesh.
+    a.run("vxmesh service ls | grep visit_guest");
+    a.run("docker service update --detach --network-rm my-net visit_guest");
+    for host in [a, b] {
+        eventually(host, "! { vxmesh service ls; vxmesh status; } | grep visit_guest");
+    }
+    a.run("docker service update --detach --network-add my-net --publish-add 8084:80 visit_guest");
+    swarm.serves(8084, 1);
+    a.run("docker network create -d vxmesh:swarm typed");
+    let drivers = "docker network ls --format '{{.Name}} {{.Driver}}' | grep -e my-net -e typed";
+    assert_eq!(a.run(drivers), "my-net overlay\ntyped vxmesh:swarm");
+    let inspect = "docker network inspect --format '{{.Driver}} {{.Labels}}' my-net typed";
+    assert_eq!(a.run(inspect), "overlay map[]\nvxmesh:swarm map[]");
+    ports_of_single_hosts_are_shown(&swarm);
+}
+
+fn ports_of_single_hosts_are_shown(Swarm { underlay, a, b }: &Swarm) {
+    b.run("vxmesh install docker --overlay; docker context use vxmesh");
+    let create = "docker service create --detach --no-resolve-image --network my-net --mode global";
+    a.run(&format!("{create} --name each -p published=8090,target=80,mode=host busybox web"));
+    let tasks = "docker service ps --format '{{.Ports}}' each";
+    eventually(a, &format!("{tasks} | grep -cF '*:8090->80/tcp' | grep -x 2"));
+    for host in [a, b] {
+        let name = format!("single-{}", host.address());
+        let run = "docker run -d --network my-net -p 8091:80 --expose 81";
+        host.run(&format!("{run} --name {name} busybox web"));
+        eventually(host, &format!("docker ps --filter name={name} | grep -w 81/tcp"));
+        for (name, port) in [("each", 8090), (&name, 8091)] {
+            let id = host.run(&format!("docker ps --quiet --filter name={name}"));
+            eventually(host, &format!("docker ps | grep '^{id} .*0.0.0.0:{port}->80/tcp'"));
+            host.run(&format!("docker port {id} | grep -x '80/tcp -> 0.0.0.0:{port}'"));
+            let ask = format!("curl -s --max-time 2 http://{}:{port} || true", host.address());
+            wait_until(&ask, || underlay.run(&ask).starts_with(&id));
+        }
+    }
 }

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
+mod circles;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,12 +23,15 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("host", &["api", "core", "dataplane", "wire"]),
     ("daemon", &["api", "core", "dataplane", "host", "wire"]),
     ("engine", &["api", "client", "core", "daemon", "host", "wire"]),
-    ("lab", &["api", "client", "core", "wire"]),
+    ("lab", &["api", "client", "core", "host", "wire"]),
     (
         "cli",
         &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"],
     ),
 ];
+
+/// The only files outside the laboratory that use it.
+const VISITORS: &[&str] = &["src/cli/bench.rs", "src/cli/demo.rs"];
 
 /// Modules that a simulator must be able to run: without I/O, clock, threads or randomness of their
 /// own, except in tests.
@@ -67,11 +71,14 @@ const UNSAFE: &[&str] = &[
     "src/host/netns.rs",
     "src/host/static_glibc.rs",
     "src/core/seal/cipher/wiped.rs",
+    "src/dataplane/bpf.rs",
     "src/dataplane/budget.rs",
     "src/dataplane/mmsg.rs",
     "src/dataplane/packet.rs",
     "src/dataplane/tap.rs",
     "src/dataplane/udp.rs",
+    "src/edge/keepalive.rs",
+    "src/edge/relay.rs",
     "src/lab/custody.rs",
     "src/lab/ethtool.rs",
 ];
@@ -94,7 +101,7 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
         if let [root, other, ..] = &path.segments[..]
             && root == "crate"
             && other != room
-            && !allowed.contains(&other.as_str())
+            && (!allowed.contains(&other.as_str()) || other == "lab" && !VISITORS.contains(&file))
         {
             offences.push(format!("{at} imports {other} into {room}"));
         }
@@ -209,6 +216,16 @@ fn no_modules_import_each_other_in_a_circle() {
     assert_eq!(circle(imports_within("host", &house)), ["a", "b", "c"]);
 }
 
+/// The only rooms whose files may use each other in a circle.
+const WITH_CIRCLES: &[&str] = &["cli", "core::balance", "edge", "engine", "host", "lab"];
+
+#[test]
+fn no_files_use_each_other_in_a_circle() {
+    let mut circles = circles::circles(&house());
+    circles.retain(|line| !WITH_CIRCLES.iter().any(|room| line.starts_with(room)));
+    assert!(circles.is_empty(), "\n{}", circles.join("\n"));
+}
+
 #[test]
 fn every_room_is_in_the_plan() {
     let rooms: BTreeSet<String> =
@@ -231,6 +248,7 @@ fn imports_against_the_direction_are_found() {
         ("src/dataplane/udp.rs", "macro_rules! m { () => { $crate::daemon::x } }", "daemon"),
         ("src/api.rs", "/* crate::cli */ fn f(a: crate::daemon::A) {}", "daemon"),
         ("src/daemon/mod.rs", "use crate::lab;", "lab"),
+        ("src/cli/ping.rs", "use crate::lab::ping;", "lab"),
     ];
     for (file, text, other) in cases {
         let room = module_of(file).remove(0);

@@ -11,6 +11,15 @@ pub(crate) struct Path {
     pub(crate) line: usize,
     /// Whether the path is inside an item under `#[cfg(test)]`.
     pub(crate) test: bool,
+    /// Whether the path stands in a `use`.
+    pub(crate) import: bool,
+}
+
+/// Methods outside tests, each after the name of its type.
+#[derive(Debug, Default)]
+pub(crate) struct Methods {
+    pub(crate) defined: Vec<(String, String)>,
+    pub(crate) called: Vec<(String, String)>,
 }
 
 #[derive(Debug)]
@@ -54,8 +63,14 @@ impl Source {
         let mut found = Vec::new();
         let mut inside = module.to_vec();
         let mut braces: Vec<bool> = Vec::new(); // whether each open brace belongs to a module
+        let mut imports_from = None;
         for at in 0..self.tokens.len() {
             match self.text(at) {
+                "use" if self.text(at + 1) != "<" => imports_from = Some(found.len()),
+                ";" => {
+                    let from = imports_from.take().unwrap_or(found.len());
+                    found[from..].iter_mut().for_each(|path: &mut Path| path.import = true);
+                }
                 "{" => {
                     let module = at >= 2 && self.text(at - 2) == "mod";
                     if module {
@@ -73,13 +88,52 @@ impl Source {
         found
     }
 
+    /// Returns the methods that the file defines and calls. A receiver's name stands for its type.
+    pub(crate) fn methods(&self) -> Methods {
+        let mut methods = Methods::default();
+        let (mut own, mut end) = ("", 0);
+        for at in (0..self.tokens.len()).filter(|at| !self.tokens[*at].test) {
+            let begins_item = at == 0 || ["}", ";", "]"].contains(&self.text(at - 1));
+            match [0, 1, 2, 3].map(|n| self.text(at + n)) {
+                ["impl", ..] if begins_item => (own, end) = self.implemented(at),
+                ["fn", name, ..] if at < end => methods.defined.push((own.into(), name.into())),
+                ["self", ".", name, "(" | "::"] | ["Self", "::", name, _] => {
+                    methods.called.push((own.into(), name.into()));
+                }
+                [of, "::", name, _] => methods.called.push((of.into(), name.into())),
+                [of, ".", name, "(" | "::"] if is_word(of) => {
+                    let of = of[..1].to_uppercase() + &of[1..];
+                    methods.called.push((of, name.into()));
+                }
+                _ => {}
+            }
+        }
+        methods
+    }
+
+    /// Returns the type of the `impl` at `at`, and the end of its block.
+    fn implemented(&self, at: usize) -> (&str, usize) {
+        let open = (at..).find(|at| ["{", ""].contains(&self.text(*at))).unwrap();
+        let (mut name, mut depth) = ("", 0);
+        for word in (at..open).map(|at| self.text(at)).take_while(|word| *word != "where") {
+            match word {
+                "<" => depth += 1,
+                ">" => depth -= 1,
+                _ if depth == 0 && is_word(word) => name = word,
+                _ => {}
+            }
+        }
+        (name, closing(&self.tokens, open))
+    }
+
     fn text(&self, at: usize) -> &str {
         self.tokens.get(at).map_or("", |t| &t.text)
     }
 
     fn starts_path(&self, at: usize) -> bool {
         let after_path = at >= 2 && self.text(at - 1) == "::" && is_word(self.text(at - 2));
-        is_word(self.text(at)) && !after_path
+        let is_member = at >= 2 && self.text(at - 1) == "." && self.text(at - 2) != ".";
+        is_word(self.text(at)) && !after_path && !is_member
     }
 
     /// Adds all paths that continue `prefix` at the token `at`.
@@ -104,7 +158,7 @@ impl Source {
             at += 2;
         }
         let Token { line, test, .. } = self.tokens[at];
-        found.push(Path { segments: segments.unwrap_or_default(), line, test });
+        found.push(Path { segments: segments.unwrap_or_default(), line, test, import: false });
     }
 
     /// Adds the paths of all elements in the group that opens at `open`.

@@ -15,7 +15,7 @@ use crate::common::host::Host;
 use crate::common::lab::{attach_known, one_host, wait_network};
 use crate::common::netns::Netns;
 use crate::common::pages::{Call, Load, PORT, Page, ask_udp, calls};
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{LONG, holds_within, resumed, root, wait_until};
 
 /// Three hosts with network `red` and its service `shop`.
 struct Shop {
@@ -133,7 +133,7 @@ fn without_a_backend_callers_hear_so_at_once() {
         socket.connect((vip, PORT))?;
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         socket.send(b"?")?;
-        socket.recv(&mut [0])
+        resumed(|| socket.recv(&mut [0]))
     });
     assert_eq!(answer.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     assert_eq!((code(&client.ns, "shop"), data(&client.ns, "shop").len()), ("NOERROR".into(), 0));

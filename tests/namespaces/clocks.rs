@@ -78,6 +78,9 @@ fn clocks_that_are_a_day_off_break_nothing() {
         clock(&early) > before + day
     });
     ping();
+    // The clock of a virtual machine jumps too, after a restore from a snapshot.
+    wait_until("the host makes new keys", || early.log().contains("this host makes new keys"));
+    assert!(!right.log().contains("this host makes new keys"));
     late.terminate();
     late.restart();
     ping();

@@ -3,7 +3,7 @@
 use crate::common::cluster::{all_ping, capacity, container, ip, wait_agreement};
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
-use crate::common::lab::{attach_known, wait_members, wait_network};
+use crate::common::lab::{UNDERLAY, attach_known, wait_members, wait_network};
 use crate::common::netns::{Netns, Output};
 use crate::common::{root, wait_until};
 
@@ -37,6 +37,27 @@ fn who_has_joined_creates_networks_at_once() {
         let answer = host.api("POST", "/v1/networks", &body);
         assert_eq!(answer.status, 201, "{answer:?}");
     }
+}
+
+#[test]
+fn a_new_network_gets_no_subnet_that_another_host_has_a_route_to() {
+    need!(root());
+    let fabric = Fabric::new();
+    let hosts = [1, 2].map(|n| fabric.host(n));
+    hosts[1].join(&hosts[0]);
+    wait_members(&hosts.each_ref());
+    hosts[0].ok("network create first");
+    let subnet = || hosts[0].networks()[0].ipam.config[0].subnet;
+    let first = subnet();
+    hosts[0].ok("network rm first");
+    // The other host's LAN, and its company.
+    for net in [first, "10.0.0.0/8".parse().unwrap()] {
+        hosts[1].ns.run(&format!("ip route add {net} dev {UNDERLAY}"));
+    }
+    hosts[0].ok("network create second");
+    assert_ne!(subnet(), first);
+    // Somebody who asks for the subnet gets it.
+    hosts[0].ok(&format!("network create third --subnet {first}"));
 }
 
 /// The first item of the acceptance list: `daemon` and `join` are enough.

@@ -21,8 +21,14 @@ struct Disk(TempDir);
 impl Disk {
     fn new() -> Disk {
         let disk = Disk(tempfile::Builder::new().prefix("vxmesh-disk-").tempdir().unwrap());
-        mount(Some("vxmesh"), disk.path(), Some("tmpfs"), MsFlags::empty(), Some("size=6m"))
-            .unwrap();
+        mount(
+            Some("vxmesh"),
+            disk.path(),
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some("size=6m,mode=700"),
+        )
+        .unwrap();
         disk
     }
 

@@ -8,6 +8,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{UNDERLAY, wait_members, wait_network};
 use crate::common::netns::{Netns, Output};
+use crate::common::problems::wait_named;
 use crate::common::{LONG, holds_within, root, tool, wait_until};
 
 /// Three hosts with network `red`.
@@ -56,6 +57,44 @@ fn a_host_with_another_underlay_address_is_followed() {
         wait_agreement(&hosts.each_ref());
         all_ping(&boxes.each_ref());
     }
+}
+
+/// No host finds another, and none is broken.
+#[test]
+fn hosts_that_all_have_other_addresses_join_again() {
+    need!(root());
+    let fabric = Fabric::new();
+    let mut hosts: [Host; 2] = fabric.cluster();
+    for host in &mut hosts {
+        host.terminate();
+    }
+    for (host, number) in hosts.iter_mut().zip([11, 12]) {
+        host.ns.ip(&format!("addr del {}/24 dev {UNDERLAY}", host.vtep));
+        host.vtep = Fabric::vtep(number);
+        host.ns.address(&format!("{}/24", host.vtep), UNDERLAY);
+        host.restart();
+    }
+    let [first, second] = &hosts;
+    wait_named(first, "run `vxmesh cluster join` with its new address if it has one");
+    first.join(second);
+    wait_members(&[first, second]);
+}
+
+/// The removed host cannot check its removal, because the recovery had no votes.
+#[test]
+fn a_host_that_a_recovery_has_removed_is_told_to_leave() {
+    need!(root());
+    let fabric = Fabric::new();
+    let mut hosts: [Host; 2] = fabric.cluster();
+    hosts[1].kill_9();
+    wait_down(&hosts[0], &hosts[1]);
+    assert!(hosts[0].ok("cluster recover").contains("`vxmesh cluster token --rotate`"));
+    hosts[1].restart();
+    wait_named(&hosts[1], "this host was removed from the cluster by");
+    hosts[1].ok("cluster leave");
+    assert!(hosts[1].ok("status").starts_with("ok\n"));
+    hosts[1].join(&hosts[0]);
+    wait_members(&hosts.each_ref());
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The CNI plug-in, called as container engines call it.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
@@ -9,6 +10,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::common::dns;
 use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{one_host, wait_network};
@@ -18,6 +20,10 @@ use crate::common::{root, wait_until};
 /// A container engine on a host.
 struct Engine<'a> {
     host: &'a Host,
+    /// The program that starts the plug-in, if it is not the test itself.
+    program: Option<&'static str>,
+    /// What the engine says about its pods.
+    args: &'static str,
     plugin: PathBuf,
     _directory: TempDir,
 }
@@ -27,7 +33,8 @@ impl Engine<'_> {
         let directory = tempfile::tempdir().unwrap();
         let plugin = directory.path().join("vxmesh-cni");
         std::os::unix::fs::symlink(VXMESH, &plugin).unwrap();
-        Engine { host, plugin, _directory: directory }
+        let args = "IgnoreUnknown=1;K8S_POD_NAME=pod";
+        Engine { host, program: None, args, plugin, _directory: directory }
     }
 
     fn config(&self, more: Value) -> Value {
@@ -42,13 +49,16 @@ impl Engine<'_> {
     /// Calls the plug-in for a container. Returns whether the call has succeeded, and the answer.
     fn call(&self, command: &str, container: &Netns, more: Value) -> (bool, Value) {
         let config = self.config(more);
-        let mut plugin = Command::new(&self.plugin);
+        let mut plugin = Command::new(self.program.map_or(self.plugin.as_os_str(), OsStr::new));
+        if self.program.is_some() {
+            plugin.args(["-c", "$0; exit $?"]).arg(&self.plugin);
+        }
         plugin.env_clear().envs([
             ("CNI_COMMAND", command),
             ("CNI_CONTAINERID", container.name()),
             ("CNI_NETNS", &format!("/run/netns/{}", container.name())),
             ("CNI_IFNAME", "eth0"),
-            ("CNI_ARGS", "IgnoreUnknown=1;K8S_POD_NAME=pod"),
+            ("CNI_ARGS", self.args),
         ]);
         let mut plugin = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         plugin.stdin.take().unwrap().write_all(config.to_string().as_bytes()).unwrap();
@@ -171,12 +181,44 @@ fn what_the_engine_has_forgotten_is_removed() {
     let engine = Engine::new(&host);
     let pods = [Netns::new("pod"), Netns::new("pod")];
     pods.iter().for_each(|pod| drop(engine.ok("ADD", pod, json!({}))));
-    // An endpoint that no engine has made stays.
-    host.attach("red", &Netns::new("box"), "");
+    // What no engine has made stays, and so does what another one has made.
+    let other = Netns::new("box");
+    host.attach("red", &other, "");
+    let of_other = Netns::new("pod");
+    Engine { program: Some("sh"), ..Engine::new(&host) }.ok("ADD", &of_other, json!({}));
     let valid = json!([{ "containerID": pods[1].name(), "ifname": "eth0" }]);
     engine.ok("GC", &pods[0], json!({ "cni.dev/valid-attachments": valid }));
     assert!(!pods[0].has_interface("eth0") && pods[1].has_interface("eth0"));
-    assert_eq!(host.endpoints().len(), 2);
+    assert!(of_other.has_interface("eth0"));
+    assert_eq!(host.endpoints().len(), 3);
+}
+
+#[test]
+fn pods_of_two_kubernetes_namespaces_may_have_one_name() {
+    need!(dns::can());
+    let fabric = Fabric::new();
+    let hosts: [Host; 2] = fabric.cluster();
+    hosts[0].ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &hosts.each_ref());
+    let pod = |host: &Host, args| {
+        let pod = Netns::new("pod");
+        let added = Engine { args, ..Engine::new(host) }.ok("ADD", &pod, json!({}));
+        let address = added["ips"][0]["address"].as_str().unwrap();
+        (pod, address.split('/').next().unwrap().to_owned())
+    };
+    let (_shop, first) = pod(&hosts[0], "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0");
+    wait_until("the other host knows the pod", || hosts[1].endpoints().len() == 1);
+    let (_test, second) = pod(&hosts[1], "K8S_POD_NAMESPACE=test;K8S_POD_NAME=db-0");
+    let (visitor, _) = pod(&hosts[1], "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0");
+    let (other, _) = pod(&hosts[0], "K8S_POD_NAMESPACE=test;K8S_POD_NAME=web-0");
+    dns::wait_name(&visitor, "db-0", &first);
+    dns::wait_name(&other, "db-0", &second);
+    for pod in [&visitor, &other] {
+        dns::wait_name(pod, "db-0.shop", &first);
+        dns::wait_name(pod, "db-0.test", &second);
+    }
+    let names: Vec<String> = hosts[1].endpoints().into_iter().map(|e| e.name).collect();
+    assert!(names.contains(&"db-0.test".to_owned()), "{names:?}");
 }
 
 #[test]

@@ -4,17 +4,22 @@ use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::spawn;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use socket2::{SockRef, Type};
-use vxmesh::core::edge::message::{Failure, Order, Origin, Placement, Report};
+use rustix::net::{RecvFlags, recv};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use vxmesh::core::edge::message::{Failure, Full, Order, Origin, Placement, Report};
 use vxmesh::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
 
 use crate::common::edge::{EdgeLab, HOST, OUTSIDE, bound, container};
 use crate::common::netns::{Netns, cable};
 use crate::common::transfer::pattern;
-use crate::common::{SOON, root, wait_until};
+use crate::common::{SOON, resumed, root, tool, wait_until};
 
 const EDGE: [IpAddr; 2] = [IpAddr::V4(EDGE_V4), IpAddr::V6(EDGE_V6)];
 
@@ -95,11 +100,18 @@ fn the_process_has_no_privileges() {
         for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"] {
             assert_eq!(value(set), "0000000000000000", "{set} of {}", task.display());
         }
-        assert_eq!(value("Uid:"), "65534 65534 65534 65534");
-        assert_eq!(value("Gid:"), "65534 65534 65534 65534");
+        // Other programs run as `nobody` (65534), and could end this process.
+        for ids in [value("Uid:"), value("Gid:")] {
+            let [first, ..] = ids.split(' ').collect::<Vec<_>>()[..] else { panic!("{ids}") };
+            assert!(ids.split(' ').all(|id| id == first), "{ids}");
+            assert!(!["0", "65534"].contains(&first), "{ids}");
+        }
         assert_eq!((value("Groups:"), value("NoNewPrivs:")), (String::new(), "1".into()));
         assert_eq!(value("Seccomp:"), "2", "{}", lab.log());
     }
+    // What others may read and trace belongs to the process's user, anything else to root.
+    let memory = fs::metadata(format!("/proc/{}/mem", lab.pid())).unwrap();
+    assert_eq!(memory.uid(), 0);
 }
 
 #[test]
@@ -119,6 +131,38 @@ fn bytes_go_both_ways_and_each_side_ends_alone() {
         drop(last);
         assert_eq!(first.read(&mut [0; 9]).unwrap(), 0);
         lab.daemon.expect(&Report::Ended { flow: pair.flow });
+    }
+}
+
+/// Sends so many ordinary bytes, an urgent one, and two more.
+fn interrupt(mut from: &TcpStream, mut to: &TcpStream, before: usize) {
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            from.write_all(&vec![7; before]).unwrap();
+            SockRef::from(from).send_out_of_band(b"!").unwrap();
+            from.write_all(b"ok").unwrap();
+        });
+        // An ordinary read leaves an urgent byte out.
+        let mut heard = vec![0; before + 2];
+        to.read_exact(&mut heard[..before]).unwrap();
+        let mut urgent = [0];
+        wait_until(&format!("the urgent byte comes after {before} others"), || {
+            recv(to, &mut urgent, RecvFlags::OOB).is_ok()
+        });
+        to.read_exact(&mut heard[before..]).unwrap();
+        assert_eq!((&urgent, &heard[before..]), (b"!", &b"ok"[..]));
+    });
+}
+
+#[test]
+fn urgent_bytes_stay_urgent() {
+    need!(root());
+    let mut lab = EdgeLab::new();
+    for pair in Pair::all(&mut lab) {
+        for before in [0, 1, 16 << 10, 20_000, 3_000_000] {
+            interrupt(&pair.inside, &pair.outside, before);
+            interrupt(&pair.outside, &pair.inside, before);
+        }
     }
 }
 
@@ -261,9 +305,9 @@ fn a_sender_waits_for_a_reader_that_does_not_read() {
 fn a_thousand_connections_live_side_by_side() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let descriptors = format!("/proc/{}/fd", lab.pid());
-    let descriptors = || fs::read_dir(&descriptors).unwrap().count();
-    let before = descriptors();
+    let descriptors =
+        |lab: &EdgeLab| fs::read_dir(format!("/proc/{}/fd", lab.pid())).unwrap().count();
+    let before = descriptors(&lab);
     let server = lab.server(0);
     let to = server.local_addr().unwrap();
     let mut held: Vec<_> = (0..1000)
@@ -276,6 +320,11 @@ fn a_thousand_connections_live_side_by_side() {
         say(inside, outside, &format!("question {i}"));
         say(outside, inside, &format!("answer {i}"));
     }
+    let known = lab.renew().into_iter().filter(|report| matches!(report, Report::Known { .. }));
+    assert_eq!(known.count(), held.len());
+    for (inside, outside) in &mut held {
+        say(inside, outside, "one more question");
+    }
     drop(held);
     let mut ended = 0;
     lab.daemon.until(|report| {
@@ -283,7 +332,7 @@ fn a_thousand_connections_live_side_by_side() {
         ended == 1000
     });
     // Some spare sockets and pipes stay open for reuse.
-    assert!(descriptors() < before + 500);
+    assert!(descriptors(&lab) < before + 500);
 }
 
 #[test]
@@ -332,6 +381,141 @@ fn connections_outlive_the_daemon() {
     }
 }
 
+#[test]
+fn a_new_process_takes_over_all_connections() {
+    need!(root());
+    let mut lab = EdgeLab::new();
+    let mut pairs = Pair::all(&mut lab);
+    // One side has ended already, and says so only once.
+    let mut half = Pair::out(&mut lab, Flow(3), 0);
+    half.inside.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(half.outside.read(&mut [0; 9]).unwrap(), 0);
+    // Nobody reads, so bytes wait in the process.
+    let mut full = Pair::out(&mut lab, Flow(4), 0);
+    let waiting = fill(&mut full.inside);
+    let datagrams = udp(&mut lab, Flow(5));
+    let ends = pairs.iter().map(|pair| (pair.inside.try_clone(), pair.outside.try_clone()));
+    let ends: Vec<_> = ends.map(|(from, to)| (from.unwrap(), to.unwrap())).collect();
+    let bytes = 200 << 20;
+    std::thread::scope(|scope| {
+        for (mut from, mut to) in ends {
+            scope.spawn(move || send(&mut from, bytes));
+            scope.spawn(move || drain(&mut to, bytes));
+        }
+        for _ in 0..2 {
+            let known = lab.renew();
+            let flows = known.iter().filter(|report| matches!(report, Report::Known { .. }));
+            assert_eq!(flows.count(), pairs.len() + 3, "{known:?}");
+        }
+    });
+    for pair in &mut pairs {
+        say(&mut pair.outside, &mut pair.inside, "it went on");
+    }
+    say(&mut half.outside, &mut half.inside, "more, after the other side has ended");
+    drain(&mut full.outside, waiting);
+    let (inside, outside) = datagrams;
+    inside.send(b"a question").unwrap();
+    assert_eq!(hear(&outside).0, b"a question");
+    // New flows of both sides.
+    let mut later = [Pair::out(&mut lab, Flow(6), 1), Pair::into(&mut lab, 9, 0)];
+    later.iter_mut().for_each(|pair| say(&mut pair.inside, &mut pair.outside, "a question"));
+}
+
+/// Opens a flow of datagrams from a container to a peer outside.
+fn udp(lab: &mut EdgeLab, flow: Flow) -> (UdpSocket, UdpSocket) {
+    let outside = peer(lab, 0);
+    let to = outside.local_addr().unwrap();
+    lab.daemon.order(&Order::Relay { flow, from: container(flow), to });
+    let inside = port(lab, flow, 0);
+    inside.send(b"the first").unwrap();
+    assert_eq!(hear(&outside).0, b"the first");
+    (inside, outside)
+}
+
+#[test]
+fn a_published_port_stays_open_while_a_new_process_takes_over() {
+    need!(root());
+    let mut lab = EdgeLab::new();
+    let (at, container) = lab.publish(1, 0);
+    spawn(move || container.incoming().for_each(|client| client.unwrap().write_all(b"!").unwrap()));
+    let over = Arc::new(AtomicBool::new(false));
+    let ends = over.clone();
+    let call = move || {
+        while !ends.load(Ordering::Relaxed) {
+            let mut client = TcpStream::connect_timeout(&at, SOON).unwrap();
+            client.set_read_timeout(Some(SOON)).unwrap();
+            client.read_exact(&mut [0]).unwrap();
+        }
+    };
+    // The thread stays in the namespace.
+    let clients = lab.outside.enter(|| spawn(call));
+    (0..3).for_each(|_| drop(lab.renew()));
+    over.store(true, Ordering::Relaxed);
+    clients.join().unwrap();
+}
+
+/// Returns the keepalive timer that a host's kernel shows for its connections, in seconds.
+fn keepalive(ns: &Netns) -> Option<u64> {
+    let shown = ns.run("ss -Htno state established");
+    let (_, rest) = shown.split_once("timer:(keepalive,")?;
+    let time = rest.split(',').next()?;
+    match time.split_once("min") {
+        Some((minutes, seconds)) => {
+            let seconds = seconds.trim_end_matches("sec").parse().unwrap_or(0);
+            Some(60 * minutes.parse::<u64>().ok()? + seconds)
+        }
+        None => Some(time.trim_end_matches("sec").parse().unwrap_or(0)),
+    }
+}
+
+#[test]
+fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
+    need!(root());
+    need!(tool("ss"));
+    let mut lab = EdgeLab::new();
+    for family in 0..2 {
+        let pair = match family {
+            0 => Pair::out(&mut lab, Flow(1), family),
+            _ => Pair::into(&mut lab, 1, family),
+        };
+        let timer = keepalive(&lab.host);
+        assert!(timer.is_some_and(|seconds| (61..=120).contains(&seconds)), "{timer:?}");
+        let second = Duration::from_secs(1);
+        let often = TcpKeepalive::new().with_time(second).with_interval(second);
+        SockRef::from(&pair.inside).set_tcp_keepalive(&often).unwrap();
+        wait_until("the host does as the container", || {
+            keepalive(&lab.host).is_some_and(|seconds| seconds <= 2)
+        });
+        let flow = pair.flow;
+        drop(pair);
+        lab.daemon.expect(&Report::Ended { flow });
+    }
+}
+
+#[test]
+fn an_order_of_a_later_version_harms_no_others() {
+    need!(root());
+    let mut lab = EdgeLab::new();
+    lab.daemon.send(&[99, 1, 2, 3]);
+    let mut pair = Pair::out(&mut lab, Flow(1), 0);
+    say(&mut pair.inside, &mut pair.outside, "a question");
+}
+
+#[test]
+fn a_process_that_nobody_relieves_goes_on() {
+    need!(root());
+    let mut lab = EdgeLab::new();
+    let mut pair = Pair::out(&mut lab, Flow(1), 0);
+    let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
+    drop(taken);
+    lab.daemon.order_with(&Order::HandOver, given.as_fd());
+    lab.daemon.wait_end();
+    let known = lab.reconnect();
+    assert!(matches!(known[..], [Report::Known { flow: Flow(1), .. }]), "{known:?}");
+    say(&mut pair.inside, &mut pair.outside, "a question");
+    say(&mut pair.outside, &mut pair.inside, "an answer");
+}
+
 fn send(stream: &mut TcpStream, bytes: u64) {
     let mut chunk = vec![0; 64 << 10];
     for at in (0..bytes).step_by(chunk.len()) {
@@ -376,7 +560,7 @@ fn peer(lab: &EdgeLab, family: usize) -> UdpSocket {
 
 fn hear(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
     let mut heard = vec![0; 1 << 16];
-    let (length, from) = socket.recv_from(&mut heard).unwrap();
+    let (length, from) = resumed(|| socket.recv_from(&mut heard)).unwrap();
     heard.truncate(length);
     (heard, from)
 }
@@ -569,7 +753,7 @@ fn one_container_takes_no_connections_from_another() {
 #[test]
 fn the_oldest_datagram_flows_make_room_for_new_ones() {
     need!(root());
-    let mut lab = EdgeLab::new();
+    let mut lab = EdgeLab::with_memory(32 << 10);
     let (peer, from) = (peer(&lab, 0), container(Flow(1)));
     let to = peer.local_addr().unwrap();
     let last = (1..).map(Flow).find(|flow| {
@@ -577,7 +761,8 @@ fn the_oldest_datagram_flows_make_room_for_new_ones() {
         let to = SocketAddr::new(to.ip(), 1 + (flow.0 % 60_000) as u16);
         lab.daemon.order(&Order::Relay { flow: *flow, from, to });
         assert!(flow.0 < 1 << 18, "no limit");
-        flow.0 % 64 == 0 && !lab.daemon.heard().is_empty()
+        let is_full = |report: &Report| matches!(report, Report::Full(Full { udp: true, .. }));
+        flow.0 % 64 == 0 && lab.daemon.heard().iter().any(is_full)
     });
     let flow = Flow(last.unwrap().0 + 1);
     lab.daemon.order(&Order::Relay { flow, from, to });

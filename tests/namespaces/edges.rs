@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, spawn};
 use std::time::Duration;
 
+use nix::unistd::Pid;
+
 use crate::common::fabric::Fabric;
-use crate::common::host::Host;
+use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{UNDERLAY, wait_network};
 use crate::common::netns::Netns;
 use crate::common::transfer::{SOME, Transfer};
-use crate::common::{SOON, holds_within, root, wait_until};
+use crate::common::{SOON, holds_within, resumed, root, wait_until};
 
 pub(crate) const PORT: u16 = 80;
 
@@ -83,7 +85,7 @@ pub(crate) fn see_udp(from: &Netns, to: SocketAddr) -> std::io::Result<(SocketAd
 }
 
 /// As [`see_udp`], with datagrams in several fragments.
-fn see_large(from: &Netns, to: SocketAddr) -> std::io::Result<(SocketAddr, SocketAddr)> {
+pub(crate) fn see_large(from: &Netns, to: SocketAddr) -> std::io::Result<(SocketAddr, SocketAddr)> {
     see_datagram(from, to, 4000)?;
     see_datagram(from, to, 30_000)
 }
@@ -102,7 +104,7 @@ fn see_datagram(
         let mut buffer = vec![0; 1 << 16];
         let mut ask = || {
             socket.send(&vec![b'?'; len])?;
-            socket.recv(&mut buffer)
+            resumed(|| socket.recv(&mut buffer))
         };
         // A busy machine may lose a fragment, and the kernel may learn the path MTU only now.
         let again = |e: &std::io::Error| {
@@ -127,7 +129,7 @@ pub(crate) struct Lab<const N: usize> {
 
 pub(crate) const OUTSIDE: u8 = 99;
 
-fn v6(number: u8) -> IpAddr {
+pub(crate) fn v6(number: u8) -> IpAddr {
     format!("2001:db8::{number}").parse().unwrap()
 }
 
@@ -189,6 +191,34 @@ fn containers_reach_the_outside_and_hear_the_truth() {
     lab.hosts[0].ok(&format!("detach {}", container.name()));
     let daemon = lab.hosts[0].pid();
     wait_until("the edge ends with the last network", || lab.hosts[0].ns.processes() == [daemon]);
+}
+
+#[test]
+fn only_a_tftp_server_may_answer_from_another_port() {
+    need!(root());
+    let lab = Lab::<1>::new();
+    lab.network("");
+    let container = lab.container(0, "");
+    let bind = |ns: &Netns, port| ns.enter(|| UdpSocket::bind(("::", port)).unwrap());
+    let hear = |socket: &UdpSocket| {
+        socket.set_read_timeout(Some(SOON)).unwrap();
+        canonical(resumed(|| socket.recv_from(&mut [0; 9])).unwrap().1)
+    };
+    let [tftp, other, transfer] = [69, 70, 5000].map(|port| bind(&lab.outside, port));
+    for ip in addresses(OUTSIDE) {
+        container.ping(ip);
+        for (server, first) in [(&tftp, &transfer), (&other, &other)] {
+            let at = |socket: &UdpSocket| SocketAddr::new(ip, socket.local_addr().unwrap().port());
+            let client = bind(&container, 0);
+            client.send_to(b"read", at(server)).unwrap();
+            let seen = hear(server);
+            transfer.send_to(b"data", seen).unwrap();
+            first.send_to(b"data", seen).unwrap();
+            assert_eq!(hear(&client), at(first));
+            client.send_to(b"ack", at(first)).unwrap();
+            assert_eq!(hear(first), seen);
+        }
+    }
 }
 
 #[test]
@@ -293,7 +323,7 @@ impl<const N: usize> Lab<N> {
 }
 
 /// Opens a connection through a published port. Returns the client's end and the container's.
-fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) {
+pub(crate) fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) {
     let listener = container.enter(|| TcpListener::bind(("0.0.0.0", 9000)).unwrap());
     let to = SocketAddr::new(Fabric::vtep(host), 9000);
     let mut client = None;
@@ -304,7 +334,7 @@ fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) 
     (client.unwrap(), listener.accept().unwrap().0)
 }
 
-fn talk((client, container): &mut (TcpStream, TcpStream)) {
+pub(crate) fn talk((client, container): &mut (TcpStream, TcpStream)) {
     for (from, to) in [(&*client, &*container), (&*container, &*client)] {
         to.set_read_timeout(Some(SOON)).unwrap();
         (&mut &*from).write_all(b"still there?").unwrap();
@@ -370,6 +400,32 @@ fn programs_of_the_host_reach_containers() {
 }
 
 #[test]
+fn the_hosts_interface_outlives_network_managers() {
+    need!(root());
+    let lab = Lab::<1>::new();
+    lab.network("");
+    let container = lab.container(0, "");
+    let _mirror = Mirror::start(&container);
+    let host = &lab.hosts[0];
+    let addresses = host.endpoint(container.name()).addresses;
+    let reached = || {
+        let mut all = addresses.iter().map(|net| SocketAddr::new(net.addr(), PORT));
+        all.all(|to| see(&host.ns, to).is_ok())
+    };
+    wait_until("the container is reached", reached);
+    for change in [
+        "ip link del vxmesh0",
+        "ip link set vxmesh0 down",
+        "ip link set vxmesh0 address 02:00:00:00:00:09",
+        "ip addr flush dev vxmesh0",
+        "sysctl -qw net.ipv6.conf.all.disable_ipv6=1",
+    ] {
+        host.ns.run(change);
+        wait_until(&format!("the container is reached after: {change}"), reached);
+    }
+}
+
+#[test]
 fn a_port_that_somebody_else_has_is_named_and_opened_later() {
     need!(root());
     let lab = Lab::<2>::new();
@@ -387,4 +443,34 @@ fn a_port_that_somebody_else_has_is_named_and_opened_later() {
     });
     drop(held);
     wait_until("the port is opened", || open(1));
+}
+
+#[test]
+fn connections_outlive_an_upgrade() {
+    need!(root());
+    let mut lab = Lab::<2>::new();
+    lab.network("");
+    lab.hosts[0].ok("service create sink --network red --publish 9000:9000");
+    let container = lab.container(0, "--service sink");
+    let out = Transfer::start(&container, &lab.outside, Fabric::vtep(OUTSIDE), SOME);
+    let mut calls = [1, 2].map(|host| call_in(&lab, &container, host));
+    calls.iter_mut().for_each(talk);
+    // Another program file is another version.
+    let directory = tempfile::tempdir().unwrap();
+    let program = directory.path().join("vxmesh");
+    std::fs::copy(VXMESH, &program).unwrap();
+    for host in &mut lab.hosts {
+        host.terminate();
+        host.program.clone_from(&program);
+        host.restart();
+        let before = out.received();
+        wait_until("bytes arrive again", || out.received() > before + (1 << 20));
+        calls.iter_mut().for_each(talk);
+        let is_new = |pid: &Pid| {
+            std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|file| file == program)
+        };
+        let processes = host.ns.processes();
+        assert!(processes.len() == 2 && processes.iter().all(is_new), "{}", host.log());
+    }
+    out.finish();
 }

@@ -241,6 +241,8 @@ fn two_nodes_of_one_name_are_a_problem() {
     let words = format!("is named {} as this one is", first.ns.name());
     problems::wait_named(&first, &words);
     problems::wait_named(&namesake, &words);
+    let refused = first.vx(&["node", "rm", first.ns.name()]);
+    assert!(first.nodes().iter().all(|node| refused.err.contains(&node.id[..12])), "{refused:?}");
     namesake.terminate();
     let _renamed = Host::start_on(fabric.plug(4), Fabric::vtep(4), &[], Some(data.path()));
     problems::wait_over(&first, &words);

@@ -60,6 +60,24 @@ fn containers_have_their_network_back_after_a_restart() {
     assert!(holds_within(SOON, || now() == before), "{:#?}, not {before:#?}", now());
 }
 
+/// The interfaces stay while the daemon is away. Without an owner, any user who may open /dev/net/tun could take
+/// them.
+#[test]
+fn interfaces_belong_to_the_daemons_user() {
+    need!(root());
+    let (hosts, container, _other) = pair();
+    hosts.a.ok("attach red --tap vm0");
+    hosts.a.ok("attach red --tap vm1 --owner daemon");
+    let host = &hosts.a.ns;
+    let all = [(&container, "eth0"), (host, "vxmesh0"), (host, "vm0"), (host, "vm1")];
+    for (place, interface) in all {
+        let shown = place.ip(&format!("-details -json link show {interface}"));
+        let shown: Value = serde_json::from_str(&shown).unwrap();
+        let owner = if interface == "vm1" { "daemon" } else { "root" };
+        assert_eq!(shown[0]["linkinfo"]["info_data"]["user"], owner, "{interface}: {shown}");
+    }
+}
+
 #[test]
 fn sigterm_ends_it_cleanly() {
     need!(root());
@@ -73,6 +91,26 @@ fn sigterm_ends_it_cleanly() {
     assert!(refused.err.contains("daemon"), "says what to start: {}", refused.err);
     hosts.a.start_again();
     on_a.ping(SECOND);
+}
+
+/// The kernel needs about a second to close and to open a thousand interfaces.
+#[test]
+fn interfaces_stay_open_during_a_restart() {
+    need!(root());
+    let (mut hosts, on_a, _on_b) = pair();
+    let link = || on_a.ip("link show eth0");
+    let mtu =
+        link().split_whitespace().skip_while(|word| *word != "mtu").nth(1).unwrap().to_owned();
+    // A busy machine may start the next daemon too late.
+    wait_until("the interface stays open", || {
+        hosts.a.terminate();
+        let is_open = link().contains("LOWER_UP");
+        on_a.ip("link set eth0 mtu 1300");
+        hosts.a.restart();
+        on_a.ping(SECOND);
+        is_open && !hosts.a.data_dir().join("interfaces.sock").exists()
+    });
+    wait_until("the MTU is right again", || link().contains(&format!("mtu {mtu} ")));
 }
 
 /// A core dump would have the cluster's keys.
@@ -181,15 +219,17 @@ fn a_thousand_containers_leave_nothing() {
     let host = one_host();
     host.ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64");
     let container = Netns::new("box");
-    let cycle = |name: &str| {
+    let cycle = |n: usize| {
+        // The daemon remembers names, so the same ones come again.
+        let name = &format!("box{}", n % 100);
         let answer = host.try_attach("red", &container, name);
         assert_eq!(answer.status, 201, "{name}: {answer:?}");
         let answer = host.api("DELETE", &format!("/v1/endpoints/{name}"), &Value::Null);
         assert_eq!(answer.status, 204, "{name}: {answer:?}");
     };
-    (0..100).for_each(|n| cycle(&format!("warm{n}")));
+    (0..100).for_each(cycle);
     let before = Holdings::of(&host);
-    (0..1000).for_each(|n| cycle(&format!("box{n}")));
+    (0..1000).for_each(cycle);
     let after = || Holdings::of(&host);
     let level = holds_within(Duration::from_secs(30), || {
         let after = after();

@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::lab::{Family, Pair};
+use crate::common::lab::{Family, Pair, one_host};
 use crate::common::machine::{Disk, Machine, machines};
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use crate::common::netns::{Netns, Output};
+use crate::common::{root, tool, wait_until};
 
 /// How much a machine sends, and receives.
 const BYTES: u64 = 512 << 20;
@@ -19,7 +19,7 @@ fn a_machine_opens_its_tap_by_name() {
     need!(root());
     need!(machines());
     let mut lab = Lab::new();
-    let endpoint = lab.attach();
+    let endpoint = lab.attach("");
     lab.exercise(&endpoint, &backend("tap"));
     lab.pair.a.ok("detach machine");
     assert!(!lab.pair.a.ns.has_interface("vm0"));
@@ -30,7 +30,7 @@ fn a_machine_connects_to_a_socket() {
     need!(root());
     need!(machines());
     let mut lab = Lab::new();
-    let endpoint = lab.attach();
+    let endpoint = lab.attach("");
     let path = lab.pair.a.socket().with_file_name("machine");
     let mut command = lab.pair.a.command(&["tap-socket", "vm0"]);
     let server = lab.pair.a.ns.enter(|| command.arg(&path).stdout(Stdio::null()).spawn().unwrap());
@@ -41,6 +41,59 @@ fn a_machine_connects_to_a_socket() {
     lab.pair.a.ok("detach machine");
     wait_until("the server ends with the TAP", || server.0.try_wait().unwrap().is_some());
     assert!(!path.exists());
+}
+
+#[test]
+fn a_machine_has_four_queues() {
+    need!(root());
+    need!(machines());
+    let mut lab = Lab::new();
+    let mac = lab.attach("--multi-queue").mac;
+    let path = lab.pair.a.socket().with_file_name("machine");
+    let mut server = lab.pair.a.command(&["tap-socket", "vm0"]);
+    let refused = lab.pair.a.ns.enter(|| Output::of(server.arg(path)));
+    assert!(refused.err.contains("--multi-queue"), "{refused:?}");
+    let backend = backend("tap") + ",queues=4 -smp 4";
+    let mut machine = boot(&lab.pair.a.ns, &backend, &format!("{mac},mq=on,vectors=10"));
+    machine.configure();
+    let shown = lab.pair.a.ns.ip("-details link show vm0");
+    assert!(shown.contains("numqueues 4"), "{shown}");
+    // Each processor sends through its own queue.
+    let ping = |mask| format!("taskset {mask} ping -c 1 -W 60 10.1.0.9");
+    machine.run(&[1, 2, 4, 8].map(ping).join(" && "));
+    lab.pair.a.kill_9();
+    lab.pair.a.restart();
+    lab.container.ping(Ipv4Addr::new(10, 1, 0, 5));
+    lab.pair.a.ok("detach machine");
+    assert!(!lab.pair.a.ns.has_interface("vm0"));
+}
+
+#[test]
+fn only_the_owners_monitor_opens_a_tap() {
+    need!(root().and_then(|()| tool("setpriv")));
+    need!(machines());
+    let host = one_host();
+    host.ok("network create red");
+    for (options, queues, owner) in
+        [("", 1, 0), ("--owner 1", 1, 1), ("--owner 2 --multi-queue", 4, 2)]
+    {
+        host.ok(&format!("attach red --tap vm0 {options}"));
+        for user in [1, 2] {
+            // The monitor gets a /dev/net/tun for all users, as distributions have it.
+            let script = format!(
+                "mount -t tmpfs none /dev/net; mknod -m 666 /dev/net/tun c 10 200; \
+                 echo quit | setpriv --reuid {user} --regid {user} --clear-groups qemu-system-x86_64 \
+                 -machine none -nodefaults -display none -monitor stdio -netdev {},queues={queues}",
+                backend("tap")
+            );
+            let mut monitor = Command::new("unshare");
+            monitor.args(["--mount", "sh", "-ec", &script]);
+            let output = host.ns.enter(|| Output::of(&mut monitor));
+            let is_refused = output.err.contains("(vm0): Operation not permitted");
+            assert!(if user == owner { output.ok() } else { is_refused }, "{user}: {output:?}");
+        }
+        host.ok("detach vm0");
+    }
 }
 
 /// Both machines believe to have the MAC and the address of the machine that was saved.
@@ -119,8 +172,8 @@ impl Lab {
     }
 
     /// Attaches a machine to the first host.
-    fn attach(&self) -> Endpoint {
-        self.pair.a.ok("attach red --tap vm0 --name machine --ip 10.1.0.5");
+    fn attach(&self, options: &str) -> Endpoint {
+        self.pair.a.ok(&format!("attach red --tap vm0 --name machine --ip 10.1.0.5 {options}"));
         let endpoint = self.pair.a.endpoint("machine");
         wait_until("the other host knows the machine", || self.pair.b.knows(&endpoint));
         endpoint
@@ -134,6 +187,9 @@ impl Lab {
         assert!(address.contains("inet 10.1.0.5/24") && address.contains("mtu 1450"), "{address}");
         machine.run("until ip -6 route | grep -q 'default via fe80::'; do sleep 0.1; done");
         machine.run("ping -c 3 web.red");
+        // Bit 14 offers UFO. At a socket, also an old machine cuts its datagrams itself.
+        let ufo = machine.run("cut -c 15 /sys/class/net/eth0/device/features");
+        assert_eq!(ufo.trim() == "1", backend.starts_with("tap"), "{ufo}");
         self.container.ping(Ipv4Addr::new(10, 1, 0, 5));
         self.pair.a.kill_9();
         self.pair.a.restart();

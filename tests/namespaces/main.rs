@@ -9,6 +9,8 @@
 //! | [`router`] | the gateway: routing, ICMP errors, path MTU |
 //! | [`separation`] | isolation, multicast |
 //! | [`lifecycle`] | restart, kill -9, release, leaks |
+//! | [`unopened`] | interfaces that a daemon cannot open at present |
+//! | [`lost_state`] | hosts without their state, or with an older one |
 //! | [`names`] | DNS in the containers, forwarding |
 //! | [`names_hostile`] | floods, slow clients, false answers from upstream |
 //! | [`resolv_conf`] | how programs in a container find the resolver |
@@ -17,11 +19,15 @@
 //! | [`rolling`] | backends that come and go under load |
 //! | [`services`] | services by name: on all hosts, in DNS, changed, refused |
 //! | [`absence`] | hosts that stay away, and come back |
+//! | [`allowed`] | addresses that move between containers |
 //! | [`attach`] | places of interfaces, addresses, failed attaches |
+//! | [`operator`] | what commands tell about running daemons |
+//! | [`network_update`] | networks that change while containers run |
 //! | [`detach`] | endpoints that are detached, from any host and several at once |
 //! | [`followed`] | endpoints that come back when their container starts again |
 //! | [`refusals`] | bad command lines and bad API requests |
 //! | [`machines`] | virtual machines, with QEMU as their monitor |
+//! | [`machines_old`] | virtual machines that leave long datagrams to their network card |
 //! | [`cni`] | the CNI plug-in of container engines |
 //! | [`netavark`] | the netavark plug-in, as Podman 5 runs it |
 //! | [`captured_member`] | an attacker has all keys of a member |
@@ -35,9 +41,13 @@
 //! | [`slow_disk`] | a disk that hangs |
 //! | [`cluster_strangers`] | strangers on the control port |
 //! | [`cluster_scale`] | many daemons on one machine |
+//! | [`extensions`] | entries of a later version |
 //! | [`fleet`] | hosts that become a cluster by their configuration files |
 //! | [`encrypted`] | encrypted networks: secrecy on the underlay, forged frames |
 //! | [`edges`] | containers and the world outside: the way out, published ports |
+//! | [`ports`] | source ports that are used again, addresses that move |
+//! | [`edge_faults`] | the edge process dies, or stands still |
+//! | [`edge_limits`] | too many connections, and hosts whose underlay is narrow |
 //! | [`edge_process`] | connections between containers and the outside |
 //! | [`hostile_wire`] | bad datagrams from the underlay |
 //! | [`hostile_member`] | members that send as others |
@@ -54,6 +64,7 @@
 mod common;
 
 mod absence;
+mod allowed;
 mod attach;
 mod balance;
 mod captured_member;
@@ -67,10 +78,13 @@ mod cluster_strangers;
 mod cni;
 mod detach;
 mod doctor;
+mod edge_faults;
+mod edge_limits;
 mod edge_process;
 mod edges;
 mod encrypted;
 mod events;
+mod extensions;
 mod fleet;
 mod followed;
 mod hostile_container;
@@ -79,16 +93,21 @@ mod hostile_wire;
 mod identity;
 mod lifecycle;
 mod log;
+mod lost_state;
 mod machines;
+mod machines_old;
 mod memory;
 mod metrics;
 mod names;
 mod names_hostile;
 mod neighbours;
 mod netavark;
+mod network_update;
+mod operator;
 mod pauses;
 mod peers_kernel;
 mod peers_ovs;
+mod ports;
 mod problems;
 mod publish;
 mod refusals;
@@ -99,3 +118,4 @@ mod separation;
 mod services;
 mod slow_disk;
 mod two_hosts;
+mod unopened;

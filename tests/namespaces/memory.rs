@@ -1,4 +1,4 @@
-//! The kernel's memory for containers.
+//! The kernel's memory for containers, and a host with a thousand of them.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -12,7 +12,7 @@ use crate::common::cluster::memory;
 use crate::common::host::Host;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use crate::common::{LONG, holds_within, root, wait_until};
 
 const MB: u64 = 1 << 20;
 
@@ -49,10 +49,36 @@ fn attach_all(host: &Host, containers: &[Netns]) {
     });
 }
 
+/// Restarts the daemon, and returns the longest time in which one container heard nothing from another.
+fn silence_of_a_restart(host: &mut Host, from: &Netns, to: &Netns) -> Duration {
+    let at = (host.endpoint(to.name()).addresses[0].addr(), 7);
+    let [sender, receiver] =
+        [from, to].map(|ns| ns.enter(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
+    receiver.set_nonblocking(true).unwrap();
+    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| {
+            host.terminate();
+            host.restart();
+        });
+        let is_back = holds_within(LONG, || {
+            // A datagram says whether the restart was over. Sending may fail before.
+            let _ = sender.send_to(&[restart.is_finished().into()], at);
+            let mut over = [0];
+            while receiver.recv(&mut over).is_ok() {
+                (longest, last) = (longest.max(last.elapsed()), Instant::now());
+            }
+            over == [1]
+        });
+        assert!(is_back, "the containers hear each other again");
+    });
+    longest
+}
+
 #[test]
 fn a_thousand_containers_fit_one_host() {
     need!(root());
-    let host = one_host();
+    let mut host = one_host();
     host.ok("network create red --subnet 10.1.0.0/16");
     let containers: Vec<Netns> = (0..1000).map(|_| Netns::new("many")).collect();
     let before = kernel_memory();
@@ -75,11 +101,17 @@ fn a_thousand_containers_fit_one_host() {
     });
     let addresses = host.endpoints().into_iter().map(|e| e.addresses[0].addr());
     let others: Vec<IpAddr> = addresses.skip(1).collect();
-    containers[0].enter(|| {
-        for ip in others {
-            wait_until(&format!("{ip} answers"), || answers(ip));
-        }
-    });
+    let all_answer = || {
+        containers[0].enter(|| {
+            for ip in &others {
+                wait_until(&format!("{ip} answers"), || answers(*ip));
+            }
+        })
+    };
+    all_answer();
+    let silence = silence_of_a_restart(&mut host, &containers[0], &containers[999]);
+    println!("a restart is silent for {} ms", silence.as_millis());
+    all_answer();
 }
 
 #[test]

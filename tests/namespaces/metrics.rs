@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::container;
+use crate::common::cluster::{Container, container};
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
@@ -181,6 +181,32 @@ fn the_documented_configuration_of_prometheus_is_valid() {
         std::fs::write(&file, block).unwrap();
         promtool(&["check", what, file.to_str().unwrap()], "");
     }
+}
+
+#[test]
+fn containers_read_no_metrics_unless_somebody_allows_it() {
+    need!(root());
+    let fabric = Fabric::new();
+    let hosts = [1, 2].map(|number| {
+        let at = SocketAddr::new(Fabric::vtep(number), METRICS).to_string();
+        let generous = ["--metrics", &at, "--allow-egress", "10.99.0.0/24"];
+        let options = if number == 1 { &generous[..2] } else { &generous };
+        Host::start(fabric.plug(number), Fabric::vtep(number), options)
+    });
+    hosts[1].join(&hosts[0]);
+    wait_members(&hosts.each_ref());
+    hosts[0].ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &[&hosts[1]]);
+    let [closed, open] = hosts.each_ref().map(|host| container(host, "red", ""));
+    let reads = |container: &Container, number| {
+        let at = SocketAddr::new(Fabric::vtep(number), METRICS);
+        let patience = Duration::from_secs(1);
+        container.ns.enter(|| TcpStream::connect_timeout(&at, patience).is_ok())
+    };
+    wait_until("the allowed container reads them", || reads(&open, 1));
+    let before = hosts[0].drops("egress");
+    assert!(!reads(&closed, 1) && !reads(&closed, 2));
+    assert!(hosts[0].drops("egress") >= before + 2);
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! DNS in containers, tested by `dig` against real daemons.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
 
 use vxmesh::api::Endpoint;
 
 use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, wait_name};
-use crate::common::host::Host;
+use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{Family, Pair};
-use crate::common::netns::Netns;
+use crate::common::netns::{Netns, Output};
 use crate::common::wait_until;
 
 const LOCAL: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -57,7 +58,8 @@ fn a_name_of_many_is_cut_short_and_whole_over_tcp() {
         attach(&host, "red", &container, &format!("n{n}"), &more);
     }
     let short = dig(&container, "+noedns +ignore all");
-    assert!(short.contains("flags: qr aa tc rd ra; QUERY: 1, ANSWER: 0"), "{short}");
+    // Clients without TCP use the addresses that fit.
+    assert!(short.contains("flags: qr aa tc rd ra; QUERY: 1, ANSWER: 30"), "{short}");
     assert_eq!(data(&container, "+noedns +tcp all").len(), 35);
     let retried = dig(&container, "+noedns all");
     assert!(retried.contains("Truncated, retrying in TCP mode"), "{retried}");
@@ -108,7 +110,7 @@ fn programs_of_the_host_ask_any_gateway() {
         assert_eq!(asked(gateway, "+short web AAAA"), "fd01::2\n");
         assert_eq!(asked(gateway, "+short side.blue"), "10.2.0.2\n");
         assert_eq!(asked(gateway, "+short -x 10.1.0.2"), "web.red.\n");
-        assert!(asked(gateway, "hidden").contains("NXDOMAIN"));
+        assert!(asked(gateway, "hidden").contains("REFUSED"));
         assert!(asked(gateway, "+tcp web").contains("refused"));
         // The question may come from the host's resolver, which must not get the question back.
         assert!(asked(gateway, "www.example.com").contains("REFUSED"));
@@ -163,13 +165,18 @@ fn the_rest_is_asked_upstream() {
     assert!(upstream.asked() >= 3);
     let asked = upstream.questions();
     assert_eq!(asked.len(), 2, "{asked:?}");
-    for question in ["nobody", "-x 10.1.0.77", "-x 192.168.7.7", "-x fd77::1", "web TXT"] {
-        assert_ne!(code(&container, question), "SERVFAIL", "{question}");
+    attach(&host, "red", &container, "gone", "--ifname eth1");
+    host.ok("detach gone");
+    for question in ["gone", "gone.red", "nobody.vxmesh.internal", "-x 10.1.0.77"] {
+        assert_eq!(code(&container, question), "NXDOMAIN", "{question}");
     }
-    assert_eq!(code(&internal, "www.example.com"), "REFUSED");
+    assert_eq!(code(&internal, "www.example.com"), "NXDOMAIN");
     assert_eq!(code(&container, "+opcode=status www.example.com"), "NOTIMP");
     assert_eq!(code(&container, "-c CH version.bind TXT"), "REFUSED");
     assert_eq!(upstream.questions(), asked, "none of these leaves");
+    for question in ["printer", "-x 192.168.7.7 A"] {
+        assert_eq!(data(&container, question), [ELSEWHERE], "{question}");
+    }
     for n in 0..20 {
         data(&container, &format!("n{n}.example.com"));
     }
@@ -239,28 +246,77 @@ fn a_loopback_that_is_down_is_set_up() {
     assert_eq!(data(&container, "web"), ["10.1.0.2"]);
 }
 
+/// The containers of CoreDNS, Pi-hole and others.
 #[test]
-fn a_taken_address_is_said_and_taken_up_when_it_is_free() {
+fn a_dns_server_in_a_container_has_port_53() {
     need!(can());
     let host = host(&[]);
-    host.ok("network create red --subnet 10.1.0.0/24");
-    let container = Netns::new("box");
-    let other = container.enter(|| UdpSocket::bind(("127.0.0.11", 53)).unwrap());
+    host.ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64");
+    let (container, client) = (Netns::new("box"), Netns::new("client"));
+    container.ip("link set lo up");
+    let bind = |at: &str| {
+        let mut bound = None;
+        // Programs that other tests start have copies of all sockets for a moment.
+        wait_until(at, || {
+            bound = container.enter(|| UdpSocket::bind(at).ok().zip(TcpListener::bind(at).ok()));
+            bound.is_some()
+        });
+        bound.unwrap()
+    };
+    let before = bind("0.0.0.0:53");
+    attach(&host, "red", &container, "server", "--ip 10.1.0.2 --ip fd01::2");
+    attach(&host, "red", &client, "client", "--ip 10.1.0.3 --ip fd01::3");
+    let finds = || {
+        for question in ["client", "+tcp client", "+noedns -b 10.1.0.2 client"] {
+            assert_eq!(data(&container, question), ["10.1.0.3"], "{question}");
+        }
+    };
+    finds();
+    drop(before);
+    for all in [
+        &["0.0.0.0:53"][..],
+        &["[::]:53"],
+        &["127.0.0.1:53", "10.1.0.2:53", "[::1]:53", "[fd01::2]:53"],
+    ] {
+        let servers: Vec<_> = all.iter().map(|at| bind(at)).collect();
+        finds();
+        let server = if all.len() == 1 { &servers[0] } else { &servers[1] };
+        client.enter(|| {
+            UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"a question", "10.1.0.2:53").unwrap();
+            TcpStream::connect("10.1.0.2:53").unwrap();
+        });
+        let mut question = [0; 16];
+        assert_eq!(server.0.recv(&mut question).unwrap(), 10);
+        server.1.accept().unwrap();
+    }
+    wait_until("nothing is to be warned of", || host.status().problems.is_empty());
+}
+
+/// The kernel refuses BPF programs to root in a user namespace, as in an unprivileged LXC container.
+#[test]
+fn names_are_served_where_bpf_is_refused() {
+    need!(can());
+    const SCRIPT: &str = r#"
+        mount -t tmpfs none /run
+        ip link add u0 type veth peer name u1
+        for link in u0 u1 lo; do ip link set $link up; done
+        ip addr add 10.99.0.1/24 dev u0
+        vx="$1 --socket $2/sock"
+        $vx daemon --data-dir "$2/data" --advertise 10.99.0.1 2>"$2/log" &
+        until $vx status >/dev/null 2>&1; do sleep 0.1; done
+        $vx network create red --subnet 10.1.0.0/24 >/dev/null
+        ip netns add box
+        $vx attach red --netns box --name web --resolv-conf "$2/resolv.conf" >/dev/null
+        for transport in +notcp +tcp; do
+            ip netns exec box dig +short $transport @127.0.0.11 web
+        done
+        $vx detach web
+    "#;
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("resolv.conf");
-    let name = container.name();
-    let output = host.try_line(&format!(
-        "attach red --netns {name} --name web --resolv-conf {}",
-        file.display()
-    ));
-    assert!(output.ok() && output.err.contains("127.0.0.11:53"), "{output:?}");
-    assert!(!file.exists(), "it would point at somebody else");
-    let endpoint = host.endpoint("web");
-    assert!(endpoint.warnings[0].contains("in use"), "{endpoint:?}");
-    let status = host.status();
-    assert!(status.problems[0].what.contains("endpoint web: "), "{:?}", status.problems);
-    drop(other);
-    wait_until("names are served", || data(&container, "web") == ["10.1.0.2"]);
-    wait_until("the warning is gone", || host.status().problems.is_empty());
-    wait_until("the file is written", || file.exists());
+    let mut command = Command::new("timeout");
+    command.args("60 unshare --user --map-root-user --net --mount".split(' '));
+    // The daemon ends with the script.
+    command.args(["--pid", "--fork", "--kill-child", "sh", "-ec", SCRIPT, "sh"]);
+    let output = Output::of(command.arg(VXMESH).arg(dir.path()));
+    assert_eq!(output.out, "10.1.0.2\n10.1.0.2\nweb\n", "{output:?}");
 }

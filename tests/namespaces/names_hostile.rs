@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, code, data, host};
 use crate::common::netns::Netns;
-use crate::common::{SOON, wait_until};
+use crate::common::{SOON, resumed, wait_until};
 
 /// Returns a question for an A record.
 fn question(id: u16, name: &str) -> Vec<u8> {
@@ -43,7 +43,7 @@ fn a_flood_of_one_harms_no_other() {
         let start = Instant::now();
         asker.send(&question(round, "web")).unwrap();
         let mut answer = [0; 512];
-        let len = asker.recv(&mut answer).unwrap();
+        let len = resumed(|| asker.recv(&mut answer)).unwrap();
         assert_eq!((&answer[..2], answer[7]), (&round.to_be_bytes()[..], 1));
         assert_eq!(answer[len - 4..len], [10, 1, 0, 9]);
         took.push(start.elapsed());

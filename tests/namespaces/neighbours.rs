@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use vxmesh::api::Endpoint;
-use vxmesh::lab::namespace::Namespace;
+use vxmesh::host::netns::Namespace;
 use vxmesh::lab::neighbours::victim::Victim;
 use vxmesh::lab::neighbours::{Attack, Container, Tenant};
 

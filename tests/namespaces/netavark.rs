@@ -48,6 +48,30 @@ fn two_podmans_share_a_network() {
     let (ok, refused) = call(&hosts[1], &["create"], &other);
     assert!(!ok && refused["error"].as_str().unwrap().contains("172.30.0.0/24"), "{refused}");
 
+    // Podman must not say of a network what it is not.
+    for (key, value, said) in [
+        ("options", json!({ "encrypted": "true" }), "without encrypted=true"),
+        ("options", json!({ "vni": "77" }), "with VNI 4096"),
+        ("options", json!({ "mtu": "1400" }), "with an MTU of 1450"),
+        ("internal", json!(true), "with a way out"),
+        ("ipv6_enabled", json!(true), "without IPv6"),
+    ] {
+        let mut other = network.clone();
+        other[key] = value;
+        let (ok, refused) = call(&hosts[1], &["create"], &other);
+        assert!(!ok && refused["error"].as_str().unwrap().contains(said), "{refused}");
+    }
+    hosts[0].ok("network create green --subnet 10.1.0.0/24 --opt encrypted --internal");
+    let mut other = network.clone();
+    other["name"] = json!("green");
+    let (_, green) = call(&hosts[0], &["create"], &other);
+    assert_eq!((&green["options"]["encrypted"], &green["internal"]), (&json!(""), &json!(true)));
+    (other["name"], other["ipv6_enabled"]) = (json!("both"), json!(true));
+    let (ok, both) = call(&hosts[0], &["create"], &other);
+    let subnets: Vec<&str> =
+        both["subnets"].as_array().unwrap().iter().map(|s| s["subnet"].as_str().unwrap()).collect();
+    assert!(ok && subnets.len() == 2 && subnets[1].starts_with("fd"), "{both}");
+
     let containers = [Netns::new("c"), Netns::new("c")];
     let request = |container: &Netns| {
         json!({
@@ -60,6 +84,7 @@ fn two_podmans_share_a_network() {
         let netns = format!("/run/netns/{}", container.name());
         let (ok, answer) = call(host, &["setup", &netns], &request(container));
         assert!(ok, "{answer}");
+        assert_eq!(answer["dns_server_ips"], json!(["127.0.0.11"]));
         let subnet = &answer["interfaces"]["eth0"]["subnets"][0];
         assert_eq!(subnet["gateway"], first["subnets"][0]["gateway"]);
         let address = subnet["ipnet"].as_str().unwrap();

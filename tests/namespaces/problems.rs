@@ -1,7 +1,10 @@
 //! Faults that hurt containers are in `vxmesh status` and in the log while they last.
 
+use std::os::unix::fs::PermissionsExt;
+
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
+use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::problems::{wait_named, wait_over};
 use crate::common::{root, wait_until};
@@ -15,8 +18,40 @@ fn a_host_that_is_down_is_a_problem_until_it_is_back() {
     let silent = format!("node {} does not answer", hosts[1].ns.name());
     hosts[1].kill_9();
     wait_named(&hosts[0], &silent);
+    let problem =
+        hosts[0].status().problems.into_iter().find(|p| p.what.contains(&silent)).unwrap();
+    assert_eq!((&*problem.kind, problem.object.as_deref()), ("node", Some(hosts[1].ns.name())));
     hosts[1].restart();
     wait_over(&hosts[0], &silent);
+}
+
+#[test]
+fn a_service_without_containers_is_a_problem_only_after_its_first_one() {
+    need!(root());
+    let host = one_host();
+    host.ok("network create red --subnet 10.9.0.0/24");
+    host.ok("service create shop --network red --health tcp:80");
+    host.ok("status --check");
+    let container = Netns::new("box");
+    host.attach("red", &container, "--service shop");
+    // Nothing listens there.
+    wait_named(&host, "no endpoint of service shop");
+    host.ok(&format!("detach {}", container.name()));
+    assert!(!host.vx(&["status", "--check"]).ok(), "clients had a service, and have none now");
+}
+
+#[test]
+fn a_data_directory_that_others_can_write_to_is_a_problem() {
+    need!(root());
+    let host = one_host();
+    let open_to = |mode| {
+        let permissions = std::fs::Permissions::from_mode(mode);
+        std::fs::set_permissions(host.data_dir(), permissions).unwrap();
+    };
+    open_to(0o777);
+    wait_named(&host, "run `chmod 700 ");
+    open_to(0o755);
+    wait_over(&host, "run `chmod 700 ");
 }
 
 /// Two hosts of a cluster, each with a container on a network.

@@ -1,11 +1,13 @@
 //! The ways to publish a port.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
 
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::UNDERLAY;
+use crate::common::netns::Netns;
 use crate::common::pages::{Load, Page, calls};
 use crate::common::{SOON, holds_within, root, wait_until};
 use crate::edges::{Lab, Mirror, addresses, see, see_udp};
@@ -16,7 +18,7 @@ fn at(host: u8, port: u16) -> SocketAddr {
 
 /// Waits until a client outside gets an answer from `to`. The server must see the client's own
 /// address.
-fn answers(lab: &Lab<2>, to: SocketAddr) {
+fn answers<const N: usize>(lab: &Lab<N>, to: SocketAddr) {
     let mut seen = None;
     let answered = holds_within(SOON, || {
         seen = see(&lab.outside, to).ok();
@@ -34,6 +36,57 @@ fn refuses(lab: &Lab<2>, to: SocketAddr) -> bool {
 /// Returns the part of `service ls` about closed ports.
 fn closed(listed: &str) -> &str {
     listed.split_once("Closed on this host\n").map_or("", |(_, closed)| closed)
+}
+
+#[test]
+fn thousands_of_ports_are_one_range() {
+    need!(root());
+    let mut lab = Lab::<2>::new();
+    lab.network("");
+    // Of each port of the range, only the first and the last have a server.
+    let container = lab.container(0, "--publish 30000-31999:80-2079/udp");
+    let _mirror = Mirror::start(&container);
+    let last = container.enter(|| UdpSocket::bind(("::", 2079)).unwrap());
+    let client = lab.outside.enter(|| UdpSocket::bind(("::", 0)).unwrap());
+    last.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    for host in [1, 2] {
+        wait_until("the first port is open", || see_udp(&lab.outside, at(host, 30_000)).is_ok());
+        wait_until("the last port is open", || {
+            let to = SocketAddr::new(to_v6(at(host, 31_999).ip()), 31_999);
+            client.send_to(b"hello", to).is_ok() && last.recv(&mut [0; 9]).is_ok()
+        });
+    }
+    let shown = lab.hosts[1].ok(&format!("endpoint inspect {} --format table", container.name()));
+    assert!(shown.contains(" *:30000-31999->80-2079/udp\n"), "{shown}");
+
+    // The edge process keeps them over a restart of the daemon.
+    lab.hosts[1].kill_9();
+    lab.hosts[1].restart();
+    assert!(see_udp(&lab.outside, at(2, 30_000)).is_ok());
+
+    // Another program has some of the ports, on the first host only.
+    lab.hosts[0].ok(&format!("detach {} --drain 0", container.name()));
+    wait_until("the ports are closed", || {
+        lab.hosts[0].ns.try_run("ss --udp --listening --numeric").out.lines().count() < 100
+    });
+    let taken = lab.hosts[0].ns.enter(|| {
+        (30_100..30_200).map(|port| UdpSocket::bind(("0.0.0.0", port)).unwrap()).collect::<Vec<_>>()
+    });
+    let _second = lab.container(0, "--publish 30000-31999:80-2079/udp");
+    wait_until("status joins the closed ports", || {
+        let status = lab.hosts[0].ok("status");
+        status.contains("published ports 30108-30199/udp are closed on this host")
+            && status.lines().filter(|line| line.contains("closed on this host")).count() < 12
+    });
+    drop(taken);
+}
+
+/// An IPv4 address as a socket of both families takes it.
+fn to_v6(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().into(),
+        ip => ip,
+    }
 }
 
 #[test]
@@ -70,6 +123,93 @@ fn a_containers_own_ports_are_open_on_every_host() {
     assert!(taken.contains("published by endpoint"), "{taken}");
     lab.hosts[0].ok(&format!("detach {}", container.name()));
     wait_until("the ports are closed", || refuses(&lab, at(1, 8080)) && refuses(&lab, at(2, 8080)));
+}
+
+#[test]
+fn a_port_answers_on_a_network_without_the_default_route() {
+    need!(root());
+    let lab = Lab::<2>::new();
+    lab.network("");
+    lab.hosts[0].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64");
+    let container = lab.container(0, "");
+    let rules = || ["ip -4 rule", "ip -6 rule"].map(|line| container.try_run(line).out);
+    let before = rules();
+    if before.iter().any(String::is_empty) {
+        return crate::common::skip("the kernel has no policy routing");
+    }
+    container.run("sysctl -qw net.ipv4.conf.all.rp_filter=1");
+    let name = container.name();
+    lab.hosts[0]
+        .ok(&format!("attach blue --netns {name} --name second --ifname eth1 --publish 8080:80"));
+    let _mirror = Mirror::start(&container);
+    for ip in [1, 2].into_iter().flat_map(crate::edges::addresses) {
+        wait_until(&format!("{ip} answers"), || {
+            see(&lab.outside, SocketAddr::new(ip, 8080)).is_ok()
+        });
+    }
+    assert!(container.ip("route show default").contains("dev eth0"));
+    lab.hosts[0].ok("detach second --drain 0");
+    assert_eq!(rules(), before);
+}
+
+#[test]
+fn a_client_with_a_link_local_address_is_shown_as_the_gateway() {
+    need!(root());
+    let lab = Lab::<2>::new();
+    lab.network("");
+    let container = lab.container(0, "--publish 8080:80 --publish 8080:80/udp");
+    let _mirror = Mirror::start(&container);
+    lab.outside.address("fe80::99/64", UNDERLAY);
+    let link = lab.outside.enter(|| nix::net::if_::if_nametoindex(UNDERLAY).unwrap());
+    for (number, host) in (1..).zip(&lab.hosts) {
+        host.ns.address(&format!("fe80::{number}/64"), UNDERLAY);
+        let to = format!("[fe80::{number}%{link}]:8080").parse().unwrap();
+        for see in [see, see_udp] {
+            wait_until(&format!("{to} answers"), || {
+                see(&lab.outside, to).is_ok_and(|(_, seen)| seen.ip().to_string() == "fd01::1")
+            });
+        }
+    }
+}
+
+#[test]
+fn containers_of_several_hosts_have_one_port() {
+    need!(root());
+    let lab = Lab::<3>::new();
+    lab.network("");
+    let options = "--publish 8080:80 --publish 8080:80/udp";
+    let containers = [0, 1].map(|host| lab.container(host, options));
+    let callers = [0, 1, 2].map(|host| lab.container(host, ""));
+    // Times have whole seconds. Within one second, the ids decide.
+    let [first, second] = [0, 1].map(|n| lab.hosts[n].endpoint(containers[n].name()));
+    let older = usize::from((second.created, second.id) < (first.created, first.id));
+    // Only one of the two has a server. The third host has no container, and leads to the older one.
+    for served in [0, 1] {
+        let _mirror = Mirror::start(&containers[served]);
+        for (host, container) in [(1, 0), (2, 1), (3, older)] {
+            for (caller, from) in callers.iter().chain([&lab.outside]).enumerate() {
+                // A host knows the container of its own first.
+                let container = if host == 3 && caller < 2 { caller } else { container };
+                for see in [see, see_udp] {
+                    let what = format!("{} calls {host}, {served} serves", from.name());
+                    wait_until(&what, || {
+                        see(from, at(host, 8080)).is_ok() == (container == served)
+                    });
+                }
+            }
+        }
+    }
+    let shown =
+        lab.hosts[0].ok(&format!("endpoint inspect {} --format table", containers[1].name()));
+    let led = format!("the port leads to endpoint {}", containers[0].name());
+    assert!(shown.contains(&led), "{shown}");
+    lab.hosts.iter().for_each(|host| assert!(!host.ok("status").contains("8080")));
+    let second = Netns::new("box");
+    let taken = lab.hosts[0].try_line(&format!("attach red --netns {} {options}", second.name()));
+    assert!(taken.err.contains("is published by endpoint"), "{}", taken.err);
+    lab.hosts[0].ok(&format!("detach {} --drain 0", containers[0].name()));
+    let _mirror = Mirror::start(&containers[1]);
+    [1, 2, 3].into_iter().for_each(|host| answers(&lab, at(host, 8080)));
 }
 
 #[test]
@@ -159,9 +299,9 @@ fn another_container_answers_for_one_that_does_not_listen() {
     let lab = Lab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create shop --network red --publish 8080:80");
-    let containers = [0, 1].map(|host| lab.container(host, "--service shop"));
-    let _mirror = Mirror::start(&containers[1]);
-    wait_ready(&lab.hosts[0], 2);
+    let containers = [1, 0, 1, 0, 1, 0].map(|host| lab.container(host, "--service shop"));
+    let _mirror = Mirror::start(&containers[0]);
+    wait_ready(&lab.hosts[0], 6);
     answers(&lab, at(1, 8080));
     for host in [1, 2, 1, 2, 1, 2] {
         let (client, seen) = see(&lab.outside, at(host, 8080)).unwrap();

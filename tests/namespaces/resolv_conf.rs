@@ -74,7 +74,8 @@ fn what_was_there_before_is_put_back() {
     host.attach("red", &container, "");
     host.ok(&format!("attach red --netns {} --name second --ifname eth1", container.name()));
     let text = fs::read_to_string(&file).unwrap();
-    let expected = "\nnameserver 127.0.0.11\nsearch corp.example\noptions ndots:0\n";
+    let expected =
+        "\nnameserver 127.0.0.11\nsearch vxmesh.internal corp.example\noptions ndots:1 ndots:0\n";
     assert!(text.contains(expected), "{text}");
 
     host.ok(&format!("detach {}", container.name()));

@@ -1,6 +1,6 @@
 //! Backends that come and go under load: health, drain, replacement.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,9 +31,14 @@ fn shown(host: &Host) -> Service {
 
 impl Shop {
     fn new(options: &str) -> Shop {
+        Shop::on("--subnet 10.1.0.0/24", options)
+    }
+
+    /// A shop on a network with these options.
+    fn on(network: &str, options: &str) -> Shop {
         let fabric = Fabric::new();
         let hosts = fabric.cluster::<2>();
-        hosts[0].ok("network create red --subnet 10.1.0.0/24");
+        hosts[0].ok(&format!("network create red {network}"));
         wait_network("red", &hosts.each_ref());
         hosts[0].ok(&format!("service create shop --network red {options}"));
         wait_until("the service is known", || hosts[1].try_line("service inspect shop").ok());
@@ -118,7 +123,7 @@ fn a_drain_ends_when_its_time_is_over() {
             let heard = scope.spawn(|| held.wait().unwrap_err());
             host.ok(&format!("detach {} --drain 1", page.name()));
             let error = heard.join().unwrap();
-            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{error}");
+            assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
         });
         let took = since.elapsed();
         assert!(took >= Duration::from_secs(1), "{took:?}");
@@ -163,6 +168,52 @@ fn a_rolling_replacement_loses_no_call() {
     let answers = load.stop();
     assert!(answers.failures.is_empty(), "{answers:?}");
     assert_eq!(answers.by.len(), 6, "all old and new ones have served: {answers:?}");
+}
+
+/// The server of a new container starts later than the container.
+#[test]
+fn a_backend_that_does_not_listen_yet_costs_no_call() {
+    need!(root());
+    let shop = Shop::on("--subnet 10.1.0.0/24 --opt encrypted", "");
+    let mut pages = [0, 1, 0, 1, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
+    shop.wait_ready(5);
+    let refuses = |to: IpAddr| {
+        Call::new(&shop.client.ns, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+    };
+    for page in &mut pages[1..] {
+        page.close();
+        wait_until("nobody listens there", || refuses(page.ip()));
+    }
+    for round in 0..2 {
+        let all = calls(&shop.client.ns, shop.vip, 20);
+        assert_eq!(all.by.get(pages[round].name()), Some(&20), "{all:?}");
+        for _ in 0..10 {
+            let (name, _) = ask_udp(&shop.client.ns, shop.vip, 100).unwrap();
+            assert_eq!(name, pages[round].name());
+        }
+        pages[round].close();
+        wait_until("nobody listens any more", || refuses(pages[round].ip()));
+        assert!(refuses(shop.vip), "the client must hear that all refuse");
+        pages[1].open();
+    }
+}
+
+#[test]
+fn restarts_of_the_clients_host_lose_no_call() {
+    need!(root());
+    let mut shop = Shop::new("");
+    let _pages = [0, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
+    shop.wait_ready(2);
+    let load = Load::start(&shop.client.ns, shop.vip);
+    // Calls begin all the time, so some begin while the daemon ends.
+    for _ in 0..10 {
+        let mark = load.made();
+        wait_until("calls are made", || load.made() > mark + 20);
+        assert!(shop.hosts[0].terminate().success());
+        shop.hosts[0].restart();
+    }
+    let answers = load.stop();
+    assert!(answers.failures.is_empty(), "{answers:?}");
 }
 
 #[test]

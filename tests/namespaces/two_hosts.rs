@@ -164,7 +164,7 @@ fn without_udp_segment() {
 fn tap_kind(host: &Host, container: &Netns) -> String {
     match host.endpoint(container.name()).holder {
         Holder::Local { tap, .. } => tap,
-        remote @ Holder::Remote { .. } => panic!("{remote:?}"),
+        other => panic!("{other:?}"),
     }
 }
 

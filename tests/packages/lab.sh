@@ -35,3 +35,18 @@ say() {
     echo "$2" >"/run/$1"
     eventually grep "$2" "/run/$1.heard"
 }
+
+belongs-to() { test "$(stat --format '%U:%G %a' "$1")" = "$2"; }
+# The socket of dockerd, which belongs to a group on most hosts. Nobody answers there.
+make_dockers_socket() {
+    groupadd --force docker
+    python3 -c '
+import os, shutil, signal, socket
+os.umask(0o117)
+server = socket.socket(socket.AF_UNIX)
+server.bind("/run/docker.sock")
+shutil.chown("/run/docker.sock", "root", "docker")
+server.listen()
+signal.pause()' &
+    eventually belongs-to /run/docker.sock 'root:docker 660'
+}

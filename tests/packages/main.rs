@@ -15,6 +15,7 @@ use machine::Machine;
 /// Two containers, a host `outside`, and functions to hold connections.
 const LAB: &str = include_str!("lab.sh");
 const VERBS: &str = include_str!("verbs.sh");
+const REFUSALS: &str = include_str!("refusals.sh");
 
 /// Boots a machine, or says why the test is skipped.
 fn machine() -> Option<Machine> {
@@ -47,12 +48,28 @@ fn packages() -> &'static str {
     out
 }
 
-#[test]
-fn a_package_is_installed_upgraded_removed_and_purged() {
-    let Some(mut machine) = machine() else { return };
-    let install = format!("dpkg --no-triggers --install {}/vxmesh_*.deb", packages());
+/// Makes the Debian package of a release. Returns its path, or why it cannot be made here.
+fn released(version: &str) -> Result<String, String> {
+    let out = format!("{}/released-{version}", env!("CARGO_TARGET_TMPDIR"));
+    fs::create_dir_all(&out).unwrap();
+    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/released"));
+    let made = make.args([version, &out]).env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
+    let printed = String::from_utf8_lossy(&made.stderr);
+    match made.status.code() {
+        Some(0) => Ok(format!("{out}/vxmesh_*.deb")),
+        Some(77) => Err(printed.trim().to_owned()),
+        _ => panic!("{printed}"),
+    }
+}
 
-    machine.run(&install);
+/// The command that installs a package, or upgrades to it. An edited configuration file stays.
+fn install(package: &str) -> String {
+    format!("dpkg --no-triggers --force-confold --install {package}")
+}
+
+/// Installs one package over another, under connections.
+fn upgrade(machine: &mut Machine, from: &str, to: &str) {
+    machine.run(from);
     machine.run("systemctl is-enabled vxmesh; systemctl is-active vxmesh");
     machine.run("vxmesh network create blue; vxmesh attach blue --netns web");
     machine.run("vxmesh attach blue --netns db --ip 10.0.0.9");
@@ -61,9 +78,30 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
     machine.run("echo 'name = \"host-a\"' >>/etc/vxmesh/vxmesh.toml");
     let main_process = "systemctl show --property MainPID vxmesh";
     let before = machine.run(main_process);
-    machine.run(&install);
+    machine.run(to);
     assert_ne!(before, machine.run(main_process), "the new program runs");
     machine.run("say inside upgraded; say outwards upgraded; vxmesh node ls | grep host-a");
+}
+
+#[test]
+fn a_released_package_is_upgraded_under_connections() {
+    let Some(mut machine) = machine() else { return };
+    let released = match released("0.1") {
+        Ok(package) => package,
+        Err(why) => return ability::skip(&why),
+    };
+    upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
+    let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
+    assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");
+    machine.run("ip netns add later; vxmesh attach blue --netns later");
+}
+
+#[test]
+fn a_package_is_installed_upgraded_removed_and_purged() {
+    let Some(mut machine) = machine() else { return };
+    let install = install(&format!("{}/vxmesh_*.deb", packages()));
+    upgrade(&mut machine, &install, &install);
+    machine.run("pgrep -u vxmesh-edge vxmesh-edge");
 
     let said = machine.run("dpkg --no-triggers --remove vxmesh");
     assert!(said.contains("2 attached container(s) lose their networks"), "{said}");
@@ -76,11 +114,23 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
     assert_eq!(left, "");
 }
 
+/// Installs the tarball.
+fn unpack(machine: &mut Machine) {
+    let unpack = "tar -C /usr/local --strip-components=1 -xf";
+    machine.run(&format!("{unpack} {}/vxmesh-*.tar.gz", packages()));
+}
+
+#[test]
+fn a_daemon_that_refuses_its_configuration_or_state_is_started_once() {
+    let Some(mut machine) = machine() else { return };
+    unpack(&mut machine);
+    machine.run(REFUSALS);
+}
+
 #[test]
 fn the_unit_lets_the_daemon_do_everything() {
     let Some(mut machine) = machine() else { return };
-    machine
-        .run(&format!("tar -C /usr/local --strip-components=1 -xf {}/vxmesh-*.tar.gz", packages()));
+    unpack(&mut machine);
     machine.run(VERBS);
     let log = machine.run("cat /run/vxmesh.log");
     let expected = |line: &&str| !line.contains("WARN") || line.contains("port 9000/tcp is closed");

@@ -61,7 +61,10 @@ time.sleep(60)' &
 is-threaded() { ip netns exec db ping -f -c 20 -W 1 web; vxmesh endpoint inspect web | grep '"threaded"'; }
 eventually is-threaded
 
-# dockerd finds the plug-in, also if vxmesh starts first.
+# dockerd finds the plug-in, also if vxmesh starts first. Whoever may use dockerd's socket may use
+# that of vxmesh.
+make_dockers_socket
 echo 'docker = "unix:///run/docker.sock"' >>/etc/vxmesh/vxmesh.toml
 systemctl restart vxmesh
 test -S /run/docker/plugins/vxmesh.sock
+belongs-to /run/vxmesh/docker.sock 'root:docker 660'

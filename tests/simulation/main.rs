@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
 mod sim;
+mod upgrade;
 
 use std::env;
 use std::sync::Mutex;
@@ -116,6 +117,13 @@ fn no_healthy_node_is_declared_dead_beside_a_slow_one() {
 fn copies_of_a_disk_become_different_nodes() {
     for seed in 0..if cfg!(debug_assertions) { 5 } else { 100 } {
         scenario::copies(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    }
+}
+
+#[test]
+fn what_a_new_version_adds_waits_for_the_last_host() {
+    for seed in 0..if cfg!(debug_assertions) { 5 } else { 40 } {
+        upgrade::upgrade(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }
 

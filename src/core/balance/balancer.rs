@@ -1,13 +1,15 @@
 //! Finds the flow of each packet, and the flow's backend.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::affinity::Affinity;
+use super::attempts::{Attempts, Refusers};
 use super::choose::Service;
 use super::conntrack::{Conntrack, Sender, Stats};
 use super::flow::{Flow, Phase, Tuple};
 use super::fragments::{Fragments, Key};
 use super::packet::{Packet, Segment};
+use super::refused;
 use super::slab::FlowId;
 use super::sweep::{FlowFate, Sweep};
 use crate::core::Now;
@@ -26,17 +28,29 @@ const FLOWS: usize = 1 << 20;
 /// SYNs would keep the workers of both hosts from other packets.
 const OPENINGS: Rate = Rate::per_second(20_000, 10_000);
 
-/// The next hop of a packet to a virtual IP.
+/// What a client has called.
+#[derive(Clone, Copy)]
+pub struct Called<'a> {
+    /// The service, and the version of its virtual IP. `None` if an endpoint was called.
+    pub service: Option<(u64, &'a Vip)>,
+    /// If the client has called a host's published port: the virtual IP or endpoint that the port
+    /// leads to.
+    pub behind: Option<SocketAddr>,
+}
+
+/// The new source and destination of a packet. Later fragments have no ports.
+pub type Ends = (SocketAddr, SocketAddr);
+
+/// The next hop of a client's packet, and its new ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// To this backend.
-    Backend(Neighbor, IpAddr),
-    /// Back to the container that sent the packet, which is its own backend. The source becomes the
-    /// virtual IP, and the destination this address.
-    Back(IpAddr),
+    Backend(Neighbor, Ends),
+    /// Back to the container that sent the packet, which is its own backend.
+    Back(Ends),
 }
 
-/// Why a packet to a virtual IP is dropped.
+/// Why a client's packet is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The transport header is cut short.
@@ -46,14 +60,14 @@ pub enum Refusal {
     /// The source or destination port is 0.
     PortZero,
     /// The TCP segment belongs to no connection.
-    NoFlow(Segment),
+    NoFlow,
     /// No backend takes new flows.
     NoBackend(Option<Segment>),
     /// The connection's backend is gone.
     BackendGone,
     /// The packet is a later fragment, and its first fragment was not seen.
     LostFragment,
-    /// With every backend, the replies would look like those of another flow.
+    /// No backend has a free port for the client.
     Clash,
     /// The table of flows is full.
     Full,
@@ -77,8 +91,8 @@ pub struct Context<'a> {
 /// The decision for a packet's first fragment.
 #[derive(Clone, Copy)]
 enum Treatment {
-    Out(IpAddr, bool),
-    In(IpAddr),
+    Out(Route),
+    In(Ends),
 }
 
 /// The flows of a worker, and the state of the schedulers.
@@ -87,6 +101,9 @@ pub struct Balancer {
     fragments: Fragments<Treatment>,
     pub(super) affinity: Affinity,
     pub(super) openings: Limiter<PortId>,
+    pub(super) attempts: Attempts,
+    pub(super) refusers: Refusers,
+    pub(super) retries: Limiter<Option<PortId>>,
     pub(super) services: Map<(Vni, IpAddr), Service>,
     pub(super) seed: u64,
     /// After a restart, the time until which the plan may be incomplete.
@@ -110,6 +127,9 @@ impl Balancer {
             fragments: Fragments::new(seed),
             affinity: Affinity::new(seed),
             openings: Limiter::new(seed, OPENINGS),
+            attempts: Attempts::new(seed),
+            refusers: Refusers::new(seed),
+            retries: Limiter::new(seed, refused::RATE),
             services: map::map(seed),
             seed,
             grace: None,
@@ -121,12 +141,12 @@ impl Balancer {
     /// Whether packets on this network may belong to a flow.
     #[inline]
     pub fn is_busy(&self, network: &Network) -> bool {
-        self.flows.len() > 0 && (network.has_vips() || self.grace.is_some())
+        self.flows.len() > 0 && (network.has_servers() || self.grace.is_some())
     }
 
     /// Counters of flows.
     pub fn stats(&self) -> Stats {
-        Stats { active: self.flows.len() as u64, ..self.flows.stats }
+        self.flows.stats
     }
 
     /// The number of open flows to these backends.
@@ -134,15 +154,15 @@ impl Balancer {
         backends.iter().map(|ip| u64::from(self.flows.live(vni, *ip))).sum()
     }
 
-    /// Finds the next hop of a packet from the container at `port` to a virtual IP. `version` is
-    /// the virtual IP's.
+    /// Finds the next hop of a packet that the container at `port` sends to a service, or to a host's
+    /// published port.
     ///
     /// # Errors
     /// Why the packet is dropped.
     pub fn outbound(
         &mut self,
         context: Context,
-        (version, vip): (u64, &Vip),
+        called: Called,
         port: PortId,
         packet: &Packet,
     ) -> Result<Route, Refusal> {
@@ -155,18 +175,21 @@ impl Balancer {
         if ports.0 == 0 || ports.1 == 0 {
             return Err(Refusal::PortZero);
         }
-        let Context { network, protocol, addresses, .. } = context;
-        let tuple = Tuple::new(network.vni, protocol, addresses, ports);
-        let route = match self.known(context, version, port, &tuple, segment)? {
+        let tuple = Tuple::new(context.network.vni, context.protocol, context.addresses, ports);
+        let version = called.service.map_or(0, |(version, _)| version);
+        let mut route = self.known(context, version, port, &tuple, segment)?;
+        let opens = segment.is_some_and(Segment::opens);
+        let behind = called.behind.filter(|_| route.is_none() && !opens);
+        if behind.is_some_and(|to| self.recall(context, to, ports)) {
+            route = self.known(context, version, port, &tuple, segment)?;
+        }
+        let route = match route {
             Some(route) => route,
-            None => self.open(context, vip, port, ports, segment)?,
+            None => self.open(context, called, port, ports, segment)?,
         };
         if let Some(piece) = piece {
-            let treatment = match route {
-                Route::Backend(_, ip) => Treatment::Out(ip, false),
-                Route::Back(ip) => Treatment::Out(ip, true),
-            };
-            self.fragments.note(addresses.0, context.key(piece), treatment, context.now);
+            let treatment = Treatment::Out(route);
+            self.fragments.note(context.addresses.0, context.key(piece), treatment, context.now);
         }
         Ok(route)
     }
@@ -181,26 +204,19 @@ impl Balancer {
         segment: Option<&Segment>,
     ) -> Result<Option<Route>, Refusal> {
         let Context { network, now, .. } = context;
-        let Some((id, sender)) = self.flows.find(tuple) else { return Ok(None) };
-        let Some(flow) = self.flows.get(id) else { return Ok(None) };
-        if flow.is_expired(now) {
-            self.expire(id);
-            return Ok(None);
-        }
-        if sender == Sender::Backend {
-            let client = flow.client();
-            self.flows.see(id, sender, segment, now);
-            return Ok(Some(Route::Back(client)));
-        }
         let opens = segment.is_some_and(Segment::opens);
-        if opens && flow.phase == Phase::Closed {
-            self.flows.remove(id);
-            return Ok(None);
+        let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
+        let Some(flow) = self.flows.get(id) else { return Ok(None) };
+        if sender == Sender::Backend {
+            let ends = flow.to_client();
+            self.flows.see(id, sender, segment, now);
+            return Ok(Some(Route::Back(ends)));
         }
-        let (backend, hairpin) = (flow.backend(), flow.is_hairpin());
+        let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
         let mut neighbor = flow.neighbor;
-        if flow.version != version || flow.port.is_none() || neighbor.is_none() {
-            neighbor = network.neighbor(backend).copied();
+        let checked = flow.version == version && flow.has_service() && flow.port().is_some();
+        if !checked || neighbor.is_none() {
+            neighbor = network.neighbor(ends.1.ip()).copied();
             match self.fate(Some(network), flow, now, opens) {
                 FlowFate::Keep(version) => {
                     self.flows.confirm(id, version, neighbor, Some(port));
@@ -218,48 +234,74 @@ impl Balancer {
         }
         let Some(neighbor) = neighbor else { return Err(Refusal::BackendGone) };
         self.flows.see(id, sender, segment, now);
-        Ok(Some(if hairpin { Route::Back(backend) } else { Route::Backend(neighbor, backend) }))
+        Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
     }
 
-    /// If a packet to a container of this host is a backend's reply, the virtual IP that the
-    /// container had called.
-    pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<IpAddr> {
+    /// The flow of a packet, and who has sent the packet. `opens`: the packet begins a connection,
+    /// and does not belong to one that has ended.
+    pub(super) fn live_flow(
+        &mut self,
+        tuple: &Tuple,
+        opens: bool,
+        now: Now,
+    ) -> Option<(FlowId, Sender)> {
+        let (id, sender) = self.flows.find(tuple)?;
+        let flow = self.flows.get(id)?;
+        if flow.is_expired(now) {
+            self.expire(id);
+            return None;
+        }
+        if sender == Sender::Client && opens && flow.phase == Phase::Closed {
+            match flow.lingers() {
+                true => self.flows.retire(id),
+                false => drop(self.flows.remove(id)),
+            }
+            return None;
+        }
+        Some((id, sender))
+    }
+
+    /// If a packet is a backend's reply to a container of this host, or to a client outside that came
+    /// through this host: the ends that the client knows.
+    pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<Ends> {
         let Context { network, now, addresses, protocol } = context;
         let (ports, segment, piece) = match packet {
             Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
             Packet::Later(piece) => {
                 return match self.fragments.find(addresses.1, &context.key(*piece), now)? {
-                    Treatment::In(vip) => Some(vip),
+                    Treatment::In(ends) => Some(ends),
                     Treatment::Out(..) => None,
                 };
             }
             Packet::Short | Packet::Other => return None,
         };
         let tuple = Tuple::new(network.vni, protocol, addresses, ports);
-        let (id, _) = self.flows.find(&tuple).filter(|(_, sender)| *sender == Sender::Backend)?;
-        let flow = self.flows.get(id)?;
-        let vip = flow.vip();
-        if flow.is_expired(now) {
-            self.expire(id);
-            return None;
-        }
+        let (id, sender) = self.live_flow(&tuple, false, now)?;
+        let ends = self.flows.get(id).filter(|_| sender == Sender::Backend)?.to_client();
         self.flows.see(id, Sender::Backend, segment, now);
         if let Some(piece) = piece {
-            self.fragments.note(addresses.1, context.key(piece), Treatment::In(vip), now);
+            self.fragments.note(addresses.1, context.key(piece), Treatment::In(ends), now);
         }
-        Some(vip)
+        Some(ends)
     }
 
     fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, Refusal> {
-        let Context { network, now, addresses: (client, _), .. } = context;
-        match self.fragments.find(client, &context.key(piece), now) {
-            Some(Treatment::Out(ip, true)) => Ok(Route::Back(ip)),
-            Some(Treatment::Out(ip, false)) => {
-                let neighbor = network.neighbor(ip).ok_or(Refusal::BackendGone)?;
-                Ok(Route::Backend(*neighbor, ip))
-            }
+        let client = context.addresses.0;
+        match self.fragments.find(client, &context.key(piece), context.now) {
+            Some(Treatment::Out(route)) => Ok(route),
             Some(Treatment::In(_)) | None => Err(Refusal::LostFragment),
         }
+    }
+
+    /// Corrects a flow that version 0.1 has saved. The client has called a host, and the saved flow
+    /// has the virtual IP behind the host's port. Returns whether there was one.
+    fn recall(&mut self, context: Context, to: SocketAddr, ports: (u16, u16)) -> bool {
+        let Context { network, now, addresses: (client, called), protocol } = context;
+        let tuple = Tuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
+        let saved = self.flows.find(&tuple).and_then(|(id, _)| Some((id, self.flows.get(id)?)));
+        let unheard = saved.filter(|(_, flow)| flow.port().is_none() && flow.called() == to.ip());
+        let flow = unheard.map(|(id, _)| id).and_then(|id| self.flows.remove(id));
+        flow.is_some_and(|flow| self.flows.insert(flow.by_host(called, ports.1), now).is_ok())
     }
 
     /// Whether a container's packets between these addresses and ports belong to an open TCP
@@ -283,32 +325,21 @@ impl Balancer {
         Some(self.flows.find(&Tuple::new(network.vni, protocol, addresses, ports))?.0)
     }
 
-    /// The next hop of a container's ICMP error to a virtual IP. `None` if the quoted packet
-    /// belongs to no flow.
-    pub fn error_out(&self, network: &Network, quote: &Quote) -> Option<Route> {
-        let (id, _) = self.flows.find(&answer_to(network.vni, quote))?;
-        let flow = self.flows.get(id)?;
-        let backend = flow.backend();
-        if flow.is_hairpin() {
-            // The container is client and backend. Either way, the quoted packet came from the
-            // virtual IP.
-            let back = if quote.ports == flow.ports() { flow.client() } else { backend };
-            return Some(Route::Back(back));
-        }
-        Some(Route::Backend(*network.neighbor(backend)?, backend))
-    }
-
-    /// An ICMP error quotes a packet after its translation. Returns the virtual IP that the
-    /// container had sent the packet to.
-    pub fn error_in(&self, vni: Vni, quote: &Quote) -> Option<IpAddr> {
+    /// A container's ICMP error quotes a packet as the container got it. Returns the ends that the
+    /// packet had when it was sent. `None` if the packet belongs to no flow.
+    pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<Ends> {
         let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
-        let flow = self.flows.get(id).filter(|_| sender == Sender::Backend)?;
-        Some(flow.vip())
+        let flow = self.flows.get(id)?;
+        let (source, destination) = match sender {
+            Sender::Client => flow.to_backend(),
+            Sender::Backend => flow.to_client(),
+        };
+        Some((destination, source))
     }
 
     pub(super) fn expire(&mut self, id: FlowId) {
-        if self.flows.remove(id).is_some() {
-            self.flows.stats.expired += 1;
+        if let Some(flow) = self.flows.remove(id) {
+            self.flows.stats.expired += u64::from(flow.has_service());
         }
     }
 }

@@ -1,15 +1,16 @@
 //! Chooses the backends of new flows.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use super::balancer::{Balancer, Context, Refusal, Route};
+use super::balancer::{Balancer, Called, Context, Refusal, Route};
 use super::conntrack::{Full, Sender};
-use super::flow::{Flow, Opening, Phase};
+use super::flow::{Flow, Opening};
 use super::packet::Segment;
 use crate::core::Now;
 use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Backend, Scheduler, Vip};
 use crate::core::plan::{Neighbor, PortId, Target};
+use crate::wire::vxlan::Vni;
 
 /// Most backends that are tried for a new flow.
 const TRIES: usize = 256;
@@ -24,8 +25,6 @@ pub(super) struct Service {
 struct Chosen {
     flow: Flow,
     neighbor: Neighbor,
-    ip: IpAddr,
-    hairpin: bool,
 }
 
 impl Balancer {
@@ -33,94 +32,122 @@ impl Balancer {
     pub(super) fn open(
         &mut self,
         context: Context,
-        vip: &Vip,
+        called: Called,
         port: PortId,
         ports: (u16, u16),
         segment: Option<&Segment>,
     ) -> Result<Route, Refusal> {
-        let Context { network, now, addresses: (client, _), protocol } = context;
-        if let Some(segment) = segment.filter(|segment| !segment.opens()) {
-            return Err(Refusal::NoFlow(*segment));
+        let Context { network, now, addresses: (client, address), protocol } = context;
+        if segment.is_some_and(|segment| !segment.opens()) {
+            return Err(Refusal::NoFlow);
         }
-        if vip.is_down() {
+        let service = called.service.map(|(_, vip)| vip);
+        if service.is_some_and(Vip::is_down) {
             return Err(Refusal::NoBackend(segment.copied()));
         }
         if !self.openings.take(port, now, 1) {
             return Err(Refusal::Rate);
         }
         let (vni, port) = (network.vni, Some(port));
-        let opening = Opening { vni, port, protocol, client, vip: vip.ip, ports };
-        let chosen = self.choose(context, vip, &opening, segment)?;
-        let flow = chosen.flow;
-        let id = self.flows.insert(flow, now).map_err(|Full| Refusal::Full)?;
-        self.flows.see(id, Sender::Client, segment, now);
-        if let Some(patience) = vip.affinity {
-            self.affinity.note((vni, vip.ip, client), chosen.ip, now, patience);
-        }
-        Ok(match chosen.hairpin {
-            true => Route::Back(chosen.ip),
-            false => Route::Backend(chosen.neighbor, chosen.ip),
-        })
+        let opening = Opening { vni, port, protocol, client, called: address, ports };
+        self.begin(context, called, &opening, segment, &[])
     }
 
-    /// Chooses a backend whose replies differ from the packets of all other flows.
+    /// Begins a flow to a backend that has not refused it.
+    pub(super) fn begin(
+        &mut self,
+        context: Context,
+        called: Called,
+        opening: &Opening,
+        segment: Option<&Segment>,
+        refused: &[IpAddr],
+    ) -> Result<Route, Refusal> {
+        let Context { network, now, .. } = context;
+        let Chosen { flow, neighbor } = self.choose(context, called, opening, segment, refused)?;
+        let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
+        let id = self.flows.insert(flow, now).map_err(|Full| Refusal::Full)?;
+        self.flows.see(id, Sender::Client, segment, now);
+        let service = called.service.map(|(_, vip)| vip);
+        if let Some((vip, patience)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
+            self.affinity.note((network.vni, vip.ip, opening.client), ends.1.ip(), now, patience);
+        }
+        Ok(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) })
+    }
+
+    /// Chooses a backend, and the port by which it knows the client.
     fn choose(
         &mut self,
         context: Context,
-        vip: &Vip,
+        called: Called,
         opening: &Opening,
         segment: Option<&Segment>,
+        refused: &[IpAddr],
     ) -> Result<Chosen, Refusal> {
         let Context { network, now, .. } = context;
-        let mut clash = false;
-        let mut last = None;
-        let (first, place) = self.place(vip, opening, now);
-        let others = vip.around(place).take(TRIES).map(|b| b.ip);
-        for ip in first.into_iter().chain(others) {
-            if last.replace(ip) == Some(ip) {
+        let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
+        let service = called.service.map(|(_, vip)| vip);
+        let (first, place) = match service {
+            Some(vip) => self.place(vip, opening, now),
+            None => (Some(to.ip()), 0),
+        };
+        let others = service.into_iter().flat_map(|vip| vip.around(place).take(TRIES));
+        let (mut clash, mut last, mut avoided) = (false, None, Vec::new());
+        for ip in first.into_iter().chain(others.map(|b| b.ip)) {
+            if last.replace(ip) == Some(ip) || refused.contains(&ip) {
                 continue;
             }
-            let Some(neighbor) = network.neighbor(ip).copied() else { continue };
-            let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
-            let mut flow = Flow::new(opening, ip, hairpin, vip.version, now);
-            flow.neighbor = Some(neighbor);
-            if self.is_free(&flow, now) {
-                self.make_way(&flow);
-                return Ok(Chosen { flow, neighbor, ip, hairpin });
-            }
-            clash = true;
-        }
-        Err(if clash { Refusal::Clash } else { Refusal::NoBackend(segment.copied()) })
-    }
-
-    /// Whether no live flow has packets with the same addresses and ports.
-    pub(super) fn is_free(&self, flow: &Flow, now: Now) -> bool {
-        let over = |flow: &Flow| flow.phase == Phase::Closed || flow.is_expired(now);
-        let free = |tuple| {
-            let other = self.flows.find(&tuple).and_then(|(id, _)| self.flows.get(id));
-            other.is_none_or(over)
-        };
-        flow.forward() != flow.reply() && free(flow.forward()) && free(flow.reply())
-    }
-
-    /// Removes finished flows whose packets have the same addresses and ports.
-    pub(super) fn make_way(&mut self, flow: &Flow) {
-        for tuple in [flow.forward(), flow.reply()] {
-            if let Some((id, _)) = self.flows.find(&tuple) {
-                self.expire(id);
+            let backend = SocketAddr::new(ip, to.port());
+            let avoid = self.refusers.until((network.vni, opening.protocol, backend), now);
+            if let Some(until) = avoid {
+                avoided.push((until, backend));
+            } else if let Some(chosen) = self.flow_to(context, called, opening, backend, &mut clash)
+            {
+                return Ok(chosen);
             }
         }
+        // The one that has not refused anybody for the longest time may listen by now.
+        avoided.sort_unstable();
+        let mut avoided = avoided.into_iter();
+        let chosen =
+            avoided.find_map(|at| self.flow_to(context, called, opening, at.1, &mut clash));
+        let refusal = if clash { Refusal::Clash } else { Refusal::NoBackend(segment.copied()) };
+        chosen.ok_or(refusal)
+    }
+
+    /// A flow to this backend. `None` if the backend is gone or has no room. `clash`: another one had
+    /// none.
+    fn flow_to(
+        &mut self,
+        context: Context,
+        called: Called,
+        opening: &Opening,
+        backend: SocketAddr,
+        clash: &mut bool,
+    ) -> Option<Chosen> {
+        let Context { network, now, .. } = context;
+        let neighbor = network.neighbor(backend.ip()).copied()?;
+        let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
+        let version = called.service.map_or(0, |(version, _)| version);
+        let flow = Flow::new(opening, backend, version, now);
+        let mut flow = flow.of_kind(hairpin, called.service.map(|(_, vip)| vip.ip));
+        flow.neighbor = Some(neighbor);
+        // The first backend nearly always has room. The others need not be searched as well.
+        let room = self.find_room(&mut flow, !*clash, now);
+        *clash = !room;
+        room.then_some(Chosen { flow, neighbor })
+    }
+
+    /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.
+    pub(super) fn heed(&mut self, key: (Vni, IpAddr), version: u64) -> &mut Service {
+        let seed = mix(self.seed ^ u64::from(key.0.get()));
+        self.services.entry(key).or_insert(Service { version, turn: stir(seed, key.1) })
     }
 
     /// The start of the search: a preferred backend, if there is one, and the position in the
     /// scheduler's table for the others.
     fn place(&mut self, vip: &Vip, opening: &Opening, now: Now) -> (Option<IpAddr>, u64) {
         let Opening { vni, client, ports, protocol, .. } = *opening;
-        let seed = mix(self.seed ^ u64::from(vni.get()));
-        let service = self
-            .services
-            .entry((vni, vip.ip))
-            .or_insert(Service { version: vip.version, turn: stir(seed, vip.ip) });
+        let service = self.heed((vni, vip.ip), vip.version);
         if vip.scheduler == Scheduler::Maglev {
             // The position depends on the flow, or with affinity on the client, and is the same on
             // all hosts.

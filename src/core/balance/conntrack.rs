@@ -38,7 +38,7 @@ pub(super) enum Sender {
     Backend,
 }
 
-/// Counters of flows since the start.
+/// Counters of flows through services since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Flows that exist now.
@@ -51,6 +51,8 @@ pub struct Stats {
     pub evicted: u64,
     /// Flows that were reset because their backend is gone.
     pub reset: u64,
+    /// Flows that have got another backend because the first one has refused them.
+    pub moved: u64,
 }
 
 /// The table is full, and the client has no right to replace another flow.
@@ -142,8 +144,8 @@ impl Conntrack {
             Sender::Backend => flow.sent_by_backend(segment, now),
         }
         if !closed && flow.phase == Phase::Closed {
-            let key = (flow.vni, flow.backend());
-            self.leave(key);
+            let load = flow.load();
+            self.leave(load);
         }
     }
 
@@ -153,8 +155,8 @@ impl Conntrack {
             return;
         };
         flow.phase = Phase::Closed;
-        let key = (flow.vni, flow.backend());
-        self.leave(key);
+        let load = flow.load();
+        self.leave(load);
     }
 
     /// Takes note that the flow's backend is good in this version of its virtual IP, and that the
@@ -169,10 +171,10 @@ impl Conntrack {
         let Some(flow) = self.flows.get_mut(id) else { return };
         flow.version = version;
         flow.neighbor = neighbor;
-        if flow.port.is_none()
+        if flow.port().is_none()
             && let Some(port) = port
         {
-            flow.port = Some(port);
+            flow.set_port(port);
             self.hold(port);
         }
     }
@@ -181,20 +183,21 @@ impl Conntrack {
     pub(super) fn insert(&mut self, mut flow: Flow, now: Now) -> Result<FlowId, Full> {
         self.count = self.count.wrapping_add(1);
         if self.len() >= self.limit {
-            let victim = self.victim(flow.port, now).ok_or(Full)?;
+            let victim = self.victim(flow.port(), now).ok_or(Full)?;
             self.evict(victim, now);
         }
         flow.number = self.count;
-        let (number, port) = (flow.number, flow.port);
+        let (number, port) = (flow.number, flow.port());
         let (forward, reply) = (flow.forward(), flow.reply());
-        if flow.phase != Phase::Closed {
-            *self.live.entry((flow.vni, flow.backend())).or_default() += 1;
+        self.stats.made += u64::from(flow.has_service());
+        self.stats.active += u64::from(flow.has_service());
+        if let Some(key) = flow.load().filter(|_| flow.phase != Phase::Closed) {
+            *self.live.entry(key).or_default() += 1;
         }
         let half_open = flow.is_half_open();
         let id = self.flows.insert(flow);
         self.enter(&forward, id << 1);
         self.enter(&reply, id << 1 | 1);
-        self.stats.made += 1;
         if let Some(port) = port {
             self.hold(port);
             if half_open {
@@ -214,24 +217,15 @@ impl Conntrack {
 
     pub(super) fn remove(&mut self, id: FlowId) -> Option<Flow> {
         let flow = self.flows.get(id)?;
-        for (tuple, entry) in [(flow.forward(), id << 1), (flow.reply(), id << 1 | 1)] {
-            let hash = self.hasher.hash_one(tuple);
-            let shard = &mut self.index[shard_of(hash)];
-            if let Ok(found) = shard.find_entry(hash, |e| *e == entry) {
-                found.remove();
-            }
-            // Frees memory after a flood.
-            if shard.capacity() > 64 && shard.len() < shard.capacity() / 8 {
-                let (flows, hasher) = (&self.flows, &self.hasher);
-                let half = shard.capacity() / 2;
-                shard.shrink_to(half, |e| tuple_of(flows, *e).map_or(0, |t| hasher.hash_one(t)));
-            }
-        }
+        let (forward, reply) = (flow.forward(), flow.reply());
+        self.strike(&forward, id << 1);
+        self.strike(&reply, id << 1 | 1);
         let flow = self.flows.remove(id)?;
         if flow.phase != Phase::Closed {
-            self.leave((flow.vni, flow.backend()));
+            self.leave(flow.load());
         }
-        if let Some(holder) = flow.port.and_then(|port| self.holders.get_mut(port.0 as usize)) {
+        self.stats.active -= u64::from(flow.has_service());
+        if let Some(holder) = flow.port().and_then(|port| self.holders.get_mut(port.0 as usize)) {
             holder.flows -= 1;
             if holder.flows == 0 {
                 *holder = Holder::default();
@@ -241,7 +235,32 @@ impl Conntrack {
         Some(flow)
     }
 
-    fn leave(&mut self, key: (Vni, IpAddr)) {
+    /// Lets the client use its port again. The backend's side stays known, because the backend's
+    /// kernel remembers the ended connection.
+    pub(super) fn retire(&mut self, id: FlowId) {
+        if let Some(forward) = self.flows.get(id).map(Flow::forward) {
+            self.strike(&forward, id << 1);
+        }
+    }
+
+    /// Removes an entry from the index, if it is there.
+    fn strike(&mut self, tuple: &Tuple, entry: u32) {
+        let hash = self.hasher.hash_one(tuple);
+        let shard = &mut self.index[shard_of(hash)];
+        if let Ok(found) = shard.find_entry(hash, |e| *e == entry) {
+            found.remove();
+        }
+        // Frees memory after a flood.
+        if shard.capacity() > 64 && shard.len() < shard.capacity() / 8 {
+            let (flows, hasher) = (&self.flows, &self.hasher);
+            let half = shard.capacity() / 2;
+            shard.shrink_to(half, |e| tuple_of(flows, *e).map_or(0, |t| hasher.hash_one(t)));
+        }
+    }
+
+    /// Counts a live flow no more.
+    fn leave(&mut self, load: Option<(Vni, IpAddr)>) {
+        let Some(key) = load else { return };
         if let Some(live) = self.live.get_mut(&key) {
             *live -= 1;
             if *live == 0 {
@@ -276,11 +295,9 @@ impl Conntrack {
 
     fn evict(&mut self, id: FlowId, now: Now) {
         let Some(flow) = self.remove(id) else { return };
-        if flow.phase == Phase::Closed || flow.is_expired(now) {
-            self.stats.expired += 1;
-        } else {
-            self.stats.evicted += 1;
-        }
+        let over = flow.phase == Phase::Closed || flow.is_expired(now);
+        let count = if over { &mut self.stats.expired } else { &mut self.stats.evicted };
+        *count += u64::from(flow.has_service());
     }
 
     /// The least valuable of some random flows. Closed flows come first, then half-open ones, then
@@ -296,9 +313,9 @@ impl Conntrack {
         let rank = |flow: &Flow| match flow.phase {
             _ if flow.is_expired(now) => 0,
             Phase::Closed => 0,
-            _ if greedy(flow.port) && flow.is_half_open() => 1,
+            _ if greedy(flow.port()) && flow.is_half_open() => 1,
             Phase::Opening | Phase::Answered => 2,
-            _ if greedy(flow.port) => 3,
+            _ if greedy(flow.port()) => 3,
             Phase::Open => 4,
         };
         let worst = if greedy(port) { 3 } else { 4 };

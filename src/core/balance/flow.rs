@@ -1,6 +1,11 @@
-//! One flow through a virtual IP: its addresses, its phase and its timeouts.
+//! One flow from a client to a backend: its addresses, its phase and its timeouts.
+//!
+//! A flow has two sides. The client has called an address and port, and the backend sees a client's
+//! address and port. The client's port is another one for the backend if the backend already has a
+//! connection with the client's own.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +21,9 @@ use crate::wire::vxlan::Vni;
 const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
 /// Timeout of a TCP connection that is opening or closing (RFC 5382, REQ-5).
 const TRANSITORY: Duration = Duration::from_secs(4 * 60);
+/// How long an ended TCP connection is known. The side that has closed first remembers the connection
+/// for one minute (Linux, FreeBSD) or two (Windows), and may refuse another one with the same ports.
+const ENDED: Duration = Duration::from_secs(2 * 60);
 /// Timeout of UDP (RFC 4787, REQ-5), and of SCTP, whose heartbeats come every half minute.
 const DATAGRAMS: Duration = Duration::from_secs(5 * 60);
 /// A flow of datagrams counts as unanswered again after this many seconds without an answer.
@@ -97,7 +105,8 @@ pub(super) enum Phase {
 #[derive(Clone)]
 pub(super) struct Flow {
     client: Address,
-    vip: Address,
+    /// The address that the client has called: a virtual IP, a host, or the backend itself.
+    called: Address,
     backend: Address,
     /// The [`super::Vip::version`] at the last check of the backend. After a restart, 0 until the
     /// first check.
@@ -105,10 +114,12 @@ pub(super) struct Flow {
     /// The backend's MAC and place at that check. Saves a look-up for each packet.
     pub(super) neighbor: Option<Neighbor>,
     pub(super) vni: Vni,
-    /// The client's port, and the service's port.
+    /// The client's port, and the port that the client has called.
     ports: (u16, u16),
-    /// The client's TAP. After a restart, `None` until the client sends a packet.
-    pub(super) port: Option<PortId>,
+    /// The client's port as the backend sees it, and the backend's port.
+    inner: (u16, u16),
+    /// The client's TAP, counted from 1.
+    tap: Option<NonZeroU32>,
     /// Serial number of the flow. Ids are reused, and serial numbers are not.
     pub(super) number: u32,
     /// When a packet was last seen, in seconds.
@@ -130,11 +141,16 @@ pub(super) struct Flow {
 const CLIENT_FIN: u8 = 1;
 /// The backend has sent FIN.
 const BACKEND_FIN: u8 = 2;
+const BOTH_FINS: u8 = CLIENT_FIN | BACKEND_FIN;
 /// The client is its own backend.
 const HAIRPIN: u8 = 4;
 /// The client is outside, and came through this host. The edge process knows whether the client is
 /// still there.
 const OUTSIDE: u8 = 8;
+/// The client has called the backend itself, and no service.
+const DIRECT: u8 = 16;
+/// The client has called a host's address.
+const BY_HOST: u8 = 32;
 
 /// A flow as it is saved for the next daemon. The age is in seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,36 +167,37 @@ pub(super) struct Saved {
     pub(super) age: u32,
 }
 
-/// The addresses and ports of a new flow.
+/// A saved flow, and its ports as the backend sees them. Version 0.1 has no such flows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedWithPorts {
+    pub(super) saved: Saved,
+    pub(super) inner: (u16, u16),
+}
+
+/// The client's side of a new flow.
 #[derive(Clone, Copy)]
 pub(super) struct Opening {
     pub(super) vni: Vni,
     pub(super) port: Option<PortId>,
     pub(super) protocol: u8,
     pub(super) client: IpAddr,
-    pub(super) vip: IpAddr,
+    pub(super) called: IpAddr,
     pub(super) ports: (u16, u16),
 }
 
 impl Flow {
-    /// `hairpin`: client and backend are the same container. The container's kernel accepts no
-    /// packet from its own address, so the backend sees the virtual IP as its client.
-    pub(super) fn new(
-        opening: &Opening,
-        backend: IpAddr,
-        hairpin: bool,
-        version: u64,
-        now: Now,
-    ) -> Flow {
+    /// The flow to a port of a backend.
+    pub(super) fn new(opening: &Opening, backend: SocketAddr, version: u64, now: Now) -> Flow {
         Flow {
             client: opening.client.into(),
-            vip: opening.vip.into(),
-            backend: backend.into(),
+            called: opening.called.into(),
+            backend: backend.ip().into(),
             version,
             neighbor: None,
             vni: opening.vni,
             ports: opening.ports,
-            port: opening.port,
+            inner: (opening.ports.0, backend.port()),
+            tap: opening.port.map(counted),
             number: 0,
             seen: seconds(now),
             heard: seconds(now),
@@ -189,25 +206,99 @@ impl Flow {
             backend_ack: 0,
             protocol: opening.protocol,
             phase: Phase::Opening,
-            marks: if hairpin { HAIRPIN } else { 0 },
+            marks: 0,
         }
+    }
+
+    /// Notes what kind of flow it is. `hairpin`: client and backend are the same container. The
+    /// container's kernel accepts no packet from its own address, so the backend sees the address that
+    /// the client has called. `service`: the virtual IP of the service, if the client has called one.
+    pub(super) fn of_kind(mut self, hairpin: bool, service: Option<IpAddr>) -> Flow {
+        self.marks |= if hairpin { HAIRPIN } else { 0 };
+        self.marks |= if service.is_none() { DIRECT } else { 0 };
+        let itself = service.unwrap_or(self.backend()) == self.called();
+        self.marks |= if itself { 0 } else { BY_HOST };
+        self
     }
 
     pub(super) fn client(&self) -> IpAddr {
         self.client.into()
     }
 
-    pub(super) fn vip(&self) -> IpAddr {
-        self.vip.into()
+    /// The same flow, if the client has called this port of a host.
+    pub(super) fn by_host(mut self, called: IpAddr, port: u16) -> Flow {
+        (self.called, self.ports.1) = (called.into(), port);
+        self.marks |= BY_HOST;
+        self
+    }
+
+    /// The address that the client has called.
+    pub(super) fn called(&self) -> IpAddr {
+        self.called.into()
     }
 
     pub(super) fn backend(&self) -> IpAddr {
         self.backend.into()
     }
 
-    /// The client's and the service's port.
+    /// The client's TAP. After a restart, `None` until the client sends a packet.
+    pub(super) fn port(&self) -> Option<PortId> {
+        self.tap.map(|tap| PortId(tap.get() - 1))
+    }
+
+    pub(super) fn set_port(&mut self, port: PortId) {
+        self.tap = Some(counted(port));
+    }
+
+    /// The client's port, and the port that the client has called.
     pub(super) fn ports(&self) -> (u16, u16) {
         self.ports
+    }
+
+    /// Shows the client to the backend with another port.
+    pub(super) fn show_as(&mut self, port: u16) {
+        self.inner.0 = port;
+    }
+
+    /// The client's side of the flow.
+    pub(super) fn opening(&self) -> Opening {
+        let (vni, port, protocol) = (self.vni, self.port(), self.protocol);
+        let (client, called) = (self.client(), self.called());
+        Opening { vni, port, protocol, client, called, ports: self.ports }
+    }
+
+    /// The client's SYN, if the backend has not answered it.
+    pub(super) fn syn(&self) -> Option<Segment> {
+        let unanswered = self.is_tcp() && self.phase == Phase::Opening;
+        unanswered.then(|| Segment::opening(self.client_next.wrapping_sub(1)))
+    }
+
+    /// Source and destination of the client's packets, as the backend gets them.
+    pub(super) fn to_backend(&self) -> (SocketAddr, SocketAddr) {
+        let source = if self.is_hairpin() { self.called() } else { self.client() };
+        let destination = SocketAddr::new(self.backend(), self.inner.1);
+        (SocketAddr::new(source, self.inner.0), destination)
+    }
+
+    /// Source and destination of the backend's packets, as the client gets them.
+    pub(super) fn to_client(&self) -> (SocketAddr, SocketAddr) {
+        let called = SocketAddr::new(self.called(), self.ports.1);
+        (called, SocketAddr::new(self.client(), self.ports.0))
+    }
+
+    /// Whether the flow goes through a service, and not to an endpoint that the client has chosen.
+    pub(super) fn has_service(&self) -> bool {
+        self.marks & DIRECT == 0
+    }
+
+    /// The backend whose load the flow is part of. `None` if no service has chosen the backend.
+    pub(super) fn load(&self) -> Option<(Vni, IpAddr)> {
+        self.has_service().then(|| (self.vni, self.backend()))
+    }
+
+    /// Whether the backend's kernel may still remember the connection after its end.
+    pub(super) fn lingers(&self) -> bool {
+        self.phase == Phase::Closed && self.marks & BOTH_FINS == BOTH_FINS
     }
 
     /// Whether the client is its own backend.
@@ -222,13 +313,13 @@ impl Flow {
 
     /// The client's packets.
     pub(super) fn forward(&self) -> Tuple {
-        Tuple::of(self.vni, self.protocol, (self.client, self.vip), self.ports)
+        Tuple::of(self.vni, self.protocol, (self.client, self.called), self.ports)
     }
 
     /// The backend's packets.
     pub(super) fn reply(&self) -> Tuple {
-        let to = if self.is_hairpin() { self.vip } else { self.client };
-        Tuple::of(self.vni, self.protocol, (self.backend, to), (self.ports.1, self.ports.0))
+        let to = if self.is_hairpin() { self.called } else { self.client };
+        Tuple::of(self.vni, self.protocol, (self.backend, to), (self.inner.1, self.inner.0))
     }
 
     pub(super) fn is_tcp(&self) -> bool {
@@ -259,6 +350,7 @@ impl Flow {
     pub(super) fn is_expired(&self, now: Now) -> bool {
         let patience = match (self.is_tcp(), self.phase) {
             (true, Phase::Open) => ESTABLISHED,
+            (true, Phase::Closed) => ENDED,
             (true, _) => TRANSITORY,
             (false, _) => DATAGRAMS,
         };
@@ -316,18 +408,23 @@ impl Flow {
 
     fn note_end(&mut self, segment: &Segment, fin: u8) {
         self.marks |= if segment.fin() { fin } else { 0 };
-        if segment.rst() || self.marks & (CLIENT_FIN | BACKEND_FIN) == CLIENT_FIN | BACKEND_FIN {
+        if segment.rst() || self.marks & BOTH_FINS == BOTH_FINS {
             self.phase = Phase::Closed;
         }
     }
 
+    /// Whether version 0.1 knows flows of this kind.
+    pub(super) fn is_plain(&self) -> bool {
+        self.marks & (DIRECT | BY_HOST) == 0 && self.inner == self.ports
+    }
+
     /// The flow for the next daemon. `edge` is the TAP of clients outside.
-    pub(super) fn save(&self, edge: Option<PortId>, now: Now) -> Saved {
-        let outside = self.port.is_some() && self.port == edge;
-        Saved {
+    pub(super) fn save(&self, edge: Option<PortId>, now: Now) -> SavedWithPorts {
+        let outside = self.port().is_some() && self.port() == edge;
+        let saved = Saved {
             vni: self.vni,
             client: self.client(),
-            vip: self.vip(),
+            vip: self.called(),
             backend: self.backend(),
             protocol: self.protocol,
             ports: self.ports,
@@ -335,30 +432,35 @@ impl Flow {
             marks: self.marks | if outside { OUTSIDE } else { 0 },
             sequence: (self.client_next, self.client_ack, self.backend_ack),
             age: self.age(now),
-        }
+        };
+        SavedWithPorts { saved, inner: self.inner }
     }
 
     /// The flow of a client outside, with the backend that the edge process has named.
     pub(super) fn of_edge(opening: &Opening, backend: IpAddr, now: Now) -> Flow {
-        let flow = Flow::new(opening, backend, false, 0, now);
+        let flow = Flow::new(opening, SocketAddr::new(backend, opening.ports.1), 0, now);
         Flow { phase: Phase::Answered, marks: OUTSIDE, ..flow }
     }
 
     /// Restores a flow, `elapsed` after it was saved. `None` if the flow has expired. `now` starts
     /// at zero with the daemon, so a last packet before that counts as seen at zero.
-    pub(super) fn restore(saved: &Saved, elapsed: Duration, now: Now) -> Option<Flow> {
+    pub(super) fn restore(
+        SavedWithPorts { saved, inner }: &SavedWithPorts,
+        elapsed: Duration,
+        now: Now,
+    ) -> Option<Flow> {
         let opening = Opening {
             vni: saved.vni,
             port: None,
             protocol: saved.protocol,
             client: saved.client,
-            vip: saved.vip,
+            called: saved.vip,
             ports: saved.ports,
         };
         let (client_next, client_ack, backend_ack) = saved.sequence;
-        let (phase, marks) = (saved.phase, saved.marks);
-        let flow = Flow::new(&opening, saved.backend, false, 0, Now::ZERO);
-        let mut flow = Flow { phase, marks, client_next, client_ack, backend_ack, ..flow };
+        let (phase, marks, inner) = (saved.phase, saved.marks, *inner);
+        let flow = Flow::new(&opening, SocketAddr::new(saved.backend, inner.1), 0, Now::ZERO);
+        let mut flow = Flow { phase, marks, inner, client_next, client_ack, backend_ack, ..flow };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
         if flow.is_expired(age) {
             return None;
@@ -367,6 +469,11 @@ impl Flow {
         flow.heard = flow.seen;
         Some(flow)
     }
+}
+
+/// The number of a TAP, counted from 1.
+fn counted(PortId(tap): PortId) -> NonZeroU32 {
+    NonZeroU32::MIN.saturating_add(tap)
 }
 
 fn seconds(now: Now) -> u32 {

@@ -10,27 +10,36 @@
 //! | fragments, affinity | remembers choices for later fragments, and for later flows of a client |
 //! | balancer | finds the flow of a packet, and its backend |
 //! | choose | chooses the backend of a new flow |
+//! | ports | gives each connection of a client a port of its own at the backend |
 //! | sweep | removes expired flows, and reviews all flows when backends change |
+//! | refused, attempts | takes flows that a backend refuses to another one |
 //! | [`reset`] | TCP resets |
 //! | saved | saves flows for the next daemon |
 //!
 //! The switch calls [`Balancer::outbound`] for every packet to a virtual IP and, if there are
 //! flows, [`Balancer::inbound`] for every packet to a container. The switch then rewrites the
-//! packet. A packet of an established flow costs three look-ups: virtual IP, flow and backend. The
+//! packet. A packet of an established flow costs two look-ups: virtual IP and flow. The
 //! flow's backend is checked again only when [`Vip::version`] has changed.
 //!
-//! Ports are not translated. If a client uses one source port for two virtual IPs, the two flows
-//! therefore need different backends, and the balancer sees to that. A client may also connect to a
-//! backend directly, from the same port. Direct connections are not tracked, so such a connection
-//! can clash with a flow.
+//! # Ports
+//! A client may reach one backend by several addresses: by virtual IPs, by hosts' published ports, and
+//! directly. The client's kernel may use one source port for all these connections, also at the same
+//! time. The backend sees one client, and needs a port for each connection. Therefore the table has
+//! *every* connection to an endpoint with more than one address, also the direct ones
+//! ([`Balancer::direct`]). A new flow keeps the client's port if no other flow has the same port at the
+//! backend, and gets another port otherwise. An ended connection keeps its port at the backend for as
+//! long as the backend's kernel may remember the connection.
 
 mod affinity;
+mod attempts;
 mod balancer;
 mod choose;
 mod conntrack;
 mod flow;
 mod fragments;
 mod packet;
+mod ports;
+mod refused;
 pub mod reset;
 mod saved;
 mod slab;
@@ -40,10 +49,11 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use balancer::{Balancer, Context, Refusal, Route};
+pub use balancer::{Balancer, Called, Context, Ends, Refusal, Route};
 pub use conntrack::Stats;
 pub use fragments::{Fragments, Key};
 pub use packet::{Packet, Segment};
+pub use refused::{Moved, Refused};
 pub use sweep::Notice;
 
 pub use super::plan::{Backend, Scheduler, Standing, Vip, VipSpec};

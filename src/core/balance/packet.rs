@@ -30,6 +30,11 @@ impl Segment {
         Some(Segment { flags: header[13], sequence, acknowledged, len: len as u32 })
     }
 
+    /// A SYN with this sequence number.
+    pub(super) fn opening(sequence: u32) -> Segment {
+        Segment { flags: SYN, sequence, acknowledged: 0, len: 0 }
+    }
+
     /// Whether the segment opens a connection.
     pub fn opens(&self) -> bool {
         self.flags & (SYN | ACK | RST | FIN) == SYN

@@ -1,50 +1,60 @@
 //! Saves flows, and restores them in the next daemon.
 //!
-//! The saved bytes are a format number, and then a record for each flow. Records have ages instead
+//! The saved bytes are a format number, and then a record for each flow. After [`LATER`] come the
+//! flows that version 0.1 does not know, with their ports for the backend. Records have ages instead
 //! of times, because the next daemon has another clock. Reading stops at a record that cannot be
-//! read.
+//! read, and so version 0.1 takes the flows before [`LATER`].
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use super::balancer::Balancer;
-use super::choose::Service;
 use super::conntrack::Sender;
-use super::flow::{Flow, Opening, Saved, Tuple};
+use super::flow::{Flow, Opening, Saved, SavedWithPorts, Tuple};
 use crate::core::Now;
 use crate::core::map;
 use crate::core::plan::PortId;
-use crate::core::plan::schedule::stir;
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// The format number. Other formats are not read.
+/// The number of the format that is written. [`read`] reads earlier formats too, so that connections
+/// survive an upgrade.
 const FORMAT: u8 = 1;
+
+/// No record begins with these bytes: they are no number of 32 bits.
+const LATER: [u8; 5] = [0xff; 5];
 
 /// How long after a restart the plan may be incomplete. During this time, restored flows keep
 /// backends that the plan does not have yet.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// Appends a flow.
-fn write(out: &mut Vec<u8>, flow: &Saved) {
-    if out.is_empty() {
-        out.push(FORMAT);
-    }
-    // Writing numbers and addresses to memory cannot fail.
-    if let Ok(record) = postcard::to_stdvec(flow) {
-        out.extend_from_slice(&record);
+/// All flows up to the first unreadable one, and whether all could be read.
+fn read(bytes: &[u8]) -> (Vec<SavedWithPorts>, bool) {
+    match bytes.split_first() {
+        None => (Vec::new(), true),
+        // Version 0.1 writes these records. A later format gets a number and a line of its own.
+        Some((1, records)) => read_records(records),
+        Some(_) => (Vec::new(), false),
     }
 }
 
-/// All flows up to the first unreadable one, and whether all could be read.
-fn read(bytes: &[u8]) -> (Vec<Saved>, bool) {
+fn read_records(mut rest: &[u8]) -> (Vec<SavedWithPorts>, bool) {
     let mut flows = Vec::new();
-    let Some((format, mut rest)) = bytes.split_first() else { return (flows, true) };
-    if *format != FORMAT {
-        return (flows, false);
-    }
+    let mut later = false;
     while !rest.is_empty() {
-        let Ok((flow, after)) = postcard::take_from_bytes(rest) else { return (flows, false) };
+        if let Some(records) = rest.strip_prefix(&LATER).filter(|_| !later) {
+            (rest, later) = (records, true);
+            continue;
+        }
+        let plain = |(saved, after): (Saved, _)| {
+            let inner = saved.ports;
+            (SavedWithPorts { saved, inner }, after)
+        };
+        let record = match later {
+            true => postcard::take_from_bytes(rest),
+            false => postcard::take_from_bytes(rest).map(plain),
+        };
+        let Ok((flow, after)) = record else { return (flows, false) };
         flows.push(flow);
         rest = after;
     }
@@ -54,16 +64,29 @@ fn read(bytes: &[u8]) -> (Vec<Saved>, bool) {
 impl Balancer {
     /// Saves all flows for the next daemon. `edge` is the TAP of clients outside.
     pub fn save(&self, edge: Option<PortId>, now: Now) -> Vec<u8> {
-        let mut out = Vec::new();
+        let (mut out, mut later) = (vec![FORMAT], LATER.to_vec());
         let end = self.flows.end();
         let mut at = 0;
         while let Some(id) = self.flows.next_from(at, end) {
-            if let Some(flow) = self.flows.get(id).filter(|flow| !flow.is_expired(now)) {
-                write(&mut out, &flow.save(edge, now));
+            // The client may have another flow by now, with the ports of one that has ended.
+            let latest = |flow: &&Flow| self.flows.find(&flow.forward()).is_some_and(|f| f.0 == id);
+            let flow = self.flows.get(id).filter(|flow| !flow.is_expired(now));
+            if let Some(flow) = flow.filter(latest) {
+                let record = flow.save(edge, now);
+                // Writing numbers and addresses to memory cannot fail.
+                let (out, bytes) = match flow.is_plain() {
+                    true => (&mut out, postcard::to_stdvec(&record.saved)),
+                    false => (&mut later, postcard::to_stdvec(&record)),
+                };
+                out.extend(bytes.unwrap_or_default());
             }
             at = id + 1;
         }
-        out
+        if later.len() > LATER.len() {
+            out.append(&mut later);
+        }
+        // Without flows, there is nothing to write.
+        if out.len() > 1 { out } else { Vec::new() }
     }
 
     /// Restores the result of [`Balancer::save`], `elapsed` after it was saved. Returns the number
@@ -96,7 +119,7 @@ impl Balancer {
         backend: IpAddr,
         now: Now,
     ) {
-        let opening = Opening { vni, port: None, protocol, client, vip, ports };
+        let opening = Opening { vni, port: None, protocol, client, called: vip, ports };
         let flow = Flow::of_edge(&opening, backend, now);
         let saved = self.outside.remove(&flow.forward()).filter(|saved| saved.backend() == backend);
         self.take_over(saved.unwrap_or(flow), now);
@@ -123,9 +146,7 @@ impl Balancer {
             return;
         }
         self.make_way(&flow);
-        let key = (flow.vni, flow.vip());
-        let turn = stir(self.seed, key.1);
-        self.services.entry(key).or_insert(Service { version: 0, turn });
+        self.heed((flow.vni, flow.called()), 0);
         let _ = self.flows.insert(flow, now); // fails if the table is full
     }
 }

@@ -2,16 +2,18 @@
 //! after a change of backends. Both handle some flows at a time.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::balancer::Balancer;
+use super::balancer::{Balancer, Ends};
 use super::flow::{Flow, Phase};
 use super::reset::{self, End};
 use super::slab::FlowId;
 use crate::core::Now;
 use crate::core::plan::{Backend, Standing, Vip};
 use crate::core::plan::{Network, Plan, Target};
+use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 /// How long the sweep takes for all flows.
@@ -101,15 +103,20 @@ impl Balancer {
         now: Now,
         again: bool,
     ) -> FlowFate {
-        let vip = network.and_then(|network| network.vip(flow.vip()));
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
+        if !flow.has_service() && there {
+            return FlowFate::Keep(0);
+        }
+        let vip = network.and_then(|network| service(network, flow));
         let backend = vip.filter(|_| there).and_then(|vip| vip.backend(flow.backend()));
         let unanswered = flow.phase == Phase::Opening;
         match (vip, backend) {
             (Some(vip), Some(backend)) => fate_with_backend(flow, vip, backend, now, again),
             _ if flow.version == 0 && self.grace.is_some_and(|end| now < end) => FlowFate::Wait,
             (Some(vip), None) if unanswered && !vip.is_down() => FlowFate::Forget,
-            _ if flow.is_tcp() && flow.phase != Phase::Closed => FlowFate::Reset,
+            _ if flow.has_service() && flow.is_tcp() && flow.phase != Phase::Closed => {
+                FlowFate::Reset
+            }
             _ => FlowFate::Forget,
         }
     }
@@ -173,6 +180,7 @@ impl Balancer {
             }
             at = id + 1;
         }
+        self.refusers.purge(now);
         self.sweep.hand = to;
         self.sweep.next = now + ROUND / end.div_ceil(STEP).max(1);
     }
@@ -209,15 +217,15 @@ impl Balancer {
             return self.expire(id);
         }
         let network = plan.network(flow.vni);
-        let abandoned = flow.port.is_some_and(|port| {
-            let client = network.and_then(|network| network.client(flow.client(), flow.port));
+        let abandoned = flow.port().is_some_and(|port| {
+            let client = network.and_then(|network| network.client(flow.client(), Some(port)));
             client.is_none_or(|client| client.target != Target::Port(port))
         });
         if abandoned {
             self.flows.remove(id);
             return;
         }
-        if self.sweep.resetting.contains(&(flow.vni, flow.backend())) {
+        if flow.load().is_some_and(|backend| self.sweep.resetting.contains(&backend)) {
             match network.filter(|_| flow.is_tcp() && flow.phase != Phase::Closed) {
                 Some(network) => self.reset_flow(network, id),
                 None => drop(self.flows.remove(id)),
@@ -226,14 +234,20 @@ impl Balancer {
         }
         if !flow.has_connection()
             && flow.age(now) >= QUIET
-            && self.sweep.draining.contains(&(flow.vni, flow.backend()))
+            && flow.load().is_some_and(|backend| self.sweep.draining.contains(&backend))
         {
             self.flows.remove(id);
             return;
         }
-        match (self.fate(network, flow, now, false), network) {
+        let vip = network.and_then(|network| Some((flow.vni, service(network, flow)?.ip)));
+        let fate = self.fate(network, flow, now, false);
+        if let (FlowFate::Keep(version), Some(vip)) = (fate, vip) {
+            self.heed(vip, version);
+        }
+        match (fate, network) {
             (FlowFate::Keep(version), network) => {
-                let neighbor = network.and_then(|network| network.neighbor(flow.backend()));
+                let backend = self.flows.get(id).map(Flow::backend);
+                let neighbor = network.zip(backend).and_then(|(network, ip)| network.neighbor(ip));
                 self.flows.confirm(id, version, neighbor.copied(), None);
             }
             (FlowFate::Wait, _) => {}
@@ -246,32 +260,43 @@ impl Balancer {
     pub(super) fn reset_flow(&mut self, network: &Network, id: FlowId) {
         let Some(flow) = self.flows.remove(id) else { return };
         self.flows.stats.reset += 1;
-        let client = network.client(flow.client(), flow.port);
+        let client = network.client(flow.client(), flow.port());
         let backend = network.neighbor(flow.backend()).copied();
-        let (client_port, service_port) = flow.ports();
-        let vip = |port| End { mac: network.router_mac, ip: flow.vip(), port };
         if let Some(client) = client {
-            let to = End { mac: client.mac, ip: flow.client(), port: client_port };
-            let (sequence, acknowledged) = flow.numbers_to_client();
-            self.notify(&flow, client.target, (vip(service_port), to), (sequence, acknowledged));
+            let macs = (network.router_mac, client.mac);
+            self.notify(&flow, client.target, macs, flow.to_client(), flow.numbers_to_client());
         }
-        if let Some(backend) = backend {
-            let to = End { mac: backend.mac, ip: flow.backend(), port: service_port };
-            let from = match client.filter(|_| !flow.is_hairpin()) {
-                Some(client) => End { mac: client.mac, ip: flow.client(), port: client_port },
-                None => vip(client_port),
-            };
-            if flow.is_hairpin() || client.is_some() {
-                self.notify(&flow, backend.target, (from, to), flow.numbers_to_backend());
-            }
+        let shown =
+            if flow.is_hairpin() { Some(network.router_mac) } else { client.map(|c| c.mac) };
+        if let (Some(backend), Some(mac)) = (backend, shown) {
+            let macs = (mac, backend.mac);
+            self.notify(&flow, backend.target, macs, flow.to_backend(), flow.numbers_to_backend());
         }
     }
 
-    fn notify(&mut self, flow: &Flow, target: Target, (from, to): (End, End), numbers: (u32, u32)) {
+    fn notify(
+        &mut self,
+        flow: &Flow,
+        target: Target,
+        macs: (Mac, Mac),
+        (source, destination): Ends,
+        (sequence, acknowledged): (u32, u32),
+    ) {
         let mut frame = Vec::new();
-        reset::write(&mut frame, from, to, (numbers.0, numbers.1, RESET));
+        let from = End { mac: macs.0, ip: source.ip(), port: source.port() };
+        let to = End { mac: macs.1, ip: destination.ip(), port: destination.port() };
+        reset::write(&mut frame, from, to, (sequence, acknowledged, RESET));
         self.sweep.out.push(Notice { vni: flow.vni, target, frame });
     }
+}
+
+/// The service that the flow's client has called, by its virtual IP or by a host's published port.
+pub(super) fn service<'a>(network: &'a Network, flow: &Flow) -> Option<&'a Arc<Vip>> {
+    network.vip(flow.called()).or_else(|| {
+        let called = SocketAddr::new(flow.called(), flow.ports().1);
+        let entrance = network.exit.as_ref()?.binding(called, flow.protocol)?;
+        network.vip(entrance.to.ip()).filter(|_| entrance.vni == network.vni)
+    })
 }
 
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.

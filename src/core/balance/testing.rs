@@ -113,9 +113,14 @@ struct Flow {
     v6: bool,
     tcp: bool,
     client: u8,
+    /// A virtual IP, or the backend itself.
     vip: u8,
     backend: u8,
     ports: (u16, u16),
+    /// The client's port as the backend sees it.
+    shown: u16,
+    /// The client has used its port again.
+    retired: bool,
     phase: Phase,
     fins: (bool, bool),
     seen: u64,
@@ -136,7 +141,29 @@ impl Flow {
 
     fn reply(&self) -> (u8, u8, (u16, u16)) {
         let to = if self.hairpin() { self.vip } else { self.client };
-        (self.backend, to, (self.ports.1, self.ports.0))
+        (self.backend, to, (self.ports.1, self.shown))
+    }
+
+    fn is_direct(&self) -> bool {
+        self.vip == self.backend
+    }
+
+    fn lingers(&self) -> bool {
+        self.phase == Phase::Closed && self.fins == (true, true)
+    }
+
+    /// Whether the client has sent this packet.
+    fn called(&self, packet: &TestPacket) -> bool {
+        !self.retired && self.is(packet, self.forward())
+    }
+
+    /// Whether two flows could be taken for each other.
+    fn clashes(&self, new: &Flow, now: Now) -> bool {
+        let ways = [new.forward(), new.reply()];
+        let again = self.phase == Phase::Closed && self.forward() == new.forward();
+        let over = self.phase == Phase::Closed && !self.lingers() || again || self.expired(now);
+        let same = !self.retired && ways.contains(&self.forward()) || ways.contains(&self.reply());
+        (self.v6, self.tcp) == (new.v6, new.tcp) && same && !over
     }
 
     fn is(&self, packet: &TestPacket, way: (u8, u8, (u16, u16))) -> bool {
@@ -147,6 +174,7 @@ impl Flow {
     fn expired(&self, now: Now) -> bool {
         let patience = match (self.tcp, self.phase) {
             (true, Phase::Open) => 7440,
+            (true, Phase::Closed) => 120,
             (true, _) => 240,
             (false, _) => 300,
         };
@@ -300,6 +328,9 @@ impl World {
     }
 
     fn fate(&self, flow: &Flow, again: bool) -> Fate {
+        if flow.is_direct() {
+            return Fate::Keep;
+        }
         let standing = self.services[usize::from(flow.vip - 100)][usize::from(flow.backend)];
         let down = !(0..HOSTS).any(|n| self.usable(flow.vip, n));
         let opening = flow.phase == Phase::Opening;
@@ -320,6 +351,9 @@ impl World {
 
     /// Whether the next packet of a kept flow decides again.
     fn is_provisional(&self, flow: &Flow) -> bool {
+        if flow.is_direct() {
+            return false;
+        }
         let standing = self.services[usize::from(flow.vip - 100)][usize::from(flow.backend)];
         let silent = matches!(standing, Some((_, Standing::Silent)));
         let opening = flow.phase == Phase::Opening;
@@ -353,22 +387,19 @@ impl World {
         if packet.ports.0 == 0 || packet.ports.1 == 0 {
             return assert_eq!(verdict, Verdict::Drop(Reason::PortZero));
         }
-        self.flows.retain(|f| {
-            !(f.expired(now) && (f.is(&packet, f.forward()) || f.is(&packet, f.reply())))
-        });
-        let back = |packet: &TestPacket, to| TestPacket { from: packet.to, to, ..*packet };
+        self.flows.retain(|f| !(f.expired(now) && (f.called(&packet) || f.is(&packet, f.reply()))));
         let opens = packet.tcp && packet.flags & 0x17 == 2;
         if let Some(at) = self.flows.iter().position(|f| f.is(&packet, f.reply())) {
             let flow = &mut self.flows[at];
             flow.hear(false, &packet, now);
             assert_eq!(verdict, Verdict::To(home(packet.from)));
-            return assert_eq!(frame, back(&packet, flow.client).write(router, mac(packet.from)));
+            let ports = (flow.ports.1, flow.ports.0);
+            let back = TestPacket { from: packet.to, to: flow.client, ports, ..packet };
+            return assert_eq!(frame, back.write(router, mac(packet.from)));
         }
-        if let Some(at) = self.flows.iter().position(|f| f.is(&packet, f.forward())) {
-            let fate = match opens && self.flows[at].phase == Phase::Closed {
-                true => Fate::Forget,
-                false => self.fate(&self.flows[at], opens),
-            };
+        self.retire(&packet);
+        if let Some(at) = self.flows.iter().position(|f| f.called(&packet)) {
+            let fate = self.fate(&self.flows[at], opens);
             match fate {
                 Fate::Keep => {
                     let provisional = self.is_provisional(&self.flows[at]);
@@ -389,6 +420,52 @@ impl World {
         self.open(&packet, verdict, &frame);
     }
 
+    /// A new connection uses the ports of an ended connection again.
+    fn retire(&mut self, packet: &TestPacket) {
+        let ended = |f: &Flow| f.phase == Phase::Closed && f.called(packet);
+        if packet.tcp && packet.flags & 0x17 == 2 {
+            self.flows.retain(|f| !ended(f) || f.lingers());
+            self.flows.iter_mut().filter(|f| ended(f)).for_each(|f| f.retired = true);
+        }
+    }
+
+    /// A flow that this packet opens.
+    fn opened(&self, packet: &TestPacket, backend: u8) -> Flow {
+        Flow {
+            v6: packet.v6,
+            tcp: packet.tcp,
+            client: packet.from,
+            vip: packet.to,
+            backend,
+            ports: packet.ports,
+            shown: packet.ports.0,
+            retired: false,
+            phase: Phase::Opening,
+            fins: (false, false),
+            seen: self.now.as_secs(),
+            heard: self.now.as_secs(),
+            restored: false,
+        }
+    }
+
+    /// Enters a new flow. The client keeps its port if the backend can tell the flow from others.
+    fn enter(&mut self, mut flow: Flow, packet: &TestPacket, frame: &[u8]) -> Flow {
+        let now = self.now;
+        let clash = |flow: &Flow| self.flows.iter().any(|f| f.clashes(flow, now));
+        let taken = flow.forward() == flow.reply() || clash(&flow);
+        flow.shown = View::parse(frame).expect("it is whole").ports.0;
+        assert_eq!(taken, flow.shown != packet.ports.0);
+        assert!(!clash(&flow));
+        let ways = [flow.forward(), flow.reply()];
+        self.flows.retain(|f| {
+            let same = !f.retired && ways.contains(&f.forward()) || ways.contains(&f.reply());
+            !((f.v6, f.tcp) == (flow.v6, flow.tcp) && same)
+        });
+        flow.hear(true, packet, now);
+        self.flows.push(flow.clone());
+        flow
+    }
+
     /// Checks a packet that belongs to no flow.
     fn open(&mut self, packet: &TestPacket, verdict: Verdict, frame: &[u8]) {
         if packet.tcp && packet.flags & 0x17 != 2 {
@@ -396,30 +473,12 @@ impl World {
             let want = answered.map_or(Verdict::Drop(Reason::NoFlow), |r| Verdict::Reply(Some(r)));
             return assert_eq!(verdict, want);
         }
-        let new = |backend| Flow {
-            v6: packet.v6,
-            tcp: packet.tcp,
-            client: packet.from,
-            vip: packet.to,
-            backend,
-            ports: packet.ports,
-            phase: Phase::Opening,
-            fins: (false, false),
-            seen: self.now.as_secs(),
-            heard: self.now.as_secs(),
-            restored: false,
-        };
         let now = self.now;
-        let same = |a: &Flow, b: &Flow| {
-            let ways = [b.forward(), b.reply()];
-            (a.v6, a.tcp) == (b.v6, b.tcp)
-                && (ways.contains(&a.forward()) || ways.contains(&a.reply()))
-        };
-        let over = |flow: &Flow| flow.phase == Phase::Closed || flow.expired(now);
-        let all: Vec<Flow> = (0..HOSTS).filter(|n| self.usable(packet.to, *n)).map(new).collect();
-        let clashes = |flow: &Flow| {
-            flow.forward() == flow.reply() || self.flows.iter().any(|f| same(f, flow) && !over(f))
-        };
+        let usable = (0..HOSTS).filter(|n| self.usable(packet.to, *n));
+        let all: Vec<Flow> = usable.map(|n| self.opened(packet, n)).collect();
+        // No flow has this port, so only the client's side can clash.
+        let elsewhere = |flow: &Flow| Flow { shown: 9, ..flow.clone() };
+        let clashes = |flow: &&Flow| self.flows.iter().any(|f| f.clashes(&elsewhere(flow), now));
         let good: Vec<&Flow> = all.iter().filter(|flow| !clashes(flow)).collect();
         if good.is_empty() {
             match (all.is_empty(), verdict) {
@@ -433,15 +492,14 @@ impl World {
         }
         let chosen = TestPacket::destination(frame);
         let chosen = good.into_iter().find(|flow| flow.backend == chosen);
-        let mut flow = chosen.expect("a usable backend is chosen").clone();
-        self.flows.retain(|f| !same(f, &flow));
-        flow.hear(true, packet, now);
+        let flow = chosen.expect("a usable backend is chosen").clone();
+        let flow = self.enter(flow, packet, frame);
         self.assert_called(packet, &flow, verdict, frame);
-        self.flows.push(flow);
     }
 
     fn assert_called(&self, packet: &TestPacket, flow: &Flow, verdict: Verdict, frame: &[u8]) {
         assert_eq!(verdict, Verdict::To(home(flow.backend)));
+        let packet = &TestPacket { ports: (flow.shown, flow.ports.1), ..*packet };
         let want = match flow.hairpin() {
             true => TestPacket { from: packet.to, to: packet.from, ..*packet }
                 .write(self.router(), mac(packet.from)),
@@ -454,15 +512,38 @@ impl World {
     /// Sends an endpoint's packet to a container: a reply, or a packet of no flow.
     fn send(&mut self, packet: TestPacket) {
         let (verdict, frame) = self.hand_in(&packet, mac(packet.to));
+        assert_eq!(verdict, Verdict::To(home(packet.to)));
         let now = self.now;
-        self.flows.retain(|f| !(f.expired(now) && f.is(&packet, f.reply())));
-        let mut want = packet.write(mac(packet.from), mac(packet.to));
-        if let Some(at) = self.flows.iter().position(|f| f.is(&packet, f.reply())) {
-            self.flows[at].hear(false, &packet, now);
-            want = TestPacket { from: self.flows[at].vip, ..packet }
-                .write(self.router(), mac(packet.to));
+        let own = |f: &Flow| f.called(&packet) || f.is(&packet, f.reply());
+        self.flows.retain(|f| !(f.expired(now) && own(f)));
+        let mut want = packet;
+        let mut router = mac(packet.from);
+        if let Some(flow) = self.flows.iter_mut().find(|f| f.is(&packet, f.reply())) {
+            flow.hear(false, &packet, now);
+            want = TestPacket { from: flow.vip, ports: (flow.ports.1, flow.ports.0), ..packet };
+            router = if flow.is_direct() { router } else { self.router() };
+        } else if packet.from < LOCAL {
+            want.ports.0 = self.send_directly(&packet, &frame);
         }
-        assert_eq!((verdict, frame), (Verdict::To(home(packet.to)), want));
+        assert_eq!(frame, want.write(router, mac(packet.to)));
+    }
+
+    /// A container of this host calls another container directly. Returns the client's port, as the
+    /// other container sees it.
+    fn send_directly(&mut self, packet: &TestPacket, frame: &[u8]) -> u16 {
+        let now = self.now;
+        self.retire(packet);
+        if let Some(flow) = self.flows.iter_mut().find(|f| f.called(packet)) {
+            flow.hear(true, packet, now);
+            return flow.shown;
+        }
+        let opens = !packet.tcp || packet.flags & 0x17 == 2;
+        let server = self.services.iter().any(|s| s[usize::from(packet.to)].is_some());
+        let flow = self.opened(packet, packet.to);
+        if opens && server && (packet.tcp || self.flows.iter().any(|f| f.clashes(&flow, now))) {
+            return self.enter(flow, packet, frame).shown;
+        }
+        packet.ports.0
     }
 
     /// Lets the switch do all that is due.
@@ -489,6 +570,7 @@ impl World {
         let flows = std::mem::take(&mut self.flows);
         for mut flow in flows.into_iter().filter(|flow| !flow.expired(self.now)) {
             let fate = match reset.contains(&(flow.v6, flow.backend)) {
+                _ if flow.is_direct() => Fate::Keep,
                 true if flow.tcp && flow.phase != Phase::Closed => Fate::Reset,
                 true => Fate::Forget,
                 false => self.fate(&flow, false),
@@ -506,7 +588,9 @@ impl World {
 
     fn reset_backend(&mut self, v6: bool, backend: u8) {
         self.settle(&[]);
-        let live = |f: &&Flow| (f.v6, f.backend) == (v6, backend) && f.phase != Phase::Closed;
+        let live = |f: &&Flow| {
+            (f.v6, f.backend) == (v6, backend) && f.phase != Phase::Closed && !f.is_direct()
+        };
         let live = self.flows.iter().filter(live).count() as u64;
         assert!(self.switch.flows(vni(), &[ip(v6, backend)]) >= live, "expired ones count too");
         self.switch.reset_flows(vni(), &[ip(v6, backend)]);
@@ -518,7 +602,7 @@ impl World {
     /// The daemon ends, and another takes over.
     fn restart(&mut self) {
         let saved = self.switch.save_flows(self.now);
-        self.flows.retain(|flow| !flow.expired(self.now));
+        self.flows.retain(|flow| !flow.expired(self.now) && !flow.retired);
         self.switch = Switch::new(6);
         let restored = self.switch.restore_flows(&saved, Duration::ZERO, self.now);
         assert_eq!(restored, (self.flows.len(), true));

@@ -8,25 +8,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use data_encoding::HEXLOWER;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::owned::OwnedRanges;
+pub use super::signer::{NodeId, Signature};
 use super::voting::{Decision, Record};
-use crate::core::tables::{Backing, Id, Network, Published, Service};
-use crate::wire::mac::Mac;
-
-/// A node's identity: its Ed25519 verifying key (RFC 8032).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct NodeId(pub [u8; 32]);
-
-impl NodeId {
-    /// Returns the id as 64 hexadecimal digits.
-    pub fn id(&self) -> Id {
-        Id(self.0)
-    }
-}
+pub use crate::core::tables::EndpointBody;
+use crate::core::tables::{Id, NetworkBody, ServiceBody};
 
 impl Entry {
     /// Returns whether this entry replaces `other`, an entry with the same key. All nodes decide alike, in
@@ -46,19 +35,6 @@ impl Entry {
     /// Returns a number that differs between entries, even if they have the same key and version.
     pub fn fingerprint(&self) -> u64 {
         self.signature.r.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&HEXLOWER.encode(&self.0))
-    }
-}
-
-/// Prints the first twelve digits.
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&HEXLOWER.encode(&self.0[..6]))
     }
 }
 
@@ -109,6 +85,23 @@ pub enum Key {
     Vips(NodeId, Id, Id),
     /// An endpoint: the node, the network and the endpoint's id.
     Endpoint(NodeId, Id, Id),
+    /// An addition of a later version. Nodes keep extensions of unknown kinds, and pass them on.
+    Extension(Extension),
+}
+
+/// The key of an extension, which is an entry that a later version adds. [`Key`] and [`Body`] are frozen,
+/// because earlier versions cannot decode a message with a new variant or field. A new field of an endpoint
+/// is therefore an extension beside the endpoint's entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Extension {
+    /// The only node that may write the entry. `None` if every member may.
+    pub owner: Option<NodeId>,
+    /// The part of the tables that the entry belongs to. The entry goes with its network.
+    pub realm: Realm,
+    /// The number of the extension's type, which is never used again for another type.
+    pub kind: u16,
+    /// The extension's id, such as the id of its endpoint.
+    pub id: Id,
 }
 
 impl Key {
@@ -122,6 +115,25 @@ impl Key {
             Key::Network(_) | Key::Service(_) => None,
             Key::Node(node) | Key::OwnedRanges(node, _) => Some(*node),
             Key::Vips(node, ..) | Key::Endpoint(node, ..) => Some(*node),
+            Key::Extension(extension) => extension.owner,
+        }
+    }
+
+    /// Names the type of entry in the plural, for people.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Key::Member(_) => "members",
+            Key::Decision(_) => "decisions",
+            Key::Secret(_) => "keys",
+            Key::Token => "token",
+            Key::Pools => "address pools",
+            Key::Node(_) => "nodes",
+            Key::Network(_) => "networks",
+            Key::Service(_) => "services",
+            Key::OwnedRanges(..) => "ranges",
+            Key::Vips(..) => "virtual IPs",
+            Key::Endpoint(..) => "endpoints",
+            Key::Extension(_) => "extensions",
         }
     }
 
@@ -131,6 +143,7 @@ impl Key {
             Key::OwnedRanges(_, Resource::Pool(network, _))
             | Key::Vips(_, network, _)
             | Key::Endpoint(_, network, _) => Realm::Network(*network),
+            Key::Extension(extension) => extension.realm,
             _ => Realm::Cluster,
         }
     }
@@ -159,15 +172,17 @@ pub enum Body {
     /// The body of a [`Key::Node`].
     Node(Node),
     /// The body of a [`Key::Network`].
-    Network(Network),
+    Network(NetworkBody),
     /// The body of a [`Key::Service`].
-    Service(Service),
+    Service(ServiceBody),
     /// The body of [`Key::OwnedRanges`].
     OwnedRanges(OwnedRanges),
     /// The body of [`Key::Vips`].
     Vips(BTreeSet<IpAddr>),
     /// The body of a [`Key::Endpoint`].
     Endpoint(EndpointBody),
+    /// The body of a [`Key::Extension`], as bytes.
+    Extension(Vec<u8>),
 }
 
 /// Lets [`Replica::content`](super::replica::Replica::content) find the content of each kind of body by its type.
@@ -189,13 +204,14 @@ contents!(
     Secret(Secret),
     Pools(Pools),
     Node(Node),
-    Network(Network)
+    Network(NetworkBody)
 );
 contents!(
-    Service(Service),
+    Service(ServiceBody),
     OwnedRanges(OwnedRanges),
     Vips(BTreeSet<IpAddr>),
-    Endpoint(EndpointBody)
+    Endpoint(EndpointBody),
+    Extension(Vec<u8>)
 );
 
 /// The admission of a node. A [`Decision`] removes members.
@@ -255,39 +271,6 @@ pub struct Node {
     pub vote: Option<Box<Record>>,
     /// Members that may become voters, as far as this node is concerned.
     pub vouches: BTreeSet<NodeId>,
-}
-
-/// An endpoint as other nodes need it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EndpointBody {
-    /// The endpoint's name, unique on its network.
-    pub name: String,
-    /// The endpoint's only MAC.
-    pub mac: Mac,
-    /// The endpoint's only addresses.
-    pub addresses: Vec<IpAddr>,
-    /// Further names.
-    pub aliases: Vec<String>,
-    /// The time of creation: RFC 3339, UTC.
-    pub created: String,
-    /// The service that the endpoint belongs to.
-    pub service: Option<Backing>,
-    /// Whether the container has its default route through this endpoint's network. A container has at most
-    /// one such endpoint.
-    pub default_route: bool,
-    /// The container's id in its engine.
-    pub container: Option<String>,
-    /// Published ports.
-    pub published: Vec<Published>,
-}
-
-/// An Ed25519 signature, in the two parts of RFC 8032.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Signature {
-    /// An encoded point.
-    pub r: [u8; 32],
-    /// A number.
-    pub s: [u8; 32],
 }
 
 /// A signed entry.

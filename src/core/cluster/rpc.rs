@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Body, Entry, Key, Node, NodeId, Realm, Resource, Signature, Version};
@@ -129,6 +130,8 @@ pub enum Request {
         /// The id after which events are wanted. If there are none, the receiver waits a little for one.
         after: Option<u64>,
     },
+    /// Asks for the destinations of the receiver's own routes. Version 0.1 does not know this request.
+    Routes,
 }
 
 impl Request {
@@ -148,6 +151,7 @@ impl Request {
             Request::Drain { .. } => "a request to drain an endpoint",
             Request::Detach { .. } => "a request to detach an endpoint",
             Request::Events { .. } => "a request for events",
+            Request::Routes => "a question for routes",
         }
     }
 
@@ -163,7 +167,7 @@ impl Request {
     /// Whether request and response are free of entries. A node that cannot write its state can still send
     /// such requests.
     pub fn is_without_entries(&self) -> bool {
-        matches!(self, Request::Ping | Request::Start(_) | Request::Events { .. })
+        matches!(self, Request::Ping | Request::Start(_) | Request::Events { .. } | Request::Routes)
     }
 }
 
@@ -195,4 +199,6 @@ pub enum Response {
     /// The response to a host that connects with the token, if this node belongs to no cluster yet and waits
     /// too.
     Waiting(NodeId),
+    /// The response to [`Request::Routes`], without default routes.
+    Routes(Vec<IpNet>),
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::entry::{NodeId, Signature};
+use super::signer::{NodeId, Signature};
 
 /// The most members that vote.
 pub const MOST_VOTERS: usize = 7;

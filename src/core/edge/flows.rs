@@ -11,7 +11,8 @@ use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// All flows at a time. The edge has two descriptors for each.
+/// The most flows that containers may have begun, until the edge process says how many it can hold.
+/// Version 0.1 does not say it.
 const MOST: usize = 8192;
 /// How long an ended flow is still translated: last packets may be sent again.
 const AFTERLIFE: Duration = Duration::from_secs(60);
@@ -50,6 +51,24 @@ pub enum Phase {
     Open,
     /// The flow has ended at this time.
     Ended(Now),
+    /// The edge process has ended at this time, and with it the connection. The container does not
+    /// know yet.
+    Lost(Now),
+}
+
+impl Phase {
+    /// When the flow has ended.
+    fn end(&self) -> Option<Now> {
+        match self {
+            Phase::Ended(at) | Phase::Lost(at) => Some(*at),
+            _ => None,
+        }
+    }
+
+    /// Whether the flow has ended.
+    pub fn is_over(&self) -> bool {
+        self.end().is_some()
+    }
 }
 
 /// Connections between containers and the outside by TCP and UDP, since the start.
@@ -71,6 +90,19 @@ pub struct Stats {
     pub open: u64,
 }
 
+/// Who has begun a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Begun {
+    Here,
+    Outside,
+}
+
+impl Flow {
+    fn begun(self) -> Begun {
+        if self.0 < INCOMING { Begun::Here } else { Begun::Outside }
+    }
+}
+
 /// A client's network, protocol and address.
 type Client = (Vni, u8, SocketAddr);
 
@@ -87,14 +119,19 @@ struct Entry {
 pub struct Flows {
     entries: Map<Flow, Entry>,
     by_ends: Map<Ends, Flow>,
-    /// Flows of each container or virtual IP that are not over.
-    live: Map<(Vni, IpAddr), usize>,
-    /// The sum of `live`.
-    live_in_all: usize,
+    /// The most flows that containers may have begun. The edge process bounds those of clients.
+    most: usize,
+    /// Flows of each container or virtual IP that are not over: those that it has begun, and those of
+    /// clients.
+    live: Map<(Vni, IpAddr, Begun), usize>,
+    /// How many of these containers have begun.
+    begun_here: usize,
     /// Flows of each client outside that are not over.
     clients: Map<Client, usize>,
     /// Flows by the time of their end. Some have been removed since.
     ended: VecDeque<(Now, Flow)>,
+    /// Flows in [`Phase::Lost`].
+    lost: usize,
     next: u32,
     stats: Stats,
 }
@@ -105,19 +142,44 @@ impl Flows {
         Flows {
             entries: map::map(seed),
             by_ends: map::map(seed),
+            most: MOST,
             live: map::map(seed),
-            live_in_all: 0,
+            begun_here: 0,
             clients: map::map(seed),
             ended: VecDeque::new(),
+            lost: 0,
             next: 0,
             stats: Stats::default(),
         }
     }
 
-    /// Forgets all flows. Counters of events stay, since they only ever rise.
-    pub fn clear(&mut self, seed: u64) {
-        let stats = Stats { open: 0, ..self.stats };
-        *self = Flows { stats, ..Flows::new(seed) };
+    /// The edge process has ended. Returns the TCP connections that are lost. All other flows are
+    /// forgotten, because their next packet begins a new one.
+    pub fn lose_all(&mut self, now: Now) -> Vec<Flow> {
+        let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
+        let live: Vec<_> = live.map(|(flow, entry)| (*flow, entry.is_connected())).collect();
+        let (lost, others): (Vec<_>, Vec<_>) = live.into_iter().partition(|(_, lost)| *lost);
+        others.into_iter().for_each(|(flow, _)| self.remove(flow));
+        let lost = lost.into_iter().map(|(flow, _)| flow);
+        lost.inspect(|flow| self.finish(*flow, Phase::Lost(now), now)).collect()
+    }
+
+    /// Forgets the flows that are not over. The edge process will report them again.
+    pub fn forget_live(&mut self) {
+        let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
+        let live: Vec<Flow> = live.map(|(flow, _)| *flow).collect();
+        live.into_iter().for_each(|flow| self.remove(flow));
+    }
+
+    /// Whether the edge process has lost a flow, and its container does not know yet.
+    pub fn is_lost(&self, flow: Flow) -> bool {
+        self.lost > 0 && self.get(flow).is_some_and(|(_, phase)| matches!(phase, Phase::Lost(_)))
+    }
+
+    /// Sets how many flows containers may begin.
+    pub fn set_most(&mut self, most: usize) {
+        // Each number must be found free after a few tries.
+        self.most = most.min(INCOMING as usize / 2);
     }
 
     /// Counts of connections.
@@ -151,6 +213,11 @@ impl Flows {
         self.entries.get(&flow).map(|entry| (&entry.ends, &entry.phase))
     }
 
+    /// Both ends of a flow.
+    pub fn ends(&self, flow: Flow) -> Option<Ends> {
+        self.entries.get(&flow).map(|entry| entry.ends)
+    }
+
     /// Notes the number of an echo request.
     pub fn asked(&mut self, flow: Flow, sequence: u16) {
         if let Some(entry) = self.entries.get_mut(&flow) {
@@ -163,11 +230,12 @@ impl Flows {
         self.entries.get(&flow).map_or(0, |entry| entry.sequence)
     }
 
-    /// Numbers a flow that a container begins. `None` if the container has as many flows as the
-    /// table has free places, so that there always is room for another container.
+    /// Numbers a flow that a container begins. `None` if the container has begun as many as there is
+    /// room for, so that there always is room for another container.
     pub fn open(&mut self, ends: Ends, phase: Phase) -> Option<Flow> {
-        let own = self.live.get(&(ends.vni, ends.inside.ip())).copied().unwrap_or(0);
-        if own >= MOST.saturating_sub(self.live_in_all) {
+        let own = (ends.vni, ends.inside.ip(), Begun::Here);
+        let own = self.live.get(&own).copied().unwrap_or(0);
+        if own >= self.most.saturating_sub(self.begun_here) {
             self.refuse(&ends);
             return None;
         }
@@ -182,7 +250,7 @@ impl Flows {
     }
 
     fn free_number(&mut self) -> Flow {
-        // The table is far smaller than the range of numbers.
+        // At most half of the numbers are in use.
         loop {
             self.next = (self.next + 1) % INCOMING;
             if !self.entries.contains_key(&Flow(self.next)) {
@@ -203,10 +271,13 @@ impl Flows {
         self.entries.insert(flow, Entry { ends, phase, sequence: 0 });
         self.by_ends.insert(ends, flow);
         self.stats.open += u64::from(ends.is_connection());
-        *self.live.entry((ends.vni, ends.inside.ip())).or_default() += 1;
-        self.live_in_all += 1;
-        if flow.0 >= INCOMING {
-            *self.clients.entry((ends.vni, ends.protocol, ends.outside)).or_default() += 1;
+        let begun = flow.begun();
+        *self.live.entry((ends.vni, ends.inside.ip(), begun)).or_default() += 1;
+        match begun {
+            Begun::Here => self.begun_here += 1,
+            Begun::Outside => {
+                *self.clients.entry((ends.vni, ends.protocol, ends.outside)).or_default() += 1;
+            }
         }
     }
 
@@ -223,7 +294,7 @@ impl Flows {
     }
 
     /// Notes that a container has taken the flow. Returns whether that is news. With `anew`, the
-    /// edge calls another container, because the first has refused the client.
+    /// client has repeated its SYN, which may have reached another container.
     pub fn placed(&mut self, flow: Flow, anew: bool) -> bool {
         let Some(entry) = self.entries.get_mut(&flow) else { return false };
         match entry.phase {
@@ -252,8 +323,7 @@ impl Flows {
 
     /// Gives the client of a flow another port. The container has a connection with the first one.
     pub fn rename(&mut self, flow: Flow, is_taken: impl Fn(&Ends) -> bool) -> bool {
-        let ends = self.get(flow).map(|(ends, _)| *ends);
-        ends.is_some_and(|ends| self.name(flow, ends, is_taken))
+        self.ends(flow).is_some_and(|ends| self.name(flow, ends, is_taken))
     }
 
     fn name(&mut self, flow: Flow, mut ends: Ends, is_taken: impl Fn(&Ends) -> bool) -> bool {
@@ -271,7 +341,7 @@ impl Flows {
     /// The flows of containers and virtual IPs for which `is_there` returns false.
     pub fn stranded(&self, is_there: impl Fn(Vni, IpAddr) -> bool) -> Vec<Flow> {
         // There are far fewer containers than flows.
-        if self.live.keys().all(|(vni, ip)| is_there(*vni, *ip)) {
+        if self.live.keys().all(|(vni, ip, _)| is_there(*vni, *ip)) {
             return Vec::new();
         }
         let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
@@ -279,22 +349,32 @@ impl Flows {
         gone.map(|(flow, _)| *flow).collect()
     }
 
-    /// Notes that a flow is over.
+    /// Notes that a flow is over. A container's datagrams and pings may begin a new flow at once.
     pub fn end(&mut self, flow: Flow, now: Now) {
-        let Some(entry) = self.entries.get_mut(&flow) else { return };
-        if !matches!(entry.phase, Phase::Ended(_)) {
-            entry.phase = Phase::Ended(now);
-            let ends = entry.ends;
-            self.ended.push_back((now, flow));
-            self.leave(flow, &ends);
+        match self.entries.get(&flow) {
+            Some(entry) if flow.0 < INCOMING && entry.ends.protocol != protocol::TCP => {
+                self.remove(flow);
+            }
+            Some(entry) if is_live(entry) => self.finish(flow, Phase::Ended(now), now),
+            _ => {}
         }
         self.forget_old(now);
+    }
+
+    fn finish(&mut self, flow: Flow, phase: Phase, now: Now) {
+        let Some(entry) = self.entries.get_mut(&flow) else { return };
+        self.lost += usize::from(matches!(phase, Phase::Lost(_)));
+        entry.phase = phase;
+        let ends = entry.ends;
+        self.ended.push_back((now, flow));
+        self.leave(flow, &ends);
     }
 
     /// Forgets a flow at once.
     pub fn remove(&mut self, flow: Flow) {
         let Some(entry) = self.entries.remove(&flow) else { return };
         self.by_ends.remove(&entry.ends);
+        self.lost -= usize::from(matches!(entry.phase, Phase::Lost(_)));
         if is_live(&entry) {
             self.leave(flow, &entry.ends);
         }
@@ -302,20 +382,23 @@ impl Flows {
 
     fn leave(&mut self, flow: Flow, ends: &Ends) {
         self.stats.open -= u64::from(ends.is_connection());
-        count_down(&mut self.live, &(ends.vni, ends.inside.ip()));
-        self.live_in_all -= 1;
-        if flow.0 >= INCOMING {
-            count_down(&mut self.clients, &(ends.vni, ends.protocol, ends.outside));
+        let begun = flow.begun();
+        count_down(&mut self.live, &(ends.vni, ends.inside.ip(), begun));
+        match begun {
+            Begun::Here => self.begun_here -= 1,
+            Begun::Outside => {
+                count_down(&mut self.clients, &(ends.vni, ends.protocol, ends.outside));
+            }
         }
     }
 
     fn forget_old(&mut self, now: Now) {
         while let Some((ended, flow)) = self.ended.front().copied()
-            && (ended + AFTERLIFE <= now || self.ended.len() > MOST)
+            && (ended + AFTERLIFE <= now || self.ended.len() > self.most)
         {
             self.ended.pop_front();
             // The number may have been given to another flow.
-            if self.get(flow).is_some_and(|(_, phase)| *phase == Phase::Ended(ended)) {
+            if self.get(flow).is_some_and(|(_, phase)| phase.end() == Some(ended)) {
                 self.remove(flow);
             }
         }
@@ -332,7 +415,14 @@ fn count_down<K: Eq + Hash>(counts: &mut Map<K, usize>, key: &K) {
 }
 
 fn is_live(entry: &Entry) -> bool {
-    !matches!(entry.phase, Phase::Ended(_))
+    !entry.phase.is_over()
+}
+
+impl Entry {
+    /// Whether the container may have a TCP connection.
+    fn is_connected(&self) -> bool {
+        self.ends.protocol == protocol::TCP && !matches!(self.phase, Phase::Connecting(_))
+    }
 }
 
 #[cfg(test)]
@@ -357,6 +447,21 @@ mod tests {
         let other = (0..=u16::MAX).filter(|port| flows.open(ends(2, *port), Phase::Open).is_some());
         assert_eq!(other.count(), MOST / 4);
         assert!(flows.open(ends(3, 1), Phase::Open).is_some());
+    }
+
+    #[test]
+    fn clients_outside_take_no_room_from_containers() {
+        let mut flows = Flows::new(1);
+        for n in 0..2 * MOST as u32 {
+            let client = SocketAddr::new([192, 0, 2, (n >> 14) as u8].into(), n as u16);
+            let ends = Ends { outside: client, ..ends(1, 53) };
+            assert!(flows.call(Flow(INCOMING + n), ends, |_| false));
+        }
+        let opened =
+            (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
+        assert_eq!(opened.count(), MOST / 2);
+        flows.set_most(4 * MOST);
+        assert!(flows.open(ends(1, 9), Phase::Open).is_some());
     }
 
     #[test]
@@ -427,7 +532,7 @@ mod tests {
         flows.remove(tcp);
         flows.remove(Flow(INCOMING));
         assert_eq!(flows.stats(), Stats { open: 2, ..made });
-        flows.clear(2);
+        flows.lose_all(Now::ZERO);
         assert_eq!(flows.stats(), made);
     }
 

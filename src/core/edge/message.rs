@@ -3,6 +3,10 @@
 //! A message is one or several [`Order`]s (from the daemon) or [`Report`]s (from the edge),
 //! one behind the other. After an upgrade a new daemon talks to the edge of the old one, so
 //! variants are only ever appended, and none is changed.
+//!
+//! A reader cannot read what follows an unknown variant in the same message. A variant that version
+//! 0.1 does not have is therefore alone in its message. The exception is [`Report::Program`], which
+//! follows [`Report::Hello`]: a daemon of 0.1 reads only the first report there.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -80,6 +84,10 @@ pub enum Order {
     },
     /// End all flows, and the process.
     Stop,
+    /// Give everything to a new edge process, and end: see [`super::handover`]. The message has a
+    /// socket to the new process. The edge closes the daemon's connection first. If the new process
+    /// fails, the edge continues.
+    HandOver,
 }
 
 /// A container's side of a flow.
@@ -164,7 +172,7 @@ pub enum Report {
         /// The address of the listener.
         at: SocketAddr,
     },
-    /// A flow that the edge had before this daemon connected.
+    /// A flow that the edge had before this daemon connected, or that a TFTP server begins as its answer to a container.
     Known {
         /// The flow.
         flow: Flow,
@@ -173,6 +181,40 @@ pub enum Report {
     },
     /// All earlier listeners and flows have been reported.
     Complete,
+    /// The edge's program. Version 0.1 does not send this report.
+    Program {
+        /// As `vxmesh --version` prints it.
+        version: String,
+    },
+    /// How many flows the edge can hold. Comes soon after [`Report::Hello`]. Version 0.1 does not
+    /// send this report.
+    Room {
+        /// Flows of all protocols.
+        flows: u32,
+    },
+    /// New flows are refused, because there are too many. Comes once a second at most. Version 0.1
+    /// does not send this report.
+    Full(Full),
+}
+
+/// A limit of the edge that was reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Full {
+    /// The one who has the most flows.
+    pub by: Sharer,
+    /// How many there may be in all.
+    pub most: u32,
+    /// Whether it concerns flows of datagrams. The longest silent ones then end early.
+    pub udp: bool,
+}
+
+/// Someone who must leave room for others' flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Sharer {
+    /// The container with this address.
+    Container(IpAddr),
+    /// The published port with this listener.
+    Listener(u32),
 }
 
 /// How a flow began.

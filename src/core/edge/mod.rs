@@ -9,16 +9,18 @@
 //! | file | what is in it |
 //! | --- | --- |
 //! | [`message`] | messages between the daemon and the edge |
+//! | [`handover`] | messages between an old edge process and a new one |
 //! | [`flows`] | the flows and their ends |
-//! | [`paths`] | the way back for answers |
+//! | [`return_paths`] | the way back for answers |
 //! | [`handshakes`] | whether an answer is for the client who has just called |
 //!
-//! The switch does the translation (`core::switch`).
+//! The switch does the translation (`core::switch::outside`).
 
 pub mod flows;
+pub mod handover;
 pub mod handshakes;
 pub mod message;
-pub mod paths;
+pub mod return_paths;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

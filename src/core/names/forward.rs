@@ -165,7 +165,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         let Some(head) = head_of(&message) else { return Err(Vec::new()) };
         let of_client = self.waiting.get(&client).copied().unwrap_or(0);
         if self.in_flight >= MOST_IN_FLIGHT || of_client >= MOST_OF_ONE {
-            return Err(servfail(&message));
+            return Err(refuse(&message, ResponseCode::ServFail));
         }
         self.in_flight += 1;
         self.waiting.insert(client.clone(), of_client + 1);
@@ -266,9 +266,14 @@ impl<C: Clone + Ord> Default for Forwarder<C> {
 
 impl<C> Question<C> {
     /// The answer for the client if no resolver is left: the first error from a resolver, or
-    /// SERVFAIL.
+    /// SERVFAIL. A name without a dot does not exist then. Many resolvers, such as systemd-resolved, never
+    /// look for one and answer with an error, after which clients would wait or ask again.
     pub fn give_up(&mut self) -> Vec<u8> {
-        self.poor.take().unwrap_or_else(|| servfail(&self.message))
+        let label = usize::from(self.message[HEADER]);
+        if label > 0 && self.message.get(HEADER + 1 + label) == Some(&0) {
+            return refuse(&self.message, ResponseCode::NXDomain);
+        }
+        self.poor.take().unwrap_or_else(|| refuse(&self.message, ResponseCode::ServFail))
     }
 }
 
@@ -291,7 +296,7 @@ fn head_of(message: &[u8]) -> Option<usize> {
     (end <= message.len()).then_some(end)
 }
 
-/// The SERVFAIL answer to a message. Empty if the message is no question.
-fn servfail(message: &[u8]) -> Vec<u8> {
-    Request::read(message).map(|r| r.refuse(ResponseCode::ServFail)).unwrap_or_default()
+/// The answer to a message with only this code. Empty if the message is no question.
+fn refuse(message: &[u8], code: ResponseCode) -> Vec<u8> {
+    Request::read(message).map(|r| r.refuse(code)).unwrap_or_default()
 }

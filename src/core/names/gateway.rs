@@ -36,19 +36,14 @@ pub fn room(view: &View, mtu: u16) -> u16 {
 /// Writes the frame with an answer to the question in `view`. `None` if the message is longer than
 /// a datagram can be.
 pub fn answer(view: &View, message: &[u8]) -> Option<Vec<u8>> {
-    let length = u16::try_from(UDP_HEADER + message.len()).ok()?;
     let (to, from) = view.ports;
-    let mut udp = [0; UDP_HEADER];
-    udp[0..2].copy_from_slice(&from.to_be_bytes());
-    udp[2..4].copy_from_slice(&to.to_be_bytes());
-    udp[4..6].copy_from_slice(&length.to_be_bytes());
     let envelope = Envelope {
         from: (view.dst, view.destination),
         to: (view.src, view.source),
         hop_limit: HOP_LIMIT,
     };
     let mut frame = Vec::new();
-    envelope.write(&mut frame, protocol::UDP, &[&udp, message], 6);
+    envelope.write_datagram(&mut frame, (from, to), message);
     (!frame.is_empty()).then_some(frame)
 }
 

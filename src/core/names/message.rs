@@ -6,7 +6,27 @@ use hickory_proto::op::{
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
-use super::{LARGEST_DATAGRAM, LARGEST_QUESTION, TTL, Transport};
+/// The longest question that is read, in bytes. Real questions are below 512.
+pub const LARGEST_QUESTION: usize = 4096;
+
+/// The longest answer over UDP inside a container, where no path MTU limits it.
+pub const LARGEST_DATAGRAM: u16 = 4096;
+
+/// The TTL of answers about the cluster, in seconds. With Docker's 600, clients would use addresses
+/// of containers that are long gone. Five seconds are still enough to save repeated questions.
+pub const TTL: u32 = 5;
+
+/// The transport of a question and its answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// UDP. The answer has at most this many bytes. A longer answer is truncated (TC), and the
+    /// client asks again over TCP.
+    Datagram(u16),
+    /// UDP from a server without TCP. An answer without all records is not marked as truncated.
+    DatagramOnly(u16),
+    /// TCP. The answer has up to 65535 bytes.
+    Tcp,
+}
 
 /// Most additional records in a question: an OPT record, and perhaps a signature. More could cost
 /// much time, since each record's name may be a long chain of pointers.
@@ -106,43 +126,31 @@ impl Request {
         POINTERS + rest / (name + RECORD + data)
     }
 
-    /// Writes an answer with these records for the name in question.
-    pub(super) fn reply(&self, transport: Transport, data: Vec<RData>) -> Vec<u8> {
-        self.reply_with(transport, data, Vec::new())
-    }
-
-    /// Writes an answer with these records for the name in question. If there is room, adds
-    /// `extras`, which the client will ask for next.
-    pub(super) fn reply_with(
+    /// Writes an answer with these records for the name in question. `whole` says whether these are
+    /// all. Then `extras` are added if there is room: the client will ask for them next.
+    pub(super) fn reply(
         &self,
         transport: Transport,
         data: Vec<RData>,
         extras: Vec<Record>,
+        whole: bool,
     ) -> Vec<u8> {
         let mut reply = self.head(ResponseCode::NoError);
+        // The client then asks again over TCP. Clients without TCP, such as musl before 1.2.4, use the
+        // records that they get.
+        reply.metadata.truncation = !whole && matches!(transport, Transport::Datagram(_));
         if let Some(query) = &self.query {
             let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
             reply.answers = data.into_iter().map(record).collect();
         }
         let bytes = encode(&reply);
-        let limit = self.limit(transport);
         // An upper limit: the full name and an IPv6 address.
         let size = |extra: &Record| extra.name.len() + 1 + RECORD + 16;
-        if bytes.len() > limit {
-            self.truncated()
-        } else if extras.is_empty() || bytes.len() + extras.iter().map(size).sum::<usize>() > limit
-        {
-            bytes
-        } else {
-            reply.additionals = extras;
-            encode(&reply)
+        let length = bytes.len() + extras.iter().map(size).sum::<usize>();
+        if !whole || extras.is_empty() || length > self.limit(transport) {
+            return bytes;
         }
-    }
-
-    /// Writes an answer without records, which tells the client to ask again over TCP.
-    pub(super) fn truncated(&self) -> Vec<u8> {
-        let mut reply = self.head(ResponseCode::NoError);
-        reply.metadata.truncation = true;
+        reply.additionals = extras;
         encode(&reply)
     }
 
@@ -191,7 +199,9 @@ impl Request {
     fn limit(&self, transport: Transport) -> usize {
         let theirs = self.edns.as_ref().map_or(SMALLEST_LIMIT, Edns::max_payload);
         match transport {
-            Transport::Datagram(most) => theirs.max(SMALLEST_LIMIT).min(most).into(),
+            Transport::Datagram(most) | Transport::DatagramOnly(most) => {
+                theirs.max(SMALLEST_LIMIT).min(most).into()
+            }
             Transport::Tcp => u16::MAX.into(),
         }
     }

@@ -14,9 +14,10 @@
 //! | `tasks.` and a service's name or alias | the addresses of the endpoints that take new flows |
 //! | `_port._proto.` and a name of a service that serves there | SRV (RFC 2782) to `service.network`, or to each endpoint for `tasks.` and DNS round robin |
 //! | the reverse name of such an endpoint's or service's address | PTR to `name.network` |
-//! | below a private reverse zone or a subnet of the cluster | NXDOMAIN; never forwarded |
-//! | a single label | NXDOMAIN; never forwarded |
-//! | anything else, from an asker that is on internal networks only, or from a program of the host | REFUSED |
+//! | any of these names below [`DOMAIN`] | the same |
+//! | anything else below [`DOMAIN`], or in a subnet of the cluster; a name that a network of the cluster has or had | NXDOMAIN; never forwarded |
+//! | anything else, from a container that is on internal networks only | NXDOMAIN |
+//! | anything else by a gateway, from an endpoint of an internal network, or from a program of the host | REFUSED |
 //! | anything else | forwarded |
 //!
 //! The work for each question is bounded: a question has a few kilobytes and one name, and an
@@ -25,6 +26,7 @@
 pub mod forward;
 pub mod gateway;
 mod message;
+mod records;
 mod reverse;
 mod service;
 #[cfg(test)]
@@ -34,34 +36,18 @@ mod zone;
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR};
+use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
 use message::Request;
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
+pub use message::{LARGEST_DATAGRAM, LARGEST_QUESTION, TTL, Transport};
+use records::{Found, any, chosen, of_address, to_name};
 use reverse::Reverse;
-use zone::Target;
-pub use zone::{Entry, Service, Task, View, Zone};
+pub use zone::{Entry, Known, Service, Task, View, Zone};
 
-/// The longest question that is read, in bytes. Real questions are below 512.
-pub const LARGEST_QUESTION: usize = 4096;
-
-/// The longest answer over UDP inside a container, where no path MTU limits it.
-pub const LARGEST_DATAGRAM: u16 = 4096;
-
-/// The TTL of answers about the cluster, in seconds. With Docker's 600, clients would use addresses
-/// of containers that are long gone. Five seconds are still enough to save repeated questions.
-pub const TTL: u32 = 5;
-
-/// The transport of a question and its answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
-    /// UDP. The answer has at most this many bytes. A longer answer is truncated (TC), and the
-    /// client asks again over TCP.
-    Datagram(u16),
-    /// TCP. The answer has up to 65535 bytes.
-    Tcp,
-}
+/// The domain of all names of the cluster. Programs that look up a name without a dot only in search
+/// domains find `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so
+/// no other names are there.
+pub const DOMAIN: &str = "vxmesh.internal";
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,44 +73,43 @@ pub fn answer(view: &View, transport: Transport, message: &[u8], seed: u64) -> V
             Found::Addresses(addresses) => {
                 let data = if addresses.iter().any(IpAddr::is_ipv6) { 16 } else { 4 };
                 let room = request.room(transport, data);
-                match chosen(addresses, room, transport, seed) {
-                    Some(addresses) => {
-                        request.reply(transport, addresses.into_iter().map(of_address).collect())
-                    }
-                    None => request.truncated(),
-                }
+                let (addresses, whole) = chosen(addresses, room, seed);
+                let data = addresses.into_iter().map(of_address).collect();
+                request.reply(transport, data, Vec::new(), whole)
             }
             Found::Targets(port, targets) => {
                 service::reply(&request, transport, port, targets, seed)
             }
-            Found::Record(record) => request.reply(transport, vec![record]),
-            Found::NoData => request.reply(transport, Vec::new()),
+            Found::Record(record) => request.reply(transport, vec![record], Vec::new(), true),
+            Found::NoData => request.reply(transport, Vec::new(), Vec::new(), true),
             Found::NoName => request.refuse(ResponseCode::NXDomain),
         });
     }
-    if view.is_internal() {
-        return Verdict::Answer(request.refuse(ResponseCode::Refused));
+    match view.refusal() {
+        Some(code) => Verdict::Answer(request.refuse(code)),
+        None => Verdict::Forward(request.forwarded()),
     }
-    Verdict::Forward(request.forwarded())
-}
-
-/// The cluster's knowledge of a name.
-enum Found<'a> {
-    /// Addresses of one family.
-    Addresses(Vec<IpAddr>),
-    /// The targets that serve a port.
-    Targets(u16, Vec<&'a Target>),
-    Record(RData),
-    /// The name exists, and has no record of this type.
-    NoData,
-    /// The cluster would own the name, but it does not exist.
-    NoName,
 }
 
 /// Looks up a name. `None` if the cluster does not own it.
 fn lookup<'a>(view: &'a View, name: &Name, kind: RecordType) -> Option<Found<'a>> {
-    let key = key(name);
-    if let Some(named) = key.as_ref().and_then(|key| view.find(key)) {
+    match Reverse::read(name) {
+        Some(reverse) if view.keeps(&reverse.net) => return Some(pointer(view, &reverse, kind)),
+        Some(_) => return None,
+        None => {}
+    }
+    let key = key(name)?;
+    let Some(below) = key.strip_suffix(DOMAIN) else { return named(view, &key, kind) };
+    match below.strip_suffix('.') {
+        Some(key) => Some(named(view, key, kind).unwrap_or(Found::NoName)),
+        None if below.is_empty() => Some(Found::NoData),
+        None => named(view, &key, kind),
+    }
+}
+
+/// Looks up a name that is no reverse name.
+fn named<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<Found<'a>> {
+    if let Some(named) = view.find(key) {
         let of = |v4: bool| {
             let family: Vec<IpAddr> =
                 named.addresses.iter().copied().filter(|ip| ip.is_ipv4() == v4).collect();
@@ -137,14 +122,7 @@ fn lookup<'a>(view: &'a View, name: &Name, kind: RecordType) -> Option<Found<'a>
             _ => Found::NoData,
         });
     }
-    if let Some(found) = key.and_then(|key| service::lookup(view, &key, kind)) {
-        return Some(found);
-    }
-    match Reverse::read(name) {
-        Some(reverse) if view.keeps(&reverse.net) => Some(pointer(view, &reverse, kind)),
-        _ if name.iter().count() == 1 => Some(Found::NoName),
-        _ => None,
-    }
+    service::lookup(view, key, kind).or_else(|| view.is_known(key).then_some(Found::NoName))
 }
 
 /// Looks up a reverse name in the cluster's subnets.
@@ -161,17 +139,6 @@ fn pointer(view: &View, reverse: &Reverse, kind: RecordType) -> Found<'static> {
         (Some(_), RecordType::ANY) => any(),
         (Some(_), _) => Found::NoData,
     }
-}
-
-/// `None` if two dots follow each other, which DNS does not allow.
-fn to_name(name: &str) -> Option<Name> {
-    Name::from_labels(name.split('.').map(str::as_bytes)).ok()
-}
-
-/// Answers an ANY question with a single HINFO record instead of all records (RFC 8482, section
-/// 4.2).
-fn any() -> Found<'static> {
-    Found::Record(RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new())))
 }
 
 /// The name in lower case, as the tables have it. `None` if the name has a byte that the cluster's
@@ -191,28 +158,4 @@ fn key(name: &Name) -> Option<String> {
         }
     }
     Some(key)
-}
-
-/// Returns as many elements as there is room for, in random order. Over UDP, `None` if not all fit:
-/// a client would use a partial answer instead of asking again over TCP.
-fn chosen<T>(mut all: Vec<T>, room: usize, transport: Transport, seed: u64) -> Option<Vec<T>> {
-    if all.len() > room && transport != Transport::Tcp {
-        return None;
-    }
-    let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let count = all.len();
-    let taken = count.min(room);
-    for i in 0..taken {
-        let other = i + ((u64::from(random.next_u32()) * (count - i) as u64) >> 32) as usize;
-        all.swap(i, other);
-    }
-    all.truncate(taken);
-    Some(all)
-}
-
-fn of_address(ip: IpAddr) -> RData {
-    match ip {
-        IpAddr::V4(ip) => RData::A(A(ip)),
-        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
-    }
 }

@@ -76,44 +76,6 @@ fn nibble(label: &[u8]) -> Option<u8> {
     }
 }
 
-/// Whether addresses are private, so that questions about them must not be forwarded (RFC 6303, RFC
-/// 7793).
-pub(super) fn is_private(net: &IpNet) -> bool {
-    match net {
-        IpNet::V4(net) => PRIVATE_V4.iter().any(|private| private.contains(net)),
-        IpNet::V6(net) => PRIVATE_V6.iter().any(|private| private.contains(net)),
-    }
-}
-
-const fn v4(a: u8, b: u8, c: u8, len: u8) -> Ipv4Net {
-    Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), len)
-}
-
-const fn v6(a: u16, b: u16, h: u16, len: u8) -> Ipv6Net {
-    Ipv6Net::new_assert(Ipv6Addr::new(a, b, 0, 0, 0, 0, 0, h), len)
-}
-
-const PRIVATE_V4: [Ipv4Net; 10] = [
-    v4(0, 0, 0, 8),
-    v4(10, 0, 0, 8),
-    v4(100, 64, 0, 10),
-    v4(127, 0, 0, 8),
-    v4(169, 254, 0, 16),
-    v4(172, 16, 0, 12),
-    v4(192, 0, 2, 24),
-    v4(192, 168, 0, 16),
-    v4(198, 51, 100, 24),
-    v4(203, 0, 113, 24),
-];
-
-const PRIVATE_V6: [Ipv6Net; 5] = [
-    v6(0, 0, 0, 128),
-    v6(0, 0, 1, 128),
-    v6(0x2001, 0xdb8, 0, 32),
-    v6(0xfc00, 0, 0, 7),
-    v6(0xfe80, 0, 0, 10),
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,17 +115,6 @@ mod tests {
             ("00.d.f.ip6.arpa", "fd00::/8"),
         ] {
             assert_eq!(read(name), Some((net.to_owned(), true)), "{name}");
-        }
-    }
-
-    #[test]
-    fn private_is_what_means_nothing_outside() {
-        let private = |net: &str| is_private(&net.parse().unwrap());
-        for net in ["10.0.0.0/8", "10.1.2.3/32", "172.31.0.0/16", "192.168.1.0/24", "fd00::/8"] {
-            assert!(private(net), "{net}");
-        }
-        for net in ["0.0.0.0/0", "172.0.0.0/8", "172.32.0.0/16", "8.8.8.8/32", "2600::/16"] {
-            assert!(!private(net), "{net}");
         }
     }
 }

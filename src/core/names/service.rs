@@ -3,9 +3,9 @@
 use hickory_proto::rr::rdata::SRV;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use super::message::Request;
+use super::message::{Request, TTL, Transport};
+use super::records::{Found, any, chosen, of_address, to_name};
 use super::zone::{Named, Offer, Target, View};
-use super::{Found, TTL, Transport, any, chosen, of_address, to_name};
 
 /// Bytes before the target in an SRV record: priority, weight and port.
 const NUMBERS: usize = 6;
@@ -21,10 +21,7 @@ pub(super) fn lookup<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<
     if labels.is_empty() {
         return None;
     }
-    let Some(named) = view.find(rest) else {
-        // Single labels are never forwarded, and neither are names like `_80._tcp.name`.
-        return (!rest.contains('.')).then_some(Found::NoName);
-    };
+    let Some(named) = view.find(rest) else { return view.is_known(rest).then_some(Found::NoName) };
     Some(match labels[..] {
         [port, protocol] => at_port(named, port, protocol, kind),
         // `_tcp.name` exists, because names exist below it.
@@ -65,12 +62,12 @@ pub(super) fn reply(
     let targets: Vec<_> = targets.into_iter().filter_map(named).collect();
     let size = |(name, ..): &(Name, _, _)| NUMBERS + name.len() + 1;
     let room = request.room(transport, targets.iter().map(size).max().unwrap_or(NUMBERS));
-    let Some(targets) = chosen(targets, room, transport, seed) else { return request.truncated() };
+    let (targets, whole) = chosen(targets, room, seed);
     let (mut records, mut extras) = (Vec::new(), Vec::new());
     for (name, weight, addresses) in targets {
         let of_name = |ip| Record::from_rdata(name.clone(), TTL, of_address(ip));
         extras.extend(addresses.into_iter().map(of_name));
         records.push(RData::SRV(SRV::new(0, weight, port, name)));
     }
-    request.reply_with(transport, records, extras)
+    request.reply(transport, records, extras, whole)
 }

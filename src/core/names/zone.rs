@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use hickory_proto::op::ResponseCode;
 use ipnet::IpNet;
 
-use super::reverse;
 use crate::wire::protocol::Protocol;
 
 /// An endpoint with its names and addresses.
@@ -58,6 +58,10 @@ pub struct Zone {
     /// `name.network` by address.
     pointers: BTreeMap<IpAddr, String>,
 }
+
+/// The names that each network of the cluster has or had, after the network's name. All are in lower
+/// case.
+pub type Known = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
 
 /// The addresses and ports of a name.
 #[derive(Debug, Default)]
@@ -142,11 +146,11 @@ impl Zone {
     fn find(&self, name: &str) -> Option<&Named> {
         self.names.get(name)
     }
+}
 
-    /// The part of a name before `.network`.
-    fn inside<'a>(&self, name: &'a str) -> Option<&'a str> {
-        name.strip_suffix(self.name.as_str())?.strip_suffix('.')
-    }
+/// The part of a name before `.network`.
+fn inside<'a>(name: &'a str, network: &str) -> Option<&'a str> {
+    name.strip_suffix(network)?.strip_suffix('.')
 }
 
 /// The names that a sandbox may see. Contains the zones of all its networks.
@@ -154,8 +158,24 @@ impl Zone {
 pub struct View {
     zones: Vec<Arc<Zone>>,
     subnets: Arc<[IpNet]>,
-    /// Whether the view is for programs of this host.
-    of_host: bool,
+    known: Known,
+    place: Place,
+    /// Tried first behind names without a dot.
+    domain: Option<String>,
+}
+
+/// Where the asker is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Place {
+    /// In a container, which has no other resolver.
+    #[default]
+    Container,
+    /// In a container whose engine has a resolver, too.
+    Engine,
+    /// Behind a gateway. A virtual machine may have more resolvers, on its other networks.
+    Machine,
+    /// On this host.
+    Host,
 }
 
 impl View {
@@ -163,21 +183,49 @@ impl View {
     /// cluster. Questions about their addresses are never forwarded.
     pub fn new(mut zones: Vec<Arc<Zone>>, subnets: Arc<[IpNet]>) -> View {
         zones.sort_by(|a, b| a.name.cmp(&b.name));
-        View { zones, subnets, of_host: false }
+        View { zones, subnets, known: Known::default(), place: Place::Container, domain: None }
     }
 
-    /// Changes the view to that of a program on this host, which asks the gateway of network `own`.
+    /// Adds the names that are never asked outside, where somebody else may have them.
+    pub fn knowing(self, known: Known) -> View {
+        View { known, ..self }
+    }
+
+    /// The view of a container that finds `name.domain` as `name`.
+    pub fn in_domain(self, domain: Option<&str>) -> View {
+        View { domain: domain.map(str::to_ascii_lowercase), ..self }
+    }
+
+    /// The view of a container whose engine has a resolver. After REFUSED, the caller asks that one.
+    pub fn of_engine(self) -> View {
+        View { place: Place::Engine, ..self }
+    }
+
+    /// The view of a virtual machine, which asks its network's gateway.
+    pub fn of_machine(self) -> View {
+        View { place: Place::Machine, ..self }
+    }
+
+    /// Changes the view for a program on this host. It asks the gateway of network `own`.
     /// If several networks have a name, `own` comes first.
     pub fn of_host(mut self, own: &Arc<Zone>) -> View {
         self.zones.sort_by_key(|zone| !Arc::ptr_eq(zone, own));
-        self.of_host = true;
+        self.place = Place::Host;
         self
     }
 
-    /// Whether no question is forwarded. Questions from programs of the host are not, because the
-    /// program may be the host's own resolver, and would get its question back.
-    pub(super) fn is_internal(&self) -> bool {
-        self.of_host || self.zones.iter().all(|zone| zone.internal)
+    /// The answer to questions about names outside, if they are not forwarded. Questions from programs
+    /// of the host are not, because the program may be the host's own resolver, and would get its
+    /// question back.
+    pub(super) fn refusal(&self) -> Option<ResponseCode> {
+        let internal = self.zones.iter().all(|zone| zone.internal);
+        match self.place {
+            // After REFUSED, musl would wait five seconds for another resolver.
+            Place::Container if internal => Some(ResponseCode::NXDomain),
+            Place::Machine if internal => Some(ResponseCode::Refused),
+            Place::Engine | Place::Host => Some(ResponseCode::Refused),
+            _ => None,
+        }
     }
 
     /// Finds `name` or `name.network`. If several networks have the name, only the first one's
@@ -185,7 +233,27 @@ impl View {
     /// may belong to different things.
     pub(super) fn find(&self, name: &str) -> Option<&Named> {
         let plain = self.zones.iter().find_map(|zone| zone.find(name));
-        plain.or_else(|| self.zones.iter().find_map(|zone| zone.find(zone.inside(name)?)))
+        if plain.is_none_or(|named| !named.exclusive)
+            && let Some(domain) = self.domain.as_ref().filter(|_| !name.contains('.'))
+        {
+            let full = format!("{name}.{domain}");
+            if let Some(near) = self.zones.iter().find_map(|zone| zone.find(&full)) {
+                return Some(near);
+            }
+        }
+        plain.or_else(|| self.zones.iter().find_map(|zone| zone.find(inside(name, &zone.name)?)))
+    }
+
+    /// Whether a network of the cluster has or had `name`, also as `tasks.name` or `name.network`.
+    pub(super) fn is_known(&self, name: &str) -> bool {
+        let name = name.strip_prefix("tasks.").unwrap_or(name);
+        // An alias such as `www.example.com` stands for a name outside, which others still need. An
+        // engine may have a name on another of the container's networks.
+        let alone = !name.contains('.') && self.place != Place::Engine;
+        self.known.iter().any(|(network, names)| {
+            let inside = inside(name, network).is_some_and(|name| names.contains(name));
+            inside || alone && names.contains(name)
+        })
     }
 
     /// The `name.network` of an address.
@@ -193,11 +261,9 @@ impl View {
         self.zones.iter().find_map(|zone| zone.pointers.get(&ip)).map(String::as_str)
     }
 
-    /// Whether reverse questions about these addresses are never forwarded. Programs of the host
-    /// may ask about private addresses outside the cluster.
+    /// Whether reverse questions about these addresses are never forwarded.
     pub(super) fn keeps(&self, net: &IpNet) -> bool {
-        !self.of_host && reverse::is_private(net)
-            || self.subnets.iter().any(|subnet| subnet.contains(net))
+        self.subnets.iter().any(|subnet| subnet.contains(net))
     }
 }
 

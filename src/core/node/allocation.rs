@@ -12,7 +12,7 @@ use crate::core::Now;
 use crate::core::cluster::allocate::Found;
 use crate::core::cluster::entry::Resource;
 use crate::core::cluster::owned::Range;
-use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal};
+use crate::core::tables::{Allocator, Endpoint, Id, Network, NewNetwork, Refusal};
 use crate::wire::vxlan::Vni;
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
@@ -81,15 +81,21 @@ impl Host {
             }
             None => found(Resource::Vni, vnis.vni())?,
         };
-        for net in &new.subnets {
-            let resource = if net.addr().is_ipv4() { Resource::Ipv4 } else { Resource::Ipv6 };
-            let known = self.machine.view(now, resource);
-            found(resource, known.exactly((*net).into(), &format!("subnet {net}")))?;
-        }
+        self.claim_subnets(now, &new.subnets)?;
         if new.subnets.is_empty() {
             new.subnets = vec![self.find_subnet(now, routes)?];
         }
         Ok((new, vni))
+    }
+
+    /// Fails if this host does not own the subnets, or if a network has one already.
+    pub(super) fn claim_subnets(&self, now: Now, subnets: &[IpNet]) -> Choice<()> {
+        for net in subnets {
+            let resource = if net.addr().is_ipv4() { Resource::Ipv4 } else { Resource::Ipv6 };
+            let known = self.machine.view(now, resource);
+            found(resource, known.exactly((*net).into(), &format!("subnet {net}")))?;
+        }
+        Ok(())
     }
 
     /// Chooses the addresses of a new endpoint: those asked for, and the lowest free one for each other family.
@@ -115,6 +121,29 @@ impl Host {
             }
         }
         Ok(ips)
+    }
+
+    /// Makes sure that no host gives away the addresses that an endpoint shares with others. The first endpoint
+    /// that may use an address brings it to this host, and all hosts then leave the address out.
+    pub(super) fn claim_shared_addresses(
+        &self,
+        now: Now,
+        network: &Network,
+        endpoint: &Endpoint,
+    ) -> Choice<()> {
+        if network.allocator == Allocator::Engine {
+            return Ok(());
+        }
+        let others = || self.tables.endpoints_of(&network.id).filter(|e| e.id != endpoint.id);
+        for ip in endpoint.shared_addresses(network) {
+            if others().any(|e| e.allowed.iter().any(|prefix| prefix.contains(&ip))) {
+                continue;
+            }
+            if let Some(index) = network.pools.iter().position(|p| p.net.contains(&ip)) {
+                self.choose_exactly(now, network, index, ip)?;
+            }
+        }
+        Ok(())
     }
 
     /// This host's virtual IPs for a service on a network: those given before, and a new one for
@@ -169,10 +198,23 @@ impl Host {
         index: usize,
         ip: IpAddr,
     ) -> Choice<IpAddr> {
+        self.check_not_away(now, network, ip)?;
         let resource = resource_of(network, index);
         let known = self.machine.view(now, resource);
         let exact = known.exactly(IpNet::from(ip).into(), &format!("address {ip}"));
         found(resource, exact).map(|_| ip)
+    }
+
+    /// Refuses the address of an endpoint whose host does not answer, because the container may still run.
+    fn check_not_away(&self, now: Now, network: &Network, ip: IpAddr) -> Result<(), Refusal> {
+        let mut away = self.away_endpoints(now).filter(|(_, e)| e.network == network.id);
+        let Some((host, endpoint)) = away.find(|(_, e)| e.addresses.contains(&ip)) else {
+            return Ok(());
+        };
+        Err(Refusal::Conflict(format!(
+            "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another, or remove the host with `vxmesh node rm {host}` if it is lost for good",
+            endpoint.name
+        )))
     }
 }
 

@@ -5,20 +5,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::core::guest::GuestAddress;
-use crate::core::tables::Endpoint;
+use crate::core::tables::{Endpoint, Origin, Sandbox};
 use crate::wire::mac::Mac;
-
-/// Where a container's interface goes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Sandbox {
-    /// A network namespace: a name under /run/netns, or an absolute path.
-    Netns(String),
-    /// The network namespace of a process.
-    Pid(u32),
-    /// A TAP with this name in the host's namespace, for a VM.
-    Tap(String),
-}
 
 /// Identifies a network namespace while it exists: the inode of the kernel's nsfs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -84,4 +72,7 @@ pub struct Attachment {
     /// there, configures it, and answers DNS.
     #[serde(default)]
     pub engine: bool,
+    /// What the engine's plug-in notes. Version 0.1 ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }

@@ -12,9 +12,11 @@ impl Host {
         self.leads_out(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
     }
 
-    /// The endpoint that gets the default route when `gone` is detached: the oldest.
+    /// The endpoint that gets the default route when `gone` is detached: the oldest. An engine that configures
+    /// interfaces chooses by itself, and fails if it finds a route that it has not made.
     pub(super) fn heir_of_default_route(&self, gone: &Endpoint) -> Option<Endpoint> {
-        if !self.tables.get_endpoint(&gone.id)?.default_route {
+        let of_engine = self.attachments.get(&gone.id).is_some_and(|a| a.engine);
+        if of_engine || !self.tables.get_endpoint(&gone.id)?.default_route {
             return None;
         }
         let siblings = self.siblings(&gone.id);

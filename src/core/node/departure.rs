@@ -38,7 +38,7 @@ impl Departure {
             Err(why) => (None, why),
         };
         // A removed host has nothing left that others could take over.
-        let removed = host.machine.removed_by().is_some();
+        let removed = host.machine.removed_by().or(host.machine.disowned_by()).is_some();
         Ok(Departure { request, to_ask, asked: None, removed, why })
     }
 

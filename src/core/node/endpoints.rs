@@ -5,10 +5,9 @@
 
 use std::time::SystemTime;
 
-use super::{Attachment, Choice, Host};
+use super::{Attachment, Choice, Host, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, EndpointBody, Key, NodeId};
-use crate::core::tables::{Backing, Endpoint, Id, NewEndpoint, Refusal};
+use crate::core::tables::{Backing, Endpoint, EndpointBody, Id, NewEndpoint, Published, Refusal};
 
 /// The default weight of an endpoint in its service.
 const WEIGHT: u16 = 1;
@@ -26,14 +25,75 @@ impl Host {
     ) -> Choice<Endpoint> {
         self.check_free_interface(id, attachment)?;
         let network = self.tables.network(&network.to_string())?.clone();
+        if !new.allowed.is_empty() {
+            self.machine.check_additions("--allow-address").map_err(Refusal::Conflict)?;
+        }
+        self.check_many_ports(&new.published)?;
+        self.check_shared_ports(&new.published)?;
+        self.replace_strays(now, &network.id, new);
         let ips = self.choose_addresses(now, &network, &new.ips)?;
         let new = NewEndpoint { ips, ..new.clone() };
         let endpoint = self.tables.add_endpoint(&network.id, new, *id, created)?;
+        if let Err(missing) = self.claim_shared_addresses(now, &network, &endpoint) {
+            self.tables.remove_endpoint(id);
+            return Err(missing);
+        }
         // Nobody else may get the addresses meanwhile.
-        let ips = endpoint.addresses.iter();
+        let shared = endpoint.shared_addresses(&network);
+        let ips = endpoint.addresses.iter().chain(&shared);
         ips.for_each(|ip| self.machine.reserve(network.id, *ip, Now::MAX));
         self.attachments.insert(*id, attachment.clone());
         Ok(endpoint)
+    }
+
+    /// Gives an engine's endpoint the default route of its container, and further ports of this host.
+    pub fn open_gateway(
+        &mut self,
+        now: Now,
+        id: &Id,
+        mut ports: Vec<Published>,
+    ) -> Result<(), Refusal> {
+        let Some(old) = self.own_endpoint(id) else { return Ok(()) };
+        let here = self.tables.ports_here();
+        if let Some((port, holder)) = ports.iter().find_map(|p| Some((p, here.holder(p)?))) {
+            let why = format!("port {port} is published by {holder} already: choose another");
+            return Err(Refusal::Conflict(why));
+        }
+        self.tables.settle_ports_here(&mut ports)?;
+        self.check_many_ports(&ports)?;
+        self.check_shared_ports(&ports)?;
+        if !old.default_route || !ports.is_empty() {
+            let published = [old.published.clone(), ports].concat();
+            self.publish_endpoint(now, &Endpoint { default_route: true, published, ..old });
+        }
+        Ok(())
+    }
+
+    /// Takes the default route and all ports from an engine's endpoint.
+    pub fn close_gateway(&mut self, now: Now, id: &Id) {
+        if let Some(old) = self.own_endpoint(id) {
+            let closed = Endpoint { default_route: false, published: Vec::new(), ..old };
+            self.publish_endpoint(now, &closed);
+        }
+    }
+
+    /// Whether an endpoint's container has published ports, on any of its networks.
+    pub fn container_publishes(&self, id: &Id) -> bool {
+        let Some(own) = self.attachments.get(id) else { return false };
+        let same = self.attachments.iter().filter(|(_, other)| other.sandbox == own.sandbox);
+        same.filter_map(|(id, _)| self.tables.get_endpoint(id)).any(|e| !e.published.is_empty())
+    }
+
+    fn own_endpoint(&self, id: &Id) -> Option<Endpoint> {
+        self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
+    }
+
+    /// Earlier versions lead a port of several containers to the oldest one, on all hosts.
+    fn check_shared_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
+        let Some(port) = self.tables.published_elsewhere(ports) else { return Ok(()) };
+        let number = port.published.unwrap_or_default();
+        let what = format!("port {number}/{} on several hosts", port.protocol);
+        self.machine.check_additions(&what).map_err(Refusal::Conflict)
     }
 
     fn check_free_interface(&self, id: &Id, new: &Attachment) -> Result<(), Refusal> {
@@ -71,35 +131,19 @@ impl Host {
 
     /// Tells the cluster of an endpoint of this host, or of its changes.
     pub fn publish_endpoint(&mut self, now: Now, endpoint: &Endpoint) {
-        let body = EndpointBody {
-            name: endpoint.name.clone(),
-            mac: endpoint.mac,
-            addresses: endpoint.addresses.clone(),
-            aliases: endpoint.aliases.clone(),
-            created: endpoint.created.clone(),
-            service: endpoint.service.clone(),
-            default_route: endpoint.default_route,
-            container: endpoint.container.clone(),
-            published: endpoint.published.clone(),
-        };
-        self.write_endpoint(now, &endpoint.network, &endpoint.id, Some(body));
+        let Endpoint { network, id, .. } = *endpoint;
+        records::write_endpoint(&mut self.machine, now, network, id, Some(endpoint));
         self.release_addresses(endpoint);
     }
 
-    /// Writes an endpoint of this host. `None` deletes the endpoint.
-    pub(super) fn write_endpoint(
-        &mut self,
-        now: Now,
-        network: &Id,
-        id: &Id,
-        body: Option<EndpointBody>,
-    ) {
-        let key = Key::Endpoint(self.machine.me(), *network, *id);
-        self.machine.write(now, key, body.map(Body::Endpoint));
-    }
-
     fn release_addresses(&mut self, endpoint: &Endpoint) {
-        endpoint.addresses.iter().for_each(|ip| self.machine.release(endpoint.network, *ip));
+        let network = self.tables.network_of(endpoint);
+        let shared = network.map(|n| endpoint.shared_addresses(n)).unwrap_or_default();
+        endpoint
+            .addresses
+            .iter()
+            .chain(&shared)
+            .for_each(|ip| self.machine.release(endpoint.network, *ip));
     }
 
     /// Removes an endpoint whose interface is gone. Returns the endpoint that has the container's default route
@@ -109,21 +153,39 @@ impl Host {
         if let Some(heir) = &heir {
             self.publish_endpoint(now, &Endpoint { default_route: true, ..heir.clone() });
         }
-        self.write_endpoint(now, &endpoint.network, &endpoint.id, None);
+        records::write_endpoint(&mut self.machine, now, endpoint.network, endpoint.id, None);
         self.release_addresses(endpoint);
         self.forget_attachment(&endpoint.id);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         heir
     }
 
-    /// Removes an endpoint of this host from the cluster's tables if this host has no record of
-    /// it. After a restore from a backup, this host gets its later entries back from the others.
+    /// Endpoints of this host in the cluster's tables without a record of their interface, each after its network.
+    /// After a restore from a backup, this host gets its later entries back from the others.
+    pub fn strays(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
+        let me = self.machine.me();
+        let own = self.machine.endpoints().filter(move |(node, ..)| *node == me);
+        let strays = own.filter(|(_, _, id, _)| !self.attachments.contains_key(id));
+        strays.map(|(_, network, id, body)| (network, id, body))
+    }
+
+    /// Removes a stray from the cluster's tables.
     pub fn withdraw_stray(&mut self, now: Now, id: &Id) {
-        let machine = &self.machine;
-        let wanted = |(node, _, own, _): &(NodeId, _, Id, _)| *node == machine.me() && own == id;
-        let network = machine.endpoints().find(wanted).map(|(_, network, ..)| network);
+        let network = self.strays().find(|(_, stray, _)| stray == id).map(|(network, ..)| network);
         if let Some(network) = network {
-            self.write_endpoint(now, &network, id, None);
+            records::write_endpoint(&mut self.machine, now, network, *id, None);
+        }
+    }
+
+    /// Removes the strays that have the name or an address of a new endpoint: their container is attached again.
+    fn replace_strays(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
+        let name = new.name.clone().unwrap_or_else(|| new.proposed_name());
+        let is_same = |body: &EndpointBody| {
+            body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip))
+        };
+        let same = self.strays().filter(|(of, _, body)| of == network && is_same(body));
+        for id in same.map(|(_, id, _)| id).collect::<Vec<Id>>() {
+            records::write_endpoint(&mut self.machine, now, *network, id, None);
         }
     }
 

@@ -1,11 +1,12 @@
 //! The tables follow the entries of the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::iter;
 
-use super::{Before, Changes, Host};
+use super::{Before, Changes, Host, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, EndpointBody, Key, NodeId};
-use crate::core::tables::{Endpoint, Holder, Id};
+use crate::core::cluster::entry::{Body, Key, NodeId};
+use crate::core::tables::{Endpoint, Holder, Id, Refusal};
 
 impl Host {
     /// Updates the tables after a change. Returns all records that have changed since the last call.
@@ -27,7 +28,7 @@ impl Host {
     fn apply(&mut self, now: Now, changed: &BTreeSet<Key>) {
         let mut touched = false;
         for key in changed {
-            match key {
+            match &records::subject(*key) {
                 Key::Network(id) => touched |= self.apply_network(now, *id),
                 Key::Endpoint(node, network, id) => {
                     touched |= self.apply_endpoint(now, *node, *network, *id);
@@ -63,59 +64,33 @@ impl Host {
         self.apply(now, &keys);
     }
 
-    /// Removes endpoints of this host that lack their entry, or the record of their interface. Call
-    /// this after a start.
-    pub fn release_incomplete(&mut self, now: Now) {
-        let machine = &self.machine;
-        let own = machine.endpoints().filter(|(node, ..)| *node == machine.me());
-        let own: BTreeMap<Id, Id> = own.map(|(_, network, id, _)| (id, network)).collect();
-        for (id, network) in &own {
-            if !self.attachments.contains_key(id) {
-                self.write_endpoint(now, network, id, None);
-            }
-        }
-        let attached: Vec<Id> = self.attachments.keys().cloned().collect();
-        for id in attached.iter().filter(|id| !own.contains_key(id)) {
-            self.forget_attachment(id);
-        }
-    }
-
     fn apply_network(&mut self, now: Now, id: Id) -> bool {
-        let known = self.tables.get_network(&id).is_some();
-        match self.machine.replica().get(&Key::Network(id)) {
-            Some(Body::Network(network)) => {
-                let network = network.clone();
-                self.tables.put_network(network);
-                // The entries of the network's endpoints may have come first.
-                let of_network: Vec<(NodeId, Id)> = self
-                    .machine
-                    .endpoints()
-                    .filter(|(_, n, ..)| *n == id)
-                    .map(|(node, _, endpoint, _)| (node, endpoint))
-                    .collect();
-                for (node, endpoint) in of_network {
-                    self.apply_endpoint(now, node, id, endpoint);
-                }
-                true
+        let Some(network) = records::network(&self.machine, id) else {
+            let known = self.tables.get_network(&id).is_some();
+            if known {
+                self.tables.remove_network(&id);
             }
-            _ => {
-                if known {
-                    self.tables.remove_network(&id);
-                }
-                known
-            }
+            return known;
+        };
+        self.tables.put_network(network);
+        // The entries of the network's endpoints may have come first.
+        let of_network = self.machine.endpoints().filter(|(_, n, ..)| *n == id);
+        let of_network: Vec<(NodeId, Id)> = of_network.map(|(node, _, id, _)| (node, id)).collect();
+        for (node, endpoint) in of_network {
+            self.apply_endpoint(now, node, id, endpoint);
         }
+        true
     }
 
     fn apply_service(&mut self, id: Id) -> bool {
-        match self.machine.replica().get(&Key::Service(id)) {
-            Some(Body::Service(service)) => {
-                let service = service.clone();
-                self.tables.put_service(service);
-                true
-            }
-            _ => self.tables.remove_service(&id),
+        let Some(service) = records::service(&self.machine, id) else {
+            return self.tables.remove_service(&id);
+        };
+        for network in &service.networks {
+            self.tables.note_names(network, iter::once(&service.name).chain(&service.aliases));
         }
+        self.tables.put_service(service);
+        true
     }
 
     /// Several nodes may have given virtual IPs to one service.
@@ -128,16 +103,31 @@ impl Host {
 
     fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) -> bool {
         let machine = &self.machine;
-        if node == machine.me() {
-            return self.apply_own_endpoint(network, id);
-        }
+        let key = Key::Endpoint(node, network, id);
+        // Nodes that do not answer count, too.
+        let noted = match machine.replica().get(&key) {
+            Some(Body::Endpoint(body)) => {
+                self.tables.note_names(&network, iter::once(&body.name).chain(&body.aliases))
+            }
+            _ => false,
+        };
+        let changed = match node == machine.me() {
+            true => self.apply_own_endpoint(network, id),
+            false => self.apply_remote_endpoint(now, node, network, id),
+        };
+        noted || changed
+    }
+
+    fn apply_remote_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) -> bool {
+        let machine = &self.machine;
         let key = Key::Endpoint(node, network, id);
         let silent = machine.is_silent(now, &node);
         let carried = (silent || machine.is_visible(now, &node)) && machine.has_its_address(&node);
         match (machine.replica().get(&key), machine.replica().node(&node)) {
             (Some(Body::Endpoint(body)), Some(holder)) if carried => {
                 let holder = Holder::Vtep(holder.vtep);
-                let endpoint = Endpoint { silent, ..record(network, id, body, holder) };
+                let endpoint = records::endpoint(machine, (node, network, id), body, holder);
+                let endpoint = Endpoint { silent, ..endpoint };
                 self.remote_nodes.insert(endpoint.id, node);
                 self.tables.put_endpoint(endpoint)
             }
@@ -154,7 +144,8 @@ impl Host {
         let key = Key::Endpoint(machine.me(), network, id);
         match machine.replica().get(&key) {
             Some(Body::Endpoint(body)) if self.attachments.contains_key(&id) => {
-                self.tables.put_endpoint(record(network, id, body, Holder::Here))
+                let place = (machine.me(), network, id);
+                self.tables.put_endpoint(records::endpoint(machine, place, body, Holder::Here))
             }
             _ => self.tables.remove_endpoint(&id),
         }
@@ -181,42 +172,47 @@ impl Host {
 
     /// Shows the endpoints of nodes that answer, and marks or hides those of other nodes.
     pub fn show_nodes(&mut self, now: Now) {
-        self.stale |= self.apply_nodes(now);
-    }
-
-    fn apply_nodes(&mut self, now: Now) -> bool {
         let members: Vec<NodeId> = self.machine.replica().members().collect();
-        let mut touched = false;
         for node in members {
-            touched |= self.apply_node(now, node);
+            self.stale |= self.apply_node(now, node);
         }
         let remote: Vec<(Id, NodeId)> =
             self.remote_nodes.iter().map(|(id, node)| (*id, *node)).collect();
         for (id, node) in remote {
             if !self.machine.replica().is_member(&node) {
                 self.remote_nodes.remove(&id);
-                touched |= self.tables.remove_endpoint(&id);
+                self.stale |= self.tables.remove_endpoint(&id);
             }
         }
-        touched
     }
-}
 
-/// Converts an endpoint's entry to the record in this host's tables.
-fn record(network: Id, id: Id, body: &EndpointBody, holder: Holder) -> Endpoint {
-    Endpoint {
-        id,
-        network,
-        name: body.name.clone(),
-        mac: body.mac,
-        addresses: body.addresses.clone(),
-        aliases: body.aliases.clone(),
-        created: body.created.clone(),
-        service: body.service.clone(),
-        default_route: body.default_route,
-        container: body.container.clone(),
-        published: body.published.clone(),
-        holder,
-        silent: false,
+    /// The endpoint with this name, id or unambiguous prefix of an id. The name of a container on a host that does not
+    /// answer never stands for the id of another container.
+    pub fn endpoint(&self, now: Now, reference: &str) -> Result<&Endpoint, Refusal> {
+        let found = self.tables.endpoint(reference)?;
+        let is_named = |e: &Endpoint| e.name.eq_ignore_ascii_case(reference);
+        if is_named(found) {
+            return Ok(found);
+        }
+        match self.away_endpoints(now).find(|(_, e)| is_named(e)) {
+            None => Ok(found),
+            Some((host, e)) => Err(Refusal::NotFound(format!(
+                "endpoint {} is on host {host}, which does not answer",
+                e.name
+            ))),
+        }
+    }
+
+    /// The endpoints of hosts that do not answer, each with its host's name. The tables do not list them.
+    pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, Endpoint)> {
+        let machine = &self.machine;
+        let away = machine.endpoints().filter(move |(node, ..)| !machine.is_visible(now, node));
+        away.filter_map(|(node, network, id, body)| {
+            let holder = Holder::Vtep(machine.replica().node(&node)?.vtep);
+            Some((
+                machine.name_of(&node),
+                records::endpoint(machine, (node, network, id), body, holder),
+            ))
+        })
     }
 }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `mod` | [`Host`]: the cluster's machine, and the tables that follow from its entries |
 //! | `follow` | updates the tables from changed entries |
+//! | `records` | joins entries and their extensions to records, and writes records |
 //! | `undo` | changes that the disk has refused |
 //! | `errand` | decisions that need address ranges of other hosts |
 //! | `allocation` | addresses, virtual IPs, subnets and VNIs |
@@ -21,22 +22,26 @@ mod endpoints;
 mod errand;
 mod follow;
 mod networks;
+mod records;
 mod services;
 #[cfg(test)]
 mod tests;
 mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-pub use self::attachment::{Attachment, NamespaceId, Sandbox, TapKind};
+pub use self::attachment::{Attachment, NamespaceId, TapKind};
 pub use self::departure::Departure;
 pub use self::endpoints::interface_exists;
 pub use self::errand::{Call, Choice, Errand, Missing, Share, Step};
+pub use self::networks::NetworkUpdate;
 pub use self::services::{NetworkChange, ServiceUpdate, Target};
-pub use self::undo::Before;
 use super::cluster::entry::{Key, NodeId};
 use super::cluster::machine::Machine;
+use super::cluster::replica::Replaced;
 use super::tables::{Endpoint, Id, Refusal, Tables};
+pub use super::tables::{Origin, Sandbox};
 
 /// What a host knows, and decides.
 #[derive(Debug)]
@@ -66,6 +71,17 @@ pub struct Changes {
     pub attachments: BTreeSet<Id>,
     /// Networks whose foreign VTEPs have changed.
     pub vteps: BTreeSet<Id>,
+}
+
+/// The old values of everything that a change has touched.
+#[derive(Debug, Default)]
+pub struct Before {
+    entries: Replaced,
+    attachments: BTreeMap<Id, Option<Attachment>>,
+    /// Foreign VTEPs by network.
+    vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
+    /// The machine before this host has joined or left a cluster.
+    machine: Option<Box<Machine>>,
 }
 
 impl Host {

@@ -1,14 +1,34 @@
 //! Networks and their foreign VTEPs.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
-use super::{Choice, Host};
+use super::{Choice, Host, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, Key, NodeId};
-use crate::core::tables::{Id, Network, NewNetwork, Refusal};
+use crate::core::cluster::entry::{Key, NodeId};
+use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal};
+
+/// A change of a network. Fields that are left out change nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NetworkUpdate {
+    /// Subnets to add.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub subnets_add: Vec<IpNet>,
+    /// The router's address in each new subnet; the subnet's first address if not given.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// Labels to add, or to replace.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels_add: BTreeMap<String, String>,
+    /// The keys of labels to remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub labels_rm: Vec<String>,
+}
 
 impl Host {
     /// Creates a network with a VNI and subnets from this host's ranges. The network's id is made
@@ -24,7 +44,39 @@ impl Host {
         self.tables.check_network(new, routes)?;
         let (new, vni) = self.choose_for_network(now, new, routes)?;
         let network = self.tables.create_network(new, vni, seed, created, routes)?;
-        self.machine.publish_network(now, &network);
+        records::write_network(&mut self.machine, now, &network);
+        Ok(network)
+    }
+
+    /// Changes a network while containers use it.
+    pub fn update_network(
+        &mut self,
+        now: Now,
+        id: &Id,
+        update: &NetworkUpdate,
+        routes: &[IpNet],
+    ) -> Choice<Network> {
+        let mut network = self.tables.network(&id.to_string())?.clone();
+        if network.allocator == Allocator::Engine {
+            return Err(Refusal::Conflict(format!(
+                "network {} belongs to a container engine, which keeps its subnets and labels: create another network",
+                network.name
+            ))
+            .into());
+        }
+        let NetworkUpdate { subnets_add, gateways, labels_add, labels_rm } = update;
+        let pools = self.tables.further_pools(&network, subnets_add, gateways, routes)?;
+        self.claim_subnets(now, subnets_add)?;
+        // Ranges of addresses name their pool by its place in the list.
+        network.pools.extend(pools);
+        for key in labels_rm {
+            if network.labels.remove(key).is_none() {
+                let why = format!("network {} has no label {key:?}", network.name);
+                return Err(Refusal::Conflict(why).into());
+            }
+        }
+        network.labels.extend(labels_add.clone());
+        records::write_network(&mut self.machine, now, &network);
         Ok(network)
     }
 
@@ -80,8 +132,11 @@ impl Host {
         let mut revised = network.clone();
         revise(&mut revised);
         if revised != *network {
-            self.tables.check_network_name(&revised)?;
-            self.machine.write(now, Key::Network(*id), Some(Body::Network(revised)));
+            // Version 0.1 has stored names that differ only in case.
+            if revised.name != network.name {
+                self.tables.check_network_name(&revised)?;
+            }
+            records::write_network(&mut self.machine, now, &revised);
         }
         Ok(())
     }

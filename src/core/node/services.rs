@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Choice, Host};
+use super::{Choice, Host, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
-use crate::core::cluster::entry::{Body, Key};
+use crate::core::cluster::entry::Key;
 use crate::core::tables::{
-    Endpoint, Health, Id, Mode, Protocol, Published, Refusal, Service, listed,
+    Endpoint, Health, IN_ENTRY, Id, Mode, Protocol, Published, Refusal, Service, listed,
 };
 
 /// A change of a service. Fields that are left out change nothing.
@@ -18,8 +18,10 @@ use crate::core::tables::{
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
     /// Networks to add the service to, by names or ids.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks_add: Vec<String>,
     /// Networks to remove the service from, by names or ids.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks_rm: Vec<String>,
     /// The records that DNS has for the service's name.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -37,14 +39,19 @@ pub struct ServiceUpdate {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
     /// Names to add.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases_add: Vec<String>,
     /// Names to remove.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases_rm: Vec<String>,
     /// Ports to publish.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published_add: Vec<Published>,
     /// Published ports to close, by the ports at the endpoints.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published_rm: Vec<Target>,
     /// Shares of new flows, by the names or ids of the service's endpoints on any host.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<String, u16>,
 }
 
@@ -77,6 +84,7 @@ impl Host {
     /// Creates a service, with a virtual IP on each network.
     pub fn create_service(&mut self, now: Now, service: &Service) -> Choice<Service> {
         let mut service = service.clone();
+        self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         service
@@ -95,8 +103,9 @@ impl Host {
         update: &ServiceUpdate,
     ) -> Choice<Service> {
         let mut service = self.tables.service(&id.to_string())?.clone();
-        service.networks.retain(|network| !self.is_deleted(network));
+        service.networks.retain(|id| !self.machine.replica().is_deleted(&Key::Network(*id)));
         apply(self, &mut service, networks, update)?;
+        self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         self.publish_service(now, service)
@@ -107,7 +116,7 @@ impl Host {
         let balanced = service.networks.iter().filter(|_| service.mode == Mode::Vip);
         let vips = balanced.map(|id| Ok((id, self.choose_vips(now, &service.id, id)?)));
         let vips = vips.collect::<Choice<Vec<_>>>()?;
-        self.write_service(now, &service);
+        records::write_service(&mut self.machine, now, service.id, Some(&service));
         for (network, vips) in vips {
             self.machine.publish_vips(now, network, &service.id, vips);
         }
@@ -123,9 +132,10 @@ impl Host {
     ) -> Result<(), Refusal> {
         self.check_belongs()?;
         let mut service = service.clone();
+        self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
-        service.check()?;
-        self.write_service(now, &service);
+        service.entry().check()?;
+        records::write_service(&mut self.machine, now, service.id, Some(&service));
         for network in &service.networks {
             let vips = vips.get(network).cloned().unwrap_or_default();
             self.machine.publish_vips(now, network, &service.id, vips);
@@ -136,19 +146,17 @@ impl Host {
     /// Removes a service. The service's endpoints stay attached.
     pub fn remove_service(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
         self.check_belongs()?;
-        self.machine.write(now, Key::Service(*id), None);
+        records::write_service(&mut self.machine, now, *id, None);
         Ok(())
     }
 
-    /// Whether a network is known to be deleted. A deleted network never comes back, and its addresses
-    /// are free. An unknown network may only be new.
-    fn is_deleted(&self, network: &Id) -> bool {
-        let entry = self.machine.replica().entry(&Key::Network(*network));
-        entry.is_some_and(|entry| entry.body.is_none())
-    }
-
-    fn write_service(&mut self, now: Now, service: &Service) {
-        self.machine.write(now, Key::Service(service.id), Some(Body::Service(service.clone())));
+    /// Fails if hosts of version 0.1 could not read so many published ports.
+    pub(super) fn check_many_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
+        if ports.len() <= IN_ENTRY {
+            return Ok(());
+        }
+        let what = format!("publishing more than {IN_ENTRY} ports");
+        self.machine.check_additions(&what).map_err(Refusal::Conflict)
     }
 }
 
@@ -269,7 +277,7 @@ fn backends(host: &Host, service: &Service, reference: &str) -> Result<Vec<Id>, 
         let all = host.tables.backends_of(&service.id).filter(|e| wanted(e));
         all.map(|e| e.id).collect()
     };
-    let named = found(&|e| e.name == reference);
+    let named = found(&|e| e.name.eq_ignore_ascii_case(reference));
     if !named.is_empty() {
         return Ok(named);
     }

@@ -1,5 +1,7 @@
 //! Two hosts without a network between them: the tests carry the messages.
 
+mod additions;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +12,9 @@ use crate::core::cluster::machine::{Origin, Start};
 use crate::core::cluster::owned::RangeRequest;
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::cluster::secret::identity::Identity;
-use crate::core::tables::{Endpoint, Holder, NewEndpoint, NewNetwork, Underlay};
+use crate::core::names::{self, Transport, Verdict, View};
+use crate::core::plan::PortId;
+use crate::core::tables::{Endpoint, Holder, Network, NewEndpoint, NewNetwork, Underlay};
 
 const NOW: Now = Duration::from_secs(100);
 const CREATED: SystemTime = SystemTime::UNIX_EPOCH;
@@ -88,12 +92,13 @@ fn attachment(ifname: &str) -> Attachment {
         resolv_conf: None,
         guest: None,
         engine: false,
+        origin: None,
     }
 }
 
 /// Begins to attach endpoint `n` of a container.
 fn begin(host: &mut Host, network: &Id, n: u8) -> Endpoint {
-    let new = NewEndpoint { default_name: format!("c{n}"), ..NewEndpoint::default() };
+    let new = NewEndpoint { default_name: Some(format!("c{n}")), ..NewEndpoint::default() };
     let attachment = attachment(&format!("eth{n}"));
     decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED))
 }
@@ -125,6 +130,31 @@ fn nobody_else_gets_the_address_of_an_endpoint_that_is_being_attached() {
     host.abandon_attach(&endpoint);
     let answer = ask(&mut host, by, &network, endpoint.addresses[0]);
     assert!(matches!(answer, Response::Entries(_)), "{answer:?}");
+}
+
+#[test]
+fn the_address_of_a_lost_hosts_container_is_refused_by_the_containers_name() {
+    let [mut first, _] = pair();
+    let network = create(&mut first, "web", "10.1.0.0/24");
+    let endpoint = attach(&mut first, &network, 1);
+    let mut host = start(2, first.machine.replica().entries().cloned().collect());
+    assert_eq!(host.away_endpoints(NOW).count(), 0);
+    let later = NOW + Duration::from_secs(60);
+    host.show_nodes(later);
+    assert_eq!(host.tables.endpoints().count(), 0);
+    let away: Vec<_> = host.away_endpoints(later).map(|(host, e)| (host, e.id)).collect();
+    assert_eq!(away, [("n1".to_owned(), endpoint.id)]);
+    let other = Endpoint { id: Id([0xc1; 32]), name: "other".into(), ..endpoint.clone() };
+    host.tables.put_endpoint(other);
+    assert_eq!(host.endpoint(later, "c1c").unwrap().name, "other");
+    let why = host.endpoint(later, "c1").unwrap_err().to_string();
+    assert_eq!(why, "endpoint c1 is on host n1, which does not answer");
+    host.tables.remove_endpoint(&Id([0xc1; 32]));
+    let ips = endpoint.addresses.clone();
+    let new = NewEndpoint { default_name: Some("c2".into()), ips, ..NewEndpoint::default() };
+    let attached = host.attach(later, &network, &new, &Id([2; 32]), &attachment("eth0"), CREATED);
+    let Err(Missing::Refused(why)) = attached else { panic!("{attached:?}") };
+    assert!(why.to_string().contains("taken by endpoint c1 on host n1, which does not answer"));
 }
 
 /// Another host has deleted a network with an endpoint here, and a new network has the same subnet.
@@ -213,19 +243,59 @@ fn the_oldest_endpoint_inherits_the_default_route() {
 }
 
 #[test]
-fn endpoints_without_an_interface_are_released_after_a_start() {
+fn an_endpoint_without_an_interface_waits_for_its_container() {
     let mut host = start(1, Vec::new());
     let network = create(&mut host, "web", "10.1.0.0/24");
     let (lost, kept) = (attach(&mut host, &network, 1), attach(&mut host, &network, 2));
     host.attachments.remove(&lost.id);
     host.attachments.insert(Id([9; 32]), attachment("eth9"));
     host.follow_all(NOW);
-    host.release_incomplete(NOW);
+    host.release_incomplete();
     let changes = host.follow(NOW);
     assert_eq!(changes.attachments, [Id([9; 32])].into());
     assert_eq!(host.attachments.keys().collect::<Vec<_>>(), [&kept.id]);
     let here: Vec<&Endpoint> = host.tables.endpoints().collect();
     assert_eq!(here, [&kept]);
     assert_eq!(here[0].holder, Holder::Here);
-    assert_eq!(host.machine.endpoints().count(), 1);
+    assert_eq!(host.strays().map(|(_, id, _)| id).collect::<Vec<_>>(), [lost.id]);
+    assert_eq!(attach(&mut host, &network, 1).addresses, lost.addresses);
+    assert_eq!((host.strays().count(), host.machine.endpoints().count()), (0, 2));
+}
+
+/// A resolver outside could have the names of other parties' machines.
+#[test]
+fn nobody_outside_is_asked_for_names_on_a_silent_host() {
+    let mut silent = start(1, Vec::new());
+    let network = create(&mut silent, "web", "10.1.0.0/24");
+    let there = attach(&mut silent, &network, 1);
+    let mut host = start(2, silent.machine.replica().entries().cloned().collect());
+    let id = Id([9; 32]);
+    host.tables.put_endpoint(Endpoint { id, name: "own".into(), ..there });
+    host.tables.bind(&id, PortId::FIRST);
+    host.show_nodes(NOW + Duration::from_secs(3600));
+    assert_eq!(host.tables.endpoints().count(), 1, "the other is hidden");
+    let view = View::new(host.tables.zones().into_values().collect(), host.tables.subnets());
+    let view = view.knowing(host.tables.known_names());
+    let asked = |name: &[u8]| {
+        let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+        let question = [&header[..], name, &[0, 0, 1, 0, 1]].concat();
+        names::answer(&view, Transport::Tcp, &question, 1)
+    };
+    for name in [&b"\x02c1"[..], b"\x02c1\x03web"] {
+        let Verdict::Answer(answer) = asked(name) else { panic!("{name:?} is asked outside") };
+        assert_eq!(answer[3] & 0xf, 3, "NXDOMAIN");
+    }
+    assert!(matches!(asked(b"\x02c2\x03web"), Verdict::Forward(_)), "a name of nobody");
+}
+
+#[test]
+fn stored_names_that_differ_only_in_case_stay() {
+    let mut host = start(1, Vec::new());
+    let network = create(&mut host, "web", "10.1.0.0/24");
+    let stored = host.tables.get_network(&network).unwrap().clone();
+    host.tables.put_network(Network { id: Id([8; 32]), name: "WEB".into(), ..stored });
+    host.revise_network(NOW, &network, |network| network.internal = true).unwrap();
+    let renamed = host.revise_network(NOW, &network, |network| network.name = "Web".into());
+    assert!(renamed.unwrap_err().to_string().contains("network WEB exists already"));
+    assert_eq!(host.tables.network_namesakes().len(), 1);
 }

@@ -1,24 +1,12 @@
 //! A change is undone if the disk refuses it, or if it fails half-way.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
-use super::{Attachment, Host};
+use super::{Attachment, Before, Host};
 use crate::core::Now;
 use crate::core::cluster::machine::Machine;
-use crate::core::cluster::replica::Replaced;
-use crate::core::tables::Id;
-
-/// The old values of everything that a change has touched.
-#[derive(Debug, Default)]
-pub struct Before {
-    entries: Replaced,
-    attachments: BTreeMap<Id, Option<Attachment>>,
-    /// Foreign VTEPs by network.
-    vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
-    /// The machine before this host has joined or left a cluster.
-    machine: Option<Box<Machine>>,
-}
+use crate::core::cluster::replica::{self, MAX_ENTRY};
+use crate::core::tables::{Id, Refusal};
 
 impl Host {
     /// Begins a change that can be undone.
@@ -31,6 +19,29 @@ impl Host {
     pub fn end(&mut self) -> Before {
         let entries = self.machine.take_replaced();
         Before { entries, ..std::mem::take(&mut self.before) }
+    }
+
+    /// Fails if the change has written an entry that other hosts, and this one at its next start, would refuse.
+    pub fn check_written(&self, before: &Before) -> Result<(), Refusal> {
+        let replica = self.machine.replica();
+        for entry in before.entries.keys().filter_map(|key| replica.entry(key)) {
+            let kind = entry.key.kind();
+            match replica::shape(entry) {
+                Ok(()) => {}
+                Err(replica::EntryRefusal::Oversize) => {
+                    return Err(Refusal::Invalid(format!(
+                        "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use fewer or shorter labels, names and options"
+                    )));
+                }
+                Err(why) => {
+                    return Err(Refusal::Invalid(format!(
+                        "the cluster's table of {kind} cannot have this ({})",
+                        why.name()
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Undoes a change of which other hosts have not heard.
@@ -70,6 +81,17 @@ impl Host {
     pub(super) fn forget_attachment(&mut self, id: &Id) {
         self.note_attachment(id);
         self.attachments.remove(id);
+    }
+
+    /// Removes the records of interfaces whose endpoints lack their entry. Call this after a start.
+    pub fn release_incomplete(&mut self) {
+        let machine = &self.machine;
+        let own = machine.endpoints().filter(|(node, ..)| *node == machine.me());
+        let own: BTreeSet<Id> = own.map(|(_, _, id, _)| id).collect();
+        let attached: Vec<Id> = self.attachments.keys().cloned().collect();
+        for id in attached.iter().filter(|id| !own.contains(id)) {
+            self.forget_attachment(id);
+        }
     }
 
     fn note_attachment(&mut self, id: &Id) {

@@ -7,12 +7,16 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `mod` | the plan: networks, ports, addresses, published ports |
+//! | `target` | the places to which frames go: TAPs and VTEPs |
+//! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the tables by which one is chosen |
 //! | `rules` | destinations outside that are closed to containers |
 
+mod allowed;
 mod backend;
 mod rules;
 pub(in crate::core) mod schedule;
+mod target;
 #[cfg(test)]
 mod tests;
 mod vip;
@@ -29,32 +33,11 @@ use super::traffic::Meter;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
+pub use self::allowed::{Allowed, Holders};
 pub use self::backend::{Backend, Scheduler, Standing};
 pub use self::rules::Rules;
+pub use self::target::{Neighbor, PortId, Target};
 pub use self::vip::{Vip, VipSpec};
-
-/// The number of a TAP in the data plane. The daemon assigns it, and reuses it after a
-/// detach.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PortId(pub u32);
-
-impl PortId {
-    /// The TAP of the edge process.
-    pub const EDGE: PortId = PortId(0);
-    /// The TAP `vxmesh0`, between the host and its containers.
-    pub const HOST: PortId = PortId(1);
-    /// The lowest number of a container's TAP.
-    pub const FIRST: PortId = PortId(2);
-}
-
-/// The receiver of a unicast frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Target {
-    /// A TAP of this host.
-    Port(PortId),
-    /// Another VTEP. The frame is encapsulated.
-    Vtep(IpAddr),
-}
 
 /// All networks that have an endpoint on this host.
 #[derive(Debug)]
@@ -125,11 +108,6 @@ impl Plan {
         self.port(id).is_some() || self.exit.as_ref().is_some_and(|exit| exit.is_outside(id))
     }
 
-    /// Whether this is the TAP of the host's own interface.
-    pub fn is_host(&self, port: PortId) -> bool {
-        self.exit.as_ref().is_some_and(|exit| exit.host == Some(port))
-    }
-
     /// The network that has an exit and a subnet with this address.
     pub fn network_at(&self, ip: IpAddr) -> Option<&Network> {
         let mut open = self.networks.values().filter(|network| network.exit.is_some());
@@ -146,9 +124,9 @@ impl Plan {
         self.exit.as_ref().map(|exit| exit.port)
     }
 
-    /// The TAPs of the edge process and of the host's own interface.
-    pub fn ways_out(&self) -> (Option<PortId>, Option<PortId>) {
-        (self.edge(), self.exit.as_ref().and_then(|exit| exit.host))
+    /// The TAP of the host's own interface.
+    pub fn host(&self) -> Option<PortId> {
+        self.exit.as_ref()?.host
     }
 
     /// The destination of connections to a listener of the edge process.
@@ -177,7 +155,8 @@ pub struct Exit {
     pub host: Option<PortId>,
     /// The MAC of the edge's interface.
     pub mac: Mac,
-    /// The destinations that containers may not reach.
+    /// The destinations that containers may not reach. The switch asks the exit of the sender's network,
+    /// so the exits of one plan may differ in [`Rules::allowed`].
     pub rules: Rules,
     /// The destinations of clients outside, by the edge's listeners.
     pub entrances: BTreeMap<u32, Entrance>,
@@ -231,6 +210,13 @@ pub struct Port {
     pub machine: bool,
 }
 
+impl Port {
+    /// The endpoint as its neighbors see it.
+    pub fn neighbor(&self) -> Neighbor {
+        Neighbor { mac: self.mac, target: Target::Port(self.id) }
+    }
+}
+
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
@@ -281,19 +267,46 @@ pub struct Spec {
     /// Whether the network will have an exit as soon as the edge process is there.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
-    pub published: BTreeSet<Socket>,
+    pub published: PublishedPorts,
+    /// Addresses that endpoints may use besides their own.
+    pub allowed: Vec<(IpNet, Neighbor)>,
+    /// The endpoints that have such addresses at present.
+    pub holders: Arc<Holders>,
 }
 
-/// An address, a transport protocol and a port.
-pub type Socket = (IpAddr, u8, u16);
+/// Published ports of a network's endpoints. The endpoints of one service share a set.
+#[derive(Clone, Debug, Default)]
+pub struct PublishedPorts(BTreeMap<IpAddr, Vec<PortSet>>);
 
-/// The endpoint behind an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Neighbor {
-    /// The endpoint's MAC.
-    pub mac: Mac,
-    /// Where the endpoint is.
-    pub target: Target,
+/// Transport protocols and ports.
+type PortSet = Arc<BTreeSet<(u8, u16)>>;
+
+impl PublishedPorts {
+    /// Whether a port of an address is published.
+    pub fn contains(&self, ip: IpAddr, protocol: u8, port: u16) -> bool {
+        let sets = self.0.get(&ip);
+        sets.is_some_and(|sets| sets.iter().any(|ports| ports.contains(&(protocol, port))))
+    }
+
+    /// The addresses that have published ports.
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.0.keys().copied()
+    }
+
+    /// Whether no port is published.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl FromIterator<(IpAddr, PortSet)> for PublishedPorts {
+    fn from_iter<I: IntoIterator<Item = (IpAddr, PortSet)>>(all: I) -> PublishedPorts {
+        let mut ports = PublishedPorts::default();
+        for (ip, set) in all.into_iter().filter(|(_, set)| !set.is_empty()) {
+            ports.0.entry(ip).or_default().push(set);
+        }
+        ports
+    }
 }
 
 /// One network, ready for look-ups.
@@ -324,14 +337,18 @@ pub struct Network {
     /// Whether the network will have an exit as soon as the edge process is there.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
-    pub published: BTreeSet<Socket>,
+    pub published: PublishedPorts,
     /// Sorted by VTEP. Nearly always empty.
     narrow: Vec<(IpAddr, u16)>,
     fdb: Map<Mac, Target>,
     neighbors: Map<IpAddr, Neighbor>,
+    allowed: Allowed,
     /// Virtual IPs with their versions. Packets of known flows only need the version, without
     /// following the pointer.
     vips: Map<IpAddr, (u64, Arc<Vip>)>,
+    /// Endpoints that clients also reach by other addresses than their own: by a virtual IP, or by a
+    /// host's published port.
+    servers: Map<IpAddr, ()>,
 }
 
 impl Network {
@@ -352,6 +369,9 @@ impl Network {
         // An endpoint's address cannot be a virtual IP, even if the tables say so.
         let unclaimed = spec.vips.into_iter().filter(|vip| !neighbors.contains_key(&vip.ip));
         vips.extend(unclaimed.map(|vip| (vip.ip, (vip.version, vip))));
+        let mut servers = map::map(seed);
+        let backends = vips.values().flat_map(|(_, vip)| &vip.backends).map(|b| b.ip);
+        servers.extend(backends.chain(spec.published.addresses()).map(|ip| (ip, ())));
         let mut members: Vec<IpAddr> = spec.remotes.iter().map(|r| r.vtep).collect();
         members.sort_unstable();
         members.dedup();
@@ -379,7 +399,9 @@ impl Network {
             narrow,
             fdb,
             neighbors,
+            allowed: Allowed::new(seed, spec.allowed, spec.holders),
             vips,
+            servers,
         }
     }
 
@@ -394,9 +416,61 @@ impl Network {
         self.neighbor(ip).map(|neighbor| neighbor.mac)
     }
 
-    /// The endpoint with this address.
+    /// The endpoint with this address: its own, or an allowed one that it has at present.
     pub fn neighbor(&self, ip: IpAddr) -> Option<&Neighbor> {
-        self.neighbors.get(&ip)
+        let holder = || if self.is_shared(ip) { self.allowed.holder(ip) } else { None };
+        self.neighbors.get(&ip).or_else(holder)
+    }
+
+    /// The MAC of the endpoint whose own address this is.
+    pub fn owner_of(&self, ip: IpAddr) -> Option<Mac> {
+        self.neighbors.get(&ip).map(|neighbor| neighbor.mac)
+    }
+
+    /// Whether endpoints may use addresses besides their own.
+    pub fn shares_addresses(&self) -> bool {
+        !self.allowed.is_empty()
+    }
+
+    /// Whether endpoints may have this address besides their own.
+    pub fn is_shared(&self, ip: IpAddr) -> bool {
+        self.can_share(ip) && self.allowed.has_candidates(ip)
+    }
+
+    /// Whether endpoints share addresses, and this one could be among them.
+    #[inline]
+    fn can_share(&self, ip: IpAddr) -> bool {
+        self.shares_addresses() && !self.is_taken(ip)
+    }
+
+    /// Whether an address is an endpoint's own, a service's or the router's. No other endpoint ever has it.
+    fn is_taken(&self, ip: IpAddr) -> bool {
+        self.neighbors.contains_key(&ip) || self.vips.contains_key(&ip) || self.is_gateway(ip)
+    }
+
+    /// Whether an endpoint may have an address besides its own.
+    pub fn may_have(&self, ip: IpAddr, by: &Neighbor) -> bool {
+        self.can_share(ip) && self.allowed.may_have(ip, by)
+    }
+
+    /// Whether an endpoint may send from an address that is not its own.
+    pub fn may_send(&self, ip: IpAddr, by: &Neighbor) -> bool {
+        self.can_share(ip) && is_one_host(ip) && self.allowed.may_send(ip, by)
+    }
+
+    /// Whether an endpoint at this place may send from an address that is not its own.
+    pub fn may_send_at(&self, ip: IpAddr, place: Target) -> bool {
+        self.can_share(ip) && is_one_host(ip) && self.allowed.may_send_at(ip, place)
+    }
+
+    /// The places of all endpoints that may have an address besides their own.
+    pub fn places_of(&self, ip: IpAddr) -> Vec<Target> {
+        if self.is_shared(ip) { self.allowed.places(ip) } else { Vec::new() }
+    }
+
+    /// Notes that an endpoint has an address besides its own.
+    pub fn note_holder(&self, ip: IpAddr, by: Neighbor) {
+        self.allowed.note(ip, by);
     }
 
     /// The client of a flow through this port. A client outside has the router's MAC, and the TAP
@@ -420,9 +494,14 @@ impl Network {
         self.vips.get(&ip).map(|(version, vip)| (*version, &**vip))
     }
 
-    /// Whether the network has services.
-    pub fn has_vips(&self) -> bool {
-        !self.vips.is_empty()
+    /// Whether the network has services, or endpoints with published ports.
+    pub fn has_servers(&self) -> bool {
+        !self.servers.is_empty() || !self.vips.is_empty()
+    }
+
+    /// Whether clients also reach this endpoint by other addresses than its own.
+    pub fn is_server(&self, ip: IpAddr) -> bool {
+        self.servers.contains_key(&ip)
     }
 
     /// The largest inner IP packet that reaches a VTEP, in bytes.
@@ -467,6 +546,12 @@ impl Network {
     pub fn is_foreign(&self, vtep: IpAddr) -> bool {
         self.foreign.binary_search(&vtep).is_ok()
     }
+}
+
+/// Whether an address can be that of one host.
+fn is_one_host(ip: IpAddr) -> bool {
+    let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
+    !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || broadcast)
 }
 
 /// The router's MAC. Made from the first gateway's address as Docker does it, so every host gets

@@ -22,6 +22,8 @@ pub struct Rules {
     pub underlay: Vec<SocketAddr>,
     /// This host's own addresses. Refused unless allowed.
     pub own: Vec<IpAddr>,
+    /// Where other hosts may serve metrics. Refused unless allowed.
+    pub metrics: Vec<SocketAddr>,
     /// The destinations that `--allow-egress` opens.
     pub allowed: Vec<IpNet>,
 }
@@ -34,7 +36,7 @@ impl Rules {
         !is_nobody(ip)
             && !self.is_inside(ip)
             && !self.underlay.contains(&to)
-            && (allowed || !(is_near(ip) || self.own.contains(&ip)))
+            && (allowed || !(is_near(ip) || self.own.contains(&ip) || self.metrics.contains(&to)))
     }
 
     /// Whether an address is one of the cluster's networks'.
@@ -71,6 +73,7 @@ mod tests {
             subnets: vec!["10.0.0.0/8".parse().unwrap(), "fd76::/16".parse().unwrap()],
             underlay: ["192.0.2.2:4789", "192.0.2.2:7946"].map(|at| at.parse().unwrap()).to_vec(),
             own: vec!["192.0.2.1".parse().unwrap()],
+            metrics: vec!["192.0.2.2:9105".parse().unwrap()],
             allowed: Vec::new(),
         }
     }
@@ -114,7 +117,8 @@ mod tests {
     #[test]
     fn the_host_and_the_clouds_secrets_are_refused_unless_allowed() {
         let close = ["192.0.2.1:22", "169.254.169.254:80", "[fd00:ec2::254]:80", "[fe80::1]:80"];
-        for to in close.iter().chain(&["100.100.100.200:80", "168.63.129.16:80"]) {
+        let others = ["100.100.100.200:80", "168.63.129.16:80", "192.0.2.2:9105"];
+        for to in close.iter().chain(&others) {
             assert!(!allowed(&rules(), to), "{to}");
             let to: SocketAddr = to.parse().unwrap();
             let opened = Rules { allowed: vec![to.ip().into()], ..rules() };

@@ -46,7 +46,9 @@ fn spec() -> Spec {
         vips: Vec::new(),
         exit: None,
         awaits_exit: false,
-        published: BTreeSet::new(),
+        published: Default::default(),
+        allowed: Vec::new(),
+        holders: Default::default(),
     }
 }
 

@@ -1,25 +1,20 @@
-//! Handles the messages of handshakes.
+//! Handles the handshake messages that arrive.
 
 use std::net::SocketAddr;
 
 use super::Seal;
 use super::gate::Verdict;
 use super::noise::{
-    Hello, INITIATION, Initiator, MAC, Message, NONCE, RESPONSE, Reply, Responder, SEALED, Stamp,
-    choose,
+    INITIATION_MAC1, Message, NONCE, RESPONSE_MAC1, Reply, Responder, SEALED, Stamp, choose,
 };
-use super::peer::{ANSWERS, Pending};
+use super::peer::ANSWERS;
 use super::session::{Session, Terms};
 use super::trouble::Trouble;
 use crate::core::Now;
 use crate::core::drops::Reason;
 
 /// Why a message is dropped, and its peer, if known.
-type Refusal = (Reason, Option<usize>);
-
-/// The offsets of mac1.
-const INITIATION_MAC1: usize = INITIATION - 2 * MAC;
-const RESPONSE_MAC1: usize = RESPONSE - MAC;
+type Dropped = (Reason, Option<usize>);
 
 impl Seal {
     /// Handles a handshake message. [`Seal::output`] then has the answer, if there is one.
@@ -54,7 +49,7 @@ impl Seal {
         source: SocketAddr,
         (ring, index, noise): (u32, u32, &[u8]),
         datagram: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Dropped> {
         let forged = (Reason::HandshakeForged, None);
         let shared = self.shared.as_ref().ok_or(forged)?;
         let Some(key) = shared.keys.get(&ring) else {
@@ -93,7 +88,7 @@ impl Seal {
         at: usize,
         source: SocketAddr,
         stamp: Stamp,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Dropped> {
         let link = &mut self.links[at];
         if link.contested {
             return Err((Reason::HandshakeStranger, Some(at)));
@@ -117,7 +112,7 @@ impl Seal {
         source: SocketAddr,
         (ring, theirs): (u32, u32),
         responder: Responder,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Dropped> {
         let forged = (Reason::HandshakeForged, Some(at));
         let offered = responder.hello.suites.clone();
         let suite = choose(&self.offer.suites, &offered);
@@ -158,7 +153,7 @@ impl Seal {
         source: SocketAddr,
         (receiver, theirs, noise): (u32, u32, &[u8]),
         datagram: &[u8],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Dropped> {
         let unasked = (Reason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
@@ -211,7 +206,7 @@ impl Seal {
         now: Now,
         receiver: u32,
         (nonce, sealed): (&[u8; NONCE], &[u8; SEALED]),
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Dropped> {
         let unasked = (Reason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
@@ -222,55 +217,6 @@ impl Seal {
         link.take_cookie(now, cookie.ok_or((Reason::HandshakeForged, Some(at)))?);
         self.settle(at);
         Ok(())
-    }
-
-    /// Starts a handshake with a peer, at its known address or at `to`.
-    pub(super) fn begin(&mut self, now: Now, at: usize, to: Option<SocketAddr>) {
-        let (seed, index) = (self.seeds.draw(), self.number());
-        let Some(shared) = &self.shared else { return };
-        let link = &mut self.links[at];
-        let to = to.unwrap_or_else(|| link.target());
-        let pending = shared.keys.get(&shared.primary).ok_or(Trouble::NoKey(shared.primary));
-        let pending = pending.and_then(|key| {
-            self.count += 1;
-            self.exchanges += 1;
-            let stamp = Stamp { generation: self.generation, count: self.count };
-            let hello = Hello { stamp, suites: self.offer.suites.clone() };
-            let (pair, peer) = (&shared.pair, &link.peer.public);
-            let numbers = (shared.primary, index);
-            let made = Initiator::new(pair, peer, &key.psk, &seed, numbers, &hello);
-            let (initiator, mut message) = made.ok_or(Trouble::BadKey)?;
-            key.sign(peer, &mut message, INITIATION_MAC1);
-            if let Some(cookie) = link.cookie(now) {
-                cookie.sign(&mut message);
-            }
-            let mut mac1 = [0; MAC];
-            mac1.copy_from_slice(&message[INITIATION_MAC1..][..MAC]);
-            let ring = shared.primary;
-            Ok((Pending { initiator, index, ring, mac1, sent: now, forged: 0 }, message))
-        });
-        match pending {
-            Ok((pending, message)) => {
-                link.begun(now, Some(pending));
-                self.by_index.insert(index, at);
-                self.send(to, message);
-            }
-            Err(trouble) => {
-                link.trouble = Some((trouble, now));
-                link.begun(now, None);
-            }
-        }
-        self.settle(at);
-    }
-
-    /// Returns an unused number for a session.
-    fn number(&mut self) -> u32 {
-        loop {
-            let number = self.seeds.number() as u32;
-            if !self.by_index.contains_key(&number) {
-                return number;
-            }
-        }
     }
 
     /// Reports a problem with the peer that has the source address of a message. If there is a

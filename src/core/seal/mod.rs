@@ -12,7 +12,7 @@
 //! | gate | refuses handshakes cheaply: MACs, cookies and rates |
 //! | session | the keys and numbers of one session |
 //! | peer | the sessions with one host, and their timers |
-//! | handshake | handles handshake messages |
+//! | handshake | handles the handshake messages that arrive |
 //! | report, trouble | the state of a session, and its problems in words |
 //! | seeds | random bytes |
 //!
@@ -40,10 +40,13 @@ use zeroize::Zeroizing;
 
 use self::cipher::{Backend, Suite};
 use self::gate::{Gate, RingKey};
-use self::noise::Pair;
-use self::peer::Link;
+use self::noise::{Hello, INITIATION_MAC1, Initiator, MAC, Pair, Stamp};
+use self::peer::{Link, Pending};
+pub use self::peer::{Peer, Route};
+pub use self::report::{Established, SessionReport};
 use self::seeds::Seeds;
 use self::session::Kind;
+use self::trouble::Trouble;
 use super::Now;
 use super::cluster::entry::{NodeId, Secret};
 use super::drops::Reason;
@@ -82,19 +85,6 @@ pub struct Config {
     pub port: u16,
 }
 
-/// Another member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// The node's id.
-    pub node: NodeId,
-    /// The node's X25519 public key.
-    pub public: [u8; 32],
-    /// The node's VTEP.
-    pub vtep: IpAddr,
-    /// Whether a session is needed, because both hosts have endpoints on one encrypted network.
-    pub wanted: bool,
-}
-
 /// A datagram to send from the VXLAN port itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
@@ -104,16 +94,6 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
 }
 
-/// The route of a sealed datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// The address.
-    pub to: SocketAddr,
-    /// The peer is behind NAT, and `to` is not its VTEP. The NAT only lets in datagrams from the
-    /// port that the peer has sent to, so the datagram must leave from the VXLAN port itself.
-    pub translated: bool,
-}
-
 /// The sender and the network of an opened frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opened {
@@ -121,36 +101,6 @@ pub struct Opened {
     pub vtep: IpAddr,
     /// The network.
     pub vni: Vni,
-}
-
-/// The state of the session with one peer, for people.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    /// The peer.
-    pub node: NodeId,
-    /// The current session.
-    pub session: Option<Established>,
-    /// Why there is no session, or why the last handshake failed: one sentence.
-    pub trouble: Option<String>,
-    /// Datagrams sealed for the peer, over all sessions.
-    pub sealed: u64,
-    /// Datagrams of the peer that were opened.
-    pub opened: u64,
-    /// Dropped datagrams, by reason. Some may only claim to come from the peer.
-    pub drops: BTreeMap<&'static str, u64>,
-}
-
-/// A session in use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Established {
-    /// The cipher.
-    pub suite: Suite,
-    /// Time since a session has existed without a break.
-    pub age: Now,
-    /// Time since the last handshake.
-    pub handshake: Now,
-    /// Handshakes in that time.
-    pub handshakes: u64,
 }
 
 /// One worker's sessions.
@@ -352,8 +302,57 @@ impl Seal {
     }
 
     /// The state of the session with each peer.
-    pub fn report(&self, now: Now) -> Vec<Report> {
+    pub fn report(&self, now: Now) -> Vec<SessionReport> {
         self.links.iter().map(|link| link.report(now, &self.offer.suites)).collect()
+    }
+
+    /// Starts a handshake with a peer, at its known address or at `to`.
+    fn begin(&mut self, now: Now, at: usize, to: Option<SocketAddr>) {
+        let (seed, index) = (self.seeds.draw(), self.number());
+        let Some(shared) = &self.shared else { return };
+        let link = &mut self.links[at];
+        let to = to.unwrap_or_else(|| link.target());
+        let pending = shared.keys.get(&shared.primary).ok_or(Trouble::NoKey(shared.primary));
+        let pending = pending.and_then(|key| {
+            self.count += 1;
+            self.exchanges += 1;
+            let stamp = Stamp { generation: self.generation, count: self.count };
+            let hello = Hello { stamp, suites: self.offer.suites.clone() };
+            let (pair, peer) = (&shared.pair, &link.peer.public);
+            let numbers = (shared.primary, index);
+            let made = Initiator::new(pair, peer, &key.psk, &seed, numbers, &hello);
+            let (initiator, mut message) = made.ok_or(Trouble::BadKey)?;
+            key.sign(peer, &mut message, INITIATION_MAC1);
+            if let Some(cookie) = link.cookie(now) {
+                cookie.sign(&mut message);
+            }
+            let mut mac1 = [0; MAC];
+            mac1.copy_from_slice(&message[INITIATION_MAC1..][..MAC]);
+            let ring = shared.primary;
+            Ok((Pending { initiator, index, ring, mac1, sent: now, forged: 0 }, message))
+        });
+        match pending {
+            Ok((pending, message)) => {
+                link.begun(now, Some(pending));
+                self.by_index.insert(index, at);
+                self.send(to, message);
+            }
+            Err(trouble) => {
+                link.trouble = Some((trouble, now));
+                link.begun(now, None);
+            }
+        }
+        self.settle(at);
+    }
+
+    /// Returns an unused number for a session.
+    fn number(&mut self) -> u32 {
+        loop {
+            let number = self.seeds.number() as u32;
+            if !self.by_index.contains_key(&number) {
+                return number;
+            }
+        }
     }
 
     /// Forgets the numbers of ended sessions, and updates the next timer.

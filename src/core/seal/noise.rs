@@ -57,6 +57,9 @@ const SECOND: usize = KEY + REPLY + TAG;
 pub(super) const INITIATION: usize = HEADER + FIRST + 2 * MAC;
 /// Bytes of a response.
 pub(super) const RESPONSE: usize = HEADER + SECOND + MAC;
+/// The offsets of mac1.
+pub(super) const INITIATION_MAC1: usize = INITIATION - 2 * MAC;
+pub(super) const RESPONSE_MAC1: usize = RESPONSE - MAC;
 /// Bytes of a cookie's message.
 pub(super) const COOKIE: usize = 5 + NONCE + SEALED;
 /// Bytes of a cookie's nonce.

@@ -22,8 +22,8 @@ use super::gate::{COOKIE_TIME, Cookie};
 use super::noise::{Initiator, MAC, Stamp};
 use super::session::Session;
 use super::trouble::Trouble;
-use super::{Peer, Route};
 use crate::core::Now;
+use crate::core::cluster::entry::NodeId;
 use crate::core::drops::Reason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
@@ -52,6 +52,29 @@ const TRANSLATED: Now = Duration::from_secs(25);
 const OTHERS: usize = 4;
 /// Most forged responses to one initiation that are decrypted.
 pub(super) const ANSWERS: u32 = 4;
+
+/// Another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's X25519 public key.
+    pub public: [u8; 32],
+    /// The node's VTEP.
+    pub vtep: IpAddr,
+    /// Whether a session is needed, because both hosts have endpoints on one encrypted network.
+    pub wanted: bool,
+}
+
+/// The route of a sealed datagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The address.
+    pub to: SocketAddr,
+    /// The peer is behind NAT, and `to` is not its VTEP. The NAT only lets in datagrams from the
+    /// port that the peer has sent to, so the datagram must leave from the VXLAN port itself.
+    pub translated: bool,
+}
 
 /// An initiation without a response so far.
 pub(super) struct Pending {

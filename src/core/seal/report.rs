@@ -1,19 +1,51 @@
 //! Reports the state of a session for people.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::cipher::Suite;
 use super::peer::Link;
-use super::{Established, Report, trouble};
+use super::trouble;
 use crate::core::Now;
+use crate::core::cluster::entry::NodeId;
 
 /// How long a failure is reported. Handshakes are repeated more often.
 const RECENT: Now = Duration::from_secs(40);
 
+/// The state of the session with one peer, for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionReport {
+    /// The peer.
+    pub node: NodeId,
+    /// The current session.
+    pub session: Option<Established>,
+    /// Why there is no session, or why the last handshake failed: one sentence.
+    pub trouble: Option<String>,
+    /// Datagrams sealed for the peer, over all sessions.
+    pub sealed: u64,
+    /// Datagrams of the peer that were opened.
+    pub opened: u64,
+    /// Dropped datagrams, by reason. Some may only claim to come from the peer.
+    pub drops: BTreeMap<&'static str, u64>,
+}
+
+/// A session in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Established {
+    /// The cipher.
+    pub suite: Suite,
+    /// Time since a session has existed without a break.
+    pub age: Now,
+    /// Time since the last handshake.
+    pub handshake: Now,
+    /// Handshakes in that time.
+    pub handshakes: u64,
+}
+
 impl Link {
     /// `ours` are the ciphers of this host.
-    pub(super) fn report(&self, now: Now, ours: &[Suite]) -> Report {
-        Report {
+    pub(super) fn report(&self, now: Now, ours: &[Suite]) -> SessionReport {
+        SessionReport {
             node: self.peer.node,
             session: self.established(now),
             trouble: self.why(now, ours),

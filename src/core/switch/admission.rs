@@ -1,10 +1,8 @@
-//! Decides which VTEPs may send frames of a network, and in which encapsulation.
+//! The proof that a VTEP may send frames of a network, and in which encapsulation.
 
 use std::net::IpAddr;
 
-use super::Switch;
-use crate::core::drops::Reason;
-use crate::core::plan::{Network, Plan};
+use crate::core::plan::Network;
 use crate::wire::vxlan::Vni;
 
 /// A VTEP that may send frames of a network. The admission holds for all datagrams of the VTEP on
@@ -49,31 +47,5 @@ impl Network {
     /// How the network's frames cross the underlay.
     pub fn encap(&self) -> Encap {
         if self.encrypted.is_some() { Encap::Sealed } else { Encap::Plain }
-    }
-}
-
-impl Switch {
-    /// Checks whether `vtep` may send frames of `vni` in this encapsulation, before the inner frame
-    /// is parsed.
-    pub fn admit(
-        plan: &Plan,
-        vtep: IpAddr,
-        vni: Vni,
-        encap: Encap,
-    ) -> Result<Admission<'_>, Reason> {
-        if vtep == plan.vtep {
-            return Err(Reason::OwnAddress);
-        }
-        let network = plan.network(vni).ok_or(Reason::UnknownVni)?;
-        match (encap, network.encap()) {
-            (Encap::Plain, Encap::Sealed) => return Err(Reason::ClearOnEncrypted),
-            (Encap::Sealed, Encap::Plain) => return Err(Reason::SealedOnPlain),
-            _ => {}
-        }
-        let foreign = network.is_foreign(vtep);
-        if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
-            return Err(Reason::Stranger);
-        }
-        Ok(Admission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
     }
 }

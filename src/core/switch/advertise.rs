@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
+use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, v6};
-use super::{Arrival, Switch, Verdict};
+use super::inside::Inside;
 use crate::core::envelope::Envelope;
 use crate::core::plan::Network;
 use crate::wire::frame::View;
@@ -19,15 +20,15 @@ const MANAGED_AND_OTHER: u8 = 0xc0;
 const ON_LINK: u8 = 0x80;
 const FOREVER: [u8; 4] = [0xff; 4];
 
-impl Switch {
+impl Inside {
     /// Answers a router solicitation.
     pub(super) fn advertise(&mut self, arrival: Arrival) -> Verdict {
-        let Arrival { network, view, now, from, .. } = arrival;
+        let Arrival { network, view, .. } = arrival;
         let has_ipv6 = network.subnets.iter().any(|subnet| subnet.net.addr().is_ipv6());
-        if !has_ipv6 || !self.replies.take((network.vni, from), now, 1) {
+        if !has_ipv6 || !self.replies.allow(arrival) {
             return Verdict::Consumed;
         }
-        write(&mut self.reply, network, view);
+        write(&mut self.replies.frame, network, view);
         Verdict::Reply(None)
     }
 }

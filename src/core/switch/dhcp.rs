@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 
-use super::router::udp_is_sound;
-use super::{Arrival, Switch, Verdict};
+use super::arrival::{Arrival, Verdict};
+use super::inside::Inside;
 use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::names::gateway;
+use crate::core::names::{DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::{View, protocol};
 
@@ -17,60 +17,38 @@ use crate::wire::frame::{View, protocol};
 const PORTS: (u16, u16) = (68, 67);
 /// The time for which a client may use its address without another question, in seconds.
 const LEASE: u32 = 3600;
+/// The option with the client's domain (RFC 2132, section 3.17). systemd-resolved looks up names without
+/// a dot only there.
+const DOMAIN_NAME: u8 = 15;
 /// The option with the MTU (RFC 2132, section 5.1).
 const MTU: u8 = 26;
-const UDP_HEADER: usize = 8;
 
 /// Whether a frame looks like a question. Only checks the headers.
 pub(super) fn is_question(view: &View) -> bool {
     view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS
 }
 
-impl Switch {
+impl Inside {
     /// Answers an endpoint that asks for its address. `None` if the frame asks for nothing that this switch has.
     pub(super) fn lease(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
-        let Arrival { network, view, now, from, offload, .. } = arrival;
+        let Arrival { network, view, offload, .. } = arrival;
         if !is_question(view) || view.src != port.mac || offload.gso.is_some() {
             return None;
         }
-        if offload.checksum.is_none() && !udp_is_sound(frame, view) {
+        if !arrival.udp_is_sound(frame) {
             return None;
         }
-        let Answer { message, gateway, to } = answer(network, port, gateway::message(frame, view))?;
-        if !self.replies.take((network.vni, from), now, 1) {
+        let (envelope, message) = answer(network, port, gateway::message(frame, view))?;
+        if !self.replies.allow(arrival) {
             return None;
         }
-        let envelope = Envelope {
-            from: (network.router_mac, gateway.into()),
-            to: (view.src, to.into()),
-            hop_limit: HOP_LIMIT,
-        };
-        self.reply_by_udp(&envelope, PORTS, &message);
+        envelope.write_datagram(&mut self.replies.frame, (PORTS.1, PORTS.0), &message);
         Some(Verdict::Reply(None))
     }
-
-    /// Writes the answer to a client. `ports` are the client's and the server's.
-    pub(super) fn reply_by_udp(
-        &mut self,
-        envelope: &Envelope,
-        (client, server): (u16, u16),
-        message: &[u8],
-    ) {
-        let length = (UDP_HEADER + message.len()) as u16;
-        let header = [server, client, length, 0].map(u16::to_be_bytes).concat();
-        envelope.write(&mut self.reply, protocol::UDP, &[&header, message], 6);
-    }
 }
 
-struct Answer {
-    message: Vec<u8>,
-    /// The switch answers with this address.
-    gateway: Ipv4Addr,
-    /// The client's address, or all if the client has none yet.
-    to: Ipv4Addr,
-}
-
-fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<Answer> {
+/// Returns the answer's addresses and its message.
+fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, Vec<u8>)> {
     let packet = DhcpPacket::new_checked(message).ok()?;
     let asked = DhcpRepr::parse(&packet).ok()?;
     let own = port.addresses.iter().find_map(|ip| match ip {
@@ -90,7 +68,10 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<Answer> {
         _ => return None,
     };
     let mtu = network.mtu.to_be_bytes();
-    let options = [DhcpOption { kind: MTU, data: &mtu }];
+    let options = [
+        DhcpOption { kind: DOMAIN_NAME, data: DOMAIN.as_bytes() },
+        DhcpOption { kind: MTU, data: &mtu },
+    ];
     let has_lease = message_type != DhcpMessageType::Nak;
     let reply = DhcpRepr {
         message_type,
@@ -119,5 +100,6 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<Answer> {
     reply.emit(&mut DhcpPacket::new_unchecked(&mut bytes)).ok()?;
     let has_address = !asked.client_ip.is_unspecified() && has_lease;
     let to = if has_address { asked.client_ip } else { Ipv4Addr::BROADCAST };
-    Some(Answer { message: bytes, gateway, to })
+    let (from, to) = ((network.router_mac, gateway.into()), (port.mac, to.into()));
+    Some((Envelope { from, to, hop_limit: HOP_LIMIT }, bytes))
 }

@@ -2,10 +2,11 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::{Arrival, Switch, Verdict, advertise};
+use super::advertise;
+use super::arrival::{Arrival, Verdict};
+use super::inside::Inside;
 use crate::core::balance::Notice;
-use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::names::gateway;
+use crate::core::names::{DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
@@ -36,12 +37,13 @@ mod option {
     pub(super) const STATUS: u16 = 13;
     pub(super) const RAPID_COMMIT: u16 = 14;
     pub(super) const RESOLVERS: u16 = 23;
+    pub(super) const DOMAINS: u16 = 24;
 }
 
 /// The status that makes a client ask for another address.
 const NOT_ON_LINK: [u8; 2] = [0, 4];
 
-impl Switch {
+impl Inside {
     /// Answers an endpoint that asks for its IPv6 address. `None` if the frame asks for nothing that this switch has.
     pub(super) fn lease_v6(
         &mut self,
@@ -49,21 +51,17 @@ impl Switch {
         port: &Port,
         frame: &[u8],
     ) -> Option<Verdict> {
-        let Arrival { network, view, now, from, offload, .. } = arrival;
+        let Arrival { network, view, from, offload, .. } = arrival;
         let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS;
         if !is_question || offload.gso.is_some() {
             return None;
         }
         let message = answer(network, port, gateway::message(frame, view))?;
-        if !self.replies.take((network.vni, from), now, 1) {
+        if !self.replies.allow(arrival) {
             return None;
         }
-        let envelope = Envelope {
-            from: (network.router_mac, network.router_mac.link_local().into()),
-            to: (view.src, view.source),
-            hop_limit: HOP_LIMIT,
-        };
-        self.reply_by_udp(&envelope, PORTS, &message);
+        let envelope = arrival.answer_from(network.router_mac.link_local().into());
+        envelope.write_datagram(&mut self.replies.frame, (PORTS.1, PORTS.0), &message);
         // The client forgets its router if no advertisement comes for hours.
         let mut advertisement = Vec::new();
         advertise::write(&mut advertisement, network, view);
@@ -107,6 +105,7 @@ fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
     }
     if let Some(IpAddr::V6(gateway)) = network.subnet_of(own.into()).map(|subnet| subnet.gateway) {
         put(&mut out, option::RESOLVERS, &gateway.octets());
+        put(&mut out, option::DOMAINS, &search_list());
     }
     Some(out)
 }
@@ -118,6 +117,12 @@ fn addresses(id: &[u8], own: Ipv6Addr) -> Vec<u8> {
     let lease = LEASE.to_be_bytes();
     put(&mut out, option::ADDRESS, &[&own.octets()[..], &lease, &lease].concat());
     out
+}
+
+/// The domain of the cluster's names, as in a DNS message.
+fn search_list() -> Vec<u8> {
+    let labels = DOMAIN.split('.').chain([""]);
+    labels.flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()).collect()
 }
 
 /// The server's identifier, made from its MAC (RFC 8415, section 11.4).

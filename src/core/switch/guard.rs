@@ -11,16 +11,25 @@ use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
 /// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
-pub(super) fn port(port: &Port, frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
+pub(super) fn port(
+    network: &Network,
+    port: &Port,
+    frame: &[u8],
+    view: &View,
+) -> Result<Option<Message>, Reason> {
     if view.src != port.mac {
         return Err(Reason::GuardMac);
     }
     let ip = matches!(view.net, Net::V4 | Net::V6);
-    if ip && !owns(port, view.source) && !without_address(frame, view) {
+    if ip
+        && !owns(port, view.source)
+        && !network.may_send(view.source, &port.neighbor())
+        && !without_address(frame, view)
+    {
         return Err(Reason::GuardIp);
     }
     let message = neighbor::read(frame, view)?;
-    if message.is_some_and(|m| !claims_own_address(port, &m)) {
+    if message.is_some_and(|m| !claims_own_address(network, port, &m)) {
         return Err(not_its_own(view));
     }
     Ok(message)
@@ -42,10 +51,11 @@ fn without_address(frame: &[u8], view: &View) -> bool {
         && kinds.iter().any(|kind| seen(frame, view) == Seen::Type(*kind))
 }
 
-/// Whether an ARP or ND message only claims the endpoint's own addresses.
-fn claims_own_address(port: &Port, message: &Message) -> bool {
+/// Whether an ARP or ND message only claims addresses that the endpoint may have.
+fn claims_own_address(network: &Network, port: &Port, message: &Message) -> bool {
     let probe = message.kind == Kind::Request && message.sender.is_unspecified();
-    message.link.is_none_or(|mac| mac == port.mac) && (probe || owns(port, message.sender))
+    let may_have = |ip| owns(port, ip) || network.may_have(ip, &port.neighbor());
+    message.link.is_none_or(|mac| mac == port.mac) && (probe || may_have(message.sender))
 }
 
 /// Checks the source addresses of a frame from a VTEP. Returns the ARP or ND message in it.
@@ -62,6 +72,9 @@ pub(super) fn vtep(
         foreign_source(network, vtep, view)?;
         foreign_claims_free_address
     } else {
+        if let Some(question) = question_of_router(network, frame, view) {
+            return Ok(Some(question));
+        }
         member_source(network, vtep, frame, view)?;
         member_claims_own_address
     };
@@ -70,6 +83,19 @@ pub(super) fn vtep(
         return Err(not_its_own(view));
     }
     Ok(message)
+}
+
+/// The question of another host's router: which endpoint has a shared address. Every member may ask.
+fn question_of_router(network: &Network, frame: &[u8], view: &View) -> Option<Message> {
+    if view.src != network.router_mac || !view.dst.is_multicast() {
+        return None;
+    }
+    let message = neighbor::read(frame, view).ok()??;
+    let asks = message.kind == Kind::Request
+        && message.link == Some(network.router_mac)
+        && network.is_gateway(message.sender)
+        && network.is_shared(message.target);
+    asks.then_some(message)
 }
 
 fn not_its_own(view: &View) -> Reason {
@@ -92,10 +118,14 @@ fn member_source(network: &Network, vtep: IpAddr, frame: &[u8], view: &View) -> 
         return Ok(());
     }
     if routed {
-        return Err(Reason::SpoofedIp);
+        let may_send = network.may_send_at(view.source, home);
+        return if may_send { Ok(()) } else { Err(Reason::SpoofedIp) };
     }
     if network.lookup(view.src) != Some(home) {
         return Err(Reason::SpoofedMac);
+    }
+    if network.may_send(view.source, &Neighbor { mac: view.src, target: home }) {
+        return Ok(());
     }
     match view.net {
         Net::V4 | Net::V6 if !without_address(frame, view) => Err(Reason::SpoofedIp),
@@ -104,8 +134,8 @@ fn member_source(network: &Network, vtep: IpAddr, frame: &[u8], view: &View) -> 
     }
 }
 
-/// A foreign VTEP may use every source address, except the router's and those of endpoints
-/// elsewhere.
+/// A foreign VTEP may use every source address, except the router's and those that endpoints
+/// elsewhere have or may have.
 fn foreign_source(network: &Network, vtep: IpAddr, view: &View) -> Result<(), Reason> {
     if spoofed(network, vtep, view.src) {
         return Err(Reason::SpoofedMac);
@@ -113,7 +143,7 @@ fn foreign_source(network: &Network, vtep: IpAddr, view: &View) -> Result<(), Re
     let ip = matches!(view.net, Net::V4 | Net::V6);
     let taken = |source| match network.neighbor(source) {
         Some(owner) => owner.target != Target::Vtep(vtep),
-        None => network.is_gateway(source),
+        None => network.is_gateway(source) || network.is_shared(source),
     };
     if ip && taken(view.source) { Err(Reason::SpoofedIp) } else { Ok(()) }
 }
@@ -132,7 +162,9 @@ fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message:
     let own = Neighbor { mac: src, target: Target::Vtep(vtep) };
     let probe = message.kind != Kind::Reply && message.sender.is_unspecified();
     message.link.is_none_or(|mac| mac == src)
-        && (probe || network.neighbor(message.sender) == Some(&own))
+        && (probe
+            || network.neighbor(message.sender) == Some(&own)
+            || network.may_have(message.sender, &own))
 }
 
 /// Whether a foreign VTEP's ARP or ND message claims no address of the gateway, or of an endpoint
@@ -145,6 +177,7 @@ fn foreign_claims_free_address(
 ) -> bool {
     let mac = message.link.unwrap_or(src);
     !network.is_gateway(message.sender)
+        && !network.is_shared(message.sender)
         && network.mac_of(message.sender).is_none_or(|owner| owner == mac)
         && !spoofed(network, vtep, mac)
 }

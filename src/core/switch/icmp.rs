@@ -175,12 +175,6 @@ pub(super) fn answerable(network: &Network, frame: &[u8], view: &View) -> bool {
         && seen(frame, view) != Seen::Hidden
 }
 
-/// Whether a packet is an unfragmented echo request.
-pub(super) fn is_echo(frame: &[u8], view: &View) -> bool {
-    let echo = if view.net == Net::V4 { v4::ECHO } else { v6::ECHO };
-    !view.fragment && seen(frame, view) == Seen::Type(echo)
-}
-
 /// Whether a packet is an ICMP error. Types above those in use count as errors.
 pub(super) fn is_error(frame: &[u8], view: &View) -> bool {
     match (view.net, seen(frame, view)) {
@@ -198,6 +192,11 @@ pub(super) fn is_error(frame: &[u8], view: &View) -> bool {
         }
         (_, Seen::Type(kind)) => kind < v6::INFORMATIONAL,
     }
+}
+
+#[inline]
+pub(super) fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 /// Whether an address can belong to a single host.
@@ -229,26 +228,13 @@ pub(super) fn write_error(
     write(out, envelope, kind, rest, quote);
 }
 
-/// Writes the answer to the echo request in `frame` into `out`. `false` if the request is too
-/// short.
-pub(super) fn echo_reply(
-    out: &mut Vec<u8>,
-    envelope: &Envelope,
-    frame: &[u8],
-    view: &View,
-) -> bool {
-    let Some((header, payload)) = frame[view.l4..view.end].split_first_chunk::<8>() else {
-        return false;
-    };
-    let kind = if view.net == Net::V4 { v4::ECHO_REPLY } else { v6::ECHO_REPLY };
-    let [.., a, b, c, d] = *header;
-    write(out, envelope, (kind, 0), [a, b, c, d], payload);
-    true
+/// The types of an echo request and of its reply, in the family of `ip`.
+pub(super) fn echo_types(ip: IpAddr) -> (u8, u8) {
+    if ip.is_ipv4() { (v4::ECHO, v4::ECHO_REPLY) } else { (v6::ECHO, v6::ECHO_REPLY) }
 }
 
-/// Whether the checksum of an unfragmented ICMP or ICMPv6 message is right.
-pub(super) fn checksum_ok(frame: &[u8], view: &View) -> bool {
-    let message = &frame[view.l4..view.end];
+/// Whether the checksum of a whole ICMP or ICMPv6 message is right. `frame` has the addresses.
+pub(super) fn checksum_ok(frame: &[u8], view: &View, message: &[u8]) -> bool {
     let pseudo = match view.net {
         Net::V6 => checksum::pseudo_header(view.addresses(frame), protocol::ICMPV6, message.len()),
         _ => 0,

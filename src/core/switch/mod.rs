@@ -3,23 +3,41 @@
 //! The worker asks its [`Switch`] once for each frame. The switch decides from the [`Plan`]. The
 //! switch's own state is what it has learned from foreign VTEPs, its rate limits, and flows.
 //!
+//! # Contracts
+//!
+//! * Call [`Switch::replan`] with each new plan, and [`Switch::tick`] when [`Switch::due`] says so.
+//! * A `view` must be the result of [`View::parse`] for the same frame, and an `offload` must have
+//!   passed the checks of [`vnet`](crate::wire::vnet). Otherwise the switch may panic. No content of a
+//!   frame or of a report makes it panic.
+//! * [`Switch::reply`], [`Switch::targets`] and [`Outside::entered`] belong to the last [`Verdict`].
+//!   Read them before the next call that changes the switch.
+//! * Frames, reports, plans and ticks leave [`Switch::notices`] and [`Outside::take_orders`]. Both grow
+//!   until they are taken. Send the orders before the frames.
+//!
+//! # Parts
+//!
+//! The switch has two halves. `Inside` forwards frames within networks, and knows nothing of the other
+//! half. [`Outside`] translates packets that leave or enter a network. This file chooses between them.
+//!
 //! | file | what is in it |
 //! | --- | --- |
-//! | admission | which VTEPs may send frames of a network at all |
+//! | arrival | a frame's origin, and the verdict |
+//! | admission | the proof that a VTEP may send frames of a network |
 //! | guard | refuses forged source addresses |
+//! | inside, bridge | the state of `Inside`; unicast frames by their MAC |
+//! | flood | broadcast and multicast, and their rates |
 //! | dhcp, dhcpv6 | tells virtual machines their addresses |
 //! | advertise | tells virtual machines the router and the subnets of IPv6 |
-//! | neighbor | ARP and ND, answered from the plan |
+//! | neighbor, resolve | ARP and ND: the messages, and answers from the plan |
+//! | shared | addresses that several containers may have, and who has them |
 //! | waiting | ARP and ND requests that the next plan may answer |
-//! | router | routes between subnets, and answers at the gateway's addresses |
-//! | leave | packets from containers to the outside |
-//! | edge | packets from the edge process, and the switch's state for it |
-//! | refusals | reports containers whose packets to the outside are dropped |
-//! | reports | handles reports of the edge process |
-//! | visitors | clients outside that come through another host |
-//! | host | packets between containers and programs of this host |
-//! | pieces | fragments between containers and the outside |
-//! | services | virtual IPs: translates packets to backends, and replies |
+//! | moved | tells containers that an address has got another MAC |
+//! | router, gateway | routes between subnets, and answers at the gateway's addresses |
+//! | outside | the edge process, clients outside, and programs of this host |
+//! | refusals | reports containers whose packets are dropped because of an address |
+//! | pieces | reassembles long pings |
+//! | services, flows | virtual IPs: translates packets to backends, and replies; the flows' timers |
+//! | replies | ICMP errors and resets, and their rates |
 //! | icmp | reads ICMP types, and writes the router's ICMP messages |
 //! | learn | learns MACs and addresses behind foreign VTEPs |
 //! | verify | answers frames of `vxmesh network verify` |
@@ -30,153 +48,85 @@
 
 mod admission;
 mod advertise;
+mod arrival;
+mod bridge;
 mod dhcp;
 mod dhcpv6;
-mod edge;
+mod flood;
+mod flows;
+mod gateway;
 mod guard;
-mod host;
 mod icmp;
+mod inside;
 mod learn;
-mod leave;
+mod moved;
 mod neighbor;
+mod outside;
 mod pieces;
 mod refusals;
-mod reports;
+mod replies;
+mod resolve;
 mod router;
 mod services;
+mod shared;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod visitors;
 mod waiting;
 
 use std::net::IpAddr;
 
 use super::Now;
-use super::balance::{Balancer, Notice};
+use super::balance::{Moved, Notice, Refused};
 use super::drops::Reason;
-use super::limit::{Limiter, Rate};
-use super::plan::{Network, Plan, PortId, Target};
-use crate::wire::frame::{Net, View};
-use crate::wire::mac::Mac;
-use crate::wire::readdress::is_partial;
+use super::edge::flows::Ends;
+use super::edge::message::Report;
+use super::plan::{Plan, PortId, Target};
+use crate::wire::frame::{Net, View, protocol};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 use crate::wire::{mss, partial};
 pub use admission::{Admission, Encap};
-use edge::Edge;
-use icmp::{IcmpError, Seen, v6};
-use learn::Learned;
-use pieces::Pieces;
-pub use refusals::Refusal;
-use waiting::Waiting;
+use arrival::Arrival;
+pub use arrival::Verdict;
+use bridge::deliver;
+use icmp::IcmpError;
+use inside::Inside;
+pub use outside::Outside;
+use outside::Translator;
+pub use refusals::RefusedPacket;
 
-/// ICMP errors and answers to `network verify` for one sender. Path MTU discovery and traceroute
-/// need a burst now and then, and a few a second. Each sender has its own limit, so that none can
-/// use up another's (RFC 4443 section 2.4(f)).
-const REPLIES: Rate = Rate::per_second(100, 50);
-
-/// TCP resets to one sender. The rate is high, so that even a program that retries quickly is
-/// refused at once. A reset is smaller than the packet that it answers.
-const RESETS: Rate = Rate::per_second(5000, 1000);
-
-/// Broadcast and multicast of one network. Discovery and cluster protocols
-/// (mDNS, VRRP, JGroups) send tens of frames a second, a loop or a storm as many
-/// as the CPU allows, and head-end replication multiplies them by the number
-/// of hosts: 2,000 full frames are 24 Mbit/s to each.
-const BROADCASTS: Rate = Rate::per_second(2000, 1000);
-
-/// Broadcast and multicast of one container. Half of the network's rate stays for the other
-/// containers.
-const OWN_BROADCASTS: Rate = Rate::per_second(1000, 500);
-
-/// DNS questions to the gateway from one container. No resolver sends as many, and a single
-/// container cannot keep the daemon busy.
-const QUESTIONS: Rate = Rate::per_second(5000, 1000);
-
-/// What to do with a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Drop the frame, and count the reason.
-    Drop(Reason),
-    /// Drop the frame without counting it: the router has handled it.
-    Consumed,
-    /// Send the frame to this target. The switch may have rewritten its headers in place.
-    To(Target),
-    /// Send the frame to this VTEP, as a frame of the network [`Switch::entered`]. Only frames of
-    /// the edge process and of the host get this verdict.
-    Tunnel(IpAddr),
-    /// Send a copy to each of [`Switch::targets`].
-    Flood,
-    /// The frame is the answer to a frame of `network verify`.
-    Verified,
-    /// The frame is a DNS question to the gateway; see [`crate::core::names::gateway`].
-    Question,
-    /// Send [`Switch::reply`] to the sender, and drop the frame. If there is a reason, count it.
-    Reply(Option<Reason>),
-}
+/// The TCP flag of a reset, and the offset of the flags.
+const RST: u8 = 0x04;
+const FLAGS: usize = 13;
 
 /// The forwarding state of one worker.
 pub struct Switch {
-    learned: Learned,
-    replies: Limiter<(Vni, Target)>,
-    resets: Limiter<(Vni, Target)>,
-    broadcasts: Limiter<Vni>,
-    own_broadcasts: Limiter<(Vni, Target)>,
-    questions: Limiter<PortId>,
-    waiting: Waiting,
-    balancer: Balancer,
-    edge: Edge,
-    pieces: Pieces,
-    notices: Vec<Notice>,
-    reply: Vec<u8>,
-    targets: Vec<Target>,
-}
-
-/// A frame's headers, origin and network.
-#[derive(Clone, Copy, Debug)]
-struct Arrival<'a> {
-    plan: &'a Plan,
-    network: &'a Network,
-    now: Now,
-    from: Target,
-    view: &'a View,
-    offload: &'a Offload,
+    inside: Inside,
+    /// The state of connections between containers and the outside.
+    pub outside: Outside,
 }
 
 impl Switch {
     /// A switch without state. `seed` keys the hash tables.
     pub fn new(seed: u64) -> Switch {
-        Switch {
-            learned: Learned::new(seed),
-            replies: Limiter::new(seed, REPLIES),
-            resets: Limiter::new(seed, RESETS),
-            broadcasts: Limiter::new(seed, BROADCASTS),
-            own_broadcasts: Limiter::new(seed, OWN_BROADCASTS),
-            questions: Limiter::new(seed, QUESTIONS),
-            waiting: Waiting::new(seed),
-            balancer: Balancer::new(seed),
-            edge: Edge::new(seed),
-            pieces: Pieces::new(seed),
-            notices: Vec::new(),
-            reply: Vec::new(),
-            targets: Vec::new(),
-        }
+        Switch { inside: Inside::new(seed), outside: Outside::new(seed) }
     }
 
     /// Takes note of a new plan. [`Switch::notices`] may then have frames to send.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
-        self.balancer.replan(plan);
-        (self.edge.port, self.edge.host) = plan.ways_out();
-        self.end_stranded(plan, now);
-        self.answer_waiting(plan, now);
+        let Inside { balancer, waiting, heard, notices, .. } = &mut self.inside;
+        balancer.replan(plan);
+        self.outside.replan(plan, now);
+        notices.extend(waiting.answer(plan, now, heard));
+        heard.correct(plan, notices);
     }
 
     /// Takes the frames that the switch sends on its own, or as late answers.
     pub fn notices(&mut self, plan: &Plan) -> Vec<Notice> {
-        let mut notices = self.balancer.notices();
-        self.translate_notices(plan, &mut notices);
-        notices.append(&mut self.notices);
+        let mut notices = self.inside.balancer.notices();
+        self.outside.translate_notices(plan, &mut notices);
+        notices.append(&mut self.inside.notices);
         // A frame is empty if it could not be written, for example because it exceeds 64 KiB.
         notices.retain(|notice| !notice.frame.is_empty());
         notices
@@ -194,53 +144,55 @@ impl Switch {
         offload: &Offload,
     ) -> Verdict {
         let Some((network, port)) = plan.port(port) else {
-            return self.take_from_outside(plan, now, port, frame, view, offload);
+            return self.translator(plan, now).take(port, frame, view, offload);
         };
         let arrival = Arrival { plan, network, now, from: Target::Port(port.id), view, offload };
-        let message = match guard::port(port, frame, view) {
+        let message = match guard::port(network, port, frame, view) {
             Ok(message) => message,
             // A client that asks for its address has none yet.
             Err(Reason::GuardIp) if dhcp::is_question(view) => {
-                return self.lease(arrival, port, frame).unwrap_or(Verdict::Drop(Reason::GuardIp));
+                let leased = self.inside.lease(arrival, port, frame);
+                return leased.unwrap_or(Verdict::Drop(Reason::GuardIp));
             }
-            Err(reason) => return Verdict::Drop(reason),
+            Err(reason) => return self.inside.refusals.forged(arrival, frame, reason),
         };
+        if let Some(verdict) = self.heed_refusal(arrival, frame) {
+            return verdict;
+        }
         match message {
-            Some(message) => self.neighbor_from_port(arrival, port, frame, &message),
+            Some(message) => self.inside.neighbor_from_port(arrival, port, frame, &message),
             None if view.dst.is_multicast() => {
-                let leased = self.lease(arrival, port, frame);
-                let leased = leased.or_else(|| self.lease_v6(arrival, port, frame));
-                leased.unwrap_or_else(|| self.multicast_from_port(arrival, frame))
+                let leased = self.inside.lease(arrival, port, frame);
+                let leased = leased.or_else(|| self.inside.lease_v6(arrival, port, frame));
+                leased.unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame))
             }
             None if view.dst == network.router_mac => self.route(arrival, frame),
-            None => self.bridge(arrival, frame),
+            None => self.inside.bridge(arrival, frame),
         }
     }
 
-    /// Handles a frame from a TAP that belongs to no network: the edge's, or the host's.
-    #[cold]
-    #[inline(never)] // out of the way of containers' frames
-    fn take_from_outside(
-        &mut self,
+    /// Checks whether `vtep` may send frames of `vni` in this encapsulation, before the inner frame
+    /// is parsed.
+    pub fn admit(
         plan: &Plan,
-        now: Now,
-        port: PortId,
-        frame: &mut [u8],
-        view: &View,
-        offload: &Offload,
-    ) -> Verdict {
-        let early = [PortId::EDGE, PortId::HOST].contains(&port) && !plan.has_port(port);
-        if early || view.dst.is_multicast() {
-            // Kernels send router solicitations and multicast reports, even before a network has an
-            // exit.
-            Verdict::Consumed
-        } else if plan.is_edge(port) {
-            self.take_from_edge(plan, now, port, frame, view, offload)
-        } else if plan.is_host(port) {
-            self.take_from_host(plan, now, port, frame, view, offload)
-        } else {
-            Verdict::Drop(Reason::NoEndpoint)
+        vtep: IpAddr,
+        vni: Vni,
+        encap: Encap,
+    ) -> Result<Admission<'_>, Reason> {
+        if vtep == plan.vtep {
+            return Err(Reason::OwnAddress);
         }
+        let network = plan.network(vni).ok_or(Reason::UnknownVni)?;
+        match (encap, network.encap()) {
+            (Encap::Plain, Encap::Sealed) => return Err(Reason::ClearOnEncrypted),
+            (Encap::Sealed, Encap::Plain) => return Err(Reason::SealedOnPlain),
+            _ => {}
+        }
+        let foreign = network.is_foreign(vtep);
+        if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
+            return Err(Reason::Stranger);
+        }
+        Ok(Admission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
     }
 
     /// Handles a frame from a VTEP that [`Switch::admit`] has admitted. `plan` must be the same in
@@ -256,45 +208,124 @@ impl Switch {
         let Admission { network, vtep, foreign, mtu } = admission;
         let from = Target::Vtep(vtep);
         let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
-        if let Some(verdict) = self.verify(arrival, frame) {
+        if let Some(verdict) = self.inside.verify(arrival, frame) {
             return verdict;
         }
         let message = match guard::vtep(admission, frame, view) {
             Ok(message) => message,
-            Err(Reason::SpoofedIp) => match self.visits(arrival, frame) {
+            Err(Reason::SpoofedIp) => match self.translator(plan, now).visits(arrival, frame) {
                 Ok(()) => None,
                 Err(verdict) => return verdict,
             },
             Err(reason) => return Verdict::Drop(reason),
         };
+        if let Some(verdict) = self.heed_refusal(arrival, frame) {
+            return verdict;
+        }
         if mtu < network.mtu {
             let partial = partial::looks_partial(frame, view);
             mss::clamp(frame, view, mtu, partial);
         }
         if foreign {
-            self.learned.note(plan, network, now, (vtep, view.src), message.as_ref());
+            self.inside.learned.note(plan, network, now, (vtep, view.src), message.as_ref());
         }
         match message {
-            Some(message) => self.neighbor_from_vtep(arrival, &message, foreign),
-            None if view.dst.is_multicast() => self.multicast_from_vtep(arrival),
+            Some(message) => self.inside.neighbor_from_vtep(arrival, &message, foreign),
+            None if view.dst.is_multicast() => self.inside.flood.multicast_from_vtep(arrival),
             None if foreign && view.dst == network.router_mac => self.route(arrival, frame),
-            None if view.dst == network.router_mac => self.answer_visitor(arrival, frame),
+            None if view.dst == network.router_mac => {
+                let answer = self.translator(plan, now).answer(arrival, frame);
+                answer.unwrap_or(Verdict::Drop(Reason::NotHere))
+            }
             None => {
                 let verdict = deliver(network, view);
-                match verdict {
-                    Verdict::To(target) if self.may_be_reply(network, target) => {
-                        self.restore_vip(arrival, frame);
-                    }
-                    _ => {}
+                if matches!(verdict, Verdict::To(_)) && self.inside.balancer.is_busy(network) {
+                    self.inside.restore(arrival, frame);
                 }
                 verdict
             }
         }
     }
 
+    /// Routes a frame that was sent to the router's MAC.
+    fn route(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
+        let Arrival { plan, network, now, view, .. } = arrival;
+        let destination = view.destination;
+        if !matches!(view.net, Net::V4 | Net::V6) {
+            return Verdict::Drop(Reason::GatewayClosed);
+        }
+        if martian(view.source) {
+            return Verdict::Drop(arrival.malformed());
+        }
+        if network.is_gateway(destination) {
+            let answer = self.translator(plan, now).answer(arrival, frame);
+            return answer.unwrap_or_else(|| self.inside.at_router(arrival, frame));
+        }
+        let vip = network.versioned_vip(destination);
+        let inside = network.subnet_of(destination).is_some() || network.is_shared(destination);
+        if vip.is_none() && !inside {
+            return self.translator(plan, now).leave(arrival, frame);
+        }
+        self.inside.route(arrival, frame, vip)
+    }
+
+    /// Handles a backend's refusal. `None` for other frames, and if the client must hear of the
+    /// refusal.
+    #[inline]
+    fn heed_refusal(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
+        let Arrival { network, view, .. } = arrival;
+        let known = match view.protocol {
+            protocol::TCP => {
+                let reset = frame.get(view.l4 + FLAGS).is_some_and(|flags| flags & RST != 0);
+                reset && self.inside.balancer.is_busy(network)
+            }
+            protocol::ICMP | protocol::ICMPV6 => {
+                self.inside.balancer.is_busy(network) || self.outside.has_visitors()
+            }
+            _ => false,
+        };
+        if known { self.try_another(arrival, frame) } else { None }
+    }
+
+    /// Sends the refused packet to another backend. The client's host chooses it.
+    #[cold]
+    #[inline(never)]
+    fn try_another(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
+        let Arrival { plan, network, now, view, .. } = arrival;
+        let refused = Refused::read(frame, view)?;
+        let (vni, protocol) = (network.vni, refused.protocol);
+        let between = |(inside, outside)| Ends { vni, protocol, inside, outside };
+        let Some(moved) = self.inside.balancer.move_on(network, &refused, now) else {
+            let ends = between(refused.ends);
+            return self.translator(plan, now).tell_other_host(arrival, frame, &ends);
+        };
+        if let Moved { ends, notice: Some(notice) } = moved {
+            self.translator(plan, now).note_move(&between(ends), &notice.frame);
+            self.inside.notices.push(notice);
+        }
+        Some(Verdict::Consumed)
+    }
+
+    /// The door to the outside.
+    #[inline]
+    fn translator<'a>(&'a mut self, plan: &'a Plan, now: Now) -> Translator<'a> {
+        Translator { outside: &mut self.outside, inside: &mut self.inside, plan, now }
+    }
+
+    /// Handles a report of the edge process. [`Switch::notices`] may then have frames to send.
+    pub fn hear(&mut self, plan: &Plan, now: Now, report: Report) {
+        self.translator(plan, now).hear(report);
+    }
+
+    /// Takes the dropped packets to the outside since the last call. Each container and reason
+    /// appears at most once every ten seconds.
+    pub fn take_refusals(&mut self) -> Vec<RefusedPacket> {
+        self.inside.refusals.take()
+    }
+
     /// The answer to the last frame, after [`Verdict::Reply`].
     pub fn reply(&self) -> &[u8] {
-        &self.reply
+        &self.inside.replies.frame
     }
 
     /// Writes an ICMP "packet too big" for a frame of `port` that the underlay refused. `mtu` is
@@ -310,161 +341,23 @@ impl Switch {
         mtu: u16,
     ) -> bool {
         let Some((network, port)) = plan.port(port) else { return false };
-        let sent = self.as_sent(network.vni, frame, view);
+        let sent = self.inside.as_sent(network.vni, frame, view);
         let frame = sent.as_deref().unwrap_or(frame);
         // Routing has replaced the sender's MAC.
         let view = &View { src: port.mac, ..*view };
         let from = Target::Port(port.id);
         let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
-        matches!(self.send_icmp_error(arrival, frame, IcmpError::TooBig(mtu)), Verdict::Reply(_))
-    }
-
-    /// The network of the last frame from outside, after [`Verdict::Tunnel`].
-    pub fn entered(&self) -> Option<Vni> {
-        self.edge.entered
+        let verdict = self.inside.replies.error(arrival, frame, IcmpError::TooBig(mtu));
+        matches!(verdict, Verdict::Reply(_))
     }
 
     /// The receivers of copies, after [`Verdict::Flood`].
     pub fn targets(&self) -> &[Target] {
-        &self.targets
-    }
-
-    /// Forwards a unicast frame from a container within its network.
-    fn bridge(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
-        match self.locate(arrival.network, arrival.view.dst, arrival.now) {
-            Some(target) if self.may_be_reply(arrival.network, target) => {
-                self.forward_reply(arrival, frame, target)
-            }
-            Some(target) => self.forward(arrival, frame, target),
-            None if arrival.network.foreign.is_empty() => Verdict::Drop(Reason::UnknownUnicast),
-            None => self.flood_foreign(arrival.network),
-        }
-    }
-
-    /// Finds the place of a MAC: first in the plan, then among the learned ones.
-    fn locate(&self, network: &Network, mac: Mac, now: Now) -> Option<Target> {
-        let learned = || self.learned.vtep_of(network, mac, now).map(Target::Vtep);
-        network.lookup(mac).or_else(learned)
-    }
-
-    /// Forwards a frame. Refuses a frame that would return to its sender, go from one tunnel into
-    /// another, or exceed the path MTU.
-    #[inline(always)] // a call would copy all of `Arrival`
-    fn forward(&mut self, arrival: Arrival, frame: &mut [u8], target: Target) -> Verdict {
-        match (arrival.from, target) {
-            (Target::Vtep(_), Target::Vtep(_)) => Verdict::Drop(Reason::NotHere),
-            (from, _) if from == target => Verdict::Drop(Reason::UnknownUnicast),
-            (_, Target::Vtep(vtep)) => self.tunnel(arrival, frame, vtep),
-            (_, Target::Port(_)) => Verdict::To(target),
-        }
-    }
-
-    /// Forwards a container's frame to a VTEP, if it fits the path MTU. If the path MTU is below
-    /// the network's, this lowers the MSS in SYNs, so that new connections fit from the start.
-    fn tunnel(&mut self, arrival: Arrival, frame: &mut [u8], vtep: IpAddr) -> Verdict {
-        let Arrival { network, view, offload, .. } = arrival;
-        let mtu = network.mtu_to(vtep);
-        if arrival.packet_len() > usize::from(mtu) {
-            return self.send_icmp_error(arrival, frame, IcmpError::TooBig(mtu));
-        }
-        if mtu < network.mtu {
-            let partial = offload.checksum.is_some_and(|sum| usize::from(sum.start) == view.l4);
-            mss::clamp(frame, view, mtu, partial);
-        }
-        Verdict::To(Target::Vtep(vtep))
-    }
-
-    /// Floods to the foreign VTEPs only, since the plan knows all other hosts' endpoints.
-    fn flood_foreign(&mut self, network: &Network) -> Verdict {
-        self.targets.clear();
-        self.targets.extend(network.foreign.iter().copied().map(Target::Vtep));
-        Verdict::Flood
-    }
-
-    fn multicast_from_port(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
-        let network = arrival.network;
-        if !network.multicast && is_mld(frame, arrival.view) {
-            return Verdict::Consumed;
-        }
-        if !network.multicast && network.foreign.is_empty() {
-            return Verdict::Drop(Reason::Multicast);
-        }
-        let (now, frames) = (arrival.now, arrival.frames());
-        if !self.own_broadcasts.take((network.vni, arrival.from), now, frames)
-            || !self.broadcasts.take(network.vni, now, frames)
-        {
-            return Verdict::Drop(Reason::MulticastRate);
-        }
-        let verdict = self.flood_foreign(network);
-        if network.multicast {
-            let members = network.members.iter().filter(|vtep| !network.is_foreign(**vtep));
-            self.targets.extend(members.copied().map(Target::Vtep));
-            self.add_ports(arrival);
-        }
-        verdict
-    }
-
-    fn multicast_from_vtep(&mut self, arrival: Arrival) -> Verdict {
-        if !arrival.network.multicast {
-            return Verdict::Drop(Reason::Multicast);
-        }
-        if !self.broadcasts.take(arrival.network.vni, arrival.now, 1) {
-            return Verdict::Drop(Reason::MulticastRate);
-        }
-        self.targets.clear();
-        self.add_ports(arrival);
-        Verdict::Flood
-    }
-
-    fn add_ports(&mut self, arrival: Arrival) {
-        let ports = arrival.network.ports.iter().map(|port| Target::Port(port.id));
-        self.targets.extend(ports.filter(|port| *port != arrival.from));
+        &self.inside.flood.targets
     }
 }
 
-impl Arrival<'_> {
-    /// Length of the IP packet in bytes; for a super-frame, of its longest segment.
-    fn packet_len(&self) -> usize {
-        let end = match self.offload.gso {
-            Some(gso) => self.view.end.min(self.view.payload + usize::from(gso.size)),
-            None => self.view.end,
-        };
-        end - View::L3
-    }
-
-    /// The number of frames on the wire, after segmentation.
-    fn frames(&self) -> u32 {
-        let payload = self.view.end - self.view.payload;
-        self.offload.gso.map_or(1, |gso| payload.div_ceil(usize::from(gso.size.max(1))) as u32)
-    }
-
-    /// Whether the transport checksum is partial. `frame` must not have changed since it arrived.
-    fn is_partial(&self, frame: &[u8]) -> bool {
-        match self.from {
-            Target::Port(_) => is_partial(self.offload, self.view),
-            Target::Vtep(_) => partial::looks_partial(frame, self.view),
-        }
-    }
-
-    /// The drop reason for malformed contents.
-    fn malformed(&self) -> Reason {
-        match self.from {
-            Target::Port(_) => Reason::Malformed,
-            Target::Vtep(_) => Reason::InnerMalformed,
-        }
-    }
-}
-
-/// Delivers a unicast frame from another host, if its receiver is on this host.
-fn deliver(network: &Network, view: &View) -> Verdict {
-    match network.lookup(view.dst) {
-        Some(target @ Target::Port(_)) => Verdict::To(target),
-        _ => Verdict::Drop(Reason::NotHere),
-    }
-}
-
-/// Whether a frame is a multicast listener report. IPv6 hosts send these unasked.
-fn is_mld(frame: &[u8], view: &View) -> bool {
-    let kinds = [v6::MLD_QUERY, v6::MLD_REPORT, v6::MLD_DONE, v6::MLD2_REPORT];
-    view.net == Net::V6 && kinds.iter().any(|kind| icmp::seen(frame, view) == Seen::Type(*kind))
+/// Whether no packet may have this source address (RFC 1812 section 5.3.7).
+fn martian(source: IpAddr) -> bool {
+    source.is_unspecified() || source.is_multicast() || source.is_loopback()
 }

@@ -1,15 +1,13 @@
-//! Answers ARP (RFC 826) and neighbor discovery (RFC 4861) from the plan. The cluster's hosts never
-//! flood such messages to each other.
+//! Reads and writes the messages of ARP (RFC 826) and neighbor discovery (RFC 4861).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetProtocol};
 
 use super::icmp::{self, Seen, v6};
-use super::{Arrival, Switch, Verdict, deliver, guard};
 use crate::core::drops::Reason;
 use crate::core::envelope::{Envelope, ethernet};
-use crate::core::plan::{Network, Port, Target};
+use crate::core::plan::Network;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
@@ -151,141 +149,108 @@ pub(super) fn owner(network: &Network, ip: IpAddr) -> Option<(Mac, bool)> {
     if network.vip(ip).is_some() {
         return Some((network.router_mac, false));
     }
-    network.mac_of(ip).map(|mac| (mac, false))
+    network.owner_of(ip).map(|mac| (mac, false))
 }
 
-impl Switch {
-    /// Handles a container's ARP or ND message, which the guard has passed.
-    pub(super) fn neighbor_from_port(
-        &mut self,
-        arrival: Arrival,
-        port: &Port,
-        frame: &mut [u8],
-        message: &Message,
-    ) -> Verdict {
-        let network = arrival.network;
-        let probe = message.sender.is_unspecified();
-        match message.kind {
-            Kind::RouterSolicitation if port.machine => self.advertise(arrival),
-            Kind::RouterSolicitation => Verdict::Consumed,
-            Kind::Reply if arrival.view.dst == network.router_mac => Verdict::Consumed,
-            Kind::Reply if !arrival.view.dst.is_multicast() => self.bridge(arrival, frame),
-            Kind::Reply => self.announce(network),
-            Kind::Request if guard::owns(port, message.target) => self.announce(network),
-            Kind::Request => match owner(network, message.target) {
-                Some(owner) => self.answer(arrival.view, message, owner),
-                None if probe => self.announce(network),
-                None => {
-                    self.waiting.keep(arrival, port, message);
-                    self.ask_foreign(arrival)
-                }
-            },
+const ROUTER: u8 = 0x80;
+const SOLICITED: u8 = 0x40;
+const OVERRIDE: u8 = 0x20;
+const ALL_NODES: (Mac, IpAddr) =
+    (Mac([0x33, 0x33, 0, 0, 0, 1]), IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1)));
+
+/// Writes the answer to a request, in the name of the address's [`owner`].
+pub(super) fn write_answer(out: &mut Vec<u8>, view: &View, message: &Message, owner: (Mac, bool)) {
+    match (message.target, message.sender) {
+        (IpAddr::V4(target), IpAddr::V4(sender)) => {
+            let asker = (message.link.unwrap_or(view.src), sender);
+            write_arp(out, ArpOperation::Reply, (owner.0, target), asker, view.src);
+        }
+        (IpAddr::V6(target), sender) => {
+            // In duplicate address detection, the request has no source address. The answer then
+            // goes to all nodes, and is marked as unsolicited (RFC 4861 section 7.2.4).
+            let asker = (!sender.is_unspecified()).then_some((view.src, view.source));
+            write_advertisement(out, target, owner, asker);
+        }
+        _ => out.clear(), // no message mixes the families
+    }
+}
+
+/// An ARP announcement (RFC 5227 section 3), or an unsolicited neighbor advertisement.
+pub(super) fn announcement(ip: IpAddr, mac: Mac, router: bool) -> Vec<u8> {
+    let mut frame = Vec::new();
+    match ip {
+        IpAddr::V6(ip) => write_advertisement(&mut frame, ip, (mac, router), None),
+        IpAddr::V4(ip) => write_request(&mut frame, (mac, ip), ip),
+    }
+    frame
+}
+
+/// The router's question for the MAC of an address.
+pub(super) fn question(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
+    let mut frame = Vec::new();
+    let mac = network.router_mac;
+    match ip {
+        IpAddr::V4(target) => {
+            let subnet = network.subnet_of(ip);
+            let subnet = subnet.or_else(|| network.subnets.iter().find(|s| s.gateway.is_ipv4()));
+            let IpAddr::V4(gateway) = subnet?.gateway else { return None };
+            write_request(&mut frame, (mac, gateway), target);
+        }
+        IpAddr::V6(target) => {
+            let [.., a, b, c] = target.octets();
+            let group = (Mac([0x33, 0x33, 0xff, a, b, c]), solicited_node(target));
+            let from = (mac, mac.link_local().into());
+            let envelope = Envelope { from, to: group, hop_limit: 255 };
+            let body = nd_body(target, SOURCE_LINK, mac);
+            icmp::write(&mut frame, &envelope, (v6::NEIGHBOR_SOLICITATION, 0), [0; 4], &body);
         }
     }
+    Some(frame)
+}
 
-    /// Handles an ARP or ND message from a VTEP. Members answer their containers' requests
-    /// themselves, so only requests from foreign VTEPs need an answer.
-    pub(super) fn neighbor_from_vtep(
-        &mut self,
-        arrival: Arrival,
-        message: &Message,
-        foreign: bool,
-    ) -> Verdict {
-        let (network, view) = (arrival.network, arrival.view);
-        match message.kind {
-            Kind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => {
-                deliver(network, view)
-            }
-            Kind::Request if foreign => match owner(network, message.target) {
-                Some((mac, router))
-                    if router || matches!(network.lookup(mac), Some(Target::Port(_))) =>
-                {
-                    self.answer(view, message, (mac, router))
-                }
-                _ => Verdict::Consumed,
-            },
-            _ => Verdict::Consumed,
-        }
-    }
+/// Writes an ARP request to all neighbors.
+fn write_request(out: &mut Vec<u8>, sender: (Mac, Ipv4Addr), target: Ipv4Addr) {
+    write_arp(out, ArpOperation::Request, sender, (Mac([0; 6]), target), Mac::BROADCAST);
+}
 
-    /// Forwards a container's announcement to foreign VTEPs. The cluster already knows the address.
-    fn announce(&mut self, network: &Network) -> Verdict {
-        if network.foreign.is_empty() { Verdict::Consumed } else { self.flood_foreign(network) }
-    }
+fn write_arp(
+    out: &mut Vec<u8>,
+    operation: ArpOperation,
+    sender: (Mac, Ipv4Addr),
+    target: (Mac, Ipv4Addr),
+    to: Mac,
+) {
+    let message = ArpRepr::EthernetIpv4 {
+        operation,
+        source_hardware_addr: EthernetAddress(sender.0.0),
+        source_protocol_addr: sender.1,
+        target_hardware_addr: EthernetAddress(target.0.0),
+        target_protocol_addr: target.1,
+    };
+    ethernet(out, sender.0, to, EthernetProtocol::Arp);
+    out.resize(View::L3 + message.buffer_len(), 0);
+    message.emit(&mut ArpPacket::new_unchecked(&mut out[View::L3..]));
+}
 
-    /// Forwards a request that the plan cannot answer to foreign VTEPs. A unicast request checks
-    /// whether a known neighbor is still there, and goes to that neighbor's VTEP only.
-    fn ask_foreign(&mut self, arrival: Arrival) -> Verdict {
-        if arrival.network.foreign.is_empty() {
-            return Verdict::Drop(Reason::UnknownNeighbour);
-        }
-        match self.learned.vtep_of(arrival.network, arrival.view.dst, arrival.now) {
-            Some(vtep) => Verdict::To(Target::Vtep(vtep)),
-            None => self.flood_foreign(arrival.network),
-        }
-    }
+/// Writes a neighbor advertisement to `asker`, or an unsolicited one to all nodes.
+fn write_advertisement(
+    out: &mut Vec<u8>,
+    target: Ipv6Addr,
+    (mac, router): (Mac, bool),
+    asker: Option<(Mac, IpAddr)>,
+) {
+    let (to, solicited) = asker.map_or((ALL_NODES, 0), |asker| (asker, SOLICITED));
+    let flags = OVERRIDE | solicited | if router { ROUTER } else { 0 };
+    let body = nd_body(target, TARGET_LINK, mac);
+    let envelope = Envelope { from: (mac, target.into()), to, hop_limit: 255 };
+    icmp::write(out, &envelope, (v6::NEIGHBOR_ADVERTISEMENT, 0), [flags, 0, 0, 0], &body);
+}
 
-    pub(super) fn answer(
-        &mut self,
-        view: &View,
-        message: &Message,
-        (mac, router): (Mac, bool),
-    ) -> Verdict {
-        match (message.target, message.sender) {
-            (IpAddr::V4(target), IpAddr::V4(sender)) => {
-                self.answer_arp(view, message, (mac, target), sender);
-            }
-            (IpAddr::V6(target), _) => self.answer_nd(view, message, (mac, target), router),
-            _ => return Verdict::Consumed, // no message mixes the families
-        }
-        Verdict::Reply(None)
-    }
-
-    fn answer_arp(
-        &mut self,
-        view: &View,
-        message: &Message,
-        (mac, target): (Mac, Ipv4Addr),
-        sender: Ipv4Addr,
-    ) {
-        let answer = ArpRepr::EthernetIpv4 {
-            operation: ArpOperation::Reply,
-            source_hardware_addr: EthernetAddress(mac.0),
-            source_protocol_addr: target,
-            target_hardware_addr: EthernetAddress(message.link.unwrap_or(view.src).0),
-            target_protocol_addr: sender,
-        };
-        ethernet(&mut self.reply, mac, view.src, EthernetProtocol::Arp);
-        self.reply.resize(View::L3 + answer.buffer_len(), 0);
-        answer.emit(&mut ArpPacket::new_unchecked(&mut self.reply[View::L3..]));
-    }
-
-    /// In duplicate address detection, the request has no source address. The answer then goes to
-    /// all nodes, and is marked as unsolicited (RFC 4861 section 7.2.4).
-    fn answer_nd(
-        &mut self,
-        view: &View,
-        message: &Message,
-        (mac, target): (Mac, Ipv6Addr),
-        router: bool,
-    ) {
-        const ALL_NODES: (Mac, Ipv6Addr) =
-            (Mac([0x33, 0x33, 0, 0, 0, 1]), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1));
-        const ROUTER: u8 = 0x80;
-        const SOLICITED: u8 = 0x40;
-        const OVERRIDE: u8 = 0x20;
-        let (to, solicited) = if message.sender.is_unspecified() {
-            ((ALL_NODES.0, ALL_NODES.1.into()), 0)
-        } else {
-            ((view.src, view.source), SOLICITED)
-        };
-        let flags = OVERRIDE | solicited | if router { ROUTER } else { 0 };
-        let mut body = [0; 24];
-        body[..16].copy_from_slice(&target.octets());
-        body[16..18].copy_from_slice(&[TARGET_LINK, 1]);
-        body[18..].copy_from_slice(&mac.0);
-        let envelope = Envelope { from: (mac, target.into()), to, hop_limit: 255 };
-        let kind = (v6::NEIGHBOR_ADVERTISEMENT, 0);
-        icmp::write(&mut self.reply, &envelope, kind, [flags, 0, 0, 0], &body);
-    }
+/// The target of an ND message, and an option with a MAC.
+fn nd_body(target: Ipv6Addr, option: u8, mac: Mac) -> [u8; 24] {
+    let mut body = [0; 24];
+    body[..16].copy_from_slice(&target.octets());
+    body[16..18].copy_from_slice(&[option, 1]);
+    body[18..].copy_from_slice(&mac.0);
+    body
 }

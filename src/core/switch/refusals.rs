@@ -1,23 +1,25 @@
-//! Reports containers whose packets to the outside are dropped.
+//! Reports containers whose packets are dropped because of an address.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::arrival::{Arrival, Verdict};
+use super::neighbor;
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::map::{self, Map};
-use crate::core::plan::PortId;
+use crate::core::plan::{PortId, Target};
 
 /// Shortest time between two reports about one container and reason.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// A dropped packet from a container to the outside.
+/// A container's dropped packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct RefusedPacket {
     /// The container's TAP.
     pub port: PortId,
-    /// The address outside.
-    pub destination: IpAddr,
+    /// The address outside, or the one that the container has used and may not have.
+    pub address: IpAddr,
     /// The drop reason.
     pub reason: Reason,
 }
@@ -26,7 +28,7 @@ pub struct Refusal {
 pub(super) struct Refusals {
     /// The time of the last report; entries older than [`PAUSE`] are removed.
     reported: Map<(PortId, Reason), Now>,
-    news: Vec<Refusal>,
+    news: Vec<RefusedPacket>,
 }
 
 impl Refusals {
@@ -34,18 +36,38 @@ impl Refusals {
         Refusals { reported: map::map(seed), news: Vec::new() }
     }
 
-    pub(super) fn note(&mut self, refusal: Refusal, now: Now) {
-        let key = (refusal.port, refusal.reason);
+    /// Reports the sender of a frame, if it is a container.
+    pub(super) fn note(&mut self, arrival: Arrival, address: IpAddr, reason: Reason) {
+        let Arrival { from: Target::Port(port), now, .. } = arrival else { return };
+        let key = (port, reason);
         if self.reported.get(&key).is_some_and(|at| now < *at + PAUSE) {
             return;
         }
         self.reported.retain(|_, at| now < *at + PAUSE);
         self.reported.insert(key, now);
-        self.news.push(refusal);
+        self.news.push(RefusedPacket { port, address, reason });
+    }
+
+    /// Drops a container's frame from an address that is not its own, and reports the container.
+    #[cold]
+    pub(super) fn forged(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+        let view = arrival.view;
+        let claimed = match reason {
+            Reason::GuardIp => Some(view.source),
+            Reason::GuardArp | Reason::GuardNd => {
+                neighbor::read(frame, view).ok().flatten().map(|message| message.sender)
+            }
+            _ => None,
+        };
+        let is_own = |ip: IpAddr| arrival.network.is_gateway(ip) || ip.is_unspecified();
+        if let Some(address) = claimed.filter(|ip| !is_own(*ip)) {
+            self.note(arrival, address, reason);
+        }
+        Verdict::Drop(reason)
     }
 
     /// Takes the reports since the last call.
-    pub(super) fn take(&mut self) -> Vec<Refusal> {
+    pub(super) fn take(&mut self) -> Vec<RefusedPacket> {
         std::mem::take(&mut self.news)
     }
 }

@@ -6,11 +6,11 @@
 //! therefore keeps the request for that second, and answers it with the first plan that can.
 
 use std::collections::VecDeque;
-use std::mem;
 use std::time::Duration;
 
-use super::neighbor::{Message, owner};
-use super::{Arrival, Switch};
+use super::arrival::Arrival;
+use super::moved::Heard;
+use super::neighbor::{self, Message, owner};
 use crate::core::Now;
 use crate::core::balance::Notice;
 use crate::core::map::{self, Map};
@@ -59,30 +59,27 @@ impl Waiting {
             asked: now,
         });
     }
-}
 
-impl Switch {
-    /// Answers the requests that this plan can answer. [`Switch::notices`] returns the answers.
-    pub(super) fn answer_waiting(&mut self, plan: &Plan, now: Now) {
-        let mut waiting = mem::take(&mut self.waiting.questions);
-        waiting.retain(|id, questions| {
-            questions.retain(|question| !self.settle(plan, now, *id, question));
+    /// Answers the requests that this plan can answer. Forgets those, requests that are too old, and
+    /// requests of containers that are gone.
+    pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut Heard) -> Vec<Notice> {
+        let mut answers = Vec::new();
+        self.questions.retain(|id, questions| {
+            questions.retain(|Question { vni, view, message, asked }| {
+                let asker =
+                    plan.port(*id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
+                let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < KEPT) else {
+                    return false;
+                };
+                let Some(owner) = owner(network, message.target) else { return true };
+                heard.note(*vni, message.target, owner.0);
+                let mut frame = Vec::new();
+                neighbor::write_answer(&mut frame, view, message, owner);
+                answers.push(Notice { vni: *vni, target: Target::Port(*id), frame });
+                false
+            });
             !questions.is_empty()
         });
-        self.waiting.questions = waiting;
-    }
-
-    /// Whether to forget a request: it is answered now, too old, or its container is gone.
-    fn settle(&mut self, plan: &Plan, now: Now, id: PortId, question: &Question) -> bool {
-        let Question { vni, view, message, asked } = question;
-        let asker = plan.port(id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
-        let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < KEPT) else {
-            return true;
-        };
-        let Some(owner) = owner(network, message.target) else { return false };
-        self.answer(view, message, owner);
-        let frame = mem::take(&mut self.reply);
-        self.notices.push(Notice { vni: *vni, target: Target::Port(id), frame });
-        true
+        answers
     }
 }

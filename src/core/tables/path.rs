@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use super::network::smallest_mtu;
 use super::{Endpoint, Holder, Id, Network, Tables};
 
 impl Tables {
@@ -21,7 +22,7 @@ impl Tables {
         let holding = self.endpoints.values().filter(there).map(|e| &e.network);
         let foreign = self.foreign.iter().filter(|(_, vteps)| vteps.contains(&vtep));
         for network in holding.chain(foreign.map(|(id, _)| id)) {
-            self.built.remove(network);
+            self.built.networks.remove(network);
         }
     }
 
@@ -38,20 +39,15 @@ impl Tables {
     /// The result is never below the minimum of IP: 1280 with an IPv6 subnet (RFC 8200 section 5),
     /// else 576.
     pub fn mtu(&self, network: &Network) -> u16 {
-        let widest = self.widest_mtu(network);
+        let widest = self.underlay.widest_mtu(network);
         let narrowest = self.narrow(network).into_iter().map(|(_, inside)| inside).min();
-        narrowest.map_or(widest, |mtu| mtu.max(network.smallest_mtu()).min(widest))
-    }
-
-    /// The MTU without the limits of paths. Earlier containers may still send packets of this size.
-    pub(super) fn widest_mtu(&self, network: &Network) -> u16 {
-        network.mtu.unwrap_or_else(|| self.underlay.largest_mtu(network.encrypted()))
+        narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
     /// VTEPs of a network whose path takes less than the network's widest packets, each with the
     /// largest packet inside the tunnel.
     pub(super) fn narrow(&self, network: &Network) -> Vec<(IpAddr, u16)> {
-        let widest = self.widest_mtu(network);
+        let widest = self.underlay.widest_mtu(network);
         let inside = |mtu| self.underlay.inside(mtu, network.encrypted());
         let paths = self.paths.iter().map(|(vtep, mtu)| (*vtep, inside(*mtu)));
         let mut narrow: Vec<_> = paths.filter(|(_, inside)| *inside < widest).collect();
@@ -110,12 +106,8 @@ mod tests {
     fn add(tables: &mut Tables, network: u8, n: u8, vtep: Option<&str>) {
         let new = NewEndpoint {
             name: Some(format!("c{n}")),
-            default_name: String::new(),
             ips: vec![ip(&format!("10.{network}.0.{n}"))],
-            mac: None,
-            aliases: Vec::new(),
-            service: None,
-            published: Vec::new(),
+            ..Default::default()
         };
         let made = tables.add_endpoint(&id(network), new, id(n), SystemTime::UNIX_EPOCH).unwrap();
         if let Some(vtep) = vtep {

@@ -8,6 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::{Refusal, check_ifname};
 use crate::wire::protocol::Protocol;
 
+/// Ports from which the daemon chooses if the user names none, as Docker Swarm does.
+pub const CHOSEN: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+/// The published ports that fit into the entry of a service or endpoint. Hosts of version 0.1 know no others.
+pub const IN_ENTRY: usize = 64;
+/// The most published ports of one service or endpoint. Telephone exchanges use 10,000 and more.
+pub const MOST_PORTS: usize = 20_000;
+
 /// A port on hosts that leads to a port of containers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -79,7 +86,6 @@ impl fmt::Display for Bind {
     }
 }
 
-/// In lower case, as users write it.
 /// As Docker shows ports: `*:8080->80/tcp`.
 impl fmt::Display for Published {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -117,14 +123,69 @@ impl Published {
         Ok(())
     }
 
-    /// Whether the two ports conflict on a host.
+    /// Whether the two ports conflict, wherever their containers run.
     pub fn clashes_with(&self, other: &Published) -> bool {
+        // With `mode=host`, the scheduler decides which hosts have a container.
+        let apart = self.mode == PublishMode::Host && other.mode == PublishMode::Host;
+        self.overlaps(other) && !apart
+    }
+
+    /// Whether one host cannot open both ports.
+    pub fn overlaps(&self, other: &Published) -> bool {
         let same =
             |published| other.published == Some(published) && other.protocol == self.protocol;
         let somewhere = self.bind.is_none() || other.bind.is_none() || self.bind == other.bind;
-        // With `mode=host`, the scheduler decides which hosts have a container.
-        let apart = self.mode == PublishMode::Host && other.mode == PublishMode::Host;
-        self.published.is_some_and(same) && somewhere && !apart
+        self.published.is_some_and(same) && somewhere
+    }
+}
+
+/// Consecutive published ports that lead to consecutive ports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortRange {
+    /// The first port.
+    pub first: Published,
+    /// The number of ports.
+    pub count: u16,
+}
+
+impl PortRange {
+    /// Joins consecutive ports. The order stays.
+    pub fn join(ports: impl IntoIterator<Item = Published>) -> Vec<PortRange> {
+        let mut ranges: Vec<PortRange> = Vec::new();
+        for port in ports {
+            match ranges.last_mut().filter(|last| last.at(last.count).as_ref() == Some(&port)) {
+                Some(last) => last.count += 1,
+                None => ranges.push(PortRange { first: port, count: 1 }),
+            }
+        }
+        ranges
+    }
+
+    /// The single ports. A range ends at 65535.
+    pub fn ports(&self) -> impl Iterator<Item = Published> {
+        (0..self.count).map_while(|n| self.at(n))
+    }
+
+    fn at(&self, n: u16) -> Option<Published> {
+        let target = self.first.target.checked_add(n)?;
+        let published = Some(self.first.published?.checked_add(n)?);
+        Some(Published { published, target, ..self.first.clone() })
+    }
+}
+
+/// As Docker shows ranges: `*:8000-8003->80-83/tcp`.
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let last = self.count.saturating_sub(1);
+        let text = self.first.to_string();
+        let (Some(published), true) = (self.first.published, last > 0) else {
+            return f.write_str(&text);
+        };
+        let Published { target, protocol, .. } = self.first;
+        let own = format!(":{published}->{target}/{protocol}");
+        let place = text.strip_suffix(&own).unwrap_or_default();
+        let ends = (u32::from(published) + u32::from(last), u32::from(target) + u32::from(last));
+        write!(f, "{place}:{published}-{}->{target}-{}/{protocol}", ends.0, ends.1)
     }
 }
 
@@ -150,6 +211,20 @@ mod tests {
             assert_eq!(same, port(json));
         }
         assert!(Bind::try_from("no interface".to_owned()).is_err());
+    }
+
+    #[test]
+    fn consecutive_ports_are_a_range() {
+        let ports: Vec<Published> = (8000..8004).map(|n| Published::tcp(n, n - 7920)).collect();
+        let apart = [Published::tcp(9000, 84), Published::tcp(None, 1), Published::tcp(None, 2)];
+        let all = [ports, apart.to_vec()].concat();
+        let ranges = PortRange::join(all.clone());
+        let shown: Vec<String> = ranges.iter().map(ToString::to_string).collect();
+        assert_eq!(shown, ["*:8000-8003->80-83/tcp", "*:9000->84/tcp", "1/tcp", "2/tcp"]);
+        let single = ranges[..2].iter().flat_map(PortRange::ports);
+        assert_eq!(single.collect::<Vec<_>>(), all[..5]);
+        let beyond = PortRange { first: Published::tcp(65_535, 1), count: 9 };
+        assert_eq!(beyond.ports().count(), 1);
     }
 
     #[test]

@@ -6,80 +6,32 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::built::Lasting;
 use super::{Endpoint, Holder, Id, Network, Tables};
 use crate::core::names::{self, Zone};
 use crate::core::plan::{self, Plan, PortId};
 
 impl Tables {
-    /// The lowest free number for a local endpoint's TAP.
-    pub fn free_port(&self) -> PortId {
-        let used: BTreeSet<PortId> = self.ports.values().copied().collect();
-        let free = (PortId::FIRST.0..=u32::MAX).map(PortId).find(|port| !used.contains(port));
-        free.unwrap_or(PortId(u32::MAX))
-    }
-
-    /// Sets the data plane's number for a local endpoint's TAP. From now on, the endpoint is part
-    /// of the plan.
-    pub fn bind(&mut self, endpoint: &Id, port: PortId) {
-        self.ports.insert(*endpoint, port);
-        self.touch(endpoint);
-    }
-
-    /// Notes that an endpoint is a virtual machine. Call this before [`Tables::bind`].
-    pub fn note_machine(&mut self, endpoint: &Id) {
-        self.machines.insert(*endpoint);
-    }
-
-    /// Takes a local endpoint out of the plan; its record stays.
-    pub fn unbind(&mut self, endpoint: &Id) -> Option<PortId> {
-        self.touch(endpoint);
-        self.ports.remove(endpoint)
-    }
-
-    /// The number of a local endpoint's TAP.
-    pub fn port(&self, endpoint: &Id) -> Option<PortId> {
-        self.ports.get(endpoint).copied()
-    }
-
-    /// The local endpoint whose TAP has this number.
-    pub fn port_owner(&self, port: PortId) -> Option<&Id> {
-        self.ports.iter().find(|(_, p)| **p == port).map(|(id, _)| id)
-    }
-
-    /// Removes an endpoint's record. Returns whether there was one.
-    pub fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
-        self.touch(endpoint);
-        self.delist(endpoint);
-        self.ports.remove(endpoint);
-        self.machines.remove(endpoint);
-        self.endpoints.remove(endpoint).is_some()
-    }
-
     /// Makes the plan from the tables. Networks that have not changed since the last plan are
     /// shared with it.
     pub fn plan(&mut self) -> Plan {
-        let live = self.live();
-        let mut networks = Vec::with_capacity(live.len());
-        for id in live {
-            let Some(network) = self.networks.get(&id) else { continue };
-            let built = match self.built.get(&id) {
-                Some(built) => built.clone(),
-                None => {
-                    let ledger = network.encrypted().then(|| self.ledgers.entry(id).or_default());
-                    let ledger = ledger.cloned();
-                    let meter = self.meters.entry(id).or_default().clone();
-                    let spec = plan::Spec { encrypted: ledger, meter, ..self.spec(network) };
-                    let vni = network.vni;
-                    let spec = plan::Spec { vips: self.vips_of(&id), ..spec };
-                    let built = Arc::new(plan::Network::new(self.seed, vni, spec));
-                    self.built.insert(id, built.clone());
-                    built
-                }
-            };
-            networks.push(built);
-        }
+        let networks: Vec<_> = self.live().iter().filter_map(|id| self.planned(id)).collect();
         let plan = Plan::new(self.seed, self.underlay.vtep, networks);
         if self.entrances().is_empty() { plan } else { plan.with_callers(self.callers()) }
+    }
+
+    /// A network in the data plane's form.
+    fn planned(&mut self, id: &Id) -> Option<Arc<plan::Network>> {
+        if !self.built.networks.contains_key(id) {
+            let vips = self.vips_of(id);
+            let network = self.networks.get(id)?;
+            let Lasting { ledger, meter, holders } = self.lasting.entry(*id).or_default().clone();
+            let encrypted = network.encrypted().then_some(ledger);
+            let spec = plan::Spec { encrypted, meter, holders, vips, ..self.spec(network) };
+            let built = plan::Network::new(self.seed, network.vni, spec);
+            self.built.networks.insert(*id, Arc::new(built));
+        }
+        self.built.networks.get(id).cloned()
     }
 
     /// The addresses of all containers on open networks, each with the VTEP of its host.
@@ -103,13 +55,13 @@ impl Tables {
         let mut zones = BTreeMap::new();
         for id in self.live() {
             let Some(network) = self.networks.get(&id) else { continue };
-            let zone = match self.zones.get(&id) {
+            let zone = match self.built.zones.get(&id) {
                 Some(zone) => zone.clone(),
                 None => Arc::new(self.zone(network)),
             };
             zones.insert(id, zone);
         }
-        self.zones.clone_from(&zones);
+        self.built.zones.clone_from(&zones);
         zones
     }
 
@@ -134,16 +86,6 @@ impl Tables {
     /// The TAP of the host's own interface.
     pub fn host_port(&self) -> Option<PortId> {
         self.exit.as_ref()?.host
-    }
-
-    /// Replaces the exit. Returns whether it has changed.
-    pub fn set_exit(&mut self, exit: Option<Arc<plan::Exit>>) -> bool {
-        let changed = self.exit != exit;
-        if changed {
-            self.exit = exit;
-            self.built.clear();
-        }
-        changed
     }
 
     /// The subnets of all networks.
@@ -192,20 +134,9 @@ impl Tables {
         networks
     }
 
-    /// Drops the built forms of an endpoint's network and service.
-    pub(super) fn touch(&mut self, endpoint: &Id) {
-        if let Some(endpoint) = self.endpoints.get(endpoint) {
-            self.built.remove(&endpoint.network);
-            self.zones.remove(&endpoint.network);
-            if let Some(backing) = &endpoint.service {
-                self.built_vips.remove(&backing.service);
-            }
-        }
-    }
-
     fn spec(&self, network: &Network) -> plan::Spec {
         let mut spec = plan::Spec {
-            mtu: self.widest_mtu(network),
+            mtu: self.underlay.widest_mtu(network),
             subnets: network.subnets(),
             multicast: network.multicast(),
             foreign: self.foreign(&network.id).into_iter().collect(),
@@ -217,15 +148,20 @@ impl Tables {
         };
         for endpoint in self.carried_on(&network.id) {
             let (mac, addresses) = (endpoint.mac, endpoint.addresses.clone());
-            match endpoint.holder {
-                Holder::Vtep(vtep) => spec.remotes.push(plan::Remote { mac, addresses, vtep }),
-                Holder::Here => spec.ports.extend(self.port(&endpoint.id).map(|id| plan::Port {
-                    id,
-                    mac,
-                    addresses,
-                    machine: self.machines.contains(&endpoint.id),
-                })),
-            }
+            let target = match endpoint.holder {
+                Holder::Vtep(vtep) => {
+                    spec.remotes.push(plan::Remote { mac, addresses, vtep });
+                    plan::Target::Vtep(vtep)
+                }
+                Holder::Here => {
+                    let Some(id) = self.port(&endpoint.id) else { continue };
+                    let machine = self.machines.contains(&endpoint.id);
+                    spec.ports.push(plan::Port { id, mac, addresses, machine });
+                    plan::Target::Port(id)
+                }
+            };
+            let neighbor = plan::Neighbor { mac, target };
+            spec.allowed.extend(endpoint.allowed.iter().map(|prefix| (*prefix, neighbor)));
         }
         spec
     }

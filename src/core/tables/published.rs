@@ -1,103 +1,22 @@
 //! Published ports: the sockets that each host opens, and where they lead.
 
+mod here;
+mod opening;
+mod owner;
+mod rivals;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
-use super::{
-    Bind, Endpoint, Id, Mode, Network, Protocol, PublishMode, Published, Refusal, Service, Tables,
-};
-use crate::core::plan::{Entrance, Socket};
-use crate::wire::frame::protocol;
+pub use here::PortsHere;
+pub use opening::{Binding, Closed, Opening, OwnAddress};
+use opening::{bindings, lead, places};
+use owner::Owner;
 
-/// Ports from which the daemon chooses if the user names none, as Docker Swarm does.
-pub const CHOSEN: std::ops::RangeInclusive<u16> = 30_000..=32_767;
-/// The most ports of one service or endpoint. All must fit into one entry of the cluster's tables.
-const MOST: usize = 64;
-
-/// A socket at which this host listens for a published port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Binding {
-    /// The address and port; an unspecified address stands for all addresses of its family.
-    pub at: SocketAddr,
-    /// UDP rather than TCP.
-    pub udp: bool,
-}
-
-/// A published port as this host has it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Opening {
-    /// The service or endpoint that publishes it.
-    pub owner: Id,
-    /// As the user wrote it.
-    pub port: Published,
-    /// The sockets to open on this host, each with its destination; or the reason why there are
-    /// none.
-    pub bindings: Result<Vec<(Binding, Entrance)>, Closed>,
-}
-
-/// Why a published port is closed on this host.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Closed {
-    /// The edge carries TCP and UDP only.
-    #[error("ports of SCTP are not opened on hosts")]
-    Sctp,
-    /// Internal networks have no clients outside.
-    #[error("its networks are internal")]
-    Internal,
-    /// Clients are refused at once.
-    #[error("no container is ready")]
-    Idle,
-    /// The same for a port with `mode=host`.
-    #[error("no container on this host is ready")]
-    IdleHere,
-    /// The port belongs to an address or interface of other hosts.
-    #[error("this host has no address {0}")]
-    Elsewhere(Bind),
-    /// Another service or endpoint published the port earlier, on a host that was out of reach.
-    #[error("{0} has it")]
-    Taken(String),
-}
-
-/// An interface's name, and an address of the interface.
-pub type OwnAddress = (String, IpAddr);
-
-/// A service or an endpoint that publishes ports.
-#[derive(Clone, Copy)]
-enum Owner<'a> {
-    Service(&'a Service),
-    Endpoint(&'a Endpoint),
-}
-
-impl<'a> Owner<'a> {
-    fn id(self) -> &'a Id {
-        match self {
-            Owner::Service(service) => &service.id,
-            Owner::Endpoint(endpoint) => &endpoint.id,
-        }
-    }
-
-    fn name(self) -> String {
-        match self {
-            Owner::Service(service) => format!("service {}", service.name),
-            Owner::Endpoint(endpoint) => format!("endpoint {}", endpoint.name),
-        }
-    }
-
-    fn published(self) -> &'a [Published] {
-        match self {
-            Owner::Service(service) => &service.published,
-            Owner::Endpoint(endpoint) => &endpoint.published,
-        }
-    }
-
-    fn age(self) -> (&'a str, &'a Id) {
-        match self {
-            Owner::Service(service) => (&service.created, &service.id),
-            Owner::Endpoint(endpoint) => (&endpoint.created, &endpoint.id),
-        }
-    }
-}
+use super::{Bind, Endpoint, Holder, Id, Network, PublishMode, Published, Tables};
+use crate::core::plan::{Entrance, PublishedPorts};
 
 impl Tables {
     /// All published ports, each with the sockets to open on this host. Ports without a ready
@@ -106,51 +25,45 @@ impl Tables {
         let ready = self.ready_vips();
         let mut owners: Vec<Owner<'_>> = self.publishers().collect();
         owners.sort_by_key(|owner| owner.age());
-        // Two parts of a split cluster may have published one port. The older owner has it.
-        let mut taken: BTreeMap<Binding, Owner<'_>> = BTreeMap::new();
         let mut openings = Vec::new();
-        for (owner, port) in owners.iter().flat_map(|o| o.published().iter().map(|p| (*o, p))) {
-            let mut bindings = self.bindings(owner, port, own, &ready);
-            let holder = bindings.iter().flatten().find_map(|(binding, _)| taken.get(binding));
-            if let Some(holder) = holder {
-                bindings = Err(Closed::Taken(holder.name()));
+        for owner in owners {
+            let network = self.entrance_of(owner);
+            let targets = [PublishMode::Ingress, PublishMode::Host].map(|mode| {
+                let is_used = owner.published().iter().any(|port| port.mode == mode);
+                let network = network.filter(|_| is_used);
+                network.map(|network| self.targets(owner, network, mode, &ready))
+            });
+            for port in owner.published() {
+                let targets = targets[port.mode as usize].as_deref().unwrap_or_default();
+                let bindings = bindings(port, network, targets, own);
+                openings
+                    .push((owner, Opening { owner: *owner.id(), port: port.clone(), bindings }));
             }
-            taken.extend(bindings.iter().flatten().map(|(binding, _)| (*binding, owner)));
-            openings.push(Opening { owner: *owner.id(), port: port.clone(), bindings });
         }
-        openings
+        rivals::decide(&mut openings);
+        openings.into_iter().map(|(_, opening)| opening).collect()
     }
 
-    fn bindings(
+    /// Where ports of services without a ready container lead. Containers that have called them before end
+    /// their connections there, and later ones are refused.
+    fn idle_bindings<'a>(
         &self,
-        owner: Owner<'_>,
-        port: &Published,
+        openings: &'a [Opening],
         own: &[OwnAddress],
-        ready: &BTreeSet<(Id, IpAddr)>,
-    ) -> Result<Vec<(Binding, Entrance)>, Closed> {
-        if port.protocol == Protocol::Sctp {
-            return Err(Closed::Sctp);
+    ) -> Vec<(&'a Opening, Vec<(Binding, Entrance)>)> {
+        let mut all = Vec::new();
+        for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
+            let is_idle = |opening: &&Opening| opening.bindings == Err(Closed::Idle);
+            let service = of_owner.iter().find(is_idle).and_then(|o| self.services.get(&o.owner));
+            let Some(service) = service else { continue };
+            let Some(network) = self.entrance_of(Owner::Service(service)) else { continue };
+            let vips: Vec<IpAddr> = self.vips(&service.id, &network.id).copied().collect();
+            all.extend(of_owner.iter().filter(is_idle).map(|opening| {
+                let places = places(opening.port.bind.as_ref(), own);
+                (opening, lead(network, &opening.port, &places, &vips))
+            }));
         }
-        let network = self.entrance_of(owner).ok_or(Closed::Internal)?;
-        let targets = self.targets(owner, network, port.mode, ready);
-        if targets.is_empty() {
-            let here = port.mode == PublishMode::Host;
-            return Err(if here { Closed::IdleHere } else { Closed::Idle });
-        }
-        let places = places(port.bind.as_ref(), own);
-        if let Some(bind) = port.bind.as_ref().filter(|_| places.is_empty()) {
-            return Err(Closed::Elsewhere(bind.clone()));
-        }
-        let number = port.published.unwrap_or_default();
-        let udp = port.protocol == Protocol::Udp;
-        let binding = |place: IpAddr| {
-            // Clients of both families reach a network that has only one.
-            let ip = targets.iter().max_by_key(|ip| ip.is_ipv6() == place.is_ipv6())?;
-            let to = SocketAddr::new(*ip, port.target);
-            let binding = Binding { at: SocketAddr::new(place, number), udp };
-            Some((binding, Entrance { vni: network.vni, to, udp }))
-        };
-        Ok(places.into_iter().filter_map(binding).collect())
+        all
     }
 
     /// The addresses to which clients of a port are forwarded: virtual IPs, or a container's.
@@ -205,27 +118,27 @@ impl Tables {
         openings: &[Opening],
         own: &[OwnAddress],
     ) -> BTreeMap<(SocketAddr, u8), Entrance> {
+        let number = |port: &Published| (port.protocol, port.published);
+        // Other hosts lead these ports to containers of their own, or nowhere.
+        let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
+        let of_hosts: BTreeSet<_> = of_hosts.map(|o| number(&o.port)).collect();
+        let idle = self.idle_bindings(openings, own).into_iter();
+        let open = openings.iter().filter_map(|o| Some((o, o.bindings.clone().ok()?)));
         let mut called = BTreeMap::new();
-        for opening in openings {
-            for (binding, to) in opening.bindings.iter().flatten() {
-                let protocol = if binding.udp { protocol::UDP } else { protocol::TCP };
+        // If two services have published one port, the open one has it.
+        for (opening, bindings) in idle.chain(open) {
+            for (binding, to) in &bindings {
                 let here =
-                    opening.port.mode == PublishMode::Host && binding.at.ip().is_unspecified();
+                    of_hosts.contains(&number(&opening.port)) && binding.at.ip().is_unspecified();
                 let own = own.iter().map(|(_, ip)| *ip).filter(|_| here);
                 let own = own.filter(|ip| ip.is_ipv6() == binding.at.is_ipv6());
                 let places: Vec<IpAddr> = if here { own.collect() } else { vec![binding.at.ip()] };
-                let at =
-                    places.iter().map(|ip| (SocketAddr::new(*ip, binding.at.port()), protocol));
-                called.extend(at.map(|at| (at, *to)));
+                called.extend(places.iter().map(|ip| (binding.called_at(*ip), *to)));
             }
         }
+        let elsewhere = self.called_elsewhere(openings);
+        called.extend(elsewhere.map(|(binding, to)| (binding.called_at(binding.at.ip()), to)));
         called
-    }
-
-    fn publishers(&self) -> impl Iterator<Item = Owner<'_>> {
-        let services = self.services.values().map(Owner::Service);
-        let endpoints = self.endpoints.values().map(Owner::Endpoint);
-        services.chain(endpoints).filter(|owner| !owner.published().is_empty())
     }
 
     /// The network through which outside clients reach a service or an endpoint. Containers on
@@ -255,8 +168,8 @@ impl Tables {
     }
 
     /// The published ports of a network's endpoints.
-    pub(super) fn published_on(&self, network: &Id) -> BTreeSet<Socket> {
-        let mut sockets = BTreeSet::new();
+    pub(super) fn published_on(&self, network: &Id) -> PublishedPorts {
+        let mut sockets = Vec::new();
         let owners = self.publishers();
         for owner in owners.filter(|o| self.entrance_of(*o).is_some_and(|n| n.id == *network)) {
             let addresses: Vec<IpAddr> = match owner {
@@ -266,100 +179,31 @@ impl Tables {
                     backends.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
                 }
             };
-            for ip in addresses {
-                sockets.extend(owner.published().iter().filter_map(|port| {
-                    let protocol = match port.protocol {
-                        Protocol::Tcp => protocol::TCP,
-                        Protocol::Udp => protocol::UDP,
-                        Protocol::Sctp => return None,
-                    };
-                    Some((ip, protocol, port.target))
-                }));
-            }
+            let open = owner.published().iter().filter(|port| port.protocol.opens_on_hosts());
+            let ports = open.map(|port| (port.protocol.number(), port.target));
+            let ports: Arc<BTreeSet<(u8, u16)>> = Arc::new(ports.collect());
+            sockets.extend(addresses.into_iter().map(|ip| (ip, ports.clone())));
         }
-        sockets
+        sockets.into_iter().collect()
     }
 
-    /// Chooses missing port numbers, and checks that hosts can open all ports. `owner` is the
-    /// service or endpoint that publishes them.
-    pub fn settle_ports(&self, owner: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
-        if ports.len() > MOST {
-            return Err(Refusal::Invalid(format!(
-                "{} ports would be published: {MOST} is the most for one service or container",
-                ports.len()
-            )));
-        }
-        for at in 0..ports.len() {
-            ports[at].check()?;
-            if ports[at].published.is_none() {
-                ports[at].published = Some(self.free_published(&ports[at], ports)?);
-            }
-            let port = &ports[at];
-            if ports[..at].iter().any(|other| other.clashes_with(port)) {
-                return Err(Refusal::Invalid(format!(
-                    "port {port} is published twice: publish it once, or take it off first"
-                )));
-            }
-            let others = self.publishers().filter(|other| other.id() != owner);
-            let mut others = others.flat_map(|o| o.published().iter().map(move |p| (o, p)));
-            if let Some((other, _)) = others.find(|(_, p)| p.clashes_with(port)) {
-                return Err(Refusal::Conflict(format!(
-                    "port {}/{} is published by {} already: choose another",
-                    port.published.unwrap_or_default(),
-                    port.protocol,
-                    other.name()
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    fn free_published(&self, port: &Published, beside: &[Published]) -> Result<u16, Refusal> {
-        let all = self.publishers().flat_map(|owner| owner.published()).chain(beside);
-        let same = all.filter(|other| other.protocol == port.protocol);
-        let taken: BTreeSet<u16> = same.filter_map(|other| other.published).collect();
-        CHOSEN.into_iter().find(|number| !taken.contains(number)).ok_or_else(|| {
-            Refusal::Conflict(format!(
-                "all ports from {} to {} are published: name another port",
-                CHOSEN.start(),
-                CHOSEN.end()
-            ))
+    /// Where containers of this host are led that call another host's port, if that host leads the port to a container of
+    /// its own, and this host to another one.
+    fn called_elsewhere<'a>(
+        &'a self,
+        openings: &'a [Opening],
+    ) -> impl Iterator<Item = (Binding, Entrance)> + 'a {
+        let closed =
+            |o: &&Opening| matches!(o.bindings, Err(Closed::Shared(_) | Closed::Elsewhere(_)));
+        openings.iter().filter(closed).flat_map(|Opening { owner, port, .. }| {
+            let there = self.endpoints.get(owner).and_then(|e| match (e.holder, &port.bind) {
+                (Holder::Vtep(vtep), None) => Some((e, vtep)),
+                (Holder::Vtep(vtep), Some(Bind::Address(ip))) if *ip == vtep => Some((e, vtep)),
+                _ => None,
+            });
+            let there = there.and_then(|(e, vtep)| Some((self.network_of(e)?, e, vtep)));
+            let led = there.map(|(network, e, vtep)| lead(network, port, &[vtep], &e.addresses));
+            led.unwrap_or_default()
         })
     }
-}
-
-impl Service {
-    /// Checks that the service's mode allows its published ports.
-    pub(super) fn check_reachable(&self) -> Result<(), Refusal> {
-        let everywhere = |port: &&Published| port.mode == PublishMode::Ingress;
-        match self.published.iter().find(everywhere) {
-            Some(port) if self.mode == Mode::Dnsrr && port.protocol != Protocol::Sctp => {
-                Err(Refusal::Invalid(format!(
-                    "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
-                    self.name
-                )))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-/// The addresses at which this host opens a port.
-fn places(bind: Option<&Bind>, own: &[OwnAddress]) -> Vec<IpAddr> {
-    match bind {
-        None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
-        Some(Bind::Address(ip)) if ip.is_loopback() => vec![*ip],
-        Some(Bind::Address(ip)) => {
-            own.iter().map(|(_, own)| *own).filter(|own| own == ip).collect()
-        }
-        Some(Bind::Interface(name)) => {
-            let on_it = own.iter().filter(|(interface, _)| interface == name);
-            on_it.map(|(_, ip)| *ip).filter(|ip| !is_link_local(*ip)).collect()
-        }
-    }
-}
-
-/// Whether an address is link-local. Clients outside do not know the scope of such an address.
-fn is_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }

@@ -5,17 +5,24 @@ use super::{Endpoint, Id, Network, Refusal, Service, Tables, listed};
 impl Tables {
     /// The network with this name, id or unambiguous prefix of an id.
     pub fn network(&self, reference: &str) -> Result<&Network, Refusal> {
-        if let Some(named) = self.networks.values().find(|n| n.name == reference) {
-            return Ok(named);
+        match *by_name(reference, self.networks.values(), |n| &n.name) {
+            [one] => return Ok(one),
+            [first, ..] if first.name == reference => return Ok(first),
+            [first, other, ..] => {
+                return Err(Refusal::Conflict(format!(
+                    "{reference} could be network {} or {}: write the name as it is there",
+                    first.name, other.name
+                )));
+            }
+            [] => {}
         }
-        let found = by_prefix(reference, self.networks.iter());
-        one("network", "`vxmesh network ls` shows those there are", reference, found)
+        by_prefix("network", reference, self.networks.iter())
     }
 
     /// The endpoint with this name, id or unambiguous prefix of an id. Names
     /// are unique within a network only.
     pub fn endpoint(&self, reference: &str) -> Result<&Endpoint, Refusal> {
-        let named: Vec<&Endpoint> = self.endpoints().filter(|e| e.name == reference).collect();
+        let named = by_name(reference, self.endpoints(), |e| &e.name);
         match *named {
             [one] => return Ok(one),
             [] => {}
@@ -33,8 +40,7 @@ impl Tables {
                 )));
             }
         }
-        let found = by_prefix(reference, self.endpoints().map(|e| (&e.id, e)));
-        one("endpoint", "`vxmesh endpoint ls` shows those there are", reference, found)
+        by_prefix("endpoint", reference, self.endpoints().map(|e| (&e.id, e)))
     }
 
     /// The service with this name, id or unambiguous prefix of an id.
@@ -51,27 +57,35 @@ impl Tables {
                 )));
             }
         }
-        let found = by_prefix(reference, self.services.iter());
-        one("service", "`vxmesh service ls` shows those there are", reference, found)
+        by_prefix("service", reference, self.services.iter())
     }
 }
 
-fn by_prefix<'a, T>(
-    prefix: &str,
-    all: impl Iterator<Item = (&'a Id, &'a T)>,
-) -> Vec<(&'a Id, &'a T)> {
-    all.filter(|(id, _)| id.begins_with(prefix)).collect()
+/// The objects with this name. Case counts only if names differ in nothing else, as version 0.1 allowed.
+fn by_name<'a, T>(
+    name: &str,
+    all: impl Iterator<Item = &'a T>,
+    name_of: impl Fn(&'a T) -> &'a str,
+) -> Vec<&'a T> {
+    let mut named: Vec<&T> = all.filter(|one| name_of(one).eq_ignore_ascii_case(name)).collect();
+    if named.iter().any(|one| name_of(one) == name) {
+        named.retain(|one| name_of(one) == name);
+    }
+    named
 }
 
-fn one<'a, T>(
+/// The only object whose id begins with these digits.
+fn by_prefix<'a, T>(
     what: &str,
-    hint: &str,
     reference: &str,
-    found: Vec<(&Id, &'a T)>,
+    all: impl Iterator<Item = (&'a Id, &'a T)>,
 ) -> Result<&'a T, Refusal> {
+    let found: Vec<_> = all.filter(|(id, _)| id.begins_with(reference)).collect();
     match *found {
         [(_, one)] => Ok(one),
-        [] => Err(Refusal::NotFound(format!("there is no {what} {reference:?}: {hint}"))),
+        [] => Err(Refusal::NotFound(format!(
+            "there is no {what} {reference:?}: `vxmesh {what} ls` shows those there are"
+        ))),
         _ => Err(Refusal::Conflict(format!(
             "{reference:?} begins the ids of several {what}s: {}; give more digits",
             listed(found.iter().map(|(id, _)| id.short()))

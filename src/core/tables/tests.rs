@@ -2,6 +2,9 @@ mod encrypted;
 mod published;
 mod services;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
@@ -9,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::core::ipam::{Pool, address, number};
-use crate::core::plan::Target;
+use crate::core::plan::{PortId, Target};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -47,15 +50,7 @@ fn create(tables: &mut Tables, n: u8, new: NewNetwork) -> Result<Network, Refusa
 }
 
 fn endpoint(name: &str) -> NewEndpoint {
-    NewEndpoint {
-        name: Some(name.into()),
-        default_name: "c".into(),
-        ips: Vec::new(),
-        mac: None,
-        aliases: Vec::new(),
-        service: None,
-        published: Vec::new(),
-    }
+    NewEndpoint { name: Some(name.into()), default_name: Some("c".into()), ..Default::default() }
 }
 
 fn at(name: &str, ips: &[&str]) -> NewEndpoint {
@@ -99,6 +94,7 @@ fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> Endpoint 
         default_route: false,
         container: None,
         published: Vec::new(),
+        allowed: Vec::new(),
         holder: Holder::Vtep(ip(vtep)),
         silent: false,
     }
@@ -143,6 +139,21 @@ fn what_other_hosts_tell_is_taken_whole_and_followed() {
     assert_eq!(vtep(&mut tables), Some(Target::Vtep(ip("192.0.2.3"))));
     assert!(tables.remove_endpoint(&id(11)));
     assert_eq!(vtep(&mut tables), None);
+}
+
+#[test]
+fn a_namesake_is_told_apart_by_a_longer_alias() {
+    let mut tables = web();
+    let mut attach = |n: u8, aliases: &[&str]| {
+        let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
+        let new =
+            NewEndpoint { name: None, default_name: Some("db-0".into()), aliases, ..endpoint("") };
+        add(&mut tables, 1, n, new).unwrap().name
+    };
+    assert_eq!(attach(11, &["db-0.shop"]), "db-0");
+    assert_eq!(attach(12, &["mysql", "db-0.test"]), "db-0.test");
+    let last = attach(13, &["db-0.test"]);
+    assert!(last.starts_with("db-0-0d"), "{last}");
 }
 
 #[test]
@@ -230,8 +241,12 @@ fn an_ipv6_underlay_takes_twenty_bytes_more() {
     let mut tables = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1500 });
     let network = create(&mut tables, 1, named("a", &["10.1.0.0/24"])).unwrap();
     assert_eq!(tables.mtu(&network), 1430);
+    // IPv6 needs 1280 bytes: its datagrams leave in fragments.
     let mut narrow = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1300 });
-    refused(create(&mut narrow, 1, named("a", &["fd00::/64"])), "leaves 1230 bytes");
+    for (number, subnet, mtu) in [(1, "fd00::/64", 1280), (2, "10.1.0.0/24", 1230)] {
+        let network = create(&mut narrow, number, named(&format!("n{number}"), &[subnet])).unwrap();
+        assert_eq!(narrow.mtu(&network), mtu);
+    }
 }
 
 #[test]
@@ -276,11 +291,37 @@ fn bad_endpoints_are_refused_and_leave_nothing() {
 #[test]
 fn a_default_name_is_made_fit_and_free() {
     let mut tables = web();
-    let from = |name: &str| NewEndpoint { name: None, default_name: name.into(), ..endpoint("") };
+    let from =
+        |name: &str| NewEndpoint { name: None, default_name: Some(name.into()), ..endpoint("") };
     assert_eq!(add(&mut tables, 1, 10, from("c1")).unwrap().name, "c1");
     assert_eq!(add(&mut tables, 1, 11, from("c1")).unwrap().name, "c1-0b0000000000");
     assert_eq!(add(&mut tables, 1, 12, from("/a b")).unwrap().name, "a-b");
     assert_eq!(add(&mut tables, 1, 13, from("☃")).unwrap().name, "0d0000000000");
+}
+
+#[test]
+fn names_that_differ_only_in_case_are_the_same() {
+    let mut tables = web();
+    refused(create(&mut tables, 2, named("WEB", &["10.2.0.0/24"])), "network web exists already");
+    let cap = add(&mut tables, 1, 10, endpoint("cap")).unwrap();
+    refused(add(&mut tables, 1, 11, endpoint("CAP")), "endpoint cap exists already");
+    let by_default = NewEndpoint { name: None, default_name: Some("Cap".into()), ..endpoint("") };
+    assert_eq!(add(&mut tables, 1, 12, by_default).unwrap().name, "Cap-0c0000000000");
+    let other = add(&mut tables, 1, 13, endpoint("other")).unwrap();
+    assert_eq!(tables.free_names(&other, "CAP", &[]).0, "other");
+    assert_eq!(tables.free_names(&cap, "CAP", &[]).0, "CAP", "its own name");
+    assert_eq!(tables.network("Web").unwrap().id, id(1));
+    assert_eq!(tables.endpoint("CaP").unwrap().id, id(10));
+    // Version 0.1 has stored such pairs.
+    assert_eq!(tables.endpoint_namesakes(), []);
+    tables.put_endpoint(remote(1, 14, "CAP", &["10.1.0.9"], "192.0.2.2"));
+    assert_eq!(tables.endpoint_namesakes(), [(id(1), "cap", "CAP")]);
+    assert_eq!(tables.endpoint("CAP").unwrap().id, id(14));
+    assert_eq!(tables.endpoint("cap").unwrap().id, id(10));
+    let stored = tables.network("web").unwrap().clone();
+    tables.put_network(Network { id: id(2), name: "WEB".into(), ..stored });
+    assert_eq!(tables.network("WEB").unwrap().id, id(2));
+    refused(tables.network("Web"), "could be network web or WEB");
 }
 
 #[test]
@@ -299,7 +340,7 @@ fn names_that_mean_something_else_are_refused() {
 #[test]
 fn containers_of_an_engine_go_without_names_that_mean_something_else() {
     let mut tables = web();
-    let new = NewEndpoint { name: None, default_name: "localhost".into(), ..endpoint("") };
+    let new = NewEndpoint { name: None, default_name: Some("localhost".into()), ..endpoint("") };
     let made = add(&mut tables, 1, 10, new).unwrap();
     assert_eq!(made.name, format!("localhost-{}", id(10).short()));
     let aliases = ["localhost", "db"].map(String::from);
@@ -437,7 +478,7 @@ fn names_follow_what_is_on_the_networks() {
         let question = [&header[..], &name, &[0, 0, 1, 0, 1]].concat();
         match answer(&view, Transport::Datagram(4096), &question, 1) {
             Verdict::Answer(reply) => reply[7],
-            other => panic!("{other:?}"),
+            _ => 0,
         }
     };
     let here = add(&mut tables, 1, 2, endpoint("here")).unwrap();

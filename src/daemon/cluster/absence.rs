@@ -6,22 +6,16 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::core::cluster::machine::Origin;
-use crate::core::cluster::secret::token::Token;
 use crate::core::node::{Attachment, NamespaceId};
 use crate::core::tables::{Backing, Endpoint, Holder, NewEndpoint};
-use crate::daemon::state::{Control, CutOff, State, StoredIdentity};
+use crate::daemon::Control;
+use crate::daemon::state::{CutOff, State, StoredIdentity};
 use crate::host::error::{Error, blocking};
 use crate::host::interface::delete_interface;
 use crate::host::netns;
 
 /// The pause between two attempts to join again.
 const PAUSE: Duration = Duration::from_secs(5);
-
-/// A sentence for each container that is cut off.
-pub(super) fn cut_off(state: &State) -> impl Iterator<Item = String> {
-    state.cut_off.iter().map(|lost| lost.sentence.clone())
-}
 
 /// Joins the cluster again, as often as necessary.
 pub(super) async fn come_back(control: Arc<Control>) {
@@ -51,7 +45,7 @@ impl Control {
         let gone: Vec<NamespaceId> = lost
             .iter()
             .map(|lost| &lost.attachment)
-            .filter(|a| netns::find(&a.sandbox, a.namespace).is_none())
+            .filter(|a| matches!(netns::find(&a.sandbox, a.namespace), Ok(None)))
             .map(|a| a.namespace)
             .collect();
         let mut state = self.lock();
@@ -68,11 +62,10 @@ impl Control {
     fn join_again(&self) -> Result<(), Error> {
         let (token, newcomer, hosts) = {
             let mut state = self.lock();
-            let State { cluster, host, .. } = &mut *state;
-            let Some(secret) = host.machine.token() else {
+            let Some(token) = state.token() else {
                 return Err(Error::conflict("this host has no token of its cluster"));
             };
-            let token = Token::new(secret.0, cluster.tag);
+            let State { cluster, host, .. } = &mut *state;
             let newcomer = cluster.newcomer()?.clone();
             let replica = host.machine.replica();
             let nodes = replica.members().filter_map(|id| replica.node(&id));
@@ -84,10 +77,10 @@ impl Control {
         let endpoints = self.close_endpoints();
         let joined = self.change(|state| {
             let tag = token.tag().0;
-            self.start_anew(state, StoredIdentity { tag, ..newcomer }, Origin::Made, entries)
+            self.start_anew(state, StoredIdentity { tag, ..newcomer }, entries)
         });
         if let Err(e) = joined {
-            self.restore();
+            self.restore(Vec::new());
             return Err(e);
         }
         for (endpoint, attachment) in &endpoints {
@@ -95,9 +88,9 @@ impl Control {
                 self.cut_off(endpoint, attachment, &e);
             }
         }
-        self.publish(&mut self.lock());
-        self.serve_names();
-        self.tend_edge();
+        self.open_interfaces();
+        self.names.serve();
+        self.edge.tend();
         tracing::info!(
             "this host was removed for its absence, and has joined its cluster as a new node"
         );
@@ -108,12 +101,11 @@ impl Control {
     fn close_endpoints(&self) -> Vec<(Endpoint, Attachment)> {
         let mut state = self.lock();
         let here = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
-        let attached =
-            here.filter_map(|e| Some((e.clone(), state.host.attachments.get(&e.id)?.clone())));
-        let attached: Vec<(Endpoint, Attachment)> = attached.collect();
+        let attached = here.filter_map(|e| state.attached(&e.id));
+        let attached: Vec<_> = attached.map(|(e, attachment, _)| (e, attachment)).collect();
         let taps: Vec<_> = attached.iter().map(|(e, _)| self.unplug(&mut state, &e.id)).collect();
         drop(state);
-        drop(taps);
+        taps.into_iter().flatten().for_each(|tap| drop(tap.wait()));
         attached
     }
 
@@ -121,12 +113,12 @@ impl Control {
     fn attach_again(&self, endpoint: &Endpoint, attachment: &Attachment) -> Result<(), Error> {
         let new = NewEndpoint {
             name: Some(endpoint.name.clone()),
-            default_name: String::new(),
             ips: endpoint.addresses.clone(),
             mac: Some(endpoint.mac),
             aliases: endpoint.aliases.clone(),
-            service: None,
             published: endpoint.published.clone(),
+            allowed: endpoint.allowed.clone(),
+            ..Default::default()
         };
         // The new node may not have heard of the network yet.
         drop(self.find_network(&endpoint.network.to_string())?);
@@ -134,7 +126,7 @@ impl Control {
         let added = self.decide(|host, now| {
             let service = endpoint.service.clone();
             let is_there = |b: &Backing| host.tables.get_service(&b.service).is_some();
-            let new = NewEndpoint { service: service.filter(is_there), ..new.clone() };
+            let new = NewEndpoint { backing: service.filter(is_there), ..new.clone() };
             let added = host.attach(now, &endpoint.network, &new, &id, attachment, created)?;
             let (created, container) = (endpoint.created.clone(), endpoint.container.clone());
             let default_route = endpoint.default_route;
@@ -142,8 +134,7 @@ impl Control {
             host.publish_endpoint(now, &added);
             Ok(added)
         })?;
-        let mtu = self.setup(&added, attachment).mtu;
-        self.take_up(&added, Some(attachment), mtu);
+        self.lock().unopened.insert(added.id, None);
         Ok(())
     }
 

@@ -26,10 +26,7 @@ impl Control {
             let answer = answer.map_err(|e| e.to_string());
             let share = self.take_in(|state| errand.answered(&mut state.host, self.now(), answer));
             if let Some((from, resource)) = share {
-                let (node, resource) = {
-                    let machine = &self.lock().host.machine;
-                    (machine.name_of(&from), describe(machine, resource))
-                };
+                let (node, resource) = describe(&self.lock().host.machine, &from, resource);
                 tracing::debug!(node, "got a share of the {resource}");
             }
         }
@@ -40,10 +37,7 @@ impl Control {
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
         }
-        let (node, resource) = {
-            let machine = &self.lock().host.machine;
-            (machine.name_of(to), describe(machine, resource))
-        };
+        let (node, resource) = describe(&self.lock().host.machine, to, resource);
         match response {
             Response::Refused(why) => {
                 tracing::debug!(node, "gave no share of the {resource}: {why}")
@@ -53,8 +47,9 @@ impl Control {
     }
 }
 
-fn describe(machine: &Machine, resource: Resource) -> String {
-    match resource {
+/// The names of a node and of a resource.
+fn describe(machine: &Machine, node: &NodeId, resource: Resource) -> (String, String) {
+    let resource = match resource {
         Resource::Vni => "VNIs".to_owned(),
         Resource::Ipv4 => "IPv4 subnets".to_owned(),
         Resource::Ipv6 => "IPv6 subnets".to_owned(),
@@ -62,5 +57,6 @@ fn describe(machine: &Machine, resource: Resource) -> String {
             let network = machine.networks().find(|n| n.id == network);
             format!("addresses of network {}", network.map_or("", |network| &network.name))
         }
-    }
+    };
+    (machine.name_of(node), resource)
 }

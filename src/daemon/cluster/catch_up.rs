@@ -2,18 +2,16 @@
 //! another host, and a service may have changed there. This host therefore compares tables with
 //! others before it reports that there is none, and before it changes a service.
 
-use std::sync::MutexGuard;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::tells_nothing;
 use crate::core::cluster::entry::{Key, NodeId, Resource};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Id, Network, Refusal, Service};
-use crate::daemon::state::{Control, State};
+use crate::daemon::Control;
+use crate::daemon::state::{Locked, State};
 use crate::host::error::Error;
-use crate::host::stream;
 
 /// The most members that are asked. In larger clusters, gossip has reached most members before a
 /// user types the next command there.
@@ -32,7 +30,7 @@ impl Control {
     pub(in crate::daemon) fn find_network(
         &self,
         reference: &str,
-    ) -> Result<(MutexGuard<'_, State>, Network), Error> {
+    ) -> Result<(Locked<'_>, Network), Error> {
         let state = self.lock_knowing(|state| is_known(state, reference));
         let network = state.host.tables.network(reference)?.clone();
         Ok((state, network))
@@ -44,7 +42,7 @@ impl Control {
         &self,
         reference: &str,
         on: Option<&Id>,
-    ) -> Result<(MutexGuard<'_, State>, Service), Error> {
+    ) -> Result<(Locked<'_>, Service), Error> {
         let state = self.lock_knowing(|state| match state.host.tables.service(reference) {
             Ok(service) => on.is_none_or(|network| service.is_on(network)),
             Err(refusal) => !matches!(refusal, Refusal::NotFound(_)),
@@ -60,16 +58,8 @@ impl Control {
         Ok(state.host.tables.service(reference)?.id)
     }
 
-    /// Locks the state when the owners of VNIs are known. A new member learns them from others.
-    pub(super) fn lock_knowing_owners(&self) -> MutexGuard<'_, State> {
-        self.lock_knowing(|state| state.host.machine.owned_ranges(Resource::Vni).next().is_some())
-    }
-
     /// Locks the state. If `known` is false, compares tables with other hosts first.
-    pub(in crate::daemon) fn lock_knowing(
-        &self,
-        known: impl Fn(&State) -> bool,
-    ) -> MutexGuard<'_, State> {
+    pub(in crate::daemon) fn lock_knowing(&self, known: impl Fn(&State) -> bool) -> Locked<'_> {
         let state = self.lock();
         if known(&state) {
             return state;
@@ -127,15 +117,10 @@ impl Control {
         if state.host.machine.store_failed() {
             return;
         }
-        let (identity, tag) = (state.cluster.identity.clone(), state.cluster.tag);
         drop(state);
-        let stored = self.stored();
-        answers.spawn(async move {
-            if !tells_nothing(&request) && stored.await.is_err() {
-                return (node, behind, None);
-            }
-            (node, behind, stream::ask(&identity, tag, &exchange, at, &request).await.ok())
-        });
+        let shared = self.shared.clone();
+        answers
+            .spawn(async move { (node, behind, shared.ask(&exchange, at, &request).await.ok()) });
     }
 
     /// Takes an answer. Returns the next request, and the key up to which tables are compared by

@@ -12,13 +12,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
 use super::absence;
-use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::machine::Output;
-use crate::core::cluster::rpc::{Request, Response};
-use crate::daemon::state::Control;
+use crate::core::cluster::rpc::Response;
+use crate::daemon::Control;
 use crate::dataplane;
 use crate::host::error::{Error, failed};
-use crate::host::stream::{self, Caller};
+use crate::host::stream::Caller;
 use crate::wire::sealed;
 
 /// The most callers that are served at the same time. Others are closed at once.
@@ -42,18 +41,15 @@ pub(in crate::daemon) struct Sockets {
 impl Sockets {
     /// Binds all sockets. Call this on the runtime.
     pub(in crate::daemon) fn bind(at: SocketAddr) -> Result<Sockets, Error> {
-        let taken = || {
-            failed(format!(
-                "cannot hear control traffic at {at}; end the other daemon, or give another --gossip-port"
-            ))
-        };
         let bind = || {
             let tcp = std::net::TcpListener::bind(at)?;
             tcp.set_nonblocking(true)?;
             let (udp, data) = (datagrams(at)?, datagrams(SocketAddr::new(at.ip(), 0))?);
             Ok::<_, io::Error>(Sockets { udp, data, tcp: TcpListener::from_std(tcp)? })
         };
-        bind().map_err(taken())
+        bind().map_err(failed(format!(
+                "cannot hear control traffic at {at}; end the other daemon, or give another --gossip-port"
+            )))
     }
 }
 
@@ -69,7 +65,6 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
     let mut probes = control.dataplane.probes();
     let mut acceptor = Acceptor::default();
     let mut buffer = vec![0; DATAGRAM];
-    let wake = control.wake.clone();
     loop {
         let due = dispatch(&control, &sockets);
         tokio::select! {
@@ -87,7 +82,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
             () = tokio::time::sleep(due) => control.with_machine(|machine, now| machine.tick(now)),
-            () = wake.notified() => {}
+            () = control.wake.notified() => {}
         }
     }
 }
@@ -194,9 +189,9 @@ impl Acceptor {
 }
 
 async fn welcome(control: &Control, stream: TcpStream) -> io::Result<Caller> {
-    let (tag, token) = control.credentials().ok_or(io::ErrorKind::NotConnected)?;
+    let token = control.token().ok_or(io::ErrorKind::NotConnected)?;
     let is_known = |key: &[u8; 32]| control.peer_by_exchange(key).is_some();
-    Caller::meet(stream, &control.identity(), tag, &token, is_known).await
+    Caller::meet(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
 async fn serve(control: Arc<Control>, mut caller: Caller, _permit: OwnedSemaphorePermit) {
@@ -211,7 +206,7 @@ async fn converse(control: &Arc<Control>, caller: &mut Caller) -> io::Result<()>
         let response = match caller.by_token {
             true => control.admit(exchange, request).await,
             false => match control.peer_by_exchange(&exchange) {
-                Some(peer) => answer(control, peer, request).await,
+                Some(peer) => control.answer(peer, request).await,
                 None => return Err(io::ErrorKind::PermissionDenied.into()),
             },
         };
@@ -221,22 +216,4 @@ async fn converse(control: &Arc<Control>, caller: &mut Caller) -> io::Result<()>
         }
     }
     Ok(())
-}
-
-/// Answers a member. If the member leaves, the answer waits until its removal is decided.
-async fn answer(control: &Arc<Control>, peer: NodeId, request: Request) -> Response {
-    let detach = match &request {
-        Request::Detach { endpoint, drain } => Some((*endpoint, *drain)),
-        _ => None,
-    };
-    let (response, removal) = control.answer(peer, request).await;
-    if let (Some((id, drain)), Response::Done) = (detach, &response) {
-        return control.answer_detach(id, drain).await;
-    }
-    let (Some(removal), Response::Done) = (removal, &response) else { return response };
-    match tokio::time::timeout(stream::AGREEMENT, removal).await {
-        Ok(Ok(Ok(()))) => Response::Done,
-        Ok(Ok(Err(why))) => Response::Refused(why),
-        _ => Response::Refused("the members did not agree in time".to_owned()),
-    }
 }

@@ -11,16 +11,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
-use super::verbs::{is_hang_up, resolve};
+use super::join::{is_hang_up, resolve};
 use crate::api;
 use crate::core::cluster::entry::Secret;
 use crate::core::cluster::fleet::{Answer, Step, decide, pause};
 use crate::core::cluster::rpc::Request;
 use crate::core::cluster::secret::token::Token;
-use crate::daemon::state::{Control, State, Wait, random};
+use crate::daemon::Control;
+use crate::daemon::state::{State, Wait, random};
 use crate::host::config::Fleet;
 use crate::host::error::{Error, blocking, failed};
-use crate::host::stream;
+use crate::host::{stream, text};
 
 /// Names that are looked up at the same time. Each holds a thread while DNS does not answer.
 const LOOKUPS: usize = 8;
@@ -175,16 +176,18 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<Answer, String>]) -> St
 }
 
 fn read_token(path: &Path) -> Result<Token, Error> {
-    let mut text = Zeroizing::new(String::new());
-    File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_string(&mut text)).map_err(
+    let mut saved = Zeroizing::new(Vec::new());
+    File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_end(&mut saved)).map_err(
         failed(format!(
             "this host cannot join its cluster without the token in {}",
             path.display()
         )),
     )?;
-    Token::parse(&text).map_err(|e| {
-        Error::invalid(format!("this host cannot join its cluster by {}: {e}", path.display()))
-    })
+    let wrong = |why| {
+        Error::invalid(format!("this host cannot join its cluster by {}: {why}", path.display()))
+    };
+    let text = text::decode(&saved).map_err(wrong)?;
+    Token::parse(&text).map_err(|e| wrong(e.to_string()))
 }
 
 fn warn_if_exposed(path: &Path) {
@@ -200,7 +203,8 @@ fn warn_if_exposed(path: &Path) {
 /// The wait as `status` shows it.
 pub(in crate::daemon) fn problem(state: &State) -> Option<api::Problem> {
     let wait = state.wait.as_ref().filter(|_| state.host.machine.is_waiting())?;
-    Some(api::Problem { what: wait.why.clone(), seconds: wait.since.elapsed().as_secs() })
+    let (what, seconds) = (wait.why.clone(), wait.since.elapsed().as_secs());
+    Some(api::Problem { what, seconds, kind: "cluster".to_owned(), object: None })
 }
 
 /// Refuses the first network of a host that waits: the network would keep the host from joining.
@@ -279,10 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_may_end_with_a_new_line() {
+    fn a_token_file_is_read_as_people_save_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let token = Token::new([7; 32], crate::core::cluster::secret::token::Tag(*b"mesh1"));
         std::fs::write(file.path(), format!("{}\n", &*token.reveal())).unwrap();
+        assert_eq!(read_token(file.path()).unwrap().psk(), token.psk());
+        let saved = format!("\u{feff}To add a host, run:\r\n{}\r\n", &*token.reveal());
+        let saved: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(file.path(), saved).unwrap();
         assert_eq!(read_token(file.path()).unwrap().psk(), token.psk());
         std::fs::write(file.path(), "secret").unwrap();
         let why = read_token(file.path()).unwrap_err().to_string();

@@ -1,21 +1,22 @@
-//! This host's identity: the stored secret, and the response to copies on other hosts.
+//! This host's identity: the stored secret, and the keys in its memory.
 
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::core::cluster::entry::{Entry, Secret};
+use crate::core::cluster::entry::Entry;
 use crate::core::cluster::machine::Origin;
-use crate::core::tables::{Holder, Id};
+use crate::daemon::Control;
 use crate::daemon::state::{
-    Cluster, Control, State, StoredIdentity, describe, generation, is_unused, random,
+    Cluster, State, StoredIdentity, describe, generation, is_unused, random,
 };
 use crate::host::error::Error;
 
 /// How long a command waits until this host's identity is decided.
 const PATIENCE: Duration = Duration::from_secs(8);
+/// Clocks that are only corrected make smaller steps.
+const CLOCK_STEP: Duration = Duration::from_secs(10);
 
 impl Control {
     /// Replaces the machine with a new one that has the given identity and entries.
@@ -23,11 +24,11 @@ impl Control {
         &self,
         state: &mut State,
         stored_identity: StoredIdentity,
-        origin: Origin,
         entries: Vec<Entry>,
     ) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
-        state.replace_cluster(Cluster::start(stored_identity, origin, entries, node, self.now())?);
+        let started = Cluster::start(stored_identity, Origin::Made, entries, node, self.now())?;
+        state.replace_cluster(started);
         state.host.follow_all(self.now());
         Ok(())
     }
@@ -72,15 +73,19 @@ impl Control {
         let _ = timeout(PATIENCE, decided).await;
     }
 
-    /// Handles a host that has a copy of this host's data directory, or of its memory, with all
-    /// keys.
-    pub(super) fn copied(&self, at: SocketAddr) {
-        self.warn_of_mended(format!(
-            "the host at {} has a copy of this host's data directory: a host that starts with a copy becomes a node of its own",
-            at.ip()
-        ));
-        if let Err(e) = self.renew_keys() {
-            tracing::error!("keys that another host may have stay in use: {e}");
+    /// Makes new keys if the clock was set forward. This is how a virtual machine that goes on from a
+    /// snapshot learns the time, and another machine may go on from the same one.
+    pub(in crate::daemon) fn follow_clock(&self) {
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let started = since.saturating_sub(self.started.elapsed());
+        let before = self.lock().started_at.replace(started);
+        if before.is_some_and(|before| started > before + CLOCK_STEP) {
+            tracing::info!(
+                "the clock was set forward: this host makes new keys for encrypted networks"
+            );
+            if let Err(e) = self.renew_keys() {
+                tracing::error!("keys that another host may have stay in use: {e}");
+            }
         }
     }
 
@@ -94,37 +99,5 @@ impl Control {
         state.told = Default::default();
         self.tell_peers(&mut state);
         Ok(())
-    }
-
-    /// Gives this host a new node identity, because its data directory is a copy. The new node is
-    /// admitted already. Blocks.
-    pub(super) fn become_new_node(&self, seed: &Secret, entries: Vec<Entry>, other: SocketAddr) {
-        let held: Vec<Id> = {
-            let state = self.lock();
-            let here = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
-            here.map(|e| e.id).collect()
-        };
-        for id in &held {
-            if let Err(e) = self.detach_local(id) {
-                tracing::warn!("{e}");
-            }
-        }
-        let renamed = self.change(|state| {
-            let stored_identity = StoredIdentity {
-                seed: seed.0,
-                tag: state.cluster.stored_identity.tag,
-                ..StoredIdentity::new()?
-            };
-            self.start_anew(state, stored_identity, Origin::Made, entries)
-        });
-        match renamed {
-            Ok(()) => self.warn_of_mended(format!(
-                "this host has a copy of the data directory of the host at {}: it is a new node now, and {} of its endpoints are to be attached again",
-                other.ip(),
-                held.len()
-            )),
-            // The machine asks again to be admitted.
-            Err(e) => tracing::warn!("this host cannot become a node of its own yet: {e}"),
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! `vxmesh ping`: whether each way to a node works.
+//! `vxmesh ping`: whether each way to a node or endpoint works.
 
 use std::time::{Duration, Instant};
 
@@ -6,13 +6,15 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::verbs::find_node;
+use super::view::micros;
 use crate::api;
 use crate::core::cluster::entry::{Node, NodeId};
 use crate::core::cluster::machine::Way;
 use crate::core::cluster::rpc::Request;
 use crate::core::pmtu::PLAUSIBLE;
-use crate::daemon::state::Control;
-use crate::host::error::Error;
+use crate::daemon::Control;
+use crate::host::error::{Error, failed};
+use crate::host::ping::ping;
 
 /// Probes that are sent before a way counts as closed, one after the other.
 const TRIES: usize = 3;
@@ -35,19 +37,47 @@ impl Control {
             Some(_) => self.largest(&id, limit).await,
             None => None,
         };
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let [control_tcp, control_udp, data_there, data_back] =
+            [control_tcp, control_udp, data_there, data_back].map(|time| time.map(micros));
         Ok(api::Ping {
             node: name,
             vtep: node.vtep,
             control_port: node.control.port(),
             data_port: self.options.data_port,
-            control_tcp: control_tcp.map(micros),
-            control_udp: control_udp.map(micros),
-            data_there: data_there.map(micros),
-            data_back: data_back.map(micros),
+            control_tcp,
+            control_udp,
+            data_there,
+            data_back,
+            control_tcp_microseconds: control_tcp,
+            control_udp_microseconds: control_udp,
+            data_there_microseconds: data_there,
+            data_back_microseconds: data_back,
             packet,
             packet_limit: limit,
         })
+    }
+
+    /// Pings an endpoint as any program of this host can. Blocks for some seconds if there is no answer.
+    pub(in crate::daemon) fn ping_endpoint(
+        &self,
+        reference: &str,
+    ) -> Result<api::EndpointPing, Error> {
+        let (name, address, tried) = {
+            let state = self.lock();
+            let endpoint = state.host.endpoint(self.now(), reference)?;
+            let network = state.host.tables.network_of(endpoint);
+            let internal = network.is_none_or(|network| endpoint.gateways(network).is_empty());
+            (endpoint.name.clone(), endpoint.addresses.first().copied(), !internal)
+        };
+        let no_address = || Error::conflict(format!("endpoint {name} has no address to ping"));
+        let address = address.ok_or_else(no_address)?;
+        let round_trip = match tried {
+            true => ping(address).map_err(failed(format!("this host cannot ping {name}")))?,
+            false => None,
+        };
+        let round_trip = round_trip.map(micros);
+        let round_trip_microseconds = round_trip;
+        Ok(api::EndpointPing { name, address, tried, round_trip, round_trip_microseconds })
     }
 
     fn find_other(&self, reference: &str) -> Result<(NodeId, String, Node), Error> {

@@ -1,58 +1,159 @@
 //! Cluster problems that this host can see.
 
-use super::{absence, twins};
+use std::collections::BTreeSet;
+
+use super::twins;
 use crate::api;
-use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::entry::{EndpointBody, NodeId};
 use crate::core::cluster::machine::{DataPath, Machine};
 use crate::core::pmtu::Standing;
-use crate::daemon::state::{Control, State};
+use crate::core::tables::{self, Id};
+use crate::daemon::Control;
+use crate::daemon::state::{Fault, State};
 
 /// Nodes with the same problem that have a sentence each; one more sentence counts the others.
 const NAMED: usize = 10;
 
-/// A sentence for each problem.
-pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<String> {
+/// The problems of the cluster.
+pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
     // A removed host gets no messages, so it knows no other problems.
     if let Some(by) = state.host.removed_by() {
-        return vec![api::removal_notice(&by)];
+        return Fault::about("cluster", [api::removal_notice(&by)]).collect();
     }
     let machine = &state.host.machine;
-    let mut problems = twins::find(state, control.now());
+    if let Some(by) = machine.disowned_by() {
+        return Fault::about("cluster", [api::removal_notice(&machine.name_of(&by))]).collect();
+    }
+    let mut problems: Vec<Fault> =
+        Fault::about("address", twins::find(state, control.now())).collect();
     problems.extend(claims(machine));
+    problems.extend(namesakes(machine));
+    problems.extend(Fault::about("cluster", left_out(machine)));
+    problems.extend(too_old(machine));
     problems.extend(silent(machine));
-    problems.extend(unsettled(machine));
-    problems.extend(absence::cut_off(state));
+    problems.extend(Fault::about("cluster", unsettled(machine)));
+    problems.extend(Fault::about("endpoint", state.cut_off.iter().map(|c| c.sentence.clone())));
+    problems.extend(strays(state));
     problems.extend(closed(machine, control.options.data_port));
     problems.extend(narrow(machine));
     problems
 }
 
 /// Sentences about nodes that claim the address of another.
-fn claims(machine: &Machine) -> Vec<String> {
+fn claims(machine: &Machine) -> Vec<Fault> {
     // `twins` tells of this host's own address.
     let others = machine.false_claims().filter(|(_, holder)| *holder != machine.me());
     let sentence = |(id, holder)| {
         let (name, holder_name) = (machine.name_of(&id), machine.name_of(&holder));
         let vtep = machine.replica().node(&id).map(|node| node.vtep.to_string());
-        format!(
+        let what = format!(
             "node {name} says that it has the address {}, which is node {holder_name}'s, so containers on {name} are out of reach: give {name} an address of its own, or remove it with `vxmesh node rm {name}` if somebody has broken into it",
             vtep.unwrap_or_default()
-        )
+        );
+        Fault::of("node", &name, what)
     };
     others.take(NAMED).map(sentence).collect()
 }
 
-fn silent(machine: &Machine) -> Vec<String> {
+/// Nodes whose names differ only in case.
+fn namesakes(machine: &Machine) -> Vec<Fault> {
+    let members = || machine.replica().members().filter_map(|id| machine.replica().node(&id));
+    let pairs = tables::namesakes(|| members().map(|node| ((), node.name.as_str())));
+    let sentence = |((), one, other)| {
+        let what = format!(
+            "nodes {one} and {other} have names that differ only in case: start the daemon of one of them with another --name"
+        );
+        Fault::of("node", other, what)
+    };
+    pairs.into_iter().take(NAMED).map(sentence).collect()
+}
+
+/// A sentence if the rules of this version refuse entries on this host's disk.
+fn left_out(machine: &Machine) -> Option<String> {
+    let left_out = machine.replica().left_out();
+    let (key, refusal) = left_out.first()?;
+    Some(format!(
+        "this version left out {} stored records, one of them among the {} ({}): create them again with shorter names and labels, or report this",
+        left_out.len(),
+        key.kind(),
+        refusal.name()
+    ))
+}
+
+/// Sentences about nodes whose version cannot read the cluster's tables.
+fn too_old(machine: &Machine) -> Vec<Fault> {
+    let sentence = |id| {
+        let (name, release) = (machine.name_of(&id), machine.release_of(&id));
+        let level = machine.level();
+        format!(
+            "node {name} runs vxmesh {release}, which cannot read the cluster's tables any more: install vxmesh {level} or later there"
+        )
+    };
+    few(
+        machine,
+        machine.too_old().collect(),
+        sentence,
+        "run a version that cannot read the cluster's tables",
+    )
+}
+
+fn silent(machine: &Machine) -> Vec<Fault> {
     let members = machine.replica().members();
     let silent: Vec<NodeId> =
         members.filter(|id| *id != machine.me() && !machine.is_up(id)).collect();
+    // If this host has another address, too, neither finds the other.
+    let moved = match machine.up().is_empty() {
+        true => ", run `vxmesh cluster join` with its new address if it has one",
+        false => "",
+    };
     let sentence = |id| {
         let name = machine.name_of(&id);
-        format!(
-            "node {name} does not answer, and its containers are out of reach: start its daemon, or remove it with `vxmesh node rm {name}`"
-        )
+        match replaced(machine, &id) {
+            Some(lost) => format!(
+                "node {name} ({id:?}) has lost its state, and is a new node at the same address: {lost}remove the old one with `vxmesh node rm {id:?}`"
+            ),
+            None => format!(
+                "node {name} does not answer, and its containers are out of reach: start its daemon{moved}, or remove it with `vxmesh node rm {name}`"
+            ),
+        }
     };
-    few(silent, sentence, "do not answer")
+    few(machine, silent, sentence, "do not answer")
+}
+
+/// Advice about the containers of a silent node. `None` unless another node is up at its address.
+fn replaced(machine: &Machine, id: &NodeId) -> Option<String> {
+    let address = |id: &NodeId| machine.replica().node(id).map(|node| node.vtep);
+    let at = address(id)?;
+    let mut others = machine.replica().members().filter(|other| other != id);
+    let new =
+        others.find(|o| (*o == machine.me() || machine.is_up(o)) && address(o) == Some(at))?;
+    let held_by = |holder: NodeId| {
+        let held = machine.endpoints().filter(move |(node, ..)| *node == holder);
+        held.map(|(_, network, _, body)| (network, body.name.as_str()))
+    };
+    let back: BTreeSet<(Id, &str)> = held_by(new).collect();
+    let lost = held_by(*id).filter(|container| !back.contains(container));
+    let names: Vec<&str> = lost.map(|(_, name)| name).take(NAMED).collect();
+    Some(match names.is_empty() {
+        true => String::new(),
+        false => format!("attach its containers there again ({}), and ", names.join(", ")),
+    })
+}
+
+/// Sentences about endpoints here that a restored backup does not have.
+fn strays(state: &State) -> Vec<Fault> {
+    let strays: Vec<_> = state.host.strays().collect();
+    let sentence = |(network, _, body): &(Id, Id, &EndpointBody)| {
+        let network = state.host.tables.get_network(network).map_or("", |n| &n.name);
+        let what = format!(
+            "endpoint {0} has no network, since this host's state is older: attach its container to {network} again, or remove it with `vxmesh detach {0}`",
+            body.name
+        );
+        Fault::of("endpoint", &body.name, what)
+    };
+    let others = strays.len().saturating_sub(NAMED);
+    let others = (others > 0).then(|| format!("{others} more endpoints are to be attached again"));
+    strays.iter().take(NAMED).map(sentence).chain(Fault::about("endpoint", others)).collect()
 }
 
 /// A sentence if address ranges of removed nodes wait for members that are down.
@@ -69,7 +170,7 @@ fn unsettled(machine: &Machine) -> Option<String> {
 }
 
 /// Sentences about directions in which frames do not arrive. Both hosts report the same.
-fn closed(machine: &Machine, port: u16) -> Vec<String> {
+fn closed(machine: &Machine, port: u16) -> Vec<Fault> {
     let me = machine.name_of(&machine.me());
     let with = |fault: fn(&DataPath) -> bool| {
         let has = |id: &NodeId| machine.data_path(id).is_some_and(|path| fault(&path));
@@ -82,14 +183,18 @@ fn closed(machine: &Machine, port: u16) -> Vec<String> {
     };
     let there = with(|path| matches!(path.standing, Standing::Silent(_)));
     let here = with(|path| !path.is_heard);
-    let mut problems =
-        few(there, |id| sentence(&me, &machine.name_of(&id)), "do not get this host's frames");
+    let mut problems = few(
+        machine,
+        there,
+        |id| sentence(&me, &machine.name_of(&id)),
+        "do not get this host's frames",
+    );
     let unheard = |id| sentence(&machine.name_of(&id), &me);
-    problems.extend(few(here, unheard, "send frames that do not arrive here"));
+    problems.extend(few(machine, here, unheard, "send frames that do not arrive here"));
     problems
 }
 
-fn narrow(machine: &Machine) -> Vec<String> {
+fn narrow(machine: &Machine) -> Vec<Fault> {
     let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
     let sentence = |id| {
         let name = machine.name_of(&id);
@@ -97,14 +202,25 @@ fn narrow(machine: &Machine) -> Vec<String> {
             "large packets do not arrive at {name}, and containers use smaller ones: `vxmesh ping {name}` shows the size that passes, and what to repair"
         )
     };
-    few(machine.data_peers().filter(is_narrow).collect(), sentence, "do not get large packets")
+    few(
+        machine,
+        machine.data_peers().filter(is_narrow).collect(),
+        sentence,
+        "do not get large packets",
+    )
 }
 
 /// A sentence for each of the first nodes, and one that says `what` of the others.
-fn few(nodes: Vec<NodeId>, sentence: impl Fn(NodeId) -> String, what: &str) -> Vec<String> {
+fn few(
+    machine: &Machine,
+    nodes: Vec<NodeId>,
+    sentence: impl Fn(NodeId) -> String,
+    what: &str,
+) -> Vec<Fault> {
     let others = nodes.len().saturating_sub(NAMED);
-    let named = nodes.into_iter().take(NAMED).map(sentence);
+    let named = nodes.into_iter().take(NAMED);
+    let named = named.map(|id| Fault::of("node", &machine.name_of(&id), sentence(id)));
     let others =
         (others > 0).then(|| format!("{others} more nodes {what}: `vxmesh node ls` shows them"));
-    named.chain(others).collect()
+    named.chain(Fault::about("node", others)).collect()
 }

@@ -1,8 +1,13 @@
-//! Finds hosts with the same identity, address or name as this host.
+//! Finds hosts with the same identity, address or name as this host, and responds to copies.
+
+use std::net::SocketAddr;
+use std::time::Instant;
 
 use crate::core::Now;
-use crate::core::cluster::entry::NodeId;
-use crate::daemon::state::State;
+use crate::core::cluster::entry::{Entry, NodeId, Secret};
+use crate::core::tables::{Holder, Id};
+use crate::daemon::Control;
+use crate::daemon::state::{State, StoredIdentity};
 
 /// A sentence for each problem.
 pub(super) fn find(state: &State, now: Now) -> Vec<String> {
@@ -24,4 +29,56 @@ pub(super) fn find(state: &State, now: Now) -> Vec<String> {
         )
     });
     identity.into_iter().chain(address).chain(named).collect()
+}
+
+impl Control {
+    /// Handles a host that has a copy of this host's data directory, or of its memory, with all
+    /// keys.
+    pub(super) fn copied(&self, at: SocketAddr) {
+        self.warn_of_mended(format!(
+            "the host at {} has a copy of this host's data directory: a host that starts with a copy becomes a node of its own",
+            at.ip()
+        ));
+        if let Err(e) = self.renew_keys() {
+            tracing::error!("keys that another host may have stay in use: {e}");
+        }
+    }
+
+    /// Gives this host a new node identity, because its data directory is a copy. The new node is
+    /// admitted already. Blocks.
+    pub(super) fn become_new_node(&self, seed: &Secret, entries: Vec<Entry>, other: SocketAddr) {
+        let held: Vec<Id> = {
+            let state = self.lock();
+            let here = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
+            here.map(|e| e.id).collect()
+        };
+        for id in &held {
+            if let Err(e) = self.detach_local(id) {
+                tracing::warn!("{e}");
+            }
+        }
+        let renamed = self.change(|state| {
+            let stored_identity = StoredIdentity {
+                seed: seed.0,
+                tag: state.cluster.stored_identity.tag,
+                ..StoredIdentity::new()?
+            };
+            self.start_anew(state, stored_identity, entries)
+        });
+        match renamed {
+            Ok(()) => self.warn_of_mended(format!(
+                "this host has a copy of the data directory of the host at {}: it is a new node now, and {} of its endpoints are to be attached again",
+                other.ip(),
+                held.len()
+            )),
+            // The machine asks again to be admitted.
+            Err(e) => tracing::warn!("this host cannot become a node of its own yet: {e}"),
+        }
+    }
+
+    /// Logs a fault that is mended already. `status` names the fault for some seconds.
+    fn warn_of_mended(&self, sentence: String) {
+        tracing::warn!("{sentence}");
+        self.lock().problems.note_mended(sentence, Instant::now());
+    }
 }

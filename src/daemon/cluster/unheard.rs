@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::core::traffic::Traffic;
-use crate::daemon::state::Control;
+use crate::daemon::Control;
 
 impl Control {
     /// Checks the paths to hosts that have been sent frames since the last call, and sent none.

@@ -12,51 +12,58 @@ use crate::core::cluster::machine::{DataPath, Machine};
 use crate::core::cluster::owned::{Range, Ranges};
 use crate::core::ipam::Pool;
 use crate::core::pmtu::Standing;
-use crate::core::tables::Network;
+use crate::core::seal::SessionReport;
+use crate::core::tables::NetworkBody;
+use crate::daemon::Control;
 use crate::daemon::seal::view::Sessions;
-use crate::daemon::state::{Control, State};
+use crate::daemon::state::State;
+use crate::host::error::Error;
 
-/// The whole cluster.
-pub(in crate::daemon) fn cluster(control: &Control, state: &State) -> api::Cluster {
-    let machine = &state.host.machine;
-    let pools = machine.pools();
-    api::Cluster {
-        id: state.cluster.tag.to_string(),
-        default_addr_pool: pools.map(|p| p.pools.clone()).unwrap_or_default(),
-        default_addr_pool_mask_length: pools.map_or(0, |p| p.length),
-        key: machine.key_number(),
-        next_key: machine.next_key_number(),
-        nodes: nodes(control, state),
+impl Control {
+    /// The cluster as it is.
+    pub fn cluster(&self) -> Result<api::Cluster, Error> {
+        let sessions = self.dataplane.sessions();
+        let state = self.lock();
+        let machine = &state.host.machine;
+        let pools = machine.pools();
+        Ok(api::Cluster {
+            id: state.cluster.tag.to_string(),
+            default_addr_pool: pools.map(|p| p.pools.clone()).unwrap_or_default(),
+            default_addr_pool_mask_length: pools.map_or(0, |p| p.length),
+            key: machine.key_number(),
+            next_key: machine.next_key_number(),
+            level: machine.level().to_string(),
+            nodes: nodes(&state, self.now(), &sessions),
+        })
+    }
+
+    /// All members, this host first.
+    pub fn nodes(&self) -> Result<Vec<api::Node>, Error> {
+        Ok(self.cluster()?.nodes)
     }
 }
 
 /// All members, this host first, the others by name.
-pub(in crate::daemon) fn nodes(control: &Control, state: &State) -> Vec<api::Node> {
-    let sessions = Sessions::ask(control, state);
+fn nodes(state: &State, now: Now, sessions: &[SessionReport]) -> Vec<api::Node> {
+    let sessions = Sessions::new(sessions, state);
     let members = state.host.machine.replica().members();
-    let of = |id| node(control, state, &sessions, id);
+    let of = |id| node(state, now, &sessions, id);
     let mut all: Vec<api::Node> = members.map(of).collect();
     all.sort_by(|a, b| (!a.this, &a.name, &a.id).cmp(&(!b.this, &b.name, &b.id)));
     all
 }
 
 /// One member.
-pub(in crate::daemon) fn node(
-    control: &Control,
-    state: &State,
-    sessions: &Sessions,
-    id: NodeId,
-) -> api::Node {
+pub(super) fn node(state: &State, now: Now, sessions: &Sessions, id: NodeId) -> api::Node {
     let machine = &state.host.machine;
     let said = machine.replica().node(&id).cloned().unwrap_or_else(|| machine.own().clone());
     let this = id == machine.me();
-    let node_state = match machine.down_since(&id) {
-        _ if this && let Some(by) = state.host.removed_by() => api::NodeState::Removed { by },
+    let removed_by = state.host.removed_by().filter(|_| this);
+    let node_state = match (removed_by, machine.down_since(&id)) {
+        (Some(by), _) => api::NodeState::Removed { by },
         _ if this || machine.is_up(&id) => api::NodeState::Up,
-        Some(since) => {
-            api::NodeState::Down { seconds: control.now().saturating_sub(since).as_secs() }
-        }
-        None => api::NodeState::Unknown,
+        (_, Some(since)) => api::NodeState::Down { seconds: now.saturating_sub(since).as_secs() },
+        _ => api::NodeState::Unknown,
     };
     api::Node {
         id: id.to_string(),
@@ -70,25 +77,34 @@ pub(in crate::daemon) fn node(
         votes: machine.voters().contains(&id),
         endpoints: machine.endpoints().filter(|(node, ..)| *node == id).count(),
         path_mtu: machine.path_mtu(&id),
-        data: machine.data_path(&id).map(|path| data_path(&path, control.now())),
+        data: machine.data_path(&id).map(|path| data_path(&path, now)),
         seal: sessions.with(&id),
     }
 }
 
+pub(super) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
 fn data_path(path: &DataPath, now: Now) -> api::DataPath {
-    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let silent = match path.standing {
         Standing::Silent(since) => Some(now.saturating_sub(since).as_secs()),
         _ => None,
     };
     let round_trip = path.standing.round_trip().map(micros);
-    api::DataPath { round_trip, silent, arrives: path.is_heard }
+    api::DataPath {
+        round_trip,
+        round_trip_microseconds: round_trip,
+        silent,
+        silent_seconds: silent,
+        arrives: path.is_heard,
+    }
 }
 
 /// The cluster's part of `status`.
-pub(in crate::daemon) fn state(control: &Control, state: &State) -> api::ClusterState {
+pub(in crate::daemon) fn state(state: &State, now: Now) -> api::ClusterState {
     let machine = &state.host.machine;
-    let differing = machine.differing(control.now());
+    let differing = machine.differing(now);
     api::ClusterState {
         id: state.cluster.tag.to_string(),
         nodes: machine.replica().members().count(),
@@ -96,6 +112,8 @@ pub(in crate::daemon) fn state(control: &Control, state: &State) -> api::Cluster
         control: machine.own().control,
         health: machine.health(),
         key: machine.key_number(),
+        level: machine.level().to_string(),
+        older: machine.older().map(|id| machine.name_of(&id)).collect(),
         differing: differing.map(|id| machine.name_of(&id)).collect(),
         refused: refused(state),
         capacity: capacity(machine),
@@ -139,7 +157,7 @@ fn capacity(machine: &Machine) -> Vec<api::Capacity> {
 /// The addresses of each subnet of a network.
 pub(in crate::daemon) fn subnets(
     machine: &Machine,
-    network: &Network,
+    network: &NetworkBody,
 ) -> Vec<(IpNet, api::Capacity)> {
     let subnet = |(i, pool): (usize, &Pool)| {
         let name = format!("{} {}", network.name, pool.net);

@@ -5,31 +5,39 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv6Net};
 
+use super::exit::outside_mtus;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::plan::PortId;
-use crate::daemon::state::{Control, HostPort};
+use crate::daemon::state::Shared;
 use crate::host::error::{Error, failed};
 use crate::host::interface::{gso_max_size, open_tap};
-use crate::host::netlink::{Link, Netlink, Route, Setup};
+use crate::host::netlink::{Link, Netlink, Route, Setup, usable};
+use crate::host::underlay::HOST_PORT as IFNAME;
 
-/// The interface's name.
-const IFNAME: &str = "vxmesh0";
+const ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
 
-impl Control {
+/// The interface, while a network here can be reached.
+#[derive(Debug)]
+pub(super) struct HostPort {
+    /// Subnets that the host cannot reach, since it has routes of its own to them.
+    pub(super) left_out: BTreeSet<IpNet>,
+}
+
+impl HostPort {
     /// Makes the interface, or takes up the one that a daemon before this one has made.
-    pub(super) fn open_host_port(&self) -> Result<HostPort, Error> {
-        let made = self.own.run(|| {
+    pub(super) fn open(shared: &Shared) -> Result<HostPort, Error> {
+        let made = shared.own.run(|| {
             let netlink = Netlink::open()?;
             let there = netlink.link(IFNAME)?.is_some();
-            let made = open_tap(IFNAME, self.options.offload)?;
+            let made = open_tap(IFNAME, shared.options.offload)?;
             if !there {
-                let mtu = self.lock().host.tables.underlay().largest_mtu(true);
+                let [_, mtu] = outside_mtus(shared);
                 let setup = Setup {
                     ifname: IFNAME.to_owned(),
                     mac: HOST_MAC,
                     mtu,
                     gso_max_size: Some(gso_max_size(mtu)),
-                    addresses: vec![IpAddr::from(HOST_V4).into(), IpAddr::from(HOST_V6).into()],
+                    addresses: usable(ADDRESSES),
                     gateways: Vec::new(),
                 };
                 netlink.configure(&setup, made.tap.queue())?;
@@ -38,14 +46,28 @@ impl Control {
             }
             Ok(made)
         })?;
-        self.dataplane.add_port(PortId::HOST, made.tap);
+        shared.dataplane.add_port(PortId::HOST, made.tap);
         Ok(HostPort { left_out: BTreeSet::new() })
     }
 
+    /// Returns whether the interface is as it was made. Removes it if a network manager has deleted it, set it down,
+    /// given it another MAC, or taken an address away.
+    pub(super) fn keep(shared: &Shared) -> bool {
+        // If netlink fails, nothing is known.
+        let keep = shared.own.run(is_whole).unwrap_or(true);
+        if !keep {
+            tracing::warn!(
+                "another program has deleted or changed interface {IFNAME}: it is made anew"
+            );
+            HostPort::close(shared);
+        }
+        keep
+    }
+
     /// Deletes the interface, and with it all routes.
-    pub(super) fn close_host_port(&self) {
-        drop(self.dataplane.remove_port(PortId::HOST));
-        let deleted = self.own.run(|| {
+    pub(super) fn close(shared: &Shared) {
+        drop(shared.dataplane.remove_port(PortId::HOST));
+        let deleted = shared.own.run(|| {
             let netlink = Netlink::open()?;
             netlink.link(IFNAME)?.map_or(Ok(()), |link| netlink.delete(&link))
         });
@@ -55,25 +77,35 @@ impl Control {
     }
 
     /// Updates the host's routes to the networks that have containers here.
-    pub(super) fn tend_host_routes(&self, host: &mut HostPort) -> Result<(), Error> {
-        let wanted = self.lock().host.tables.host_subnets();
-        host.left_out = self.own.run(|| {
+    pub(super) fn tend_routes(&mut self, shared: &Shared) -> Result<(), Error> {
+        let wanted = shared.lock().host.tables.host_subnets();
+        let [mtu, _] = outside_mtus(shared);
+        self.left_out = shared.own.run(|| {
             let netlink = Netlink::open()?;
             let Some(link) = netlink.link(IFNAME)? else { return Ok(BTreeSet::new()) };
             let routes = netlink.routes()?;
             let own: BTreeSet<IpNet> = of(&link, &routes).map(|route| route.destination).collect();
             let (open, left_out): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
-                wanted.iter().partition(|net| is_free(**net, &link, &routes));
+                usable(wanted).into_iter().partition(|net| is_free(*net, &link, &routes));
             for net in own.difference(&open).filter(|net| is_ours(**net)) {
                 netlink.remove_route(&link, *net)?;
             }
             for net in open.difference(&own) {
-                netlink.add_route(&link, *net)?;
+                netlink.add_route(&link, *net, mtu)?;
             }
             Ok(left_out)
         })?;
         Ok(())
     }
+}
+
+/// Whether the interface is as it was made.
+fn is_whole() -> Result<bool, Error> {
+    let netlink = Netlink::open()?;
+    let Some(link) = netlink.link(IFNAME)? else { return Ok(false) };
+    let addresses = netlink.addresses()?;
+    let has = |net: &IpNet| addresses.iter().any(|a| a.index == link.index && a.net == *net);
+    Ok(link.up && link.mac == Some(HOST_MAC) && usable(ADDRESSES).iter().all(has))
 }
 
 fn of<'a>(link: &'a Link, routes: &'a [Route]) -> impl Iterator<Item = &'a Route> {
@@ -117,7 +149,16 @@ mod tests {
 
     #[test]
     fn only_private_subnets_that_the_host_does_not_use_are_led_to_containers() {
-        let link = Link { index: 7, name: IFNAME.into(), mac: None, mtu: 1400, up: true };
+        let link = Link {
+            index: 7,
+            name: IFNAME.into(),
+            mac: None,
+            mtu: 1400,
+            up: true,
+            operational: true,
+            dead_end: false,
+            alias: None,
+        };
         let route =
             |to, index| Route { destination: net(to), index: Some(index), source: None, metric: 0 };
         let routes = [

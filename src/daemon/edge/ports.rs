@@ -1,25 +1,52 @@
 //! Opens and closes the published ports of this host as the tables say.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Ways, order};
+use super::exit;
+use super::line::order;
+use super::process::Program;
 use crate::api::ClosedPort;
 use crate::core::edge::message::Order;
 use crate::core::plan::{Entrance, PortId};
-use crate::core::tables::{Binding, Closed, Id, Opening, OwnAddress};
-use crate::daemon::state::{ClosedPorts, Control, Running, State};
+use crate::core::tables::{Binding, Closed, Id, Opening, OwnAddress, PortRange, Published};
+use crate::daemon::state::Shared;
+use crate::dataplane::edge::Link;
 use crate::host::bindings;
-use crate::host::netlink::Netlink;
+use crate::host::netlink::{Netlink, has_ipv6};
 
-impl Control {
-    /// Opens and closes ports, and tells the data plane where they lead. `failed` has the ports
-    /// that could not be opened, and why.
-    pub(super) fn tend_doors(
-        &self,
-        running: &mut Running,
-        openings: &[Opening],
-        own: &[OwnAddress],
+/// The most sockets that the daemon holds until the edge has them.
+const BATCH: usize = 256;
+/// For so many closed ports, the program that has the port is named. The search takes time.
+const NAMED: usize = 8;
+
+/// A new socket, with the number of its listener.
+type Opened = (Binding, u32, socket2::Socket);
+
+/// Published ports that are closed on this host, by service or endpoint.
+pub(super) type ClosedPorts = BTreeMap<Id, Vec<ClosedPort>>;
+
+/// An edge process that runs, and its ports.
+#[derive(Debug)]
+pub(super) struct Running {
+    /// The connection to the edge. The worker has another descriptor of the same socket.
+    pub(super) line: socket2::Socket,
+    /// The worker's end of the connection, until the data plane knows where published ports lead.
+    pub(super) link: Option<Link>,
+    pub(super) program: Program,
+    /// Open ports, each with the number of its listener.
+    pub(super) bindings: BTreeMap<Binding, u32>,
+    /// The number of the next listener.
+    pub(super) next: u32,
+}
+
+impl Running {
+    /// Opens and closes ports, and tells the data plane where they lead. `host` is the port of the
+    /// host's interface. `failed` has the ports that could not be opened, and why.
+    pub(super) fn tend_ports(
+        &mut self,
+        shared: &Shared,
+        host: Option<PortId>,
+        (openings, own): (&[Opening], &[OwnAddress]),
         failed: &mut BTreeMap<Binding, String>,
     ) {
         let mut wanted: BTreeMap<Binding, Entrance> = openings
@@ -27,58 +54,35 @@ impl Control {
             .flat_map(|opening| opening.bindings.iter().flatten())
             .copied()
             .collect();
-        if !Path::new("/proc/net/if_inet6").exists() {
+        if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }
         failed.retain(|binding, _| wanted.contains_key(binding));
-        let opened = running.open(&wanted, failed);
-        running.close(&wanted);
-        let listeners = running.bindings.iter();
-        let entrances =
-            listeners.filter_map(|(binding, listener)| Some((*listener, *wanted.get(binding)?)));
-        let entrances = entrances.collect();
-        let bindings = self.lock().host.tables.called(openings, own);
-        let host = running.host.is_ok().then_some(PortId::HOST);
-        // The data plane must know where a port leads before it hears of clients.
-        self.set_exit(Some(Ways { host, entrances, bindings }), own);
-        if let Some(link) = running.link.take() {
-            self.dataplane.set_edge(Some(link));
-        }
-        for (binding, listener, socket) in opened {
-            let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
-            let listen = Order::Listen { listener, udp: binding.udp, v6 };
-            if !order(&running.line, &listen, Some(&socket)) {
-                running.bindings.remove(&binding);
+        let new = wanted.keys().filter(|binding| !self.bindings.contains_key(binding));
+        let new: Vec<Binding> = new.copied().collect();
+        let mut batches = new.chunks(BATCH);
+        loop {
+            let opened = self.open(batches.next().unwrap_or_default(), failed);
+            self.close(&wanted);
+            // The data plane must know where open ports lead before clients come.
+            let entrances = self.bindings.iter().filter_map(|(at, n)| Some((*n, *wanted.get(at)?)));
+            exit::open(shared, host, entrances.collect(), (openings, own));
+            if let Some(link) = self.link.take() {
+                shared.dataplane.set_edge(Some(link));
+            }
+            self.hand_over(opened, &wanted);
+            if batches.len() == 0 {
+                break;
             }
         }
     }
 
-    /// Lists the addresses of this host with their interfaces.
-    pub(super) fn own_addresses(&self) -> Option<Vec<OwnAddress>> {
-        let found = self.own.run(|| {
-            let netlink = Netlink::open()?;
-            let names: BTreeMap<u32, String> =
-                netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();
-            let named = |index| names.get(&index).cloned().unwrap_or_default();
-            let addresses = netlink.addresses()?;
-            Ok(addresses.iter().map(|a| (named(a.index), a.net.addr())).collect())
-        });
-        found
-            .inspect_err(|e| tracing::warn!("containers cannot reach the outside for now: {e}"))
-            .ok()
-    }
-}
-
-impl Running {
-    /// Opens the ports that are new. The edge does not have them yet.
-    fn open(
-        &mut self,
-        wanted: &BTreeMap<Binding, Entrance>,
-        failed: &mut BTreeMap<Binding, String>,
-    ) -> Vec<(Binding, u32, socket2::Socket)> {
-        let mut opened = Vec::new();
-        for binding in wanted.keys().filter(|binding| !self.bindings.contains_key(binding)) {
-            match bindings::open(*binding) {
+    /// Opens new ports. The edge does not have them yet.
+    fn open(&mut self, new: &[Binding], failed: &mut BTreeMap<Binding, String>) -> Vec<Opened> {
+        let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
+        for binding in new {
+            let names_holder = failed.range(..*binding).nth(NAMED - 1).is_none();
+            match bindings::open(*binding, names_holder) {
                 Ok(socket) => {
                     failed.remove(binding);
                     opened.push((*binding, self.next, socket));
@@ -86,14 +90,26 @@ impl Running {
                 }
                 Err(reason) => {
                     if failed.get(binding) != Some(&reason) {
-                        tracing::warn!("{}", problem(binding, &reason));
+                        fresh.insert(*binding, reason.clone());
                     }
                     failed.insert(*binding, reason);
                 }
             }
         }
+        problems(&fresh).iter().for_each(|problem| tracing::warn!("{problem}"));
         self.bindings.extend(opened.iter().map(|(binding, listener, _)| (*binding, *listener)));
         opened
+    }
+
+    /// Gives new ports to the edge.
+    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<Binding, Entrance>) {
+        for (binding, listener, socket) in opened {
+            let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
+            let listen = Order::Listen { listener, udp: binding.udp, v6 };
+            if !order(&self.line, &listen, Some(&socket)) {
+                self.bindings.remove(&binding);
+            }
+        }
     }
 
     fn close(&mut self, wanted: &BTreeMap<Binding, Entrance>) {
@@ -105,20 +121,56 @@ impl Running {
     }
 }
 
-/// A port that this host cannot open, as `status` says it.
-pub(super) fn problem(binding: &Binding, reason: &str) -> String {
-    let protocol = if binding.udp { "udp" } else { "tcp" };
-    format!("published port {}/{protocol} is closed on this host: {reason}", binding.at.port())
+/// Lists the addresses of this host with their interfaces.
+pub(super) fn own_addresses(shared: &Shared) -> Option<Vec<OwnAddress>> {
+    let found = shared.own.run(|| {
+        let netlink = Netlink::open()?;
+        let names: BTreeMap<u32, String> =
+            netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();
+        let named = |index| names.get(&index).cloned().unwrap_or_default();
+        let addresses = netlink.addresses()?;
+        Ok(addresses.iter().map(|a| (named(a.index), a.net.addr())).collect())
+    });
+    found.inspect_err(|e| tracing::warn!("containers cannot reach the outside for now: {e}")).ok()
+}
+
+/// Sentences about ports that this host cannot open, and why. Consecutive ports share one.
+pub(super) fn problems(failed: &BTreeMap<Binding, String>) -> Vec<String> {
+    let ports = failed.iter().map(|(binding, reason)| (binding.udp, reason, binding.at.port()));
+    // A port can fail at several addresses.
+    let ports: BTreeSet<(bool, &String, u16)> = ports.collect();
+    let mut ranges: Vec<(bool, &String, u16, u16)> = Vec::new();
+    for (udp, reason, port) in ports {
+        match ranges.last_mut() {
+            Some((same, why, _, last)) if (*same, *why, *last + 1) == (udp, reason, port) => {
+                *last = port;
+            }
+            _ => ranges.push((udp, reason, port, port)),
+        }
+    }
+    let sentence = |(udp, reason, first, last): (bool, &String, u16, u16)| {
+        let protocol = if udp { "udp" } else { "tcp" };
+        let closed = match first == last {
+            true => format!("published port {first}/{protocol} is"),
+            false => format!("published ports {first}-{last}/{protocol} are"),
+        };
+        format!("{closed} closed on this host: {reason}")
+    };
+    ranges.into_iter().map(sentence).collect()
 }
 
 /// Sentences about ports that two parts of a split cluster have both published.
-pub(super) fn conflicts(openings: &[Opening]) -> impl Iterator<Item = String> {
-    openings.iter().filter_map(|opening| match &opening.bindings {
-        Err(reason @ Closed::Taken(_)) => {
-            Some(format!("published port {} is closed: {reason}", opening.port))
+pub(super) fn conflicts(openings: &[Opening]) -> Vec<String> {
+    let mut taken: BTreeMap<String, Vec<Published>> = BTreeMap::new();
+    for opening in openings {
+        if let Err(reason @ Closed::Taken(_)) = &opening.bindings {
+            taken.entry(reason.to_string()).or_default().push(opening.port.clone());
         }
-        _ => None,
-    })
+    }
+    let ranges = taken.into_iter().flat_map(|(reason, ports)| {
+        PortRange::join(ports).into_iter().map(move |range| (reason.clone(), range))
+    });
+    ranges.map(|(reason, range)| format!("published port {range} is closed: {reason}")).collect()
 }
 
 /// The ports that are closed here, and why. `failed`: those that could not be opened.
@@ -139,14 +191,7 @@ pub(super) fn closed(
         closed
             .entry(opening.owner)
             .or_default()
-            .extend(reason.map(|reason| ClosedPort { port: opening.port.clone(), reason }));
+            .extend(reason.map(|reason| ClosedPort { port: opening.port.clone().into(), reason }));
     }
     closed
-}
-
-impl State {
-    /// The closed ports of a service or endpoint on this host.
-    pub(in crate::daemon) fn closed_ports(&self, owner: &Id) -> Vec<ClosedPort> {
-        self.closed_ports.get(owner).cloned().unwrap_or_default()
-    }
 }

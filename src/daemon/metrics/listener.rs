@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::daemon::state::Control;
+use crate::daemon::Control;
 use crate::host::error::blocking;
 
 /// Open connections. The oldest makes room for the latest.
@@ -61,7 +61,7 @@ async fn listen(control: &Control) -> Option<TcpListener> {
     let at = control.options.metrics?;
     loop {
         let listener = TcpListener::bind(at).await;
-        control.lock().metrics_problem = listener.as_ref().err().map(|e: &io::Error| {
+        control.lock().problems.metrics = listener.as_ref().err().map(|e: &io::Error| {
             format!(
                 "Prometheus cannot read metrics at {at}: {e}; free the port, or give another --metrics"
             )

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 use ipnet::IpNet;
 
 use self::text::{Page, distinct, labels};
-use super::cluster;
 use super::seal::view::Sessions;
-use super::state::{Control, State};
+use super::state::State;
+use super::{Control, cluster};
 use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::core::drops::Reason;
@@ -58,7 +58,7 @@ struct Network {
 }
 
 /// Another host, or a foreign VTEP.
-struct Peer {
+struct PeerMetrics {
     label: String,
     traffic: Traffic,
     /// Whether it answers; `None` for a foreign VTEP, which is never asked.
@@ -83,24 +83,25 @@ impl Control {
         page.into_text()
     }
 
-    fn peers(&self) -> Vec<Peer> {
+    fn peers(&self) -> Vec<PeerMetrics> {
         let traffic: BTreeMap<IpAddr, Traffic> =
             self.dataplane.peer_traffic().into_iter().collect();
         let traffic_with = |vtep| traffic.get(&vtep).copied().unwrap_or_default();
+        let reports = self.dataplane.sessions();
         let state = self.lock();
-        let sessions = Sessions::ask(self, &state);
+        let sessions = Sessions::new(&reports, &state);
         let machine = &state.host.machine;
         let others = machine.replica().members().filter(|id| *id != machine.me());
         let others: Vec<NodeId> = others.collect();
         let labels = distinct(others.iter().map(|id| (id.to_string(), machine.name_of(id))));
-        let nodes = others.iter().zip(labels).map(|(id, label)| Peer {
+        let nodes = others.iter().zip(labels).map(|(id, label)| PeerMetrics {
             label,
             traffic: machine.replica().node(id).map(|n| traffic_with(n.vtep)).unwrap_or_default(),
             up: Some(machine.is_up(id)),
             round_trip: machine.data_path(id).and_then(|path| path.standing.round_trip()),
             handshake: sessions.with(id).and_then(|s| s.handshake).map(Duration::from_secs),
         });
-        let foreign = state.host.tables.all_foreign().map(|vtep| Peer {
+        let foreign = state.host.tables.all_foreign().map(|vtep| PeerMetrics {
             label: vtep.to_string(),
             traffic: traffic_with(vtep),
             up: None,
@@ -118,7 +119,7 @@ fn networks_of(state: &State) -> Vec<Network> {
         label,
         traffic: state.host.tables.traffic(&network.id),
         ledger: state.host.tables.ledger(&network.id),
-        subnets: cluster::view::subnets(&state.host.machine, network),
+        subnets: cluster::view::subnets(&state.host.machine, &network.entry()),
     };
     networks.map(network).collect()
 }
@@ -174,11 +175,11 @@ fn networks(page: &mut Page, networks: &[Network]) {
     page.counter("network_clear_frames_stopped", help, leaks);
 }
 
-fn peers(page: &mut Page, peers: &[Peer]) {
-    let label = |peer: &Peer| labels(&[("peer", &peer.label)]);
+fn peers(page: &mut Page, peers: &[PeerMetrics]) {
+    let label = |peer: &PeerMetrics| labels(&[("peer", &peer.label)]);
     let up = peers.iter().filter_map(|peer| Some((label(peer), u8::from(peer.up?))));
     page.gauges("peer_up", "Whether another host answers (1) or not (0).", up);
-    let time = |peer: &Peer| Some((label(peer), peer.round_trip?.as_secs_f64()));
+    let time = |peer: &PeerMetrics| Some((label(peer), peer.round_trip?.as_secs_f64()));
     let help = "Time of a probe on the data port to another host and back.";
     page.gauges("peer_round_trip_seconds", help, peers.iter().filter_map(time));
     let exchanged = |counted: fn(&Traffic) -> u64| {

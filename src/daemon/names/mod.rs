@@ -1,41 +1,58 @@
-//! Which sandboxes have DNS. [`Control::serve_names`] compares the sockets with the attachments after
+//! Which sandboxes have DNS. [`Names::serve`] compares the sockets with the attachments after
 //! every change and with every sweep, so that a failed step is tried again.
 
 pub(super) mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use super::state::{Control, State};
+use super::state::{Shared, State};
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::core::tables::{Allocator, Id};
 use crate::host::names::Wanted;
 
-impl Control {
-    /// Serves names in every sandbox that has an endpoint, and in no other. The state keeps the
+/// Serves names in the sandboxes of this host.
+#[derive(Debug)]
+pub(super) struct Names {
+    shared: Arc<Shared>,
+    /// Sandboxes in which names are not served as they should be, and why.
+    unserved: Mutex<BTreeMap<NamespaceId, String>>,
+}
+
+impl Names {
+    pub(super) fn new(shared: Arc<Shared>) -> Names {
+        Names { shared, unserved: Mutex::default() }
+    }
+
+    /// Serves names in every sandbox that has an endpoint, and in no other. Keeps the
     /// reasons for failures. Blocks, in the sandboxes' namespaces.
-    pub(super) fn serve_names(&self) {
-        let unserved = self.names.serve(&self.store, &self.runtime, || self.wanted_names());
-        let mut state = self.lock();
+    pub(super) fn serve(&self) {
+        let Shared { dns, store, runtime, .. } = &*self.shared;
+        let unserved = dns.serve(store, runtime, || self.wanted());
+        let mut known = self.unserved.lock().unwrap_or_else(PoisonError::into_inner);
         for (sandbox, why) in &unserved {
-            if state.unserved.get(sandbox) != Some(why) {
+            if known.get(sandbox) != Some(why) {
                 tracing::warn!("{why}");
             }
         }
-        state.unserved = unserved;
+        *known = unserved;
     }
 
     /// The sandboxes in which names must be served: those with an endpoint. A virtual machine,
     /// behind a TAP on the host, has a resolver of its own. On a network whose addresses an engine
     /// allocates, as Swarm does, the engine knows the names of all hosts.
-    fn wanted_names(&self) -> BTreeMap<NamespaceId, Wanted> {
-        let state = self.lock();
+    fn wanted(&self) -> BTreeMap<NamespaceId, Wanted> {
+        let state = self.shared.lock();
         let mut wanted: BTreeMap<NamespaceId, Wanted> = BTreeMap::new();
         for (id, attachment) in &state.host.attachments {
             let elsewhere = match attachment.engine {
-                true => attachment.namespace == self.own.id() || is_of_engine(&state, id),
+                true => attachment.namespace == self.shared.own.id() || is_of_engine(&state, id),
                 false => matches!(attachment.sandbox, Sandbox::Tap(_)),
             };
-            if state.host.tables.port(id).is_none() || elsewhere {
+            // The interface may be opened later.
+            let is_attached =
+                state.host.tables.port(id).is_some() || state.unopened.contains_key(id);
+            if !is_attached || elsewhere {
                 continue;
             }
             let (sandbox, engine) = (attachment.sandbox.clone(), attachment.engine);
@@ -46,9 +63,9 @@ impl Control {
         wanted
     }
 
-    /// Whether serving names in a sandbox has failed.
-    pub(super) fn lacks_names(&self, sandbox: NamespaceId) -> bool {
-        self.lock().unserved.contains_key(&sandbox)
+    /// Why names are not served in a sandbox, if serving them has failed.
+    pub(super) fn failure(&self, sandbox: NamespaceId) -> Option<String> {
+        self.unserved.lock().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
     }
 }
 

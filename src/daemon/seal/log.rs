@@ -1,8 +1,8 @@
 //! Handshakes with other hosts in the log, for `-v`.
 
-use crate::daemon::state::Control;
+use crate::daemon::state::Shared;
 
-impl Control {
+impl Shared {
     /// Logs handshakes since the last call.
     pub(in crate::daemon) fn log_handshakes(&self) {
         if !tracing::enabled!(tracing::Level::DEBUG) {

@@ -3,7 +3,6 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `mod` | gives the data plane the other hosts, and the keys that all hosts share |
-//! | `offer` | which ciphers this host can do |
 //! | `log` | handshakes, for `-v` |
 //! | `view` | networks and sessions as the API shows them |
 
@@ -14,14 +13,14 @@ pub(super) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::state::{Control, LastPeerConfig, State};
+use super::state::{LastPeerConfig, Shared, State};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::machine::Machine;
 use crate::core::node::Host;
 use crate::core::seal::{Config, Peer};
 use crate::core::tables::{Endpoint, Holder, Id, Network, Tables};
 
-impl Control {
+impl Shared {
     /// Gives the data plane the list of the other hosts, if the list has changed.
     pub(super) fn tell_peers(&self, state: &mut State) {
         let Host { machine, tables, remote_nodes, .. } = &state.host;
@@ -32,7 +31,7 @@ impl Control {
         }
     }
 
-    /// As [`Control::tell_peers`], for the case that only the key ring may have changed. Keys
+    /// As [`Shared::tell_peers`], for the case that only the key ring may have changed. Keys
     /// rotate by themselves.
     pub(super) fn tell_keys(&self, state: &mut State) {
         if !state.told.has_keys_of(&state.host.machine) {

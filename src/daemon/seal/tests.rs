@@ -11,7 +11,7 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::cluster::secret::identity::Identity;
 use crate::core::plan::PortId;
 use crate::core::seal::cipher::Suite;
-use crate::core::seal::{Established, Report};
+use crate::core::seal::{Established, SessionReport};
 use crate::core::tables::{NewEndpoint, NewNetwork, Underlay};
 use crate::wire::vxlan::Vni;
 
@@ -95,15 +95,7 @@ impl Lab {
         let ips = vec![
             self.tables.get_network(network).unwrap().pools[0].net.hosts().nth(at.into()).unwrap(),
         ];
-        let new = NewEndpoint {
-            name: Some(format!("c{at}")),
-            default_name: String::new(),
-            ips,
-            mac: None,
-            aliases: Vec::new(),
-            service: None,
-            published: Vec::new(),
-        };
+        let new = NewEndpoint { name: Some(format!("c{at}")), ips, ..Default::default() };
         let mut id = network.0;
         id[31] = at;
         let now = SystemTime::UNIX_EPOCH;
@@ -221,7 +213,7 @@ fn keys_are_not_printed() {
     assert!(!printed.contains("Secret") && !printed.contains("private"), "{printed}");
 }
 
-fn report(n: u8, sealed_with: Option<Suite>, trouble: Option<&str>) -> Report {
+fn report(n: u8, sealed_with: Option<Suite>, trouble: Option<&str>) -> SessionReport {
     let session = sealed_with.map(|suite| Established {
         suite,
         age: Duration::from_millis(3_723_900),
@@ -230,17 +222,17 @@ fn report(n: u8, sealed_with: Option<Suite>, trouble: Option<&str>) -> Report {
     });
     let drops = BTreeMap::from([("replayed", 4)]);
     let trouble = trouble.map(str::to_owned);
-    Report { node: identity(n).id(), session, trouble, sealed: 12, opened: 11, drops }
+    SessionReport { node: identity(n).id(), session, trouble, sealed: 12, opened: 11, drops }
 }
 
 impl Lab {
-    fn sessions(&self, reports: &[Report]) -> Sessions {
+    fn sessions(&self, reports: &[SessionReport]) -> Sessions {
         let told = LastPeerConfig(Some(self.config()));
         Sessions::of(reports, |node| self.machine.name_of(node), |node| told.wants(node))
     }
 
     /// The hosts that a network does not reach, with the reasons.
-    fn unreachable(&self, network: &Id, reports: &[Report]) -> Vec<(String, String)> {
+    fn unreachable(&self, network: &Id, reports: &[SessionReport]) -> Vec<(String, String)> {
         let name = |node: &NodeId| self.machine.name_of(node);
         let network = self.tables.get_network(network).unwrap();
         let sessions = self.sessions(reports);
@@ -260,7 +252,9 @@ fn a_session_is_shown_whole() {
         wanted: true,
         cipher: Some("AES-256-GCM".into()),
         age: Some(3723),
+        age_seconds: Some(3723),
         handshake: Some(61),
+        handshake_seconds: Some(61),
         handshakes: 32,
         sealed: 12,
         opened: 11,
@@ -269,7 +263,8 @@ fn a_session_is_shown_whole() {
     };
     assert_eq!(sessions.with(&identity(2).id()), Some(expected));
     assert_eq!(sessions.with(&identity(3).id()), None);
-    let idle = Report { sealed: 0, opened: 0, drops: BTreeMap::new(), ..report(3, None, None) };
+    let idle =
+        SessionReport { sealed: 0, opened: 0, drops: BTreeMap::new(), ..report(3, None, None) };
     assert_eq!(lab.sessions(&[idle]).with(&identity(3).id()), None, "of no interest");
 }
 
@@ -310,6 +305,7 @@ fn a_ledger_is_shown_and_what_it_must_not_say_is_a_warning() {
     let counts = (shown.sealed, shown.opened, shown.clear_refused);
     assert_eq!((shown.name.as_str(), counts), ("net1", (1, 2, 3)));
     assert_eq!((shown.clear_sent, shown.clear_accepted), (4, 5));
-    let warned: Vec<String> = view::warnings(&lab.tables).collect();
-    assert!(warned[0].contains("net1") && warned[0].contains("4 datagrams"), "{warned:?}");
+    let warned: Vec<_> = view::warnings(&lab.tables).collect();
+    assert_eq!(warned[0].object.as_deref(), Some("net1"));
+    assert!(warned[0].what.contains("4 datagrams"), "{warned:?}");
 }

@@ -4,24 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api;
 use crate::core::cluster::entry::NodeId;
-use crate::core::seal::Report;
+use crate::core::seal::SessionReport;
 use crate::core::tables::{Holder, Id, Network, Tables};
-use crate::daemon::state::{Control, State};
+use crate::daemon::state::{Fault, State};
 use crate::host::ciphers::Ability;
 
 /// The sessions with other hosts.
 pub(in crate::daemon) struct Sessions(BTreeMap<NodeId, api::Session>);
 
 impl Sessions {
-    /// Asks the data plane, and waits for its answer.
-    pub(in crate::daemon) fn ask(control: &Control, state: &State) -> Sessions {
+    /// The sessions that the data plane has reported.
+    pub(in crate::daemon) fn new(reports: &[SessionReport], state: &State) -> Sessions {
         let name = |node: &NodeId| state.host.machine.name_of(node);
         let wanted = |node: &NodeId| state.told.wants(node);
-        Sessions::of(&control.dataplane.sessions(), name, wanted)
+        Sessions::of(reports, name, wanted)
     }
 
     pub(super) fn of(
-        reports: &[Report],
+        reports: &[SessionReport],
         name: impl Fn(&NodeId) -> String,
         wanted: impl Fn(&NodeId) -> bool,
     ) -> Sessions {
@@ -48,14 +48,18 @@ impl Sessions {
     }
 }
 
-fn session(report: &Report, node: String, wanted: bool) -> api::Session {
+fn session(report: &SessionReport, node: String, wanted: bool) -> api::Session {
     let session = report.session.as_ref();
+    let age = session.map(|s| s.age.as_secs());
+    let handshake = session.map(|s| s.handshake.as_secs());
     api::Session {
         node,
         wanted,
         cipher: session.map(|s| s.suite.name().to_owned()),
-        age: session.map(|s| s.age.as_secs()),
-        handshake: session.map(|s| s.handshake.as_secs()),
+        age,
+        age_seconds: age,
+        handshake,
+        handshake_seconds: handshake,
         handshakes: session.map_or(0, |s| s.handshakes),
         sealed: report.sealed,
         opened: report.opened,
@@ -70,8 +74,12 @@ fn is_of_interest(s: &api::Session) -> bool {
 }
 
 /// The part of `status`.
-pub(in crate::daemon) fn encrypted(control: &Control, state: &State) -> api::Encrypted {
-    let sessions = Sessions::ask(control, state);
+pub(in crate::daemon) fn encrypted(
+    ability: &Ability,
+    state: &State,
+    reports: &[SessionReport],
+) -> api::Encrypted {
+    let sessions = Sessions::new(reports, state);
     let name = |node: &NodeId| state.host.machine.name_of(node);
     let all = state.host.tables.networks().filter(|n| n.encrypted());
     let of = |n| network(&state.host.tables, &state.host.remote_nodes, &sessions, n, name);
@@ -79,7 +87,7 @@ pub(in crate::daemon) fn encrypted(control: &Control, state: &State) -> api::Enc
     networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let mut sessions: Vec<api::Session> = sessions.0.into_values().collect();
     sessions.sort_by(|a, b| a.node.cmp(&b.node));
-    api::Encrypted { ciphers: ciphers(&control.ability), networks, sessions }
+    api::Encrypted { ciphers: ciphers(ability), networks, sessions }
 }
 
 fn ciphers(ability: &Ability) -> Vec<api::Cipher> {
@@ -122,15 +130,16 @@ pub(super) fn network(
 
 /// Sentences about encrypted networks with plain frames that were stopped at the last moment. This
 /// is always a bug.
-pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = String> {
+pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Fault> {
     let leaky = |network: &Network| {
         let read = tables.ledger(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
         (sent + accepted > 0).then(|| {
-            format!(
+            let what = format!(
                 "network {} is encrypted, and {sent} datagrams of it were about to leave in clear and {accepted} frames to arrive so; they were dropped, but this is a fault of vxmesh: please report it",
                 network.name
-            )
+            );
+            Fault::of("network", &network.name, what)
         })
     };
     tables.networks().filter_map(leaky)

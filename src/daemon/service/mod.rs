@@ -11,26 +11,22 @@
 
 pub(super) mod view;
 
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::state::{Control, new_id};
+use super::Control;
+use super::state::new_id;
 use crate::api;
 use crate::core::node::NetworkChange;
 use crate::core::tables::{Id, Service};
 use crate::host::error::Error;
-
-/// How long a detach waits for running flows by default, in seconds. Docker's containers have as
-/// long from the signal to stop to their end.
-const DRAIN: u32 = 10;
 
 impl Control {
     /// All services, by name.
     pub fn services(&self) -> Vec<api::Service> {
         let state = self.lock();
         let survey = view::Survey::new(self, &state);
-        let mut all: Vec<_> =
-            state.host.tables.services().map(|s| view::service(self, &state, &survey, s)).collect();
+        let shown = state.host.tables.shown_services();
+        let mut all: Vec<_> = shown.map(|s| view::service(self, &state, &survey, s)).collect();
         all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         all
     }
@@ -49,22 +45,10 @@ impl Control {
                 "a service is on at least one network: name one with --network",
             ));
         }
-        let service = Service {
-            id: new_id()?,
-            name: request.name.clone(),
-            created: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            mode: request.mode,
-            scheduler: request.scheduler,
-            affinity: request.affinity,
-            health: request.health.clone(),
-            drain: request.drain.unwrap_or(DRAIN),
-            aliases: request.aliases.clone(),
-            published: request.published.clone(),
-            networks,
-            weights: BTreeMap::new(),
-        };
+        let created = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let service = request.clone().record(new_id()?, created, networks);
         let service = self.decide(|host, now| host.create_service(now, &service))?;
-        self.tend_edge();
+        self.edge.tend();
         tracing::info!(service = service.name, "service created");
         Ok(self.shown(&service))
     }
@@ -81,7 +65,7 @@ impl Control {
             rm: self.network_ids(&request.networks_rm)?,
         };
         let service = self.decide(|host, now| host.update_service(now, &id, &networks, request))?;
-        self.tend_edge();
+        self.edge.tend();
         tracing::info!(service = service.name, "service changed");
         Ok(self.shown(&service))
     }
@@ -95,7 +79,7 @@ impl Control {
     pub fn remove_service(&self, reference: &str) -> Result<(), Error> {
         let service = self.find_service(reference, None)?.1;
         self.change(|state| Ok(state.host.remove_service(self.now(), &service.id)?))?;
-        self.tend_edge();
+        self.edge.tend();
         tracing::info!(service = service.name, "service removed");
         Ok(())
     }

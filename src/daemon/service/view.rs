@@ -1,13 +1,14 @@
 //! Services as the API shows them, and what is wrong with them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::api;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
 use crate::core::tables::{Backing, Endpoint, Holder, Id, Mode, Network, Probe, Service, listed};
-use crate::daemon::state::{Control, State};
+use crate::daemon::Control;
+use crate::daemon::state::{Fault, State};
 
 /// The relations of services with each other, with endpoints, and with silent hosts. Computed once
 /// for all services that are shown.
@@ -90,14 +91,16 @@ pub(in crate::daemon) fn service(
         id: service.id.to_string(),
         name: service.name.clone(),
         created: service.created.clone(),
-        mode: service.mode,
-        scheduler: service.scheduler,
+        mode: service.mode.into(),
+        scheduler: service.scheduler.into(),
         affinity: service.affinity,
-        health: service.health.clone(),
+        affinity_seconds: service.affinity,
+        health: service.health.clone().map(Into::into),
         drain: service.drain,
+        drain_seconds: Some(service.drain),
         aliases: service.aliases.clone(),
-        published: service.published.clone(),
-        closed: state.closed_ports(&service.id),
+        published: service.published.iter().cloned().map(Into::into).collect(),
+        closed: control.edge.closed_ports(&service.id),
         networks: networks.collect(),
         ready: backends.iter().filter(|b| b.reason.is_none()).count(),
         backends,
@@ -207,19 +210,47 @@ pub(in crate::daemon) fn membership(state: &State, endpoint: &Endpoint) -> Optio
 
 /// The problems of services, for `status`. One sentence names all services without a usable
 /// endpoint, because there may be many.
-pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<String> {
+pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<Fault> {
     let survey = Survey::new(control, state);
-    let idle = state.host.tables.services().filter(|s| !is_usable(state, s));
+    let idle = state.host.tables.shown_services().filter(|s| is_idle(state, s));
     let idle: Vec<&str> = idle.map(|s| s.name.as_str()).collect();
     let services = if idle.len() == 1 { "service" } else { "services" };
     let idle = (!idle.is_empty()).then(|| {
-        format!(
+        let object = idle.join(",");
+        let what = format!(
             "no endpoint of {services} {} takes traffic: `vxmesh service inspect` says why",
             listed(idle)
-        )
+        );
+        Fault::of("service", &object, what)
     });
-    let conflicts = state.host.tables.services().flat_map(|s| conflicts(state, &survey, s));
+    let conflicts = state.host.tables.services().flat_map(|s| {
+        conflicts(state, &survey, s).into_iter().map(|what| Fault::of("service", &s.name, what))
+    });
     idle.into_iter().chain(conflicts).collect()
+}
+
+/// The services that have an endpoint on any host, also on a silent one, or had one before.
+pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
+    let endpoints = state.host.machine.endpoints();
+    let mut served: BTreeSet<Id> =
+        endpoints.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
+    served.extend(&state.problems.served);
+    served.retain(|id| state.host.tables.get_service(id).is_some());
+    served
+}
+
+/// Whether clients of a service are out of luck. A new service may wait for its first endpoint, and this
+/// endpoint for its first health check.
+fn is_idle(state: &State, service: &Service) -> bool {
+    let mut backends = state.host.tables.backends_of(&service.id).peekable();
+    let starting = |e: &Endpoint| {
+        e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting)
+    };
+    !is_usable(state, service)
+        && match backends.peek() {
+            None => state.problems.served.contains(&service.id),
+            Some(_) => !backends.all(starting),
+        }
 }
 
 fn warnings(state: &State, survey: &Survey<'_>, service: &Service) -> Vec<String> {

@@ -83,9 +83,14 @@ impl Cluster {
     }
 }
 
+/// Random bytes. Two virtual machines with copies of one memory can get the same bytes from their kernels for a
+/// minute, so the clock's nanoseconds are mixed in.
 pub(in crate::daemon) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(failed("the system has no random bytes"))?;
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let nanoseconds = since.as_nanos().to_le_bytes();
+    bytes.iter_mut().zip(nanoseconds).for_each(|(byte, more)| *byte ^= more);
     Ok(bytes)
 }
 
@@ -119,9 +124,7 @@ impl StoredIdentity {
     pub(in crate::daemon) fn new() -> Result<StoredIdentity, Error> {
         Ok(StoredIdentity { seed: random()?, generation: 0, tag: random()?, machine: machine_id() })
     }
-}
 
-impl StoredIdentity {
     pub(in crate::daemon) fn identity(&self) -> Identity {
         Identity::from_seed(&self.seed)
     }

@@ -6,10 +6,9 @@ use std::sync::Mutex;
 
 use tokio::sync::{Notify, watch};
 
-use super::{Cluster, State, StoredIdentity};
+use super::{Cluster, StoredIdentity};
 use crate::core::cluster::entry::{Entry, Key, NodeId, Version};
-use crate::core::cluster::machine::Machine;
-use crate::core::node::{self, Attachment};
+use crate::core::node::{self, Attachment, Host};
 use crate::core::tables::Id;
 use crate::host::error::Error;
 use crate::host::store::{self, Changes};
@@ -44,19 +43,19 @@ pub(in crate::daemon) struct Progress {
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Journal {
     /// The number of the last change.
-    pub(in crate::daemon) last: u64,
+    last: u64,
     /// The number of the last change made by this host, not by another.
-    pub(in crate::daemon) own: u64,
+    own: u64,
     /// Records that are not on the disk.
-    pub(in crate::daemon) changes: node::Changes,
+    changes: node::Changes,
     /// Whether to replace all entries on the disk.
-    pub(in crate::daemon) anew: bool,
+    anew: bool,
     /// The identity that the current change has replaced.
     pub(in crate::daemon) replaced: Option<Box<Cluster>>,
     /// Changes whose callers wait, by number.
-    pub(in crate::daemon) waiting: BTreeMap<u64, Before>,
+    waiting: BTreeMap<u64, Before>,
     /// Why changes were undone, by number, until their callers have the reason.
-    pub(in crate::daemon) refused: BTreeMap<u64, String>,
+    refused: BTreeMap<u64, String>,
 }
 
 impl Journal {
@@ -132,28 +131,16 @@ impl Journal {
             vteps: batch.vteps.into_iter().map(|(id, _)| id).collect(),
         });
     }
-}
-
-impl State {
-    /// Replaces this host's identity and machine.
-    pub(in crate::daemon) fn replace_cluster(&mut self, (cluster, machine): (Cluster, Machine)) {
-        let before = std::mem::replace(&mut self.cluster, cluster);
-        self.host.replace_machine(machine);
-        self.journal.write_anew();
-        self.journal.replaced.get_or_insert_with(|| Box::new(before));
-    }
-
-    /// Ends a change that can be undone, and returns what was before it.
-    pub(in crate::daemon) fn end_change(&mut self) -> Before {
-        Before { host: self.host.end(), cluster: self.journal.replaced.take() }
-    }
 
     /// Takes all unwritten records with their present values; `None` if there are none.
-    pub(in crate::daemon) fn take_batch(&mut self) -> Option<Batch> {
-        let (host, journal) = (&self.host, &mut self.journal);
+    pub(in crate::daemon) fn take_batch(
+        &mut self,
+        host: &Host,
+        cluster: &Cluster,
+    ) -> Option<Batch> {
         let replica = host.machine.replica();
-        let changes = std::mem::take(&mut journal.changes);
-        let anew = std::mem::take(&mut journal.anew).then(|| self.cluster.stored_identity.clone());
+        let changes = std::mem::take(&mut self.changes);
+        let anew = std::mem::take(&mut self.anew).then(|| cluster.stored_identity.clone());
         let entries: Vec<_> = match anew {
             Some(_) => replica.entries().map(|entry| (entry.key, Some(entry.clone()))).collect(),
             None => {
@@ -161,18 +148,12 @@ impl State {
                 changes.entries.into_iter().map(entry).collect()
             }
         };
-        let attachment = |id: Id| {
-            let attachment = host.attachments.get(&id).cloned();
-            (id, attachment)
-        };
-        let vteps = |id: Id| {
-            let vteps = host.tables.foreign(&id);
-            (id, vteps)
-        };
+        let attachment = |id: Id| (id, host.attachments.get(&id).cloned());
+        let vteps = |id: Id| (id, host.tables.foreign(&id));
         let batch = Batch {
-            number: journal.last,
+            number: self.last,
             node: replica.me(),
-            generation: self.cluster.stored_identity.generation,
+            generation: cluster.stored_identity.generation,
             version: replica.newest(),
             anew,
             entries,
@@ -192,10 +173,10 @@ pub(in crate::daemon) struct Batch {
     pub(in crate::daemon) generation: u64,
     /// An upper bound for the versions of this host's entries in the batch.
     pub(in crate::daemon) version: Version,
-    pub(in crate::daemon) anew: Option<StoredIdentity>,
-    pub(in crate::daemon) entries: Vec<(Key, Option<Entry>)>,
-    pub(in crate::daemon) attachments: Vec<(Id, Option<Attachment>)>,
-    pub(in crate::daemon) vteps: Vec<(Id, BTreeSet<IpAddr>)>,
+    anew: Option<StoredIdentity>,
+    entries: Vec<(Key, Option<Entry>)>,
+    attachments: Vec<(Id, Option<Attachment>)>,
+    vteps: Vec<(Id, BTreeSet<IpAddr>)>,
 }
 
 impl Batch {

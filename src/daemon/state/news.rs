@@ -81,7 +81,7 @@ impl LastLogged {
         }
         for key in changed {
             let Some(entry) = machine.replica().entry(key) else { continue };
-            *self.entries.entry((entry.author, kind(key))).or_default() += 1;
+            *self.entries.entry((entry.author, key.kind())).or_default() += 1;
         }
     }
 
@@ -166,20 +166,4 @@ fn departure(machine: &Machine, id: &NodeId, node: String) -> News {
 
 fn fingerprint(machine: &Machine, key: &Key) -> Option<u64> {
     machine.replica().entry(key).map(|entry| entry.fingerprint())
-}
-
-fn kind(key: &Key) -> &'static str {
-    match key {
-        Key::Member(_) => "members",
-        Key::Decision(_) => "decisions",
-        Key::Secret(_) => "keys",
-        Key::Token => "token",
-        Key::Pools => "address pools",
-        Key::Node(_) => "nodes",
-        Key::Network(_) => "networks",
-        Key::Service(_) => "services",
-        Key::OwnedRanges(..) => "ranges",
-        Key::Vips(..) => "virtual IPs",
-        Key::Endpoint(..) => "endpoints",
-    }
 }

@@ -1,12 +1,14 @@
 //! Problems that `status` and the log have named, and since when.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
+
+use crate::core::tables::Id;
 
 /// The time between two looks for the log.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a problem lasts before it is logged. Shorter problems heal by themselves, such as a
-/// service that has no endpoint yet.
+/// service whose only endpoint is replaced.
 pub(in crate::daemon) const LASTING: Duration = Duration::from_millis(1500);
 
 /// How long `status` names a fault that the daemons have mended themselves.
@@ -14,14 +16,51 @@ const MENDED: Duration = Duration::from_secs(10);
 /// The most such faults that are remembered.
 const MENDED_FAULTS: usize = 16;
 
-/// The problems that the last look has found.
+/// A problem of this moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::daemon) struct Fault {
+    /// What the problem is about, as in [`Problem::kind`](crate::api::Problem::kind).
+    pub(in crate::daemon) kind: &'static str,
+    /// The name of the object, if there is one.
+    pub(in crate::daemon) object: Option<String>,
+    /// The problem, and what to do: one sentence.
+    pub(in crate::daemon) what: String,
+}
+
+impl Fault {
+    pub(in crate::daemon) fn of(kind: &'static str, object: &str, what: String) -> Fault {
+        Fault { kind, object: Some(object.to_owned()), what }
+    }
+
+    /// Problems without a single object.
+    pub(in crate::daemon) fn about(
+        kind: &'static str,
+        sentences: impl IntoIterator<Item = String>,
+    ) -> impl Iterator<Item = Fault> {
+        sentences.into_iter().map(move |what| Fault { kind, object: None, what })
+    }
+}
+
+/// The problems that tasks have reported, and those that the last look has found.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Problems {
+    /// The reason why other hosts cannot reach this host.
+    pub(in crate::daemon) address: Option<String>,
+    /// Whether the disk has no room for changes.
+    pub(in crate::daemon) is_disk_full: bool,
+    /// Whether other users of this host can write to the data directory.
+    pub(in crate::daemon) is_data_exposed: bool,
+    /// Problems between this host's container engine and the daemon, a sentence each.
+    pub(in crate::daemon) engine: Vec<String>,
+    /// The reason why metrics cannot be read over TCP.
+    pub(in crate::daemon) metrics: Option<String>,
     /// Mended faults, with the time of each, the latest last.
-    pub(in crate::daemon) mended: VecDeque<(Instant, String)>,
+    mended: VecDeque<(Instant, String)>,
     /// The time when each problem began, and whether it was logged, by sentence.
-    pub(in crate::daemon) known: BTreeMap<String, (Instant, bool)>,
-    pub(in crate::daemon) looked: Option<Instant>,
+    known: BTreeMap<String, (Instant, bool)>,
+    looked: Option<Instant>,
+    /// Services that have had an endpoint since this daemon's start. A new service waits for its first one.
+    pub(in crate::daemon) served: BTreeSet<Id>,
 }
 
 /// Problems that have begun or ended, for the log.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::machine::Machine;
-use crate::core::seal::{Config, Report};
+use crate::core::seal::{Config, SessionReport};
 
 /// The configuration that the data plane has.
 #[derive(Default)]
@@ -43,14 +43,14 @@ impl LastPeerConfig {
 /// The state of each session that was logged last: the number of handshakes, and the reason if
 /// there is no session.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct LastLogged(BTreeMap<NodeId, (u64, Option<String>)>);
+pub(in crate::daemon) struct LoggedSessions(BTreeMap<NodeId, (u64, Option<String>)>);
 
-impl LastLogged {
+impl LoggedSessions {
     /// Lines about what has changed, each with its host.
-    pub(in crate::daemon) fn follow(&mut self, reports: &[Report]) -> Vec<(NodeId, String)> {
+    pub(in crate::daemon) fn follow(&mut self, reports: &[SessionReport]) -> Vec<(NodeId, String)> {
         let mut before = std::mem::take(&mut self.0);
         let mut lines = Vec::new();
-        for Report { node, session, trouble, .. } in reports {
+        for SessionReport { node, session, trouble, .. } in reports {
             let (counted, told) = before.remove(node).unwrap_or_default();
             let handshakes = session.map_or(0, |session| session.handshakes);
             match session {
@@ -83,7 +83,7 @@ mod tests {
             let time = std::time::Duration::ZERO;
             let suite = Suite::Aes256Gcm;
             let session = Established { suite, age: time, handshake: time, handshakes };
-            Report {
+            SessionReport {
                 node,
                 session: (handshakes > 0).then_some(session),
                 trouble: trouble.map(str::to_owned),
@@ -92,7 +92,7 @@ mod tests {
                 drops: BTreeMap::new(),
             }
         };
-        let mut logged = LastLogged::default();
+        let mut logged = LoggedSessions::default();
         let mut lines = |handshakes, trouble| -> Vec<String> {
             let lines = logged.follow(&[report(handshakes, trouble)]);
             lines.into_iter().map(|(_, line)| line).collect()

@@ -1,6 +1,6 @@
 //! Captures what crosses the underlay, as the kernel shows it to a packet socket.
 
-use std::io::{ErrorKind, Read};
+use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
@@ -9,6 +9,8 @@ use std::{io, sync::Arc};
 
 use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv6Packet, UdpPacket};
 use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::host::error::nothing_came;
 
 /// How long the thread waits for a packet before it checks whether to end.
 const TURN: Duration = Duration::from_millis(20);
@@ -62,8 +64,8 @@ impl Capture {
                         let heard = between(&packet[..len], here, there);
                         seen.extend(heard.filter(|heard| keep(&heard.bytes)));
                     }
-                    Err(e) if is_patience(e.kind()) && last.is_some() => break,
-                    Err(e) if is_patience(e.kind()) => {}
+                    Err(e) if nothing_came(&e) && last.is_some() => break,
+                    Err(e) if nothing_came(&e) => {}
                     Err(e) => return Err(e),
                 }
             }
@@ -78,10 +80,6 @@ impl Capture {
         self.stop.store(true, Relaxed);
         self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the capture broke off")))
     }
-}
-
-fn is_patience(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
 
 /// The UDP payload of an IP packet between two hosts.

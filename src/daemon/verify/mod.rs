@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::Receiver;
 
 use self::capture::Capture;
-use super::cluster;
-use super::state::Control;
+use super::state::random;
+use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification};
 use crate::core::drops::Reason;
 use crate::host::error::{Error, failed};
@@ -220,12 +220,6 @@ fn forged(datagrams: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Error> {
         Ok(datagram)
     };
     datagrams.iter().map(forge).collect()
-}
-
-fn random<const N: usize>() -> Result<[u8; N], Error> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(failed("the system has no random bytes"))?;
-    Ok(bytes)
 }
 
 /// Plays an attacker on the underlay.

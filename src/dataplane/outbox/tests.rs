@@ -11,8 +11,8 @@ use super::*;
 use crate::core::seal::cipher::{Backend, Suite};
 use crate::core::seal::{Offer, Seal};
 use crate::dataplane::counters::Counters;
+use crate::dataplane::gso_paths::GsoPaths;
 use crate::dataplane::mmsg::Inbox;
-use crate::dataplane::paths::Paths;
 use crate::dataplane::udp::Underlay;
 use crate::wire::testing::{Packet, Sum};
 
@@ -32,7 +32,7 @@ fn lab() -> Lab {
     let underlay = Underlay::bind(HERE, 0, 7).unwrap();
     let socket = Arc::new(underlay.receiver);
     let port = socket.local_addr().unwrap().as_socket().unwrap().port();
-    let paths = Paths::new(false, Default::default());
+    let paths = GsoPaths::new(false, Default::default());
     let counters = Arc::default();
     let senders = underlay.senders;
     let sender = Sender::new(senders, socket.clone(), port, paths, Arc::clone(&counters));
@@ -189,7 +189,8 @@ fn what_was_refused_in_between_does_not_leave() {
 /// A queued frame of `len` bytes. The offset `at` shows the order of arrival.
 fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> Queued {
     let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE };
-    Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame: at..at + len, port: None }
+    let frame = at..at + len;
+    Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
 }
 
 proptest! {

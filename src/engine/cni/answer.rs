@@ -50,7 +50,8 @@ pub(super) fn versions(asked: &str) -> Value {
 }
 
 /// The result of ADD.
-pub(super) fn added(version: &str, endpoint: &api::Endpoint, call: &Environment) -> Value {
+pub(super) fn added(config: &Config, endpoint: &api::Endpoint, call: &Environment) -> Value {
+    let version = &config.version;
     let gateway = |ipv4: bool| endpoint.gateways.iter().find(|ip| ip.is_ipv4() == ipv4);
     let ip = |address: &ipnet::IpNet| {
         let ipv4 = address.addr().is_ipv4();
@@ -73,6 +74,21 @@ pub(super) fn added(version: &str, endpoint: &api::Endpoint, call: &Environment)
         "interfaces": [{ "name": call.ifname, "mac": endpoint.mac, "sandbox": call.netns }],
         "ips": endpoint.addresses.iter().map(ip).collect::<Vec<_>>(),
         "routes": routes.collect::<Vec<_>>(),
-        "dns": { "nameservers": ["127.0.0.11"] },
+        "dns": dns(config),
     })
+}
+
+/// The engine's own choice of a resolver goes before vxmesh's.
+pub(super) fn dns(config: &Config) -> Value {
+    let mut servers = config.dns("servers");
+    if servers.is_empty() {
+        servers.push("127.0.0.11".to_owned());
+    }
+    let mut dns = json!({ "nameservers": servers });
+    for (key, given) in [("search", config.dns("searches")), ("options", config.dns("options"))] {
+        if !given.is_empty() {
+            dns[key] = json!(given);
+        }
+    }
+    dns
 }

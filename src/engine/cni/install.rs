@@ -1,24 +1,45 @@
 //! `vxmesh install cni`: the plug-in, and the configuration of a network.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{NAME, loopback};
 use crate::api;
 use crate::client::{Client, path};
-use crate::engine::steps::{Steps, link, remove};
+use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
 
 /// Where engines look for plug-ins. The first is the specification's.
 const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
-/// Where engines look for configurations.
-const CONFIGURATIONS: &str = "/etc/cni/net.d";
+/// Where engines look for configurations. The second is Nomad's.
+const CONFIGURATIONS: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/config"];
 
-/// Makes a network available to container engines, and creates the network if the cluster has none of this name. Steps
-/// that were taken before are left out.
-pub fn install(daemon: &Client, network: &str, steps: &Steps<'_>) -> anyhow::Result<()> {
+/// Makes a network available to container engines, and says if another one comes before it. Pods may choose this
+/// network, and those in `allow`.
+pub fn install(
+    daemon: &Client,
+    network: &str,
+    allow: &[String],
+    steps: &Steps<'_>,
+) -> anyhow::Result<()> {
+    provide(daemon, network, allow, steps)?;
+    if let Some(first) = first_before(Path::new(CONFIGURATIONS[0]), &file_of(network)) {
+        steps.note(&first);
+    }
+    Ok(())
+}
+
+/// Puts the plug-in and the configuration of a network in their places, and creates the network if the cluster has none
+/// of this name. Steps that were taken before are left out.
+pub(in crate::engine) fn provide(
+    daemon: &Client,
+    network: &str,
+    allow: &[String],
+    steps: &Steps<'_>,
+) -> anyhow::Result<()> {
     let networks: Vec<api::Network> = daemon.get(&path(&["networks"]))?;
     let exists = networks.iter().any(|known| known.name == network);
     steps.take(&format!("network {network}"), exists, || {
@@ -28,31 +49,49 @@ pub fn install(daemon: &Client, network: &str, steps: &Steps<'_>) -> anyhow::Res
     for directory in directories() {
         link(&directory.join(NAME), steps)?;
         let loopback = directory.join(loopback::NAME);
-        if !loopback.exists() {
+        // A link of vxmesh leads nowhere after the program has moved.
+        if !loopback.exists() && (!loopback.is_symlink() || is_own_link(&loopback)) {
             link(&loopback, steps)?;
         }
     }
-    let file = configuration(network);
-    let text = conflist(network, daemon.socket());
-    let is_there = fs::read_to_string(&file).is_ok_and(|before| before == text);
-    steps.take(&file.display().to_string(), is_there, || {
-        fs::create_dir_all(CONFIGURATIONS)
-            .and_then(|()| fs::write(&file, text))
-            .with_context(|| format!("cannot write {}", file.display()))
-    })?;
+    let known = fs::read_to_string(Path::new(CONFIGURATIONS[0]).join(file_of(network))).ok();
+    let text = conflist(network, allowed(network, allow, known.as_deref()), daemon.socket());
+    for directory in CONFIGURATIONS {
+        write(&Path::new(directory).join(file_of(network)), &text, NAME, steps)?;
+    }
     Ok(())
+}
+
+/// Says which configuration engines prefer to `own`, if there is one. containerd and cri-o take the first file.
+fn first_before(directory: &Path, own: &str) -> Option<String> {
+    let files = fs::read_dir(directory).into_iter().flatten().flatten().map(|file| file.path());
+    let is_read = |file: &PathBuf| {
+        let extension = file.extension().and_then(OsStr::to_str).unwrap_or_default();
+        ["conf", "conflist", "json"].contains(&extension) && !file.is_dir()
+    };
+    let first = files.filter(is_read).min()?;
+    if first >= directory.join(own) {
+        return None;
+    }
+    let text = fs::read_to_string(&first).unwrap_or_default();
+    let list: Value = serde_json::from_str(&text).unwrap_or_default();
+    let name = list["name"].as_str().unwrap_or("another network");
+    Some(format!(
+        "pods get {name}, not this network: containerd and cri-o take the first file, {}; remove it, or rename it so that it comes after {own}",
+        first.display()
+    ))
 }
 
 /// Removes the plug-in and all configurations of vxmesh.
 pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
-    let program = std::env::current_exe().context("this program has no file")?;
     let both = |directory| [NAME, loopback::NAME].map(|name| Path::new(directory).join(name));
     let links = PLUGINS.iter().flat_map(both);
-    let links = links.filter(|link| fs::read_link(link).is_ok_and(|to| to == program));
-    let files =
-        fs::read_dir(CONFIGURATIONS).into_iter().flatten().flatten().map(|file| file.path());
+    let links = links.filter(|link| is_own_link(link));
+    let files = CONFIGURATIONS.iter().flat_map(fs::read_dir).flatten().flatten();
+    let files = files.map(|file| file.path());
     let ours = |file: &PathBuf| {
-        file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(PREFIX) && name.ends_with(".conflist") && has_mark(file, NAME)
     };
     for file in files.filter(ours).chain(links) {
         steps.take(&format!("{} removed", file.display()), false, || remove(&file))?;
@@ -69,23 +108,84 @@ fn directories() -> impl Iterator<Item = PathBuf> {
 /// Engines that want a single network, such as containerd, take the first file.
 const PREFIX: &str = "10-vxmesh-";
 
-fn configuration(network: &str) -> PathBuf {
-    Path::new(CONFIGURATIONS).join(format!("{PREFIX}{network}.conflist"))
+fn file_of(network: &str) -> String {
+    format!("{PREFIX}{network}.conflist")
+}
+
+/// The networks that pods may choose. An existing file keeps its list, or has none if version 0.1 has written it.
+fn allowed(network: &str, allow: &[String], before: Option<&str>) -> Option<Value> {
+    let before: Option<Value> = before.and_then(|text| serde_json::from_str(text).ok());
+    let before = before.map(|list| list["plugins"][0]["allowedNetworks"].clone());
+    if let Some(before) = before.as_ref().filter(|_| allow.is_empty()) {
+        return Some(before.clone()).filter(|list| !list.is_null());
+    }
+    let known = before.as_ref().and_then(Value::as_array).into_iter().flatten();
+    let known = known.filter_map(Value::as_str);
+    let all = [network].into_iter().chain(known).chain(allow.iter().map(String::as_str));
+    Some(json!(all.collect::<BTreeSet<&str>>()))
 }
 
 /// The configuration of a network. Engines pass only what is under `capabilities`.
-fn conflist(network: &str, socket: &Path) -> String {
+fn conflist(network: &str, allowed: Option<Value>, socket: &Path) -> String {
     let mut plugin = json!({
         "type": NAME,
         "network": network,
         "capabilities": {
-            "portMappings": true, "ips": true, "mac": true, "aliases": true, "dns": true,
+            "portMappings": true, "ips": true, "mac": true, "aliases": true, "dns": true, "bandwidth": true,
             "io.kubernetes.cri.pod-annotations": true,
         },
     });
+    if let Some(allowed) = allowed {
+        plugin["allowedNetworks"] = allowed;
+    }
     if socket != Path::new(api::DEFAULT_SOCKET) {
         plugin["socket"] = json!(socket);
     }
-    let list = json!({ "cniVersion": "1.0.0", "name": network, "plugins": [plugin] });
+    // Engines that know `cniVersions` take the highest one that they know. Earlier ones take `cniVersion`.
+    let list = json!({
+        "cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": network, "plugins": [plugin],
+    });
     format!("{list:#}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn written(allow: &[&str], before: Option<&str>) -> Value {
+        let allow: Vec<String> = allow.iter().map(|name| (*name).to_owned()).collect();
+        let text = conflist("web", allowed("web", &allow, before), Path::new(api::DEFAULT_SOCKET));
+        serde_json::from_str::<Value>(&text).unwrap()["plugins"][0]["allowedNetworks"].clone()
+    }
+
+    #[test]
+    fn the_file_that_engines_prefer_is_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let before = || first_before(directory.path(), &file_of("web"));
+        let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+        assert_eq!(before(), None, "a dry run has written nothing");
+        write(&file_of("web"), "{}");
+        write("87-podman.conflist", "{}");
+        write("00-README", "");
+        assert_eq!(before(), None);
+        write("10-flannel.conflist", r#"{"name": "cbr0"}"#);
+        let said = before().unwrap();
+        assert!(said.starts_with("pods get cbr0, not this network"), "{said}");
+        assert!(said.contains("/10-flannel.conflist; remove it"), "{said}");
+        fs::remove_file(directory.path().join("10-flannel.conflist")).unwrap();
+        write(&file_of("blue"), r#"{"name": "blue"}"#);
+        assert!(before().unwrap().starts_with("pods get blue"));
+    }
+
+    #[test]
+    fn pods_may_choose_what_the_administrator_allows() {
+        assert_eq!(written(&[], None), json!(["web"]));
+        assert_eq!(written(&["blue"], None), json!(["blue", "web"]));
+        let of_0_1 = conflist("web", None, Path::new(api::DEFAULT_SOCKET));
+        assert_eq!(written(&[], Some(&of_0_1)), Value::Null, "goes on as it is");
+        assert_eq!(written(&["blue"], Some(&of_0_1)), json!(["blue", "web"]));
+        let edited = conflist("web", Some(json!(["red"])), Path::new("/run/v.sock"));
+        assert_eq!(written(&[], Some(&edited)), json!(["red"]));
+        assert_eq!(written(&["blue"], Some(&edited)), json!(["blue", "red", "web"]));
+    }
 }

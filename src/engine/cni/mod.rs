@@ -91,7 +91,7 @@ impl Plugin {
     fn add(&self, call: &Environment) -> Result<Value, Problem> {
         let request = self.config.attach(call)?;
         let endpoint = containers::attach(&self.client, request).map_err(|e| self.failed(&e))?;
-        Ok(answer::added(&self.config.version, &endpoint, call))
+        Ok(answer::added(&self.config, &endpoint, call))
     }
 
     /// Succeeds also if there is nothing to remove: engines repeat the command.
@@ -128,11 +128,13 @@ impl Plugin {
         network.map(drop).map_err(|e| Problem::new(answer::NOT_AVAILABLE, e.to_string()))
     }
 
-    /// Removes the endpoints of containers that the engine does not know any more.
+    /// Removes the endpoints of containers that the engine does not know any more. It does not know those of other
+    /// engines either.
     fn gc(&self) -> Result<(), Problem> {
+        let Some(engine) = self.config.engine() else { return Ok(()) };
         for endpoint in self.endpoints()? {
-            let here = endpoint.network == self.config.network && endpoint.container.is_some();
-            if here && !self.config.is_valid(&endpoint) {
+            let own = endpoint.origin.as_ref().is_some_and(|origin| origin.engine == engine);
+            if own && !self.config.is_valid(&endpoint) {
                 self.detach(&endpoint)?;
             }
         }

@@ -1,7 +1,9 @@
 //! Requests of engines: variables of the environment, and the configuration on standard input.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::IpAddr;
+use std::os::unix::process::parent_id;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -9,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::answer::{self, Problem, VERSIONS};
-use crate::api::{self, Bind, PublishMode, Published, Sandbox};
+use crate::api::{self, Bind, Origin, PublishMode, Published, Sandbox};
 use crate::engine::containers;
 use crate::wire::mac::Mac;
 
@@ -83,6 +85,17 @@ impl Environment {
         self.args.get(key).filter(|value| !value.is_empty())
     }
 
+    /// The pod's Kubernetes namespace.
+    fn pod_namespace(&self) -> Option<&String> {
+        self.arg("K8S_POD_NAMESPACE").filter(|_| self.arg("K8S_POD_NAME").is_some())
+    }
+
+    /// The pod's name with its namespace behind, which is unique, if DNS takes it.
+    fn full_name(&self) -> Option<String> {
+        let full = format!("{}.{}", self.arg("K8S_POD_NAME")?, self.pod_namespace()?);
+        Some(full).filter(|name| name.len() <= MAX_NAME)
+    }
+
     /// The name of the pod, allocation or container.
     fn name(&self) -> Option<String> {
         let group = self.arg("NOMAD_GROUP_NAME").zip(self.arg("NOMAD_ALLOC_ID"));
@@ -98,6 +111,9 @@ impl Environment {
 pub(super) struct Config {
     pub(super) version: String,
     pub(super) network: String,
+    /// The configuration's network. A pod may have chosen another.
+    own_network: Option<String>,
+    allowed_networks: Option<Vec<String>>,
     pub(super) socket: PathBuf,
     /// The network's name in the engine, which is the key of the aliases.
     name: String,
@@ -114,6 +130,9 @@ struct Text {
     name: String,
     #[serde(default)]
     network: Option<String>,
+    /// The networks that a pod's annotation may name; any if `None`, as in files of version 0.1.
+    #[serde(default)]
+    allowed_networks: Option<Vec<String>>,
     #[serde(default)]
     socket: Option<PathBuf>,
     #[serde(default, deserialize_with = "or_nothing")]
@@ -138,6 +157,10 @@ struct Runtime {
     aliases: BTreeMap<String, Vec<String>>,
     #[serde(rename = "io.kubernetes.cri.pod-annotations", deserialize_with = "or_nothing")]
     annotations: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_nothing")]
+    dns: BTreeMap<String, Option<Vec<String>>>,
+    #[serde(deserialize_with = "or_nothing")]
+    bandwidth: BTreeMap<String, Value>,
 }
 
 /// Takes `null` for an empty list or map. Engines are written in Go, which does so.
@@ -187,7 +210,7 @@ impl Config {
             ));
         }
         let annotated = text.runtime_config.annotations.get("vxmesh/network").cloned();
-        let Some(network) = annotated.or(text.network) else {
+        let Some(network) = annotated.or_else(|| text.network.clone()) else {
             return Err(Problem::new(
                 answer::CONFIG,
                 "the configuration names no network: add \"network\": \"NAME\"",
@@ -196,6 +219,8 @@ impl Config {
         Ok(Config {
             version: text.cni_version,
             network,
+            own_network: text.network,
+            allowed_networks: text.allowed_networks,
             socket: text.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()),
             name: text.name,
             runtime: text.runtime_config,
@@ -206,6 +231,8 @@ impl Config {
 
     /// The request to the daemon for a new container.
     pub(super) fn attach(&self, call: &Environment) -> Result<api::Attach, Problem> {
+        self.check_allowed()?;
+        self.check_unlimited()?;
         let annotation = |name: &str| self.runtime.annotations.get(name);
         let aliases = annotation("vxmesh/aliases").map(|text| text.split(','));
         let aliases = aliases.into_iter().flatten().map(|alias| alias.trim().to_owned());
@@ -213,21 +240,71 @@ impl Config {
         Ok(api::Attach {
             network: self.network.clone(),
             sandbox: Sandbox::Netns(call.netns.clone()),
-            name: None,
             default_name: call.name(),
             ifname: Some(call.ifname.clone()),
             ips: self.ips(call)?,
             mac: self.runtime.mac.or(parsed(call.arg("MAC"), "MAC")?),
-            aliases: given.into_iter().chain(aliases).collect(),
+            aliases: given.into_iter().chain(aliases).chain(call.full_name()).collect(),
             service: annotation("vxmesh/service").cloned(),
-            weight: None,
-            descriptor: None,
-            follow: false,
-            guest: None,
-            resolv_conf: None,
+            allowed: self.allowed()?,
+            origin: Some(Origin {
+                engine: self.engine().unwrap_or_default(),
+                domain: call.pod_namespace().cloned(),
+            }),
             container: Some(call.container.clone()),
             published: self.ports()?,
+            ..Default::default()
         })
+    }
+
+    /// The engine that has started this program, and its name for the network. `None` if the engine is out of sight.
+    pub(super) fn engine(&self) -> Option<String> {
+        let program = fs::read_link(format!("/proc/{}/exe", parent_id())).ok()?;
+        // The engine may have been updated since its start.
+        let program = program.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
+        Some(format!("{program} {}", self.name))
+    }
+
+    /// What the engine says about the container's resolver: servers, search domains or options. containerd writes the
+    /// keys in capitals.
+    pub(super) fn dns(&self, key: &str) -> Vec<String> {
+        let mut all = self.runtime.dns.iter();
+        let found = all.find(|(own, _)| own.eq_ignore_ascii_case(key));
+        found.and_then(|(_, list)| list.clone()).unwrap_or_default()
+    }
+
+    /// Refuses a pod that asks for a limit.
+    fn check_unlimited(&self) -> Result<(), Problem> {
+        if self.runtime.bandwidth.values().all(|limit| *limit == 0) {
+            return Ok(());
+        }
+        Err(Problem::new(
+            answer::CONFIG,
+            "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth off the pod",
+        ))
+    }
+
+    /// The addresses that the container may use besides its own.
+    fn allowed(&self) -> Result<Vec<IpNet>, Problem> {
+        let text = self.runtime.annotations.get("vxmesh/allow-address");
+        let allowed = containers::allowed(text.map_or("", String::as_str));
+        allowed.map_err(|why| Problem::new(answer::CONFIG, format!("vxmesh/allow-address: {why}")))
+    }
+
+    /// Refuses a pod's network that this host does not allow. Existing pods stay, and can be removed.
+    fn check_allowed(&self) -> Result<(), Problem> {
+        let Config { network, own_network, allowed_networks, .. } = self;
+        let is_own = own_network.as_ref() == Some(network);
+        if is_own || allowed_networks.as_ref().is_none_or(|allowed| allowed.contains(network)) {
+            return Ok(());
+        }
+        let own = own_network.as_deref().unwrap_or("NETWORK");
+        Err(Problem::new(
+            answer::CONFIG,
+            format!(
+                "pods of this host may not choose network {network}: an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
+            ),
+        ))
     }
 
     /// The addresses that the user has chosen, with a prefix or without.

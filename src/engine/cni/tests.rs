@@ -49,6 +49,18 @@ fn podman_is_understood() {
     assert_eq!((port.published, port.target, port.protocol), (Some(8088), 80, Protocol::Tcp));
 }
 
+#[test]
+fn a_pod_may_use_further_addresses() {
+    let annotated = |text: &str| {
+        let annotations = json!({ "vxmesh/allow-address": text });
+        attach("", json!({ "io.kubernetes.cri.pod-annotations": annotations }))
+    };
+    let allowed = annotated("10.66.0.100, 172.16.0.0/16").unwrap().allowed;
+    let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
+    assert_eq!(allowed, ["10.66.0.100/32", "172.16.0.0/16"]);
+    assert!(annotated("10.66").is_err());
+}
+
 /// `ctr run --cni` names its containers by their ids only.
 #[test]
 fn short_ids_are_names() {
@@ -70,12 +82,53 @@ fn containerd_is_understood() {
     });
     let request = attach("K8S_POD_NAMESPACE=default;K8S_POD_NAME=web-0", runtime).unwrap();
     assert_eq!((request.network.as_str(), request.service.as_deref()), ("green", Some("shop")));
-    assert_eq!(request.aliases, ["a", "b"]);
+    assert_eq!(request.aliases, ["a", "b", "web-0.default"]);
+    assert_eq!(request.origin.unwrap().domain.as_deref(), Some("default"));
     let [port] = &request.published[..] else { panic!("{:?}", request.published) };
     let at = Bind::Address("192.0.2.1".parse().unwrap());
     assert_eq!((port.protocol, &port.bind), (Protocol::Udp, &Some(at)));
     let nothing = json!({ "portMappings": null, "io.kubernetes.cri.pod-annotations": null });
     assert_eq!(attach("", nothing).unwrap().network, "blue");
+}
+
+#[test]
+fn the_engines_choice_of_a_resolver_is_passed_on() {
+    let dns = |runtime: Value| {
+        let config = json!({ "cniVersion": "1.1.0", "network": "a", "runtimeConfig": runtime });
+        answer::dns(&Config::parse(&config.to_string()).unwrap())
+    };
+    assert_eq!(dns(json!({ "dns": null })), json!({ "nameservers": ["127.0.0.11"] }));
+    let given =
+        json!({ "dns": { "Servers": ["10.96.0.10"], "Searches": ["a.b"], "Options": null } });
+    assert_eq!(dns(given), json!({ "nameservers": ["10.96.0.10"], "search": ["a.b"] }));
+}
+
+#[test]
+fn a_limit_of_bandwidth_is_refused() {
+    let limited = |rate: u64| attach("", json!({ "bandwidth": { "IngressRate": rate } }));
+    let why = format!("{:?}", limited(1_000_000).unwrap_err());
+    assert!(why.contains("vxmesh limits no pod's bandwidth"), "{why}");
+    assert!(limited(0).is_ok());
+}
+
+#[test]
+fn a_pod_chooses_only_networks_that_its_host_allows() {
+    let network = |annotated: &str, allowed: Value| {
+        let config = json!({
+            "cniVersion": "1.0.0", "network": "web", "allowedNetworks": allowed,
+            "runtimeConfig": {
+                "io.kubernetes.cri.pod-annotations": { "vxmesh/network": annotated },
+            },
+        });
+        // DEL must succeed for a pod that has the network from before.
+        let config = Config::parse(&config.to_string()).unwrap();
+        config.attach(&Environment::of(&variables("ADD", ""))?).map(|request| request.network)
+    };
+    assert_eq!(network("inner", Value::Null).unwrap(), "inner", "a file of version 0.1");
+    assert_eq!(network("blue", json!(["blue", "web"])).unwrap(), "blue");
+    assert_eq!(network("web", json!([])).unwrap(), "web");
+    let refused = format!("{:?}", network("inner", json!(["blue", "web"])).unwrap_err());
+    assert!(refused.contains("vxmesh install cni web --allow inner"), "{refused}");
 }
 
 #[test]

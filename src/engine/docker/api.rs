@@ -1,6 +1,8 @@
 //! A client of Docker's own API, on the socket of this host's dockerd.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
@@ -16,6 +18,9 @@ use tokio::time::timeout;
 const LARGEST: usize = 64 << 20;
 /// How long dockerd may take to answer.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The latest version of the API that this code was tested with: 1.51, of Docker 28.
+const TESTED: u32 = 51;
 
 /// Why dockerd did not answer as hoped.
 #[derive(Debug, thiserror::Error)]
@@ -37,16 +42,24 @@ struct Message {
     message: String,
 }
 
+#[derive(Deserialize)]
+struct Versions {
+    #[serde(rename = "MinAPIVersion")]
+    oldest: String,
+}
+
 /// The API behind a socket; each request has a connection of its own.
 #[derive(Clone, Debug)]
 pub struct Api {
     socket: PathBuf,
+    /// The number behind `1.` in the version of requests; 0 until dockerd has told its own.
+    version: Arc<AtomicU32>,
 }
 
 impl Api {
     /// Nothing is connected yet.
     pub fn new(socket: &Path) -> Api {
-        Api { socket: socket.to_owned() }
+        Api { socket: socket.to_owned(), version: Arc::default() }
     }
 
     /// The socket's path.
@@ -68,7 +81,19 @@ impl Api {
         kind: &str,
         body: Bytes,
     ) -> Result<Bytes, Failure> {
-        let response = timeout(PATIENCE, self.open(method, path, kind, body)).await;
+        self.read(self.open(method, path, kind, body)).await
+    }
+
+    /// Posts a call to a plug-in, whose paths have no version, and reads the whole answer.
+    pub async fn call(&self, path: &str, kind: &str, body: Bytes) -> Result<Bytes, Failure> {
+        self.read(self.send(Method::POST, path, kind, body)).await
+    }
+
+    async fn read(
+        &self,
+        response: impl Future<Output = Result<Response<Incoming>, Failure>>,
+    ) -> Result<Bytes, Failure> {
+        let response = timeout(PATIENCE, response).await;
         let response = response.map_err(|_| self.away("no answer within 30 s"))??;
         let body = Limited::new(response.into_body(), LARGEST).collect();
         let body = timeout(PATIENCE, body).await.map_err(|_| self.away("it stopped answering"))?;
@@ -77,6 +102,40 @@ impl Api {
 
     /// Sends a request. The answer's body is still to come.
     pub async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: Bytes,
+    ) -> Result<Response<Incoming>, Failure> {
+        let version = match self.version.load(Relaxed) {
+            0 => self.negotiate().await?,
+            known => known,
+        };
+        let response = self.send(method, &format!("/v1.{version}{path}"), kind, body).await;
+        // dockerd may come back in another version.
+        let is_stale = matches!(response, Err(Failure::Away(..) | Failure::Refused(400, _)));
+        self.version.store(if is_stale { 0 } else { version }, Relaxed);
+        response
+    }
+
+    /// Of the versions that dockerd speaks, returns the nearest to [`TESTED`].
+    async fn negotiate(&self) -> Result<u32, Failure> {
+        let number = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
+        let pong = self.send(Method::GET, "/_ping", "", Bytes::new()).await?;
+        let newest = pong.headers().get("api-version").and_then(|v| number(v.to_str().ok()?));
+        let newest = newest.unwrap_or(TESTED);
+        if newest <= TESTED {
+            return Ok(newest);
+        }
+        let path = format!("/v1.{newest}/version");
+        let versions = self.read(self.send(Method::GET, &path, "", Bytes::new())).await?;
+        let oldest =
+            serde_json::from_slice(&versions).ok().and_then(|v: Versions| number(&v.oldest));
+        Ok(oldest.map_or(newest, |oldest| oldest.max(TESTED)))
+    }
+
+    async fn send(
         &self,
         method: Method,
         path: &str,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::{Bytes, Incoming};
+use nix::sys::signal::Signal;
 use serde::Deserialize;
 use tokio::time::sleep;
 
@@ -22,8 +23,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const STOPPING: Duration = Duration::from_secs(15);
 /// The longest event that is read, in bytes.
 const LONGEST: usize = 1 << 20;
-/// Signals that stop containers: INT, QUIT, KILL and TERM. Each image chooses its signal.
-const STOPS: [&str; 4] = ["2", "3", "9", "15"];
+/// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
+const STOPS: [i32; 4] = [2, 3, 9, 15];
 /// Docker's label with the id of a container's service.
 const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
@@ -83,6 +84,8 @@ struct Health {
 struct Config {
     #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    stop_signal: String,
 }
 
 #[derive(Deserialize)]
@@ -153,7 +156,9 @@ impl Docker {
         let Actor { id, attributes } = event.actor;
         match (event.kind.as_str(), event.action.as_str()) {
             ("container", "kill") => {
-                if attributes.get("signal").is_some_and(|signal| STOPS.contains(&signal.as_str())) {
+                if let Some(signal) = attributes.get("signal").and_then(|s| signal_number(s))
+                    && (STOPS.contains(&signal) || self.stop_signal(&id).await == Some(signal))
+                {
                     let name = attributes.get("name").unwrap_or(&id).clone();
                     self.container_stops(id, &name).await;
                 }
@@ -174,6 +179,11 @@ impl Docker {
             }
             _ => self.changed.notify_one(),
         }
+    }
+
+    async fn stop_signal(&self, id: &str) -> Option<i32> {
+        let container: Container = self.api.get(&format!("/containers/{id}/json")).await.ok()?;
+        signal_number(&container.config.stop_signal)
     }
 
     /// Tells the cluster what dockerd knows of a container.
@@ -236,5 +246,29 @@ impl Container {
             Some(health) if health.status == "unhealthy" => Standing::Unhealthy,
             _ => Standing::Ready,
         }
+    }
+}
+
+/// Reads a signal as Docker does: `SIGWINCH`, `winch`, `28`, `SIGRTMIN+3`.
+fn signal_number(text: &str) -> Option<i32> {
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    for (base, number) in [("RTMIN", 34), ("RTMAX", 64)] {
+        if let Some(offset) = name.strip_prefix(base) {
+            return Some(number + i32::from(offset.parse::<i8>().unwrap_or(0)));
+        }
+    }
+    name.parse().ok().or_else(|| Some(format!("SIG{name}").parse::<Signal>().ok()? as i32))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_are_read_as_images_name_them() {
+        let names = ["SIGWINCH", "winch", "28", "SIGRTMIN+3", "RTMAX-1", "SIGRTMIN", ""];
+        let numbers = [Some(28), Some(28), Some(28), Some(37), Some(63), Some(34), None];
+        assert_eq!(names.map(signal_number), numbers);
     }
 }

@@ -13,6 +13,11 @@ pub(super) fn network(id: &str) -> [u8; 32] {
     Blake2s256::digest(format!("docker network {id}")).into()
 }
 
+/// The ids that a network can have if Docker has created it: in clear, and encrypted.
+pub(super) fn networks(id: &str) -> [Id; 2] {
+    [false, true].map(|encrypted| Id::of_network(network(id), encrypted))
+}
+
 /// The id of a service.
 pub(super) fn service(id: &str) -> Id {
     let mut bytes: [u8; 32] = Blake2s256::digest(format!("docker service {id}")).into();

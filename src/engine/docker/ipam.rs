@@ -32,7 +32,11 @@ impl Docker {
                 "GlobalDefaultAddressSpace": ADDRESS_SPACE,
             })),
             "IpamDriver.RequestPool" => self.request_pool(&read(body)?),
-            "IpamDriver.ReleasePool" => Ok(json!({})),
+            "IpamDriver.ReleasePool" => {
+                let request: AddressRequest = read(body)?;
+                self.known().subnets.retain(|(net, _)| *net != request.pool);
+                Ok(json!({}))
+            }
             "IpamDriver.RequestAddress" => self.request_address(&read(body)?),
             "IpamDriver.ReleaseAddress" => {
                 let request: AddressRequest = read(body)?;
@@ -54,18 +58,28 @@ impl Docker {
                 ));
             }
             "" => {
-                let taken = self.known().subnets.clone();
+                let taken: Vec<IpNet> = self.known().subnets.iter().map(|(net, _)| *net).collect();
                 self.control.offer_subnet(&taken)?
             }
             pool => pool.parse().map_err(|_| {
                 Error::invalid(format!("{pool:?} is no subnet: give one such as 10.1.0.0/24"))
             })?,
         };
+        let range = match request.sub_pool.parse::<IpNet>() {
+            _ if request.sub_pool.is_empty() => None,
+            Ok(range) if pool.contains(&range) => Some(range.trunc()),
+            _ => {
+                return Err(Error::invalid(format!(
+                    "address range {} lies outside subnet {pool}: give a part of it",
+                    request.sub_pool
+                )));
+            }
+        };
         let mut known = self.known();
         if known.subnets.len() >= MOST_SUBNETS {
             known.subnets.remove(0);
         }
-        known.subnets.push(pool);
+        known.subnets.push((pool, range));
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
 

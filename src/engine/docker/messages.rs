@@ -1,19 +1,25 @@
 //! Messages from dockerd to a network plug-in. Unused fields are left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::core::tables::{Bind, Protocol, PublishMode, Published};
+use crate::daemon::engine::WantedPort;
+use crate::engine::containers;
 use crate::wire::mac::Mac;
 
 /// A network's options as the user gave them.
 const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 const PORTS: &str = "com.docker.network.portmap";
+const ALLOWED: &str = "allow-address";
+/// The numbers of ports for which the user names none, as on Docker's bridges. Swarm chooses below them.
+const ANY_PORT: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The body of AllocateNetwork and CreateNetwork.
 #[derive(Debug, Deserialize)]
@@ -42,6 +48,9 @@ pub(super) struct Pool {
     /// The gateway with the prefix length.
     #[serde(default)]
     pub(super) gateway: Option<IpNet>,
+    /// Addresses that no container may get, by the names that the user gave them.
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) aux_addresses: BTreeMap<String, IpNet>,
 }
 
 /// The body of RequestPool.
@@ -51,11 +60,14 @@ pub(super) struct PoolRequest {
     /// The subnet that the user chose, or nothing.
     #[serde(default)]
     pub(super) pool: String,
+    /// The user's `--ip-range`, or nothing.
+    #[serde(default)]
+    pub(super) sub_pool: String,
     #[serde(default, rename = "V6")]
     pub(super) ipv6: bool,
 }
 
-/// The body of RequestAddress and ReleaseAddress.
+/// The body of RequestAddress, ReleaseAddress and ReleasePool.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct AddressRequest {
@@ -99,6 +111,9 @@ pub(super) struct Interface {
     address_ipv6: String,
     #[serde(default)]
     mac_address: String,
+    /// Addresses that the endpoint may use besides its own, from the endpoint's options.
+    #[serde(skip)]
+    pub(super) allowed: Vec<IpNet>,
 }
 
 #[derive(Deserialize)]
@@ -108,6 +123,8 @@ struct Port {
     port: u16,
     #[serde(default)]
     host_port: u16,
+    #[serde(default)]
+    host_port_end: u16,
     #[serde(default, rename = "HostIP")]
     host_ip: String,
 }
@@ -143,26 +160,37 @@ impl Network {
 }
 
 impl Endpoint {
+    /// The addresses that the endpoint may use besides its own. dockerd sends endpoints' options in
+    /// CreateEndpoint only.
+    pub(super) fn allowed(&self) -> Result<Vec<IpNet>, String> {
+        let text = self.options.get(ALLOWED).and_then(Value::as_str).unwrap_or_default();
+        containers::allowed(text).map_err(|why| format!("driver-opt {ALLOWED}: {why}"))
+    }
+
     /// Host ports that lead to the endpoint.
-    pub(super) fn published(&self) -> Vec<Published> {
+    pub(super) fn published(&self) -> Vec<WantedPort> {
         let ports = self.options.get(PORTS).cloned().unwrap_or_default();
         let ports: Vec<Port> = serde_json::from_value(ports).unwrap_or_default();
         let published = |port: Port| {
-            let protocol = match port.proto {
-                17 => Protocol::Udp,
-                132 => Protocol::Sctp,
-                _ => Protocol::Tcp,
-            };
+            let protocol = Protocol::numbered(port.proto).unwrap_or_default();
             let bind = port.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
-            Published {
-                published: Some(port.host_port).filter(|port| *port != 0),
+            let numbers = match port.host_port {
+                0 => ANY_PORT,
+                first => first..=port.host_port_end.max(first),
+            };
+            let port = Published {
+                published: None,
                 target: port.port,
                 protocol,
                 mode: PublishMode::Host,
                 bind: bind.map(Bind::Address),
-            }
+            };
+            WantedPort { port, numbers }
         };
-        ports.into_iter().map(published).collect()
+        // A port may be named for 0.0.0.0 and again for ::, and is open at both in any case.
+        let mut seen = BTreeSet::new();
+        let is_new = |w: &WantedPort| seen.insert((w.port.clone(), w.numbers.clone().into_inner()));
+        ports.into_iter().map(published).filter(is_new).collect()
     }
 }
 
@@ -184,4 +212,23 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     from: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_endpoint_may_use_the_addresses_of_its_driver_options() {
+        let allowed = |options: Value| {
+            let message = json!({ "NetworkID": "n", "EndpointID": "e", "Options": options });
+            serde_json::from_value::<Endpoint>(message).unwrap().allowed()
+        };
+        let address: IpNet = "10.1.0.200/32".parse().unwrap();
+        assert_eq!(allowed(json!({ "allow-address": "10.1.0.200" })), Ok(vec![address]));
+        assert_eq!(allowed(json!(null)), Ok(Vec::new()));
+        assert!(allowed(json!({ "allow-address": "x" })).unwrap_err().contains("driver-opt"));
+    }
 }

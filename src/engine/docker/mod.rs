@@ -11,6 +11,7 @@
 //! | [`relay`] | the process of the managed plug-in, which passes calls on to the daemon |
 //! | [`install`] | sets up a host |
 //! | `ids` | our ids for what Docker has named |
+//! | `options` | the options of networks |
 //! | `ipam` | subnets and addresses for Docker without Swarm |
 //! | `offer` | networks of the cluster as Docker's, without Swarm |
 //! | `containers` | names, aliases and services of this host's containers |
@@ -30,6 +31,7 @@ mod ipam;
 mod messages;
 mod networks;
 mod offer;
+mod options;
 mod plugin;
 mod problems;
 pub mod proxy;
@@ -48,8 +50,8 @@ use tokio::sync::Notify;
 
 use self::api::Api;
 use self::messages::Interface;
-use crate::core::tables::Id;
-use crate::daemon::state::Control;
+use crate::core::tables::{Id, Network, NewNetwork};
+use crate::daemon::Control;
 use crate::host::Error;
 
 /// The managed plug-in, and the driver of Swarm's networks.
@@ -75,12 +77,18 @@ struct Known {
     created: BTreeMap<String, Interface>,
     /// Docker's ids of networks that Swarm has removed.
     freed: BTreeSet<String>,
-    /// Subnets that were given out for networks to come.
-    subnets: Vec<IpNet>,
+    /// Subnets that were given out for networks to come, each with its `--ip-range`.
+    subnets: Vec<(IpNet, Option<IpNet>)>,
+    /// Why the cluster has not taken networks that containers here ask for, by Docker's ids.
+    refused: BTreeMap<String, String>,
+    /// On Swarm's leader: a sentence about each network that the cluster has not taken.
+    untaken: Vec<String>,
     /// Names that mean different networks here and on other hosts.
     cut_off: BTreeSet<String>,
     /// The cluster's network that is being created in dockerd.
     offered: Option<Id>,
+    /// Why sockets are missing, a sentence each.
+    unserved: BTreeMap<sockets::Caller, String>,
 }
 
 /// Starts to serve this host's Docker. To be called on the runtime.
@@ -93,12 +101,21 @@ pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error>
         networks_changed: Notify::new(),
         control,
     });
-    sockets::serve(&docker)?;
+    sockets::serve(&docker);
     tokio::spawn(containers::run(docker.clone()));
     tokio::spawn(offer::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
     Ok(())
+}
+
+/// Gives the cluster a network of Docker, with the options as the user typed them.
+fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<Network, Error> {
+    let vni = options::translate(&mut new.options)?;
+    let provide = |new: &NewNetwork| control.provide_network(new, ids::network(id));
+    // Any VNI will do, and Swarm does not know which are taken here.
+    let preferred = vni.and_then(|_| provide(&NewNetwork { vni, ..new.clone() }).ok());
+    preferred.map_or_else(|| provide(&new), Ok)
 }
 
 impl Docker {

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::api::Failure;
-use super::{DRIVER, Docker, ids};
+use super::{DRIVER, Docker, provide_network};
 use crate::core::tables::{Allocator, Id, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -56,6 +56,10 @@ impl Docker {
         for id in listed.iter().filter_map(|network| self.find_network(&network.id)) {
             gone.remove(&id);
         }
+        // A dockerd that ends, or has lost the swarm, lists only its host's networks, without an error.
+        if !gone.is_empty() && !self.is_leader().await? {
+            return Ok(());
+        }
         let control = self.control.clone();
         let removed = blocking(move || -> Result<(), Error> {
             gone.iter().try_for_each(|id| control.drop_network(id))
@@ -65,11 +69,18 @@ impl Docker {
         }
         // A list that was read after FreeNetwork does not have the network any more.
         self.known().freed.retain(|id| listed.iter().any(|network| network.id == *id));
+        let mut untaken = Vec::new();
         for network in listed {
-            let id = network.id.clone();
-            self.take_network(network).await;
+            let (id, name) = (network.id.clone(), network.name.clone());
+            if let Err(why) = self.take_network(network).await {
+                untaken.push(match self.find_network(&id) {
+                    Some(_) => format!("network {name} of Docker has another name here: {why}"),
+                    None => format!("network {name} of Docker carries no containers: {why}"),
+                });
+            }
             self.drop_if_freed(&id).await;
         }
+        self.known().untaken = untaken;
         Ok(())
     }
 
@@ -85,19 +96,18 @@ impl Docker {
     }
 
     /// Gives a network its name, which Docker does not tell to plug-ins.
-    async fn take_network(&self, network: Network) {
+    async fn take_network(&self, network: Network) -> Result<(), Error> {
         let found = self.find_network(&network.id);
         let is_freed = self.known().freed.contains(&network.id);
         if found.is_none() && (is_freed || !network.is_allocated()) {
-            return;
+            return Ok(());
         }
         let control = self.control.clone();
-        let name = network.name.clone();
-        let revised = blocking(move || {
+        blocking(move || {
             let id = match found {
                 Some(id) => id,
-                // The daemon was away when Swarm allocated it.
-                None => control.provide_network(&network.as_new(), ids::network(&network.id))?.id,
+                // The daemon was away when Swarm allocated it, or refused it then.
+                None => provide_network(&control, &network.id, network.as_new())?.id,
             };
             control.revise_network(&id, |record| {
                 record.name.clone_from(&network.name);
@@ -105,10 +115,8 @@ impl Docker {
                 record.internal = network.internal;
                 record.labels = network.labels.clone().unwrap_or_default();
             })
-        });
-        if let Err(e) = revised.await {
-            tracing::warn!("network {name} of Docker has another name here: {e}");
-        }
+        })
+        .await
     }
 }
 

@@ -3,22 +3,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::Method;
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::api::Failure;
 use super::ipam::ADDRESS_SPACE;
-use super::{Docker, ids, messages};
+use super::{Docker, ids, messages, options, provide_network};
 use crate::core::tables::{Allocator, Id, Network, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;
 
 /// How often the networks are compared if nothing is known to have changed.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two offers of a network that dockerd refuses, unless its own networks change.
+const DECLINED: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
 
@@ -33,16 +36,19 @@ struct Listed {
 
 /// Keeps the two in step until the runtime ends.
 pub(super) async fn run(docker: Arc<Docker>) {
-    let mut known = BTreeSet::new();
+    let (mut known, mut declined) = (BTreeSet::new(), BTreeMap::new());
     loop {
         tokio::select! {
-            () = docker.networks_changed.notified() => {}
+            () = docker.networks_changed.notified() => {
+                declined.values_mut().for_each(|(_, at)| *at = Instant::now());
+            }
             () = docker.control.networks_other_than(&known) => {}
             () = sleep(INTERVAL) => {}
         }
         // Before the comparison: a network that is created meanwhile starts the next one.
         known = docker.control.all_networks().into_iter().map(|network| network.id).collect();
-        if let Err(e) = docker.compare_networks().await {
+        declined.retain(|id, _| known.contains(id));
+        if let Err(e) = docker.compare_networks(&mut declined).await {
             tracing::debug!("{e}");
         }
     }
@@ -59,39 +65,74 @@ impl Docker {
         }
         let offered = self.known().offered;
         let offered = offered.and_then(|id| self.control.known_network(&id));
-        let same =
-            |known: &Network| new.pools().all(|p| known.pools.iter().any(|k| k.net == p.pool));
-        let network = match offered.filter(same) {
-            Some(network) => network,
-            None => {
-                let record = NewNetwork {
-                    name: provisional(&new.id),
-                    subnets: new.pools().map(|pool| pool.pool).collect(),
-                    gateways: new.pools().filter_map(|pool| Some(pool.gateway?.addr())).collect(),
-                    internal: new.internal(),
-                    options: new.options(),
-                    allocator: Allocator::Vxmesh,
-                    ..NewNetwork::default()
-                };
-                self.control.provide_network(&record, ids::network(&new.id))?
+        let has = |known: &Network, net: IpNet| known.pools.iter().any(|pool| pool.net == net);
+        let network = match offered.filter(|known| new.pools().any(|p| has(known, p.pool))) {
+            Some(network) if new.pools().all(|p| has(&network, p.pool)) => network,
+            // dockerd has added a subnet.
+            Some(_) => {
+                return Err(Error::invalid(
+                    "Docker before version 28 needs IPv4 on each network: add a subnet with `vxmesh network update`",
+                ));
             }
+            None => self.found_plain_network(new)?,
         };
-        self.known().subnets.retain(|net| network.pools.iter().all(|pool| pool.net != *net));
+        self.known().subnets.retain(|(net, _)| !has(&network, *net));
         self.remember_network(&new.id, network.id)?;
         self.networks_changed.notify_one();
         Ok(json!({}))
     }
 
-    /// Removes the network on all hosts, or says who uses it.
-    pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<Value, Error> {
-        if let Some(id) = self.find_network(&gone.id) {
-            self.control.remove_network(&id.to_string())?;
+    fn found_plain_network(&self, new: &messages::Network) -> Result<Network, Error> {
+        let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().collect();
+        let range_of = |net: &IpNet| ranges.get(net).copied().flatten();
+        for pool in new.pools() {
+            let range = range_of(&pool.pool).unwrap_or(pool.pool);
+            for (name, address) in &pool.aux_addresses {
+                options::check_auxiliary(name, address.addr(), range)?;
+            }
         }
-        self.forget_network(&gone.id)?;
+        let record = NewNetwork {
+            name: provisional(&new.id),
+            subnets: new.pools().map(|pool| pool.pool).collect(),
+            gateways: new.pools().filter_map(|pool| Some(pool.gateway?.addr())).collect(),
+            internal: new.internal(),
+            options: new.options(),
+            allocator: Allocator::Vxmesh,
+            ..NewNetwork::default()
+        };
+        let network = provide_network(&self.control, &new.id, record)?;
+        // In Docker, each subnet can have a range.
+        self.control.revise_network(&network.id, |record| {
+            record.pools.iter_mut().for_each(|pool| pool.range = range_of(&pool.net));
+        })?;
+        Ok(network)
+    }
+
+    /// Removes a network on all hosts, if this Docker has created it. Other networks stay in the
+    /// cluster, because dockerd does not tell whether a user has named the network, or prunes.
+    pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<Value, Error> {
+        let known = self.known().networks.clone();
+        let Some(id) = known.get(&gone.id) else { return Ok(json!({})) };
+        // If other hosts use the network, its first record stays, and Docker gets it by another id.
+        let records = || known.iter().filter(|(_, other)| *other == id).map(|(name, _)| name);
+        match self.control.known_network(id) {
+            Some(_) if records().any(|name| ids::networks(name).contains(id)) => {
+                self.control.remove_network(&id.to_string())?;
+            }
+            Some(Network { name, .. }) => tracing::info!(
+                "network {name} stays in the cluster, because this Docker has not created it: remove it with `vxmesh network rm {name}`"
+            ),
+            None => {}
+        }
+        records().try_for_each(|name| self.forget_network(name))?;
         Ok(json!({}))
     }
 
-    async fn compare_networks(&self) -> Result<(), Failure> {
+    /// `declined` has the networks that dockerd has refused, with the time of the next attempt.
+    async fn compare_networks(
+        &self,
+        declined: &mut BTreeMap<Id, (Network, Instant)>,
+    ) -> Result<(), Failure> {
         if self.swarm().await?.local_node_state != "inactive" {
             return Ok(());
         }
@@ -114,8 +155,25 @@ impl Docker {
         self.known().cut_off = cut_off;
         for network in self.control.all_networks() {
             let is_named = !here.contains(&network.id) && !is_provisional(&network.name);
-            if network.allocator == Allocator::Vxmesh && is_named {
-                self.offer_network(&network).await;
+            let is_due = is_named
+                && declined
+                    .get(&network.id)
+                    .is_none_or(|(old, at)| *old != network || *at <= Instant::now());
+            if network.allocator != Allocator::Vxmesh
+                || !is_due
+                || self.has_older_namesake(&network.id, &network.name)
+            {
+                continue;
+            }
+            match self.offer_network(&network).await {
+                Ok(()) => tracing::info!(network = network.name, "created in Docker"),
+                Err(Failure::Refused(_, why)) => {
+                    let next = (network.clone(), Instant::now() + DECLINED);
+                    if declined.insert(network.id, next).is_none() {
+                        tracing::warn!("network {} is not in Docker: {why}", network.name);
+                    }
+                }
+                Err(e) => return Err(e),
             }
         }
         Ok(())
@@ -127,8 +185,11 @@ impl Docker {
         let networks = self.control.all_networks();
         let Some(own) = networks.iter().find(|network| network.id == *id) else { return false };
         let age = |network: &Network| (network.created.clone(), network.id);
-        let mut namesakes = networks.iter().filter(|other| other.name == name && other.id != *id);
-        namesakes.any(|other| is_provisional(&own.name) || age(other) < age(own))
+        let mut others = networks.iter().filter(|other| other.id != *id);
+        match is_provisional(&own.name) {
+            true => others.any(|other| other.name.eq_ignore_ascii_case(name)),
+            false => others.any(|other| other.name == name && age(other) < age(own)),
+        }
     }
 
     /// Gives a network that was created here the name that Docker has for it.
@@ -165,14 +226,16 @@ impl Docker {
         }
     }
 
-    async fn offer_network(&self, network: &Network) {
+    async fn offer_network(&self, network: &Network) -> Result<(), Failure> {
         let subnets = network.pools.iter();
-        let subnets = subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway }));
+        let subnets =
+            subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
         let request = json!({
             "Name": network.name,
             "CheckDuplicate": true,
             "Driver": "vxmesh",
             "Internal": network.internal,
+            "EnableIPv4": network.pools.iter().any(|pool| pool.gateway.is_ipv4()),
             "EnableIPv6": network.has_ipv6(),
             "IPAM": { "Driver": "vxmesh", "Config": subnets.collect::<Vec<_>>() },
             "Options": network.options,
@@ -180,11 +243,10 @@ impl Docker {
         });
         let body = request.to_string().into();
         self.known().offered = Some(network.id);
-        match self.api.ask(Method::POST, "/networks/create", "application/json", body).await {
-            Ok(_) => tracing::info!(network = network.name, "created in Docker"),
-            Err(e) => tracing::warn!("network {} is not in Docker: {e}", network.name),
-        }
+        let created =
+            self.api.ask(Method::POST, "/networks/create", "application/json", body).await;
         self.known().offered = None;
+        created.map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::replies::{self, Scope};
 use super::sockets::root_of_dockerd;
-use super::{Docker, ids, messages};
+use super::{Docker, ids, messages, options, provide_network};
 use crate::core::tables::{Allocator, Id, NewNetwork, Refusal};
 use crate::daemon::engine::Plug;
 use crate::host::Error;
@@ -74,8 +74,8 @@ impl Docker {
             "NetworkDriver.Join" => self.join(scope, &read(body)?),
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
             "NetworkDriver.EndpointOperInfo" => Ok(json!({ "Value": {} })),
-            "NetworkDriver.ProgramExternalConnectivity"
-            | "NetworkDriver.RevokeExternalConnectivity" => Ok(json!({})),
+            "NetworkDriver.ProgramExternalConnectivity" => self.open_gateway(scope, &read(body)?),
+            "NetworkDriver.RevokeExternalConnectivity" => self.close_gateway(&read(body)?),
             _ => Err(Refusal::NotFound(format!("vxmesh has no call {path:?}")).into()),
         }
     }
@@ -93,9 +93,12 @@ impl Docker {
             allocator: Allocator::Engine,
             ..NewNetwork::default()
         };
-        self.control.provide_network(&new, ids::network(&network.id))?;
+        let mut reply = replies::allocated(network);
+        if let Err(why) = provide_network(&self.control, &network.id, new) {
+            reply["Options"][options::REFUSED] = json!(why.to_string());
+        }
         self.changed.notify_one();
-        Ok(replies::allocated(network))
+        Ok(reply)
     }
 
     fn free_network(&self, network: &messages::Network) -> Result<Value, Error> {
@@ -110,7 +113,11 @@ impl Docker {
     /// dockerd calls this on each host before the network's first container there. Swarm prints no
     /// error here, so [`Docker::join`] reports an unknown network.
     fn create_network(&self, network: &messages::Network) -> Result<Value, Error> {
-        let until = Instant::now() + PATIENCE;
+        let mut until = Instant::now();
+        match network.options().remove(options::REFUSED) {
+            Some(why) => drop(self.known().refused.insert(network.id.clone(), why)),
+            None => until += PATIENCE,
+        }
         let id = loop {
             match self.find_network(&network.id) {
                 Some(id) => break id,
@@ -124,6 +131,7 @@ impl Docker {
     }
 
     fn delete_network(&self, network: &messages::Network) -> Result<Value, Error> {
+        self.known().refused.remove(&network.id);
         self.forget_network(&network.id)?;
         Ok(json!({}))
     }
@@ -143,14 +151,13 @@ impl Docker {
     /// Our network for one of Docker's, if the cluster knows it.
     pub(super) fn find_network(&self, id: &str) -> Option<Id> {
         let known = self.known().networks.get(id).cloned();
-        let seed = ids::network(id);
-        let derived = [false, true].map(|encrypted| Id::of_network(seed, encrypted));
-        let mut all = known.into_iter().chain(derived);
+        let mut all = known.into_iter().chain(ids::networks(id));
         all.find(|id| self.control.known_network(id).is_some())
     }
 
     fn create_endpoint(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
-        let interface = endpoint.interface.clone().unwrap_or_default();
+        let mut interface = endpoint.interface.clone().unwrap_or_default();
+        interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
         let given = interface.mac().is_some();
         let mac = interface.mac().or_else(|| interface.addresses().first().copied().map(mac_of));
         let mut known = self.known();
@@ -166,9 +173,29 @@ impl Docker {
 
     /// Docker's own bridge leads containers out and opens their ports, where there is one. Not in
     /// a swarm: answers to clients of a service would leave by that bridge.
+    fn has_bridge(&self, scope: Scope) -> bool {
+        scope == Scope::Host && self.control.has_interface(DOCKER_BRIDGE)
+    }
+
+    /// dockerd calls this for the endpoint that gets the container's default route.
+    fn open_gateway(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+        if !self.has_bridge(scope) {
+            self.control.open_gateway(&ids::endpoint(&endpoint.id), &endpoint.published())?;
+        }
+        Ok(json!({}))
+    }
+
+    fn close_gateway(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+        self.control.close_gateway(&ids::endpoint(&endpoint.id))?;
+        Ok(json!({}))
+    }
+
     fn join(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<Value, Error> {
         let Some(network) = self.find_network(&endpoint.network) else {
-            return Err(unknown(&endpoint.network));
+            return Err(match self.known().refused.get(&endpoint.network) {
+                Some(why) => Error::invalid(format!("vxmesh has refused this network: {why}")),
+                None => unknown(&endpoint.network),
+            });
         };
         let Some(interface) = self.known().created.remove(&endpoint.id) else {
             return Err(Refusal::NotFound(format!(
@@ -177,7 +204,7 @@ impl Docker {
             ))
             .into());
         };
-        let by_docker = scope == Scope::Host && self.control.has_interface(DOCKER_BRIDGE);
+        let by_docker = self.has_bridge(scope);
         let addresses = interface.addresses();
         if scope == Scope::Swarm && addresses.iter().any(IpAddr::is_ipv6) {
             // Each dockerd counts from the subnet's first address.
@@ -191,7 +218,7 @@ impl Docker {
             sandbox: self.sandbox(&endpoint.sandbox_key),
             mac: interface.mac().or_else(|| addresses.first().copied().map(mac_of)),
             addresses,
-            published: if by_docker { Vec::new() } else { endpoint.published() },
+            allowed: interface.allowed.clone(),
         };
         let plugged = self.control.plug_in(&plug)?;
         self.look_after(plug.id);

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::api::Failure;
-use super::{DRIVER, Docker};
+use super::{DRIVER, Docker, sockets};
 use crate::core::tables::Allocator;
 
 /// Between two looks. At the host's start, dockerd has this time to start after the daemon.
@@ -27,32 +27,59 @@ struct Plugin {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(default)]
     description: Description,
+    #[serde(default)]
     status: Status,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+/// Docker leaves out a name that it does not know: the host has none, or joins right now.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Description {
     hostname: String,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Status {
     state: String,
-    #[serde(default)]
     addr: String,
+}
+
+impl Node {
+    /// What people can find the host by.
+    fn name(self) -> String {
+        let names = [self.description.hostname, self.status.addr];
+        names.into_iter().find(|name| !name.is_empty()).unwrap_or(self.id)
+    }
 }
 
 /// Looks until the runtime ends.
 pub(super) async fn run(docker: Arc<Docker>) {
     loop {
         sleep(INTERVAL).await;
-        let problems = docker.problems().await.unwrap_or_else(|e| {
-            vec![format!("{e}: containers cannot start until it does; start dockerd")]
-        });
+        let mut problems = docker.problems().await.unwrap_or_else(|e| unanswered(&e));
+        problems.extend(sockets::problems(&docker));
         docker.control.set_engine_problems(problems);
+    }
+}
+
+/// What it means that a question to dockerd failed.
+fn unanswered(failure: &Failure) -> Vec<String> {
+    match failure {
+        Failure::Away(..) => {
+            vec![format!("{failure}: containers cannot start until it does; start dockerd")]
+        }
+        // For example, the swarm has no leader.
+        Failure::Refused(..) => vec![failure.to_string()],
+        // dockerd runs, and no container suffers.
+        Failure::Unread(..) => {
+            tracing::debug!("{failure}");
+            Vec::new()
+        }
     }
 }
 
@@ -62,7 +89,7 @@ impl Docker {
         if swarm.local_node_state != "active" {
             return Ok(self.known().cut_off.iter().map(|name| cut_off(name)).collect());
         }
-        let mut problems = Vec::new();
+        let mut problems = self.known().untaken.clone();
         if !self.has_plugin().await? {
             problems.push(format!(
                 "Docker's Swarm has no plug-in {DRIVER} on this host: run `vxmesh install docker`"
@@ -114,7 +141,7 @@ fn strangers(swarm: Vec<Node>, members: &BTreeSet<String>) -> Vec<String> {
         .filter(|node| node.status.state == "ready")
         .filter(|node| !members.contains(&node.description.hostname))
         .filter(|node| !members.contains(&node.status.addr))
-        .map(|node| node.description.hostname)
+        .map(Node::name)
         .collect()
 }
 
@@ -137,17 +164,40 @@ mod tests {
     #[test]
     fn hosts_are_known_by_name_or_address() {
         let node = |name: &str, addr: &str, state: &str| Node {
+            id: "n1".to_owned(),
             description: Description { hostname: name.to_owned() },
             status: Status { state: state.to_owned(), addr: addr.to_owned() },
         };
         let swarm = vec![
+            node("", "192.0.2.1", "ready"),
+            node("", "192.0.2.9", "ready"),
             node("a", "0.0.0.0", "ready"),
             node("other-name", "192.0.2.2", "ready"),
             node("stranger", "192.0.2.3", "ready"),
             node("gone", "192.0.2.4", "down"),
         ];
         let members = ["a", "192.0.2.1", "b", "192.0.2.2"].map(str::to_owned).into();
-        assert_eq!(strangers(swarm, &members), ["stranger"]);
+        assert_eq!(strangers(swarm, &members), ["192.0.2.9", "stranger"]);
+    }
+
+    #[test]
+    fn a_host_without_a_name_is_no_problem() {
+        let nodes = r#"[
+            {"ID": "n1", "Description": {"Engine": {}}, "Status": {"State": "ready", "Addr": "192.0.2.1"}},
+            {"ID": "n2", "Description": {}, "Status": {"State": "unknown"}},
+            {"ID": "n3"}
+        ]"#;
+        let members = ["192.0.2.1".to_owned()].into();
+        assert!(strangers(serde_json::from_str(nodes).unwrap(), &members).is_empty());
+    }
+
+    #[test]
+    fn only_a_silent_dockerd_stops_containers() {
+        let away = unanswered(&Failure::Away("/run/docker.sock".into(), "refused".into()));
+        assert!(away[0].ends_with("start dockerd"), "{away:?}");
+        let refused = unanswered(&Failure::Refused(503, "The swarm does not have a leader".into()));
+        assert_eq!(refused, ["Docker says: The swarm does not have a leader"]);
+        assert!(unanswered(&Failure::Unread("/nodes".into(), "no JSON".into())).is_empty());
     }
 
     #[test]

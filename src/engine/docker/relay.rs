@@ -13,7 +13,7 @@ use anyhow::Context;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{Method, Uri};
+use axum::http::Uri;
 use axum::response::Response;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use serde_json::{Value, json};
@@ -56,7 +56,8 @@ pub fn run(listen: &Path, daemon: &Path) -> anyhow::Result<()> {
             .fallback(call)
             .layer(DefaultBodyLimit::max(replies::LARGEST))
             .with_state(Daemon { api: Api::new(daemon), missed: Arc::default() });
-        let serve = axum::serve(sockets::listen(listen)?, router).into_future();
+        let (listener, _file) = sockets::listen(listen)?;
+        let serve = axum::serve(listener, router).into_future();
         tokio::select! {
             ended = serve => Ok(ended?),
             _ = terminate.recv() => Ok(()),
@@ -91,7 +92,7 @@ impl Daemon {
     /// Sends a call once only, since the daemon may have begun with it when the connection breaks.
     async fn pass_on(&self, path: &str, body: Bytes) -> Result<Bytes, Failure> {
         self.wait().await;
-        self.api.ask(Method::POST, path, KIND, body).await
+        self.api.call(path, KIND, body).await
     }
 
     /// Waits until the daemon listens, or for [`PATIENCE`].

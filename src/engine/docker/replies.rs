@@ -14,7 +14,7 @@ pub(super) const KIND: &str = "application/vnd.docker.plugins.v1.2+json";
 pub(super) const LARGEST: usize = 1 << 20;
 
 /// The networks that a socket serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     /// Networks of a swarm.
     Swarm,

@@ -2,19 +2,22 @@
 //! that Swarm wants, whose process passes all calls on. Docker's clients find the [`proxy`] beside
 //! the daemon's own socket.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use tokio::net::UnixListener;
+use tokio::time::sleep;
 
 use super::plugin;
 use super::replies::Scope;
 use super::{Docker, proxy};
-use crate::host::Error;
-use crate::host::error::failed;
+use crate::host::socket_file::{self, SocketFile};
 
 /// The directory in which dockerd looks for plug-ins, and our name there.
 const PLUGINS: &str = "/run/docker/plugins";
@@ -26,55 +29,130 @@ pub(super) fn managed(data_dir: &Path) -> PathBuf {
     data_dir.join("docker")
 }
 
-/// The socket on which `overlay` means vxmesh, beside the socket of the daemon's API.
-pub(super) fn proxy(api: &Path) -> PathBuf {
-    api.with_file_name("docker.sock")
+/// The socket on which `overlay` means vxmesh, beside the socket of the daemon's API. The name
+/// `docker.sock` is dockerd's in /run and in the directory of its socket, also before it starts.
+pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
+    let directory = |socket: &Path| socket.with_file_name(".").canonicalize().ok();
+    let taken = [dockerd, Path::new("/run/docker.sock")].map(directory);
+    let is_taken = directory(api).is_some_and(|own| taken.contains(&Some(own)));
+    api.with_file_name(if is_taken { "vxmesh-docker.sock" } else { "docker.sock" })
 }
 
-/// Serves all sockets until the runtime ends.
-pub(super) fn serve(docker: &Arc<Docker>) -> Result<(), Error> {
-    let managed = managed(docker.control.data_dir()).join(NAME);
-    let plain = root_of_dockerd(docker.api.socket()).join(PLUGINS.trim_start_matches('/'));
-    for (path, scope) in [(managed, Scope::Swarm), (plain.join(NAME), Scope::Host)] {
-        let listener = listen(&path)
-            .map_err(failed(format!("cannot listen for Docker at {}", path.display())))?;
-        let router = plugin::router(docker.clone(), scope);
-        tokio::spawn(async move {
-            if let Err(e) = axum::serve(listener, router).await {
-                tracing::error!("Docker is no longer served: {e}");
-            }
-        });
+/// The socket of the driver without Swarm.
+pub(super) fn plain(dockerd: &Path) -> PathBuf {
+    root_of_dockerd(dockerd).join(PLUGINS.trim_start_matches('/')).join(NAME)
+}
+
+/// The time between two attempts to make a socket.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The program at the other end of a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Caller {
+    Dockerd(Scope),
+    Clients,
+}
+
+/// Serves all sockets until the runtime ends. The daemon can run without them: `status` names a
+/// missing socket, and a task tries again to make it.
+pub(super) fn serve(docker: &Arc<Docker>) {
+    for caller in [Caller::Dockerd(Scope::Swarm), Caller::Dockerd(Scope::Host), Caller::Clients] {
+        // The first attempt is made here: dockerd may start as soon as the daemon is ready.
+        let listener = caller.listen(docker);
+        tokio::spawn(caller.serve(docker.clone(), listener));
     }
-    serve_proxy(docker)
+    docker.control.set_engine_problems(problems(docker));
 }
 
-fn serve_proxy(docker: &Docker) -> Result<(), Error> {
-    let path = proxy(docker.control.api_socket());
-    let listener = listen(&path)
-        .and_then(|listener| open_as(&path, docker.api.socket()).map(|()| listener))
-        .map_err(failed(format!("cannot listen for Docker's clients at {}", path.display())))?;
-    tokio::spawn(proxy::serve(listener, docker.api.socket().to_owned()));
+impl Caller {
+    fn path(self, docker: &Docker) -> PathBuf {
+        match self {
+            Caller::Dockerd(Scope::Swarm) => managed(docker.control.data_dir()).join(NAME),
+            Caller::Dockerd(Scope::Host) => plain(docker.api.socket()),
+            Caller::Clients => proxy(docker.control.api_socket(), docker.api.socket()),
+        }
+    }
+
+    /// Makes the socket, or notes why there is none.
+    fn listen(self, docker: &Docker) -> Option<(UnixListener, SocketFile)> {
+        let path = self.path(docker);
+        let listener = listen(&path);
+        let without = match self {
+            Caller::Dockerd(_) => "Docker has no networks of vxmesh",
+            Caller::Clients => "Docker's context vxmesh does not work",
+        };
+        let problem = listener.as_ref().err().map(|why| {
+            let path = path.display();
+            let remedy = match why.kind() {
+                io::ErrorKind::AddrInUse => "end that process",
+                io::ErrorKind::AlreadyExists => "move the file away",
+                _ => "let it write there",
+            };
+            format!("{without}: the daemon cannot listen at {path}: {why}; {remedy}")
+        });
+        let mut known = docker.known();
+        known.unserved.remove(&self);
+        known.unserved.extend(problem.map(|problem| (self, problem)));
+        listener.ok()
+    }
+
+    async fn serve(self, docker: Arc<Docker>, mut listener: Option<(UnixListener, SocketFile)>) {
+        let (listener, _file) = loop {
+            if let Some(listener) = listener {
+                break listener;
+            }
+            sleep(RETRY).await;
+            listener = self.listen(&docker);
+        };
+        let Caller::Dockerd(scope) = self else {
+            let control = docker.control.clone();
+            let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
+            return proxy::serve(listener, docker.api.socket().to_owned(), find).await;
+        };
+        if let Err(e) = axum::serve(listener, plugin::router(docker, scope)).await {
+            tracing::error!("Docker is no longer served: {e}");
+        }
+    }
+}
+
+/// Problems with the sockets, a sentence each. Call this again and again: dockerd may make its own
+/// socket later, and [`share`] follows it.
+pub(super) fn problems(docker: &Docker) -> Vec<String> {
+    let mut problems: Vec<String> = docker.known().unserved.values().cloned().collect();
+    let (path, dockerd) = (Caller::Clients.path(docker), docker.api.socket());
+    let is_ours = !docker.known().unserved.contains_key(&Caller::Clients);
+    if is_ours && let Err(why) = share(&path, dockerd) {
+        problems.push(format!(
+            "only root can use Docker's context vxmesh: {} cannot have the group of {}: {why}; the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it",
+            path.display(),
+            dockerd.display()
+        ));
+    }
+    problems
+}
+
+/// Lets the users of dockerd's socket use the socket at `path`, if both exist.
+fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
+    let (Ok(own), Ok(model)) = (fs::metadata(path), fs::metadata(dockerd)) else { return Ok(()) };
+    let mode = model.mode() & 0o770;
+    if own.mode() & 0o777 != mode {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    if (own.uid(), own.gid()) != (model.uid(), model.gid()) {
+        chown(path, Some(model.uid()), Some(model.gid()))?;
+    }
     Ok(())
 }
 
-/// Lets the users of dockerd's socket use `path`. Without dockerd's socket, only root may.
-fn open_as(path: &Path, dockerd: &Path) -> std::io::Result<()> {
-    let Ok(model) = fs::metadata(dockerd) else { return Ok(()) };
-    chown(path, Some(model.uid()), Some(model.gid()))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(model.mode() & 0o770))
-}
-
-/// For root alone.
-pub(super) fn listen(path: &Path) -> std::io::Result<UnixListener> {
+/// For root alone. The file goes when the daemon ends: dockerd asks all sockets of plug-ins, for
+/// example for their volumes, and waits 15 seconds at each dead one.
+pub(super) fn listen(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    if fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket()) {
-        fs::remove_file(path)?;
-    }
-    let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
+    let (listener, file) = socket_file::listen(path, Some(0o600))?;
+    listener.set_nonblocking(true)?;
+    Ok((UnixListener::from_std(listener)?, file))
 }
 
 /// The root directory as dockerd sees it: another than ours if dockerd has a mount namespace of

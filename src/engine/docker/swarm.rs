@@ -14,8 +14,7 @@ use tokio::time::timeout;
 use super::api::Failure;
 use super::proxy::{self, LABEL};
 use super::{Docker, ids};
-use crate::core::balance::Scheduler;
-use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, Service};
+use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, Service, ServiceCreate};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -29,8 +28,6 @@ const SETTLING: Duration = Duration::from_secs(20);
 /// Tasks that are to stop: `{"desired-state":["shutdown","remove"]}`.
 const STOPPING: &str =
     "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
-/// For how many seconds connections of a container that stops may go on, as Docker gives them.
-const DRAIN: u32 = 10;
 /// The most weights that a service's record can have.
 const MOST_WEIGHTS: usize = 64;
 /// Where the kernel has it, dockerd itself opens the ports of services.
@@ -189,6 +186,7 @@ enum Progress {
 impl Docker {
     async fn follow_swarm(&self) -> Result<Progress, Failure> {
         if !self.is_leader().await? {
+            self.known().untaken.clear();
             return Ok(Progress::Quiet);
         }
         self.follow_networks().await?;
@@ -200,8 +198,8 @@ impl Docker {
             if record.is_changing() || stopping.iter().any(|task| task.service == record.id) {
                 progress = Progress::Changing;
             }
-            listed.insert(ids::service(&record.id));
             self.take_service(&record, &stopping).await;
+            listed.insert(ids::service(&record.id));
         }
         let control = self.control.clone();
         let removed = blocking(move || -> Result<(), Error> {
@@ -220,7 +218,7 @@ impl Docker {
         Ok(self.api.get::<Info>("/info").await?.swarm)
     }
 
-    async fn is_leader(&self) -> Result<bool, Failure> {
+    pub(super) async fn is_leader(&self) -> Result<bool, Failure> {
         let swarm = self.swarm().await?;
         if !swarm.control_available {
             return Ok(false);
@@ -229,11 +227,15 @@ impl Docker {
         Ok(node.manager_status.is_some_and(|status| status.leader))
     }
 
-    /// Endpoints whose tasks are to stop get no new connections.
+    /// Tells the cluster of a service. Endpoints whose tasks are to stop get no new connections.
     async fn take_service(&self, record: &Record, stopping: &[&Task]) {
         let (mut service, vips) = self.service(record);
         if service.networks.is_empty() {
-            return;
+            if !self.control.service_names().iter().any(|(id, _)| *id == service.id) {
+                return;
+            }
+            // The service may join a network again, and a removed record never comes back.
+            service.published.clear();
         }
         let stopping = stopping.iter().filter(|task| task.service == record.id);
         let containers = stopping.filter_map(|task| task.status.container_status.as_ref());
@@ -249,7 +251,8 @@ impl Docker {
     /// The service, and its virtual IPs by network.
     fn service(&self, record: &Record) -> (Service, BTreeMap<Id, BTreeSet<IpAddr>>) {
         let targets = record.spec.task_template.networks.iter().flatten();
-        let networks: Vec<Id> = targets.filter_map(|to| self.find_network(&to.target)).collect();
+        let mut networks: Vec<Id> =
+            targets.filter_map(|to| self.find_network(&to.target)).collect();
         let mut vips: BTreeMap<Id, BTreeSet<IpAddr>> = BTreeMap::new();
         for vip in record.endpoint.vips.iter().flatten() {
             let network = self.find_network(&vip.network).filter(|id| networks.contains(id));
@@ -257,21 +260,23 @@ impl Docker {
                 vips.entry(id).or_default().insert(net.addr());
             }
         }
-        let service = Service {
-            id: ids::service(&record.id),
+        let (id, published) = (ids::service(&record.id), record.published());
+        if !published.is_empty() {
+            // Swarm moves a service to another network at once, and its containers one by one.
+            for (network, old) in self.control.vips_with_backends(&id) {
+                if !networks.contains(&network) {
+                    networks.push(network);
+                    vips.insert(network, old);
+                }
+            }
+        }
+        let request = ServiceCreate {
             name: record.spec.name.clone(),
-            created: record.created_at.clone(),
             mode: if vips.is_empty() { Mode::Dnsrr } else { Mode::Vip },
-            scheduler: Scheduler::RoundRobin,
-            affinity: None,
-            health: None,
-            drain: DRAIN,
-            aliases: Vec::new(),
-            published: record.published(),
-            networks,
-            weights: BTreeMap::new(),
+            published,
+            ..Default::default()
         };
-        (service, vips)
+        (request.record(id, record.created_at.clone(), networks), vips)
     }
 }
 

@@ -3,6 +3,7 @@
 //! netavark runs a plug-in for each container, and names the driver by the plug-in's file. The
 //! [description](https://github.com/containers/netavark/blob/main/plugin-API.md) has the words.
 
+mod create;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 use self::request::{Call, Network};
 use super::containers;
 use crate::api;
-use crate::client::{Client, path};
+use crate::client::Client;
 
 /// The name of the driver, and of the plug-in's file.
 pub const DRIVER: &str = "vxmesh";
@@ -57,7 +58,12 @@ fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
             let version = env!("CARGO_PKG_VERSION");
             Ok(Some(json!({ "version": version, "api_version": "1.0.0" })))
         }
-        ["create"] => create(&daemon()?, parse(text)?).map(Some),
+        ["create"] => {
+            let mut network: Network = parse(text)?;
+            let created = create::provide(&daemon()?, &network)?;
+            network.describe(&created);
+            Ok(Some(serde_json::to_value(network)?))
+        }
         ["setup", netns] => setup(&daemon()?, netns, &parse(text)?).map(Some),
         ["teardown", _] => teardown(&daemon()?, &parse(text)?).map(|()| None),
         _ => bail!("Podman runs this program: see `vxmesh install podman`"),
@@ -66,27 +72,6 @@ fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
 
 fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     serde_json::from_str(text).context("the request cannot be read")
-}
-
-/// Creates a network for all hosts. If another host has created the network, this host's Podman takes it as it is.
-fn create(daemon: &Client, mut asked: Network) -> anyhow::Result<Value> {
-    let known = daemon.get::<Vec<api::Network>>(&path(&["networks"]))?;
-    let network = match known.into_iter().find(|network| network.name == asked.name) {
-        Some(network) => {
-            let subnets: Vec<_> = network.ipam.config.iter().map(|config| config.subnet).collect();
-            let differing = asked.subnets().into_iter().find(|subnet| !subnets.contains(subnet));
-            if let Some(subnet) = differing {
-                bail!(
-                    "network {} exists already, without subnet {subnet}: leave the subnet out, or choose another name",
-                    asked.name
-                );
-            }
-            network
-        }
-        None => daemon.post(&path(&["networks"]), &asked.request()?)?,
-    };
-    asked.describe(&network);
-    Ok(serde_json::to_value(asked)?)
 }
 
 fn setup(daemon: &Client, netns: &str, call: &Call) -> anyhow::Result<Value> {

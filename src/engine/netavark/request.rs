@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::api::{self, Bind, PublishMode, Published, Sandbox};
-use crate::engine::containers::protocol;
+use crate::engine::containers::{self, protocol};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -18,11 +18,11 @@ use crate::wire::vxlan::Vni;
 pub(super) struct Network {
     pub(super) name: String,
     #[serde(default)]
-    subnets: Option<Vec<Subnet>>,
+    pub(super) subnets: Option<Vec<Subnet>>,
     #[serde(default)]
-    internal: bool,
+    pub(super) internal: bool,
     #[serde(default)]
-    ipv6_enabled: bool,
+    pub(super) ipv6_enabled: bool,
     #[serde(default)]
     options: Option<BTreeMap<String, String>>,
     #[serde(flatten)]
@@ -30,20 +30,15 @@ pub(super) struct Network {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-struct Subnet {
-    subnet: IpNet,
+pub(super) struct Subnet {
+    pub(super) subnet: IpNet,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    gateway: Option<IpAddr>,
+    pub(super) gateway: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lease_range: Option<Value>,
 }
 
 impl Network {
-    /// The subnets that the user has chosen.
-    pub(super) fn subnets(&self) -> Vec<IpNet> {
-        self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect()
-    }
-
     /// The request to the daemon. `--opt vni=N` and `--opt mtu=N` are fields of their own there.
     pub(super) fn request(&self) -> anyhow::Result<api::NetworkCreate> {
         let mut options = self.options.clone().unwrap_or_default();
@@ -54,22 +49,47 @@ impl Network {
         let mtu = options.remove("mtu").map(|text| {
             text.parse().with_context(|| format!("{text:?} is no MTU: choose a number of bytes"))
         });
+        self.check_known()?;
+        Ok(api::NetworkCreate {
+            name: self.name.clone(),
+            subnets: self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect(),
+            gateways: self.subnets.iter().flatten().filter_map(|subnet| subnet.gateway).collect(),
+            vni: vni.transpose()?,
+            mtu: mtu.transpose()?,
+            internal: self.internal,
+            options,
+            ..Default::default()
+        })
+    }
+
+    /// Refuses options of `podman network create` that vxmesh does not have.
+    fn check_known(&self) -> anyhow::Result<()> {
         let ranged = self.subnets.iter().flatten().any(|subnet| subnet.lease_range.is_some());
         ensure!(
             !ranged,
             "vxmesh gives the addresses of a subnet to all hosts: leave --ip-range out"
         );
-        Ok(api::NetworkCreate {
-            name: self.name.clone(),
-            subnets: self.subnets(),
-            gateways: self.subnets.iter().flatten().filter_map(|subnet| subnet.gateway).collect(),
-            ip_range: None,
-            vni: vni.transpose()?,
-            mtu: mtu.transpose()?,
-            internal: self.internal,
-            options,
-            labels: BTreeMap::new(),
-        })
+        let is_given = |key: &str| match self.rest.get(key) {
+            None | Some(Value::Null) => false,
+            Some(Value::Bool(dns_enabled)) => !dns_enabled,
+            Some(Value::Array(list)) => !list.is_empty(),
+            Some(Value::String(text)) => !text.is_empty(),
+            Some(_) => true,
+        };
+        for (key, option) in [
+            ("dns_enabled", "--disable-dns"),
+            ("routes", "--route"),
+            ("network_dns_servers", "--dns"),
+            ("network_interface", "--interface-name"),
+        ] {
+            ensure!(!is_given(key), "vxmesh does not know {option}: leave it out");
+        }
+        let driver = &self.rest.get("ipam_options").unwrap_or(&Value::Null)["driver"];
+        ensure!(
+            *driver != "dhcp",
+            "vxmesh gives containers their addresses: leave --ipam-driver out"
+        );
+        Ok(())
     }
 
     /// Fills in what the daemon has chosen. Podman must choose no addresses, because other hosts would choose
@@ -84,6 +104,8 @@ impl Network {
         self.subnets = Some(configs.map(subnet).collect());
         self.ipv6_enabled = network.enable_ipv6;
         self.internal = network.internal;
+        let of_cluster = network.options.iter().map(|(key, value)| (key.clone(), value.clone()));
+        self.options.get_or_insert_default().extend(of_cluster);
         self.rest.insert("ipam_options".to_owned(), json!({ "driver": "none" }));
     }
 }
@@ -113,6 +135,9 @@ struct Options {
     static_ips: Option<Vec<IpAddr>>,
     #[serde(default)]
     static_mac: Option<Mac>,
+    /// What the user has written as `--network NAME:KEY=VALUE`, and Podman does not know.
+    #[serde(default)]
+    options: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -141,23 +166,20 @@ impl Call {
         let options = &self.network_options;
         let ports = self.port_mappings.iter().flatten().map(PortMapping::published);
         let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
+        let allowed = options.options.as_ref().and_then(|options| options.get("allow-address"));
+        let allowed = allowed.map_or(Ok(Vec::new()), |text| containers::allowed(text));
         Ok(api::Attach {
             network: self.network.name.clone(),
             sandbox: Sandbox::Netns(netns.to_owned()),
-            name: None,
             default_name: Some(self.container_name.clone()),
             ifname: Some(options.interface_name.clone()),
             ips: options.static_ips.clone().unwrap_or_default(),
             mac: options.static_mac,
             aliases: options.aliases.clone().unwrap_or_default(),
-            service: None,
-            weight: None,
-            descriptor: None,
-            follow: false,
-            guest: None,
-            resolv_conf: None,
+            allowed: allowed.map_err(anyhow::Error::msg)?,
             container: Some(self.container_id.clone()),
             published: ports.concat(),
+            ..Default::default()
         })
     }
 }

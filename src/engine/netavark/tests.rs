@@ -10,7 +10,8 @@ fn call(ports: Value) -> anyhow::Result<Call> {
         "network": { "name": "blue", "driver": "vxmesh", "internal": false, "network_interface": null },
         "network_options": {
             "aliases": ["foo", "86ddd186e10c"], "interface_name": "eth0",
-            "static_ips": ["10.67.0.5"], "static_mac": null, "options": null,
+            "static_ips": ["10.67.0.5"], "static_mac": null,
+            "options": { "allow-address": "10.67.0.100 172.16.0.0/16" },
         },
     });
     parse(&text.to_string())
@@ -35,6 +36,8 @@ fn a_container_gets_what_podman_says() {
         (53, 53, Protocol::Udp),
     ];
     assert_eq!(ports, expected);
+    let allowed: Vec<String> = request.allowed.iter().map(ToString::to_string).collect();
+    assert_eq!(allowed, ["10.67.0.100/32", "172.16.0.0/16"]);
     let at = Bind::Address("192.0.2.1".parse().unwrap());
     assert_eq!((&request.published[0].bind, &request.published[3].bind), (&None, &Some(at)));
 }
@@ -66,6 +69,31 @@ fn a_new_network_has_the_options_that_the_user_gives() {
     assert!(network(json!({ "vni": "many" }), json!(null)).is_err());
     let ranged = json!([{ "subnet": "10.67.0.0/24", "lease_range": { "start_ip": "10.67.0.9" } }]);
     assert!(network(json!(null), ranged).unwrap_err().to_string().contains("--ip-range"));
+}
+
+#[test]
+fn options_that_vxmesh_does_not_have_are_refused() {
+    let refused = |key: &str, value: Value| {
+        let mut text =
+            json!({ "name": "blue", "dns_enabled": true, "routes": [], "network_interface": null });
+        text[key] = value;
+        parse::<Network>(&text.to_string()).unwrap().request().err().map(|e| e.to_string())
+    };
+    assert_eq!(refused("ipam_options", json!({ "driver": "host-local" })), None);
+    let route = json!([{ "destination": "10.0.0.0/8", "gateway": "10.9.0.1" }]);
+    for (key, value, option) in [
+        ("routes", route, "--route"),
+        ("dns_enabled", json!(false), "--disable-dns"),
+        ("network_dns_servers", json!(["192.0.2.1"]), "--dns"),
+        ("network_interface", json!("br7"), "--interface-name"),
+        ("ipam_options", json!({ "driver": "dhcp" }), "--ipam-driver"),
+    ] {
+        let why = refused(key, value).unwrap();
+        assert!(
+            why.ends_with(&format!("{option} out")) || why.contains(&format!("know {option}:")),
+            "{why}"
+        );
+    }
 }
 
 #[test]

@@ -6,7 +6,6 @@ use serde::Serialize;
 
 use crate::core::tables::{Binding, Protocol};
 use crate::host::bindings;
-use crate::host::config;
 
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -21,21 +20,24 @@ pub struct Port {
     pub free: bool,
     /// Who has it.
     pub why: Option<String>,
+    /// Whether the daemon of this host has it.
+    pub ours: bool,
 }
 
-/// Tries the ports that the daemon has by default, with Docker or without.
-pub fn examine(with_docker: bool) -> Vec<Port> {
-    let (data, gossip) = config::default_ports(with_docker);
+/// Tries the ports of containers and of the cluster. `daemon` is the process id of this host's daemon.
+pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
     let wanted = [
         (data, Protocol::Udp, "containers"),
         (gossip, Protocol::Udp, "cluster"),
         (gossip, Protocol::Tcp, "cluster"),
     ];
+    let own = daemon.map(|pid| format!("(process {pid}) "));
     let port = |(port, protocol, purpose)| {
         let binding =
             Binding { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
-        let why = bindings::open(binding).err();
-        Port { port, protocol, purpose, free: why.is_none(), why }
+        let why = bindings::open(binding, true).err();
+        let ours = own.as_ref().zip(why.as_ref()).is_some_and(|(own, why)| why.contains(own));
+        Port { port, protocol, purpose, free: why.is_none(), why, ours }
     };
     wanted.map(port).into()
 }

@@ -7,21 +7,19 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 
 use tokio::net::UdpSocket;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+use super::nftables::Nftables;
 use super::service::Service;
 use super::sockets::{BATCH, DATAGRAM, PAUSE};
-use super::{ADDRESS, Asker, PORT};
+use super::{ADDRESS, Asker, PORT, iptables};
 use crate::core::names::{LARGEST_QUESTION, Verdict};
 use crate::host::error::{Error, failed};
 
-/// The chain of Docker's rules.
-const CHAIN: &str = "DOCKER_OUTPUT";
 /// How many questions of a sandbox may wait for the engine. A new question replaces the oldest.
 const WAITING: usize = 512;
 /// The longest answer that the engine may give.
@@ -29,6 +27,8 @@ const LARGEST_ANSWER: usize = 4096;
 /// Where a message has its id, and the code of an answer.
 const ID: std::ops::Range<usize> = 0..2;
 const CODE: usize = 3;
+/// The code of our answer to questions that the engine may know more about.
+const REFUSED: u8 = 5;
 
 /// The open sockets.
 #[derive(Debug)]
@@ -49,7 +49,11 @@ struct Asked {
 impl Sockets {
     /// Opens the sockets. Call this on a thread in the sandbox's namespace.
     pub(crate) fn open() -> Result<Sockets, Error> {
-        let engine = resolver_of_engine()?;
+        let nftables = Nftables::of_engine();
+        let engine = match nftables {
+            Some(_) => (ADDRESS, PORT).into(),
+            None => iptables::resolver_of_engine()?,
+        };
         let bound = || {
             let clients = std::net::UdpSocket::bind((ADDRESS, 0))?;
             let to_engine = std::net::UdpSocket::bind((ADDRESS, 0))?;
@@ -60,15 +64,9 @@ impl Sockets {
         };
         let sockets = bound().map_err(failed("names of other hosts are not served"))?;
         let port = sockets.clients.local_addr().map_err(failed("names have no port"))?.port();
-        let questions = format!("-d {ADDRESS}/32 -p udp");
-        let target = format!("--to-destination {ADDRESS}:{port}");
-        // Do this first: the container's program may ask already.
-        iptables(&format!("-I OUTPUT {questions} --dport {PORT} -j DNAT {target}"))?;
-        // The daemon before this one has left a rule.
-        let rules = iptables("-S OUTPUT")?;
-        let old = rules.lines().filter(|r| r.contains(&questions) && !r.ends_with(&target));
-        for rule in old {
-            iptables(&rule.replacen("-A", "-D", 1))?;
+        match nftables {
+            Some(nftables) => nftables.lead_to(port)?,
+            None => iptables::lead_to(port)?,
         }
         Ok(sockets)
     }
@@ -93,7 +91,9 @@ impl Sockets {
                 let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
                 let question = &mut buffer[..length];
                 match service.decide(&asker, DATAGRAM, question) {
-                    Verdict::Answer(answer) if answer.get(CODE).is_some_and(|b| b & 0xf == 0) => {
+                    Verdict::Answer(answer)
+                        if answer.get(CODE).is_some_and(|b| b & 0xf != REFUSED) =>
+                    {
                         let _ = clients.try_send_to(&answer, client);
                     }
                     Verdict::Drop => {}
@@ -121,27 +121,10 @@ impl Sockets {
     }
 }
 
-/// The address to which the engine's rules lead questions.
-fn resolver_of_engine() -> Result<SocketAddr, Error> {
-    let rules = iptables(&format!("-S {CHAIN}"))?;
-    let of_datagrams = rules.lines().filter(|rule| rule.contains("-p udp"));
-    let mut ports = of_datagrams
-        .filter_map(|rule| rule.split("--to-destination ").nth(1)?.split_whitespace().next());
-    ports.find_map(|address| address.parse().ok()).ok_or_else(|| {
-        Error::Failed("the container engine has no resolver in the container".to_owned())
-    })
-}
-
-/// Runs iptables in this thread's namespace.
-fn iptables(arguments: &str) -> Result<String, Error> {
-    let mut command = Command::new("iptables");
-    command.args(["--wait", "--table", "nat"]).args(arguments.split(' '));
-    // The usual place may be read-only for a service.
-    command.env("XTABLES_LOCKFILE", "/run/vxmesh/xtables.lock");
-    let output = command.output().map_err(failed("cannot run iptables"))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+/// Leaves all questions to the engine's resolver again. Call this on a thread in the sandbox's namespace.
+pub(super) fn withdraw() -> Result<(), Error> {
+    match Nftables::of_engine() {
+        Some(nftables) => nftables.withdraw(),
+        None => iptables::withdraw(),
     }
-    let why = String::from_utf8_lossy(&output.stderr);
-    Err(Error::Failed(format!("iptables {arguments}: {}", why.trim())))
 }

@@ -3,10 +3,13 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 /// The directory with a directory for each namespace.
 pub(crate) const ALL: &str = "/etc/netns";
+/// The sticky bit marks an /etc/netns that vxmesh has made. Another daemon on this machine may be its last user.
+const MARK: u32 = 0o1000;
 
 /// The namespace's directory that a file is in; `None` for files elsewhere.
 pub(crate) fn of(file: &Path) -> Option<&Path> {
@@ -15,13 +18,19 @@ pub(crate) fn of(file: &Path) -> Option<&Path> {
 
 /// Makes a namespace's directory and its parent where they are missing.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
+    let attempt = || {
+        let parent = dir.parent().unwrap_or(dir);
+        fs::DirBuilder::new().recursive(true).mode(MARK | 0o777).create(parent)?;
+        fs::create_dir_all(dir)
+    };
     // The first attempt fails if another daemon on this machine removes /etc/netns meanwhile.
-    fs::create_dir_all(dir).or_else(|_| fs::create_dir_all(dir))
+    attempt().or_else(|_| attempt())
 }
 
-/// Removes a namespace's directory if it is empty, and then its parent likewise.
+/// Removes a namespace's directory if it is empty, and then its parent likewise, if vxmesh has made it.
 pub(crate) fn remove(dir: &Path) {
-    for dir in dir.ancestors().take(2) {
+    let is_marked = |parent: &&Path| parent.metadata().is_ok_and(|meta| meta.mode() & MARK != 0);
+    for dir in [dir].into_iter().chain(dir.parent().filter(is_marked)) {
         // Fails for a directory that has files in it.
         let _ = fs::remove_dir(dir);
     }
@@ -54,5 +63,14 @@ mod tests {
         fs::remove_file(db.join("hosts")).unwrap();
         remove(&db);
         assert!(!root.path().join("netns").exists());
+    }
+
+    #[test]
+    fn a_parent_that_somebody_else_has_made_stays() {
+        let parent = tempfile::tempdir().unwrap();
+        let web = parent.path().join("web");
+        make(&web).unwrap();
+        remove(&web);
+        assert!(!web.exists() && parent.path().exists());
     }
 }

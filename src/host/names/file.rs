@@ -67,10 +67,15 @@ impl Place<'_> {
 
 /// A file's text; `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
-    match Place::find(path).and_then(|place| place.open(OFlags::RDONLY)) {
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-        file => text(file?).map(Some),
+    let file = match Place::find(path).and_then(|place| place.open(OFlags::RDONLY)) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    // Only the beginning of such a file could be put back.
+    if file.metadata()?.len() > LARGEST {
+        return Err(wrong("it is too long for a resolv.conf"));
     }
+    text(file).map(Some)
 }
 
 /// The first [`LARGEST`] bytes of a file.

@@ -3,9 +3,11 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `beside` | the sockets beside the resolver of a container engine |
+//! | `iptables`, `nftables` | the rule that leads questions there, in the engine's kind of firewall |
 //! | `directory` | /etc/netns/NAME, where `ip netns exec` takes files from |
 //! | `file` | files that a container's owner can replace |
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
+//! | `redirect` | leads questions to the sockets, so that they need not hold port 53 |
 //! | `service` | answers from what is published, forwards the rest |
 //! | `upstream` | one exchange with a resolver |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and put back |
@@ -15,6 +17,9 @@
 mod beside;
 mod directory;
 mod file;
+mod iptables;
+mod nftables;
+mod redirect;
 mod resolv;
 mod service;
 mod sockets;
@@ -62,7 +67,7 @@ type Ports = BTreeMap<(PortId, Option<IpAddr>), (Asker, u16)>;
 
 /// The DNS of all sandboxes.
 #[derive(Debug)]
-pub(crate) struct Names {
+pub(crate) struct NameServer {
     pub(crate) service: Arc<Service>,
     /// May be locked for long. Lock this before the state if both are needed.
     served: Mutex<Served>,
@@ -74,6 +79,8 @@ pub(crate) struct Names {
 #[derive(Debug)]
 struct Served {
     servers: BTreeMap<NamespaceId, Server>,
+    /// The served sandboxes of container engines, each with a rule of ours.
+    ruled: BTreeMap<NamespaceId, Sandbox>,
     /// The files that were written, by their paths.
     files: BTreeMap<PathBuf, Written>,
 }
@@ -89,15 +96,15 @@ pub(crate) struct Wanted {
     pub(crate) files: BTreeSet<PathBuf>,
 }
 
-impl Names {
+impl NameServer {
     /// Loads the stored files, and serves nothing yet. `resolvers` are for names outside the
     /// cluster; the host's if there are none.
-    pub(crate) fn open(store: &Store, resolvers: &[IpAddr]) -> Result<Names, Error> {
+    pub(crate) fn open(store: &Store, resolvers: &[IpAddr]) -> Result<NameServer, Error> {
         let files = store.all::<Written>(store::RESOLV_CONFS)?;
         let files = files.into_iter().map(|(path, written)| (path.into(), written)).collect();
-        let names = Names {
+        let names = NameServer {
             service: Arc::default(),
-            served: Mutex::new(Served { servers: BTreeMap::new(), files }),
+            served: Mutex::new(Served { servers: BTreeMap::new(), ruled: BTreeMap::new(), files }),
             ports: ArcSwap::default(),
             resolvers: resolvers.iter().copied().map(forward::at).collect(),
         };
@@ -116,6 +123,7 @@ impl Names {
     /// Gives each sandbox the names of its networks.
     pub(crate) fn publish(&self, host: &mut node::Host) {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
+        let known = host.tables.known_names();
         let mut seen: BTreeMap<Asker, Vec<Arc<Zone>>> = BTreeMap::new();
         let mut ports = BTreeMap::new();
         for (id, attachment) in &host.attachments {
@@ -131,7 +139,22 @@ impl Names {
                 zones.push(zone.clone());
             }
         }
-        let view = |(asker, zones)| (asker, View::new(zones, subnets.clone()));
+        let of_engine = host.attachments.values().filter(|attachment| attachment.engine);
+        let of_engine: BTreeSet<NamespaceId> = of_engine.map(|a| a.namespace).collect();
+        let domains = host.attachments.values().filter_map(|attachment| {
+            Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?))
+        });
+        let domains: BTreeMap<NamespaceId, &str> = domains.collect();
+        let view = |(asker, zones)| {
+            let view = View::new(zones, subnets.clone()).knowing(known.clone());
+            let view = match &asker {
+                Asker::Endpoint(_) => view.of_machine(),
+                Asker::Sandbox(sandbox) if of_engine.contains(sandbox) => view.of_engine(),
+                Asker::Sandbox(sandbox) => view.in_domain(domains.get(sandbox).copied()),
+                _ => view,
+            };
+            (asker, view)
+        };
         let mut views: BTreeMap<Asker, View> = seen.into_iter().map(view).collect();
         if let Some(port) = host.tables.host_port() {
             for (network, view) in views_of_host(&host.tables, &zones) {
@@ -167,7 +190,7 @@ impl Names {
     ) -> BTreeMap<NamespaceId, String> {
         let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = wanted();
-        let mut unserved = self.follow_sandboxes(runtime, &mut served.servers, &wanted);
+        let mut unserved = self.follow_sandboxes(runtime, &mut served, &wanted);
         unserved.extend(self.follow_files(store, &mut served, &wanted));
         unserved
     }
@@ -176,17 +199,27 @@ impl Names {
     fn follow_sandboxes(
         &self,
         runtime: &Handle,
-        servers: &mut BTreeMap<NamespaceId, Server>,
+        served: &mut Served,
         wanted: &BTreeMap<NamespaceId, Wanted>,
     ) -> BTreeMap<NamespaceId, String> {
-        servers.retain(|sandbox, _| wanted.contains_key(sandbox));
+        let Served { servers, ruled, .. } = served;
+        let old = servers.keys().filter(|sandbox| !wanted.contains_key(sandbox));
+        for sandbox in old.copied().collect::<Vec<NamespaceId>>() {
+            if let Some(place) = ruled.remove(&sandbox) {
+                withdraw_rule(&place, sandbox);
+            }
+            servers.remove(&sandbox).into_iter().for_each(Server::close);
+        }
         let mut unserved = BTreeMap::new();
         for (identity, wanted) in wanted {
             if servers.contains_key(identity) {
                 continue;
             }
             match self.open_sockets(runtime, *identity, wanted) {
-                Ok(server) => drop(servers.insert(*identity, server)),
+                Ok(server) => {
+                    servers.insert(*identity, server);
+                    ruled.extend(wanted.engine.then(|| (*identity, wanted.sandbox.clone())));
+                }
                 Err(why) => drop(unserved.insert(*identity, why.to_string())),
             }
         }
@@ -200,7 +233,7 @@ impl Names {
         served: &mut Served,
         wanted: &BTreeMap<NamespaceId, Wanted>,
     ) -> BTreeMap<NamespaceId, String> {
-        let Served { servers, files } = served;
+        let Served { servers, files, .. } = served;
         let wanted = wanted.iter().filter(|(sandbox, _)| servers.contains_key(sandbox));
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
             wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).collect();
@@ -227,7 +260,7 @@ impl Names {
         identity: NamespaceId,
         wanted: &Wanted,
     ) -> Result<Server, Error> {
-        let Some(namespace) = netns::find(&wanted.sandbox, identity) else {
+        let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
             return Err(Error::Failed("names are not served in a sandbox that is gone".to_owned()));
         };
         let (service, asker) = (self.service.clone(), Asker::Sandbox(identity));
@@ -238,6 +271,14 @@ impl Names {
             let sockets = namespace.run(sockets::Sockets::open)?;
             Server::start(runtime, sockets.serve(service, asker))
         })
+    }
+}
+
+/// Gives a sandbox's questions back to its engine. The container may go on running, on other networks.
+fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
+    let namespace = netns::find(sandbox, identity);
+    if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(beside::withdraw))) {
+        tracing::warn!("a container that has left its networks may find no names: {e}");
     }
 }
 

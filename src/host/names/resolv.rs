@@ -18,12 +18,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{ADDRESS, directory, file};
 use crate::api::{self, Sandbox};
-use crate::core::names::forward;
+use crate::core::names::{DOMAIN, forward};
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 
 /// The file with the resolvers of the host's programs.
 const HOST: &str = "/etc/resolv.conf";
+/// The first line of each file that the daemon writes.
+const HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
 const MOST: usize = 8;
 
@@ -116,7 +118,7 @@ pub(crate) fn write(
     files: &mut BTreeMap<PathBuf, Written>,
 ) -> Result<(), Error> {
     let unwritten = || failed(format!("{} does not name {ADDRESS}", path.display()));
-    let before = file::read(path).map_err(unwritten())?;
+    let before = file::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
     // Without a file of its own, the sandbox has used the host's.
     let seen = match &before {
         Some(before) => before.clone(),
@@ -136,6 +138,17 @@ pub(crate) fn write(
     }
     files.insert(path.to_owned(), written);
     Ok(())
+}
+
+/// The text to restore later, if the file has `text` now. If an earlier daemon has lost its state, `text`
+/// is that daemon's, and the original is unknown. The sandbox will then use the host's resolvers.
+fn original(path: &Path, text: String) -> Option<String> {
+    match (text.starts_with(HEADER), directory::of(path)) {
+        (false, _) => Some(text),
+        (true, Some(_)) => None,
+        // An engine has mounted the file.
+        (true, None) => Some(hosts_text()),
+    }
 }
 
 /// Restores a file, and deletes its record. If somebody has changed the file since, it stays as it
@@ -173,7 +186,12 @@ impl Written {
 }
 
 /// Makes the new text for a sandbox that has used `seen` so far: our address, the same search
-/// domains, and an option by which names without a dot are looked up as they are.
+/// domains, and options by which a container's name means the same in every C library.
+///
+/// | library | reads | a name without a dot is looked up |
+/// | --- | --- | --- |
+/// | musl | the first `ndots` | in the search domains, of which the cluster's is the first, then as it is; with `ndots:0`, only as it is |
+/// | others | the last `ndots` | as it is, then in the search domains |
 fn text(seen: &str) -> String {
     // The last line with search domains counts, as in the C library.
     let search = seen
@@ -185,14 +203,16 @@ fn text(seen: &str) -> String {
         })
         .next_back()
         .filter(|domains| !domains.is_empty())
-        .map(|domains| format!("search {}\n", domains.join(" ")))
+        // The host may itself be a container.
+        .map(|domains| domains.into_iter().filter(|domain| *domain != DOMAIN).collect::<Vec<_>>())
+        .map(|domains| format!("search {DOMAIN} {}\n", domains.join(" ")))
         .unwrap_or_default();
+    let first = if search.is_empty() { None } else { Some("ndots:1") };
     let options = seen.lines().filter_map(|line| words(line, "options")).flatten();
     let options: Vec<&str> = options.filter(|o| !o.starts_with("ndots:")).collect();
-    let options = [&["ndots:0"], &options[..]].concat().join(" ");
-    format!(
-        "# By vxmesh, while the namespace is attached.\nnameserver {ADDRESS}\n{search}options {options}\n"
-    )
+    let options: Vec<&str> = first.into_iter().chain(["ndots:0"]).chain(options).collect();
+    let options = options.join(" ");
+    format!("{HEADER}\nnameserver {ADDRESS}\n{search}options {options}\n")
 }
 
 #[cfg(test)]
@@ -207,10 +227,12 @@ mod tests {
         let seen = "# of the host\nnameserver 192.0.2.1\nsearch a.example\nsearch b.example c.example\noptions ndots:5 timeout:1\noptions rotate\n";
         let text = text(seen);
         assert!(text.lines().any(|l| l == "nameserver 127.0.0.11"), "{text}");
-        assert!(text.lines().any(|l| l == "search b.example c.example"), "{text}");
-        assert!(text.lines().any(|l| l == "options ndots:0 timeout:1 rotate"), "{text}");
+        assert!(text.lines().any(|l| l == "search vxmesh.internal b.example c.example"), "{text}");
+        // musl reads the first `ndots`.
+        assert!(text.lines().any(|l| l == "options ndots:1 ndots:0 timeout:1 rotate"), "{text}");
+        assert_eq!(super::text(&text), text, "in a container, too");
         assert_eq!(text.matches("nameserver").count(), 1);
-        assert!(super::text("domain x.example").contains("search x.example\noptions ndots:0\n"));
+        assert!(super::text("domain x.example").contains("search vxmesh.internal x.example\n"));
         assert!(!super::text("").contains("search"));
     }
 
@@ -250,6 +272,19 @@ mod tests {
         assert_eq!(fs::read_to_string(&there).unwrap(), "search a.example\n");
         assert!(!new.exists());
         assert!(store.all::<Written>(store::RESOLV_CONFS).unwrap().is_empty());
+    }
+
+    /// A daemon that has lost its state does not know what was there before.
+    #[test]
+    fn text_of_an_earlier_daemon_does_not_come_back() {
+        let (dir, store) = store();
+        let path = dir.path().join("file");
+        fs::write(&path, text("search a.example")).unwrap();
+        let mut files = BTreeMap::new();
+        write(&store, &path, &mut files).unwrap();
+        assert!(fs::read_to_string(&path).unwrap().contains("nameserver 127.0.0.11"));
+        put_back(&store, &path, &mut files).unwrap();
+        assert!(!fs::read_to_string(&path).unwrap().contains("nameserver 127.0.0.11"));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
+use super::redirect::Redirect;
 use super::service::Service;
 use super::{ADDRESS, Asker, PORT};
 use crate::core::names::{LARGEST_DATAGRAM, LARGEST_QUESTION, Transport, Verdict};
@@ -39,15 +40,24 @@ const END: Duration = Duration::from_secs(1);
 pub(crate) struct Sockets {
     udp: std::net::UdpSocket,
     tcp: std::net::TcpListener,
+    /// `None` if the sockets have port 53 themselves.
+    redirect: Option<Redirect>,
 }
 
 impl Sockets {
     /// Opens the sockets. Call this on a thread in the sandbox's namespace.
     pub(crate) fn open() -> Result<Sockets, Error> {
         Netlink::open()?.set_up("lo")?;
-        Sockets::bind().map_err(failed(format!(
-            "names are not served at {ADDRESS}:{PORT}; end what else listens there"
-        )))
+        let redirected = Sockets::bind(0).and_then(|sockets| {
+            let redirect = Redirect::to(&sockets.udp, &sockets.tcp)?;
+            Ok(Sockets { redirect: Some(redirect), ..sockets })
+        });
+        redirected.or_else(|why| {
+            tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{PORT}: {why}");
+            Sockets::bind(PORT).map_err(failed(format!(
+                "names are not served at {ADDRESS}:{PORT}; end what else listens there"
+            )))
+        })
     }
 
     /// Serves the sockets. Call this on the runtime.
@@ -56,8 +66,9 @@ impl Sockets {
         let tcp = TcpListener::from_std(self.tcp);
         match (udp, tcp) {
             (Ok(udp), Ok(tcp)) => {
+                let clients = Clients { socket: udp, redirect: self.redirect };
                 tokio::join!(
-                    datagrams(&service, &asker, &udp),
+                    datagrams(&service, &asker, &clients),
                     connections(&service, &asker, &tcp)
                 );
             }
@@ -65,16 +76,33 @@ impl Sockets {
         }
     }
 
-    fn bind() -> io::Result<Sockets> {
-        let udp = std::net::UdpSocket::bind((ADDRESS, PORT))?;
+    fn bind(port: u16) -> io::Result<Sockets> {
+        let udp = std::net::UdpSocket::bind((ADDRESS, port))?;
         udp.set_nonblocking(true)?;
-        let tcp = std::net::TcpListener::bind((ADDRESS, PORT))?;
+        let tcp = std::net::TcpListener::bind((ADDRESS, port))?;
         tcp.set_nonblocking(true)?;
-        Ok(Sockets { udp, tcp })
+        Ok(Sockets { udp, tcp, redirect: None })
     }
 }
 
-/// A sandbox's sockets being served. Dropping it closes them.
+/// Clients that ask over UDP.
+struct Clients {
+    socket: UdpSocket,
+    redirect: Option<Redirect>,
+}
+
+impl Clients {
+    /// Sends an answer. If the client's buffer is full, the answer is lost, and the client asks
+    /// again.
+    fn send(&self, answer: &[u8], client: SocketAddr) {
+        let _ = match &self.redirect {
+            Some(redirect) => redirect.send(answer, client),
+            None => self.socket.try_send_to(answer, client),
+        };
+    }
+}
+
+/// A sandbox's sockets being served. Dropping it closes them a little later.
 #[derive(Debug)]
 pub(crate) struct Server {
     task: AbortHandle,
@@ -97,17 +125,22 @@ impl Server {
         });
         Server { task: task.abort_handle(), ended }
     }
+
+    /// Closes the sockets at once, so that the address is free for the next server. The runtime must
+    /// run meanwhile.
+    pub(crate) fn close(self) {
+        self.task.abort();
+        let _ = self.ended.recv_timeout(END);
+    }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.task.abort();
-        // The address must be free for the next server.
-        let _ = self.ended.recv_timeout(END);
     }
 }
 
-async fn datagrams(service: &Service, asker: &Asker, socket: &UdpSocket) {
+async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
     let mut buffer = vec![0; LARGEST_QUESTION + 1];
     // The forwarder limits the number of waiting questions.
     let mut waiting = FuturesUnordered::new();
@@ -115,21 +148,21 @@ async fn datagrams(service: &Service, asker: &Asker, socket: &UdpSocket) {
         tokio::select! {
             Some(answered) = waiting.next() => {
                 let (answer, client): (Vec<u8>, SocketAddr) = answered;
-                send(socket, &answer, client);
+                clients.send(&answer, client);
             }
-            ready = socket.readable() => {
+            ready = clients.socket.readable() => {
                 if ready.is_err() {
                     sleep(PAUSE).await;
                 }
                 for _ in 0..BATCH {
-                    let Ok((len, client)) = socket.try_recv_from(&mut buffer) else { break };
+                    let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
                     match service.decide(asker, DATAGRAM, &buffer[..len]) {
-                        Verdict::Answer(answer) => send(socket, &answer, client),
+                        Verdict::Answer(answer) => clients.send(&answer, client),
                         Verdict::Forward(question) => match service.begin(asker.clone(), question) {
                             Ok(pending) => waiting.push(async move {
                                 (pending.forward(DATAGRAM).await, client)
                             }),
-                            Err(refusal) => send(socket, &refusal, client),
+                            Err(refusal) => clients.send(&refusal, client),
                         },
                         Verdict::Drop => {}
                     }
@@ -138,11 +171,6 @@ async fn datagrams(service: &Service, asker: &Asker, socket: &UdpSocket) {
             }
         }
     }
-}
-
-/// Sends an answer. If the client's buffer is full, the answer is lost, and the client asks again.
-fn send(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
-    let _ = socket.try_send_to(answer, client);
 }
 
 async fn connections(service: &Service, asker: &Asker, listener: &TcpListener) {
@@ -199,4 +227,23 @@ pub(crate) async fn write_message(
 ) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::time::Instant;
+
+    use super::*;
+
+    /// The daemon drops its servers while their runtime ends, so no task can say that it has ended.
+    #[test]
+    fn servers_of_a_runtime_that_ends_are_not_waited_for() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let start = |_| Server::start(runtime.handle(), pending());
+        let servers: Vec<Server> = (0..60).map(start).collect();
+        let begin = Instant::now();
+        drop(servers);
+        assert!(begin.elapsed() < 30 * END);
+    }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use super::lanes::{Lane, Wire, restrict};
-use super::load::Peer;
+use super::load::Counterpart;
+use crate::host::netns::Namespace;
 use crate::lab::link::{self, End, Tunnel};
-use crate::lab::namespace::Namespace;
 use crate::lab::underlay::Underlay;
 
 /// The inner MTU of VXLAN on an underlay with an MTU of 1500.
@@ -27,7 +27,7 @@ pub(super) fn veth(wire: Wire) -> io::Result<Lane> {
     for n in 0..2u8 {
         let name = format!("eth{n}");
         let ip = Ipv4Addr::new(10, 77, n, 2).into();
-        let peer = Peer::new(ip)?;
+        let peer = Counterpart::new(ip)?;
         let there = End { namespace: &peer.namespace, name: IFNAME };
         link::veth(End { namespace: &from, name: &name }, there, LOCAL_MTU)?;
         restrict(&from, &name, wire)?;
@@ -80,7 +80,7 @@ pub(super) fn bridge() -> io::Result<Lane> {
 /// with the kernel at its best.
 fn bridged(host: &Namespace, mtu: u32) -> io::Result<()> {
     link::bridge(host, BRIDGE, mtu)?;
-    host.run(|| {
+    host.run_io(|| {
         for family in ["iptables", "ip6tables", "arptables"] {
             let path = format!("/proc/sys/net/bridge/bridge-nf-call-{family}");
             match fs::write(path, "0") {
@@ -93,9 +93,9 @@ fn bridged(host: &Namespace, mtu: u32) -> io::Result<()> {
 }
 
 /// A container on a host's bridge, with 10.77.0.`last`.
-fn container(host: &Namespace, last: u8, mtu: u32) -> io::Result<Peer> {
+fn container(host: &Namespace, last: u8, mtu: u32) -> io::Result<Counterpart> {
     let ip = Ipv4Addr::new(10, 77, 0, last).into();
-    let peer = Peer::new(ip)?;
+    let peer = Counterpart::new(ip)?;
     let port = format!("port{last}");
     let inside = End { namespace: &peer.namespace, name: IFNAME };
     link::veth(inside, End { namespace: host, name: &port }, mtu)?;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use anyhow::Context;
 use serde::Serialize;
 
-use super::load::Peer;
+use super::load::Counterpart;
 use super::mesh::Secrecy::{Clear, Encrypted};
 use super::{edges, kernel, mesh};
+use crate::host::netns::Namespace;
 use crate::lab::custody::Custody;
 use crate::lab::ethtool;
 use crate::lab::host::Host;
-use crate::lab::namespace::Namespace;
 use crate::lab::neighbours::Tenant;
 use crate::lab::underlay::Underlay;
 
@@ -151,7 +151,7 @@ const RECEIVE: [&str; 1] = ["rx-gro"];
 pub(super) struct Lane {
     pub(super) from: Arc<Namespace>,
     /// Two containers, or one.
-    pub(super) to: Vec<Peer>,
+    pub(super) to: Vec<Counterpart>,
     /// Empty where the kernel does the work.
     pub(super) daemons: Vec<Host>,
     /// The attackers' containers, on [`Kind::VxmeshShared`] only.

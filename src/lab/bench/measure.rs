@@ -8,13 +8,13 @@ use super::idle::Idle;
 use super::lanes::Lane;
 use super::load::tcp::Crowd;
 use super::load::udp::{Range, Shape};
-use super::load::{Peer, connect, echo, names, tcp};
+use super::load::{Counterpart, connect, echo, names, tcp};
 use super::mesh;
 use super::neighbours::Neighbours;
 use super::process;
 use super::rows::Load;
 use super::search::Search;
-use crate::lab::namespace::Namespace;
+use crate::host::netns::Namespace;
 use crate::lab::neighbours::Attack;
 
 /// The result of a measurement: the row's value, and details.
@@ -103,7 +103,7 @@ impl Meter {
     }
 
     /// Seconds that all cores were busy, for each GB.
-    fn bulk_cpu(&self, from: &Namespace, to: &Peer) -> io::Result<f64> {
+    fn bulk_cpu(&self, from: &Namespace, to: &Counterpart) -> io::Result<f64> {
         let (bulk, before, after) = tcp::bulk(from, to, ONE, self.time, process::busy_seconds)?;
         Ok((after - before) / (bulk.bytes as f64 / 1e9))
     }

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::lanes::Lane;
-use super::load::Peer;
+use super::load::Counterpart;
 use crate::api::{
     Attach, Endpoint, Network, NetworkCreate, Published, Sandbox, Service, ServiceCreate,
 };
@@ -65,7 +65,7 @@ pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow:
     hosts[1].await_status(|s| s.networks == 1 && s.services == 1)?;
     let from = container(&hosts[0], 11)?;
     let backend = attach(&hosts[1], (NETWORK, address(77, 21)), Some(SERVICE))?;
-    let to = vec![Peer { called: vip, ..backend }, container(&hosts[1], 22)?];
+    let to = vec![Counterpart { called: vip, ..backend }, container(&hosts[1], 22)?];
     await_all(&hosts)?;
     lane(from, to, hosts, underlay)
 }
@@ -152,8 +152,8 @@ pub(super) fn idle(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane
 }
 
 pub(super) fn lane(
-    from: Peer,
-    to: Vec<Peer>,
+    from: Counterpart,
+    to: Vec<Counterpart>,
     daemons: Vec<Host>,
     under: Underlay,
 ) -> anyhow::Result<Lane> {
@@ -197,7 +197,7 @@ fn create_network(host: &Host, name: &str, second: u8, option: Option<&str>) -> 
 }
 
 /// Attaches a new container with 10.77.0.`last`.
-pub(super) fn container(host: &Host, last: u16) -> anyhow::Result<Peer> {
+pub(super) fn container(host: &Host, last: u16) -> anyhow::Result<Counterpart> {
     attach(host, (NETWORK, address(77, last)), None)
 }
 
@@ -212,27 +212,17 @@ pub(super) fn attach(
     host: &Host,
     (network, ip): (&str, Ipv4Addr),
     service: Option<&str>,
-) -> anyhow::Result<Peer> {
+) -> anyhow::Result<Counterpart> {
     let [_, _, high, low] = ip.octets();
     let last = u16::from_be_bytes([high, low]);
-    let peer = Peer::new(ip.into())?;
+    let peer = Counterpart::new(ip.into())?;
     let attach = Attach {
         network: network.to_owned(),
         sandbox: Sandbox::Netns(peer.namespace.path().display().to_string()),
         name: Some(format!("box{last}")),
-        default_name: None,
-        ifname: None,
         ips: vec![peer.ip],
-        mac: None,
-        aliases: Vec::new(),
         service: service.map(str::to_owned),
-        weight: None,
-        container: None,
-        published: Vec::new(),
-        descriptor: None,
-        follow: false,
-        guest: None,
-        resolv_conf: None,
+        ..Default::default()
     };
     let _: Endpoint = host.api.post("/v1/endpoints", &attach)?;
     Ok(peer)

@@ -28,7 +28,6 @@ mod mesh;
 mod neighbours;
 pub mod plot;
 mod process;
-pub(crate) mod progress;
 pub mod report;
 pub mod rows;
 mod search;
@@ -43,9 +42,9 @@ use anyhow::Context;
 use super::custody::Custody;
 use super::interrupt::Interrupt;
 use super::privilege::{self, Standing};
+use crate::host::progress::Progress;
 use lanes::{Kind, Lane, Wire};
 use measure::{Meter, Sample};
-use progress::Progress;
 use report::{Measured, Outcome, Report};
 use rows::Row;
 

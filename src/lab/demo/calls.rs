@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::lab::namespace::{Namespace, joined};
+use crate::host::netns::Namespace;
+use crate::lab::joined;
 
 /// The servers' port.
 pub(super) const PORT: u16 = 80;
@@ -33,7 +34,7 @@ impl Server {
         word: impl Fn(IpAddr) -> String + Send + 'static,
     ) -> io::Result<Server> {
         let at = SocketAddr::new(ip, PORT);
-        let listener = sandbox.run(|| TcpListener::bind(at))?;
+        let listener = sandbox.run_io(|| TcpListener::bind(at))?;
         let (end, sandbox) = (Arc::new(AtomicBool::new(false)), sandbox.try_clone()?);
         let ended = end.clone();
         let thread = std::thread::spawn(move || {
@@ -57,7 +58,7 @@ impl Drop for Server {
         self.end.store(true, Ordering::Relaxed);
         // A connection wakes the server, so that it can end. If its address is gone, the thread
         // stays until the program ends.
-        let woken = self.sandbox.run(|| TcpStream::connect_timeout(&self.at, PATIENCE));
+        let woken = self.sandbox.run_io(|| TcpStream::connect_timeout(&self.at, PATIENCE));
         if let (Ok(_), Some(thread)) = (woken, self.thread.take()) {
             let _ = joined(thread);
         }
@@ -70,7 +71,7 @@ pub(super) fn calls(
     to: IpAddr,
     wanted: impl FnMut() -> bool + Send,
 ) -> io::Result<BTreeMap<String, usize>> {
-    sandbox.run(|| {
+    sandbox.run_io(|| {
         let mut wanted = wanted;
         let mut answers = BTreeMap::new();
         while wanted() {
@@ -89,7 +90,7 @@ pub(super) fn resolve(sandbox: &Namespace, name: &str) -> io::Result<IpAddr> {
     let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
     question.extend(name.bytes());
     question.extend([0, 0, 1, 0, 1]);
-    sandbox.run(|| {
+    sandbox.run_io(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(PATIENCE))?;
         socket.send_to(&question, RESOLVER)?;

@@ -25,7 +25,7 @@ use anyhow::anyhow;
 use super::custody::Custody;
 use super::interrupt::Interrupt;
 use super::privilege::{self, Standing};
-use report::Report;
+use report::Checks;
 use world::World;
 
 /// The exit code of a program that Ctrl-C has ended.
@@ -39,7 +39,7 @@ pub fn run(keep: bool) -> anyhow::Result<()> {
     let standing = privilege::obtain()?;
     let interrupt = Interrupt::hold()?;
     let custody = Custody::new()?;
-    let mut report = Report::new();
+    let mut report = Checks::new();
 
     let exit_code = Arc::new(AtomicI32::new(INTERRUPTED));
     interrupt.on_arrival({
@@ -66,7 +66,7 @@ pub fn run(keep: bool) -> anyhow::Result<()> {
 /// Runs the demo in a new lab. With `keep`, it does not return.
 fn perform(
     custody: &Custody,
-    report: &mut Report,
+    report: &mut Checks,
     standing: Standing,
     keep: bool,
     exit_code: &AtomicI32,
@@ -88,7 +88,7 @@ fn perform(
     Ok(())
 }
 
-fn show_logs(world: &World, report: &Report) {
+fn show_logs(world: &World, report: &Checks) {
     for host in &world.hosts {
         report.remark(format_args!("the end of {}'s log:", host.name));
         for line in host.log_tail(15) {

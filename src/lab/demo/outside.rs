@@ -10,17 +10,17 @@ use anyhow::{Context, ensure};
 
 use super::calls::{self, PORT, Server};
 use super::cast::{DB_1, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3, WEB_1};
-use super::report::Report;
+use super::report::Checks;
 use super::world::World;
 use crate::api::{Protocol, PublishMode, Published, Service, ServiceUpdate};
+use crate::host::netns::Namespace;
 use crate::lab::custody::until;
-use crate::lab::namespace::Namespace;
 
 /// How long a host may take to open a port that another host has published.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Runs this step of the demo.
-pub(super) fn play(world: &World, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("The world outside, in three directions");
     let Some(outside) = world.outside() else {
         report.remark("left out: all hosts share one namespace, and nobody is outside");
@@ -56,7 +56,7 @@ pub(super) fn play(world: &World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn publish(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let name = GREEN.service.unwrap_or_default();
     report.command(
         HOSTS[0],

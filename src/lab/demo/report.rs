@@ -19,7 +19,7 @@ const WHAT: usize = 42;
 /// Prints, and counts what passed and failed. Colours appear on terminals
 /// only. A reader that has gone away does not disturb the demo.
 #[derive(Debug)]
-pub(super) struct Report {
+pub(super) struct Checks {
     start: Instant,
     step: usize,
     passed: usize,
@@ -28,9 +28,9 @@ pub(super) struct Report {
     silent: Arc<AtomicBool>,
 }
 
-impl Report {
-    pub(super) fn new() -> Report {
-        Report {
+impl Checks {
+    pub(super) fn new() -> Checks {
+        Checks {
             start: Instant::now(),
             step: 0,
             passed: 0,
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn one_failure_is_a_failure() {
-        let mut report = Report::new();
+        let mut report = Checks::new();
         report.silencer().store(true, Ordering::Relaxed);
         report.check("good", anyhow::Ok("fine"));
         assert!(report.verdict().is_ok());

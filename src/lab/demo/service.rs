@@ -9,7 +9,7 @@ use anyhow::ensure;
 
 use super::calls::{self, Server};
 use super::cast::{CALLER, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3};
-use super::report::Report;
+use super::report::Checks;
 use super::story::create;
 use super::world::World;
 
@@ -17,7 +17,7 @@ use super::world::World;
 const CALLS: usize = 60;
 
 /// Runs this step of the demo.
-pub(super) fn play(world: &World, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     create(world, report, &GREEN, "A service: one name, one address, three containers behind it")?;
     let pages = [&PAGE_1, &PAGE_2, &PAGE_3];
     let _servers = pages

@@ -9,7 +9,7 @@ use super::cast::{
     self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, Segment,
     WEB_1, WEB_2, ip_flags,
 };
-use super::report::{Report, size, time};
+use super::report::{Checks, size, time};
 use super::world::{World, counter, drops};
 use super::{outside, service};
 use crate::api::{Session, Status, Verification, Verify};
@@ -27,7 +27,7 @@ const SUPER: f64 = 8.0 * 1448.0;
 
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
 /// `keep`, nothing is detached at the end.
-pub(super) fn play(world: &mut World, report: &mut Report, keep: bool) -> anyhow::Result<()> {
+pub(super) fn play(world: &mut World, report: &mut Checks, keep: bool) -> anyhow::Result<()> {
     report.text(cast::picture(&world.underlay));
     report.remark(format_args!("joined by {}", world.underlay.kind));
     if cfg!(debug_assertions) {
@@ -50,7 +50,7 @@ pub(super) fn play(world: &mut World, report: &mut Report, keep: bool) -> anyhow
 }
 
 /// Prints how to look around in the lab, and how to end it.
-pub(super) fn explore(world: &World, report: &Report, standing: Standing) {
+pub(super) fn explore(world: &World, report: &Checks, standing: Standing) {
     report.text("\nThe lab is up. To look around from another terminal:");
     for host in &world.hosts {
         report.text(format_args!("   vxmesh --socket {} status", host.socket().display()));
@@ -74,7 +74,7 @@ pub(super) fn explore(world: &World, report: &Report, standing: Standing) {
     report.text("Press Ctrl-C to take it down.");
 }
 
-fn start_daemons(world: &mut World, report: &mut Report) -> anyhow::Result<()> {
+fn start_daemons(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("A daemon on each host");
     for host in &mut world.hosts {
         let vtep = host.site.vtep;
@@ -91,7 +91,7 @@ fn start_daemons(world: &mut World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn join(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("One cluster of them");
     let (first, others) = world.hosts.split_first().context("there is no host")?;
     report.command(&first.name, "vxmesh cluster token");
@@ -114,7 +114,7 @@ fn join(world: &World, report: &mut Report) -> anyhow::Result<()> {
 /// Makes a network, attaches its containers, and waits until all hosts know.
 pub(super) fn create(
     world: &World,
-    report: &mut Report,
+    report: &mut Checks,
     segment: &'static Segment,
     title: &str,
 ) -> anyhow::Result<()> {
@@ -175,7 +175,7 @@ pub(super) fn create(
     Ok(())
 }
 
-fn pings(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn pings(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("Ping, within a host and across");
     report.command("web-1", format_args!("ping {}", DB_1.ips[0]));
     for (from, to) in [(&WEB_1, &WEB_2), (&WEB_1, &DB_1), (&DB_2, &WEB_2)] {
@@ -196,7 +196,7 @@ fn pings(world: &World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bulk(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn bulk(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("Bulk TCP, every byte checked");
     let limit = Limit { bytes: 1 << 30, time: Duration::from_secs(3) };
     let (across, used) = measured(world, &WEB_1, &DB_1, limit)?;
@@ -217,7 +217,7 @@ fn bulk(world: &World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn isolation(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     create(world, report, &RED, "A second network, and that it does not reach the first")?;
     report.check("red-1 to red-2, across", answered(world.ping(&RED_1, RED_2.ips[0], 3)?));
 
@@ -247,7 +247,7 @@ fn isolation(world: &World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn secrecy(world: &World, report: &mut Report) -> anyhow::Result<()> {
+fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     create(world, report, &GOLD, "An encrypted network, and what the underlay sees of it")?;
     let host = world.host_of(&GOLD_1);
     let sessions = host.await_status(|s| {
@@ -285,7 +285,7 @@ fn secrecy(world: &World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn crash(world: &mut World, report: &mut Report) -> anyhow::Result<()> {
+fn crash(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("A daemon killed under a running transfer, and started again");
     let forever = Limit { bytes: u64::MAX, time: Duration::from_secs(30) };
     let transfer = world.bulk(&WEB_1, &DB_1, DB_1.ips[0], forever)?;
@@ -317,7 +317,7 @@ fn crash(world: &mut World, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tidy(world: &mut World, report: &mut Report) -> anyhow::Result<()> {
+fn tidy(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("All of it taken away again");
     for role in cast::roles() {
         report.command(HOSTS[role.host], format_args!("vxmesh detach {}", role.name));
@@ -365,7 +365,7 @@ struct Used {
 
 impl Used {
     /// Checks that super-frames passed, unless the kernel does not let them.
-    fn super_frames(&self, report: &mut Report, what: &str, mean: &Mean) {
+    fn super_frames(&self, report: &mut Checks, what: &str, mean: &Mean) {
         if let Some(slow) = self.after.offload.iter().find(|o| o.name == mean.path && !o.active) {
             return report.remark(format_args!("{what}: not checked, since {}", slow.reason));
         }
@@ -413,7 +413,7 @@ fn forge(world: &World) -> anyhow::Result<()> {
         v6 => bail!("no stranger's address beside {v6}"),
     };
     source.add_address(stranger, 32)?;
-    let socket = source.namespace.run(|| UdpSocket::bind((stranger, 0)))?;
+    let socket = source.namespace.run_io(|| UdpSocket::bind((stranger, 0)))?;
     let vni = vxlan::Vni::new(BLUE.vni).context("a VNI has 24 bits")?;
     let mut datagram = vxlan::header(vni).to_vec();
     datagram.resize(vxlan::LEN + 60, 0);

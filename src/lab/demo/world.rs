@@ -10,11 +10,11 @@ use crate::api::{
     Attach, Endpoint, Network, NetworkCreate, Sandbox, Service, ServiceCreate, Status,
 };
 use crate::core::drops::Reason;
+use crate::host::netns::Namespace;
 use crate::lab::bulk::{Bulk, Limit};
 use crate::lab::custody::{Custody, until};
 use crate::lab::host::Host;
 use crate::lab::link;
-use crate::lab::namespace::Namespace;
 use crate::lab::ping::{Pings, ping};
 use crate::lab::underlay::{Site, Underlay};
 use crate::wire::vxlan::Vni;
@@ -115,19 +115,9 @@ impl World {
             network: role.network.name.to_owned(),
             sandbox: Sandbox::Netns(sandbox.path().display().to_string()),
             name: Some(role.name.to_owned()),
-            default_name: None,
-            ifname: None,
             ips: role.ips.to_vec(),
-            mac: None,
-            aliases: Vec::new(),
             service: role.service().map(str::to_owned),
-            weight: None,
-            container: None,
-            published: Vec::new(),
-            descriptor: None,
-            follow: false,
-            guest: None,
-            resolv_conf: None,
+            ..Default::default()
         };
         let endpoint: Endpoint = self.host_of(role).api.post("/v1/endpoints", &attach)?;
         let interfaces = link::interfaces(sandbox)?;

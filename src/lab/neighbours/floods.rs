@@ -49,7 +49,7 @@ pub(super) fn gso_batches(
 
 /// A UDP socket that may also send to groups and to everybody.
 fn connect(from: &Container, to: Ipv4Addr) -> io::Result<Socket> {
-    from.namespace.run(|| {
+    from.namespace.run_io(|| {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         socket.set_broadcast(true)?;
         socket.set_multicast_if_v4(&from.ip)?;
@@ -87,7 +87,7 @@ fn new_connections<const N: usize>(
 ) -> io::Result<()> {
     // ICMP errors would end a connected socket.
     let raw = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol)));
-    let (socket, target) = (from.namespace.run(raw)?, SocketAddrV4::new(to, 0).into());
+    let (socket, target) = (from.namespace.run_io(raw)?, SocketAddrV4::new(to, 0).into());
     let addresses = [from.ip.octets(), to.octets()].concat();
     let pseudo = checksum::pseudo_header(&addresses, protocol as u8, N);
     let mut random = 0x9e37_79b9_u32;

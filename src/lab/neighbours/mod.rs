@@ -17,7 +17,7 @@ pub mod victim;
 use std::io;
 use std::net::Ipv4Addr;
 
-use super::namespace::Namespace;
+use crate::host::netns::Namespace;
 use threads::{Rate, Threads};
 
 /// A container on a network.

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::lab::namespace::{Namespace, joined};
+use crate::host::netns::Namespace;
+use crate::lab::joined;
 
 /// Sockets that one thread holds. Closing a packet socket takes some 15 ms, and several threads
 /// close theirs in parallel.
@@ -124,5 +125,5 @@ fn open_all<S: Send>(
     open: &(impl Fn() -> io::Result<S> + Sync),
 ) -> io::Result<Vec<S>> {
     unshare(CloneFlags::CLONE_FILES)?;
-    Namespace::open(path)?.run(|| (0..count).map(|_| open()).collect())
+    Namespace::open(path)?.run_io(|| (0..count).map(|_| open()).collect())
 }

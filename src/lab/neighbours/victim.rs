@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::prctl::set_timerslack;
 
-use crate::lab::namespace::Namespace;
+use crate::host::error::nothing_came;
+use crate::host::netns::Namespace;
 
 /// Time from one packet to the next.
 const INTERVAL: Duration = Duration::from_millis(1);
@@ -46,8 +47,8 @@ pub struct Victim {
 impl Victim {
     /// Opens both sockets, the server's at `ip`, and checks that packets are answered.
     pub fn new(client: &Namespace, server: &Namespace, ip: IpAddr) -> io::Result<Victim> {
-        let server = server.run(|| UdpSocket::bind((ip, 0)))?;
-        let client = client.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+        let server = server.run_io(|| UdpSocket::bind((ip, 0)))?;
+        let client = client.run_io(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
         client.connect(server.local_addr()?)?;
         server.connect(client.local_addr()?)?;
         for socket in [&client, &server] {
@@ -132,9 +133,7 @@ fn due(number: usize) -> Duration {
 /// Whether a datagram came before the timeout.
 fn received(result: io::Result<usize>) -> io::Result<bool> {
     match result {
-        Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            Ok(false)
-        }
+        Err(e) if nothing_came(&e) => Ok(false),
         received => received.map(|_| true),
     }
 }

@@ -53,13 +53,13 @@ fn docker_follows_the_page() {
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let installed = page.run(a);
-    b.run(installed.lines().find(|line| line.contains("--join")).unwrap());
+    b.run(&lab::invitation(&installed));
     with_swarm(&mut page, &underlay, [a, b]);
     without_swarm(&mut page);
 
     // With one more option, `overlay` means vxmesh.
     page.run(a);
-    let driver = "docker network inspect --format '{{.Driver}}' any-net";
+    let driver = "docker --context default network inspect --format '{{.Driver}}' any-net";
     assert_eq!(a.run(driver), "vxmesh:swarm");
 
     // Another dockerd.
@@ -72,7 +72,7 @@ fn docker_follows_the_page() {
     a.run("docker stack rm shop; docker service rm web; docker network rm any-net");
     a.run("docker rm --force cache");
     eventually(a, "docker network rm my-net");
-    eventually(a, "! docker network ls | grep vxmesh:swarm");
+    eventually(a, "! docker --context default network ls | grep vxmesh:swarm");
     page.run(a);
 }
 

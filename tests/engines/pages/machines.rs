@@ -43,6 +43,7 @@ fn machines_follow_the_page() {
     wait_until("the socket is there", || a.file("/run/vm0.sock").exists());
     exercise(&page.next(), a, b);
     page.run(a);
+    page.run(a);
     a.run("vxmesh detach shop");
     assert!(socket.wait().unwrap().success());
 }

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::Path;
 use std::vec;
 
-use crate::lab::{Host, Underlay};
+use crate::lab::{self, Host, Underlay};
 use crate::page::{Block, Kind, Page};
 
 /// The pages with blocks that only the tests here run.
@@ -71,8 +71,7 @@ impl Reader {
     /// the other one.
     fn make_cluster(&mut self, [first, other]: [&Host; 2]) {
         let printed = self.run(first);
-        let join = printed.lines().find(|line| line.contains("vxmesh cluster join")).unwrap();
-        other.run(join);
+        other.run(&lab::invitation(&printed));
     }
 }
 

@@ -27,6 +27,7 @@ fn shown(host: &Host, endpoint: &Endpoint) -> Shown {
     let vtep = match &endpoint.holder {
         Holder::Local { .. } => host.vtep,
         Holder::Remote { vtep, .. } => *vtep,
+        Holder::Later(holder) => panic!("{holder}"),
     };
     Shown {
         id: endpoint.id.clone(),

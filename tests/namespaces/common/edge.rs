@@ -7,7 +7,7 @@ use std::io::{ErrorKind, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use vxmesh::core::edge::message::{Container, MAX, Order, Report, decode, encode};
 use vxmesh::core::edge::{EDGE_V4, EDGE_V6, Flow, PORT};
 
-use super::host::VXMESH;
+use super::host::{VXMESH, with_memory};
 use super::netns::{Netns, Output, cable, command};
 use super::wait_until;
 
@@ -50,6 +50,16 @@ impl Drop for EdgeLab {
 
 impl EdgeLab {
     pub(crate) fn new() -> EdgeLab {
+        EdgeLab::start(VXMESH.as_ref())
+    }
+
+    /// As [`EdgeLab::new`], on a machine with so much memory.
+    pub(crate) fn with_memory(kilobytes: u32) -> EdgeLab {
+        let (_files, program) = with_memory(kilobytes);
+        EdgeLab::start(&program)
+    }
+
+    fn start(program: &Path) -> EdgeLab {
         let [host, outside, containers] = ["host", "outside", "containers"].map(Netns::new);
         cable(&host, &outside, "eth0");
         for i in 0..2 {
@@ -57,11 +67,8 @@ impl EdgeLab {
             outside.address(&format!("{}/{}", OUTSIDE[i], [24, 64][i]), "eth0");
         }
         let dir = tempfile::Builder::new().prefix("vxmesh-edge-").tempdir().unwrap();
-        let (socket, log) = (dir.path().join("edge.sock"), dir.path().join("log"));
-        let line = format!("{VXMESH} edge --socket {}", socket.display());
-        let log = File::create(log).unwrap();
-        let process =
-            host.enter(|| command(&line).stdin(Stdio::null()).stderr(log).spawn().unwrap());
+        let socket = dir.path().join("edge.sock");
+        let process = host.enter(|| spawn(program, &dir, "", Stdio::null()));
         wait_until("the edge process listens", || Daemon::connect(&socket).is_some());
         let daemon = Daemon::connect(&socket).unwrap();
         daemon.enter(|| plug_in(&containers));
@@ -69,7 +76,7 @@ impl EdgeLab {
             containers.ip(&format!("route add {route}"));
         }
         let mut lab = EdgeLab { process, daemon, host, outside, containers, dir };
-        assert_eq!(lab.daemon.until(|r| *r == Report::Complete).len(), 1, "{}", lab.log());
+        assert_eq!(lab.daemon.known(), [], "{}", lab.log());
         lab
     }
 
@@ -89,9 +96,21 @@ impl EdgeLab {
     /// listeners.
     pub(crate) fn reconnect(&mut self) -> Vec<Report> {
         self.daemon = Daemon::connect(&self.dir.path().join("edge.sock")).unwrap();
-        let mut known = self.daemon.until(|r| *r == Report::Complete);
-        known.pop();
-        known
+        self.daemon.known()
+    }
+
+    /// Lets a new process take over from this one, as after an upgrade, and waits until this one has
+    /// ended. Returns what the new process reports.
+    pub(crate) fn renew(&mut self) -> Vec<Report> {
+        let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
+        let next = self.host.enter(|| {
+            spawn(VXMESH.as_ref(), &self.dir, "--take-over", OwnedFd::from(taken).into())
+        });
+        self.daemon.order_with(&Order::HandOver, given.as_fd());
+        drop(given);
+        wait_until("the earlier process ends", || self.has_ended());
+        self.process = next;
+        self.reconnect()
     }
 
     /// Opens a listener outside. `family` is 0 for IPv4 and 1 for IPv6.
@@ -138,6 +157,14 @@ impl EdgeLab {
         });
         (at, container.expect("it was waited for"))
     }
+}
+
+fn spawn(program: &Path, dir: &TempDir, options: &str, stdin: Stdio) -> Child {
+    let program = program.display();
+    let line =
+        format!("{program} edge {options} --socket {}", dir.path().join("edge.sock").display());
+    let log = File::options().create(true).append(true).open(dir.path().join("log")).unwrap();
+    command(&line).stdin(stdin).stderr(log).spawn().unwrap()
 }
 
 /// Returns a container for each 64 flows, so that no container reaches its limit.
@@ -207,6 +234,8 @@ impl Daemon {
             namespace.is_some()
         });
         assert_eq!(reports.pop_front(), Some(Report::Hello));
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        assert_eq!(reports.pop_front(), Some(Report::Program { version }));
         Some(Daemon { socket, namespace: namespace.unwrap(), reports })
     }
 
@@ -224,7 +253,11 @@ impl Daemon {
     pub(crate) fn order(&self, order: &Order) {
         let mut message = Vec::new();
         encode(order, &mut message);
-        rustix::net::send(&self.socket, &message, SendFlags::NOSIGNAL).unwrap();
+        self.send(&message);
+    }
+
+    pub(crate) fn send(&self, message: &[u8]) {
+        rustix::net::send(&self.socket, message, SendFlags::NOSIGNAL).unwrap();
     }
 
     pub(crate) fn order_with(&self, order: &Order, socket: BorrowedFd<'_>) {
@@ -236,6 +269,22 @@ impl Daemon {
         control.push(SendAncillaryMessage::ScmRights(&sockets));
         let pieces = [IoSlice::new(&message)];
         sendmsg(&self.socket, &pieces, &mut control, SendFlags::NOSIGNAL).unwrap();
+    }
+
+    /// Returns the reports about flows and listeners that the edge had before.
+    fn known(&mut self) -> Vec<Report> {
+        let mut known = self.until(|r| *r == Report::Complete);
+        known.retain(|r| !matches!(r, Report::Room { .. } | Report::Complete));
+        known
+    }
+
+    /// Waits until the edge has closed the connection.
+    pub(crate) fn wait_end(&self) {
+        let mut buffer = vec![0; MAX];
+        wait_until("the edge closes the connection", || {
+            let heard = rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty());
+            heard.is_ok_and(|(length, _)| length == 0)
+        });
     }
 
     /// Returns the reports up to the first that is wanted.

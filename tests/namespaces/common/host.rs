@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -36,6 +37,8 @@ impl Drop for Daemon {
 pub(crate) struct Host {
     daemon: Daemon,
     pub(crate) ns: Netns,
+    /// The program that the next start and all commands run.
+    pub(crate) program: PathBuf,
     /// The address that the daemon advertises after its next start.
     pub(crate) vtep: IpAddr,
     arguments: Vec<String>,
@@ -56,11 +59,23 @@ impl Host {
         arguments: &[&str],
         data_dir: Option<&Path>,
     ) -> Host {
+        Host::start_program(VXMESH.as_ref(), ns, vtep, arguments, data_dir)
+    }
+
+    /// As [`Host::start_on`], with another version of the program.
+    pub(crate) fn start_program(
+        program: &Path,
+        ns: Netns,
+        vtep: IpAddr,
+        arguments: &[&str],
+        data_dir: Option<&Path>,
+    ) -> Host {
         let dir = tempfile::Builder::new().prefix("vxmesh-test-").tempdir().unwrap();
         let data_dir = data_dir.map_or_else(|| dir.path().join("data"), Path::to_owned);
         let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
-        let daemon = spawn(&ns, dir.path(), &data_dir, vtep, &arguments);
-        let mut host = Host { daemon, ns, vtep, arguments, data_dir, dir };
+        let daemon = spawn(program, &ns, dir.path(), &data_dir, vtep, &arguments);
+        let program = program.to_owned();
+        let mut host = Host { daemon, ns, program, vtep, arguments, data_dir, dir };
         host.wait_ready();
         host
     }
@@ -77,7 +92,9 @@ impl Host {
 
     /// Starts a second daemon while this one runs, and returns its output.
     pub(crate) fn second_daemon(&self, data_dir: &Path, socket: &Path) -> Output {
-        self.ns.enter(|| Output::of(&mut daemon_command(data_dir, socket, self.vtep, &[])))
+        self.ns.enter(|| {
+            Output::of(&mut daemon_command(&self.program, data_dir, socket, self.vtep, &[]))
+        })
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
@@ -120,7 +137,8 @@ impl Host {
     pub(crate) fn start_again(&mut self) {
         // A killed daemon keeps its sockets, TAPs and files for a moment.
         wait_until("the daemon before has ended", || self.has_ended());
-        self.daemon = spawn(&self.ns, self.dir.path(), &self.data_dir, self.vtep, &self.arguments);
+        let (dir, data) = (self.dir.path(), &self.data_dir);
+        self.daemon = spawn(&self.program, &self.ns, dir, data, self.vtep, &self.arguments);
     }
 
     /// As [`Host::start_again`], and waits until the daemon answers.
@@ -131,7 +149,7 @@ impl Host {
 
     /// Returns a command for this host's daemon, without running it.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(VXMESH);
+        let mut command = Command::new(&self.program);
         command.arg("--socket").arg(self.socket()).args(arguments);
         command
     }
@@ -251,10 +269,41 @@ impl Drop for Host {
     }
 }
 
+/// Writes a program that runs vxmesh as on a machine with so much memory. The program is gone when the
+/// directory is dropped.
+pub(crate) fn with_memory(kilobytes: u32) -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let info = dir.path().join("meminfo");
+    fs::write(&info, format!("MemTotal: {kilobytes} kB\n")).unwrap();
+    with_mount(dir, &format!("--bind {} /proc/meminfo", info.display()))
+}
+
+/// As [`with_memory`], on a kernel that seems to have no IPv6.
+pub(crate) fn without_ipv6() -> (TempDir, PathBuf) {
+    with_mount(tempfile::tempdir().unwrap(), "-t tmpfs empty /proc/$$/net")
+}
+
+/// Writes a program that runs vxmesh with a mount of its own.
+fn with_mount(dir: TempDir, mount: &str) -> (TempDir, PathBuf) {
+    let program = dir.path().join("vxmesh");
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount --propagation slave sh -c 'mount {mount} && exec {VXMESH} \"$@\"' sh \"$@\"\n"
+    );
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    (dir, program)
+}
+
 /// Returns the command that starts a daemon. Arguments of the form `NAME=VALUE` become environment
 /// variables, as with env(1).
-fn daemon_command(data: &Path, socket: &Path, vtep: IpAddr, arguments: &[String]) -> Command {
-    let mut command = Command::new(VXMESH);
+fn daemon_command(
+    program: &Path,
+    data: &Path,
+    socket: &Path,
+    vtep: IpAddr,
+    arguments: &[String],
+) -> Command {
+    let mut command = Command::new(program);
     command.arg("daemon").arg("--data-dir").arg(data).arg("--socket").arg(socket);
     if !arguments.iter().any(|a| a == "--advertise") {
         command.arg("--advertise").arg(vtep.to_string());
@@ -268,9 +317,16 @@ fn daemon_command(data: &Path, socket: &Path, vtep: IpAddr, arguments: &[String]
     command
 }
 
-fn spawn(ns: &Netns, dir: &Path, data: &Path, vtep: IpAddr, arguments: &[String]) -> Daemon {
+fn spawn(
+    program: &Path,
+    ns: &Netns,
+    dir: &Path,
+    data: &Path,
+    vtep: IpAddr,
+    arguments: &[String],
+) -> Daemon {
     let log = File::options().create(true).append(true).open(dir.join("log")).unwrap();
-    let mut command = daemon_command(data, &dir.join("vxmesh.sock"), vtep, arguments);
+    let mut command = daemon_command(program, data, &dir.join("vxmesh.sock"), vtep, arguments);
     if !arguments.iter().any(|a| a == "--name") {
         command.args(["--name", ns.name()]);
     }

@@ -20,6 +20,7 @@ pub(crate) mod problems;
 pub(crate) mod raw;
 pub(crate) mod transfer;
 
+use std::io;
 use std::time::{Duration, Instant};
 
 pub(crate) use ability::{root, skip, tool};
@@ -46,6 +47,17 @@ pub(crate) fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool)
             return false;
         }
         std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Calls `receive` again if it was interrupted. The kernel does not resume receives with a timeout after this process was
+/// stopped, as a paused machine or container does.
+pub(crate) fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match receive() {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            received => return received,
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use vxmesh::api::Endpoint;
 
 use super::host::Host;
 use super::netns::Netns;
-use super::{LONG, SOON, wait_until};
+use super::{LONG, SOON, resumed, wait_until};
 
 /// The port of all pages.
 pub(crate) const PORT: u16 = 80;
@@ -63,14 +63,15 @@ impl Page {
     }
 }
 
+/// A page's server. Ends when dropped.
 #[derive(Debug)]
-struct Server {
+pub(crate) struct Server {
     end: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Server {
-    fn start(ns: &Netns) -> Server {
+    pub(crate) fn start(ns: &Netns) -> Server {
         let end = Arc::new(AtomicBool::new(false));
         let mut bound = None;
         // The previous server's sockets stay open while a process that is just starting has copies
@@ -203,7 +204,7 @@ pub(crate) fn ask_udp(from: &Netns, to: IpAddr, len: usize) -> io::Result<(Strin
         socket.set_read_timeout(Some(PATIENCE))?;
         socket.send(&vec![7; len])?;
         let mut buffer = [0; 200];
-        let read = socket.recv(&mut buffer)?;
+        let read = resumed(|| socket.recv(&mut buffer))?;
         let text = String::from_utf8_lossy(&buffer[..read]).into_owned();
         let (name, len) = text.split_once(' ').unwrap();
         Ok((name.to_owned(), len.parse().unwrap()))

@@ -67,6 +67,8 @@ pub(crate) struct Host {
     pub(crate) life: u64,
     pub(crate) address: SocketAddr,
     name: String,
+    /// The version of the host's program from the next start on.
+    pub(crate) program: &'static str,
     /// The start of the process, from which the host's own clock counts.
     epoch: Now,
     /// The world's time at which the next tick is due.
@@ -100,6 +102,7 @@ impl Host {
             life: 0,
             address: SocketAddr::new(ip, 7946),
             name: format!("host-{index}"),
+            program: "0.1.0",
             epoch: Now::ZERO,
             wake: None,
             asleep: Now::ZERO,
@@ -164,7 +167,7 @@ impl Host {
             vtep: self.address.ip(),
             control: self.address,
             mtu: 1500,
-            program: "simulated".to_owned(),
+            program: self.program.to_owned(),
             floor: Version::default(),
             exchange: [0; 32],
             start: dice.below(usize::MAX) as u64,
@@ -187,7 +190,7 @@ impl Host {
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::Host::new(machine, tables, self.attachments.clone());
         node.follow_all(clock);
-        node.release_incomplete(clock);
+        node.release_incomplete();
         self.node = Some(node);
     }
 

@@ -21,9 +21,9 @@ pub(crate) mod fleet;
 mod host;
 pub(crate) mod measure;
 
-mod network;
+pub(crate) mod network;
 pub(crate) mod scenario;
 mod services;
 mod truth;
-mod work;
+pub(crate) mod work;
 pub(crate) mod world;

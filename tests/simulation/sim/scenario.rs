@@ -70,7 +70,7 @@ pub(crate) fn run(seed: u64, size: Size) -> Result<Outcome, String> {
 }
 
 /// Lets all hosts join at once, each through a random member.
-pub(super) fn storm(world: &mut World) -> Result<(), String> {
+pub(crate) fn storm(world: &mut World) -> Result<(), String> {
     for host in 1..world.hosts.len() {
         let delay = world.dice.millis(0, 300);
         world.after(host, delay, What::Join);
@@ -188,8 +188,8 @@ fn tables_differ(node: &node::Host) -> bool {
         return false; // a removed host shows nobody else's endpoints
     }
     let endpoints: BTreeSet<Id> = machine.endpoints().map(|(_, _, id, _)| id).collect();
-    !tables.networks().eq(machine.networks())
-        || !tables.services().eq(services(machine))
+    !tables.networks().map(|n| n.entry()).eq(machine.networks().cloned())
+        || !tables.services().map(|s| s.entry()).eq(services(machine).cloned())
         || !tables.endpoints().map(|e| &e.id).eq(&endpoints)
 }
 
@@ -259,7 +259,7 @@ pub(crate) fn copies(seed: u64) -> Result<(), String> {
 }
 
 /// Describes all hosts, for the message of a failed run.
-fn state(world: &World) -> String {
+pub(crate) fn state(world: &World) -> String {
     let hosts = world.hosts.iter().enumerate().map(|(i, h)| match h.machine() {
         None => format!("{i}: down"),
         Some(m) => format!(

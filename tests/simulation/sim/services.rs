@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use vxmesh::core::cluster::entry::{Body, Entry, Key, NodeId};
 use vxmesh::core::cluster::machine::Machine;
 use vxmesh::core::node::NetworkChange;
-use vxmesh::core::tables::{Id, Service};
+use vxmesh::core::tables::{Id, Service, ServiceBody};
 
 use super::host::Host;
 use super::truth::Truth;
@@ -17,7 +17,7 @@ use super::world::World;
 type Place = (Id, IpAddr);
 
 /// All services that a host knows.
-pub(super) fn services(machine: &Machine) -> impl Iterator<Item = &Service> {
+pub(super) fn services(machine: &Machine) -> impl Iterator<Item = &ServiceBody> {
     let all = Key::Service(Id::FIRST)..=Key::Service(Id::LAST);
     machine.replica().contents(all).map(|(_, service)| service)
 }

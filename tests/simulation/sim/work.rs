@@ -189,7 +189,7 @@ impl World {
             Command::Attach(network, ip) => {
                 let (network, id) = (*network, Id(random));
                 let new = NewEndpoint {
-                    default_name: format!("ep-{}", id.short()),
+                    default_name: Some(format!("ep-{}", id.short())),
                     ips: ip.iter().copied().collect(),
                     ..NewEndpoint::default()
                 };
@@ -261,5 +261,6 @@ fn attachment(random: [u8; 32]) -> Attachment {
         resolv_conf: None,
         guest: None,
         engine: false,
+        origin: None,
     }
 }

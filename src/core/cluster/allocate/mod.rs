@@ -40,12 +40,12 @@ pub struct View {
     /// All numbers of the resource that are used or reserved.
     pub used: Ranges,
     /// The members.
-    pub peers: BTreeMap<NodeId, Peer>,
+    pub peers: BTreeMap<NodeId, Owner>,
 }
 
 /// The data that allocation needs of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct Owner {
     /// The member's name, for users.
     pub name: String,
     /// Whether the member can be asked.

@@ -15,7 +15,7 @@ fn cluster(a: &[Range], b: &[Range], c: &[Range]) -> View {
         ranges: ranges.iter().copied().collect(),
         ..OwnedRanges::default()
     };
-    let peer = |name: &str, alive| Peer { name: name.to_owned(), alive };
+    let peer = |name: &str, alive| Owner { name: name.to_owned(), alive };
     View {
         me: A,
         owned_ranges: [(A, owned(a)), (B, owned(b)), (C, owned(c))].into(),
@@ -116,7 +116,7 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
     let d = NodeId([4; 32]);
     let mut view = cluster(&[], &[r(at(0), at(9))], &[r(at(100), at(255))]);
     view.owned_ranges.insert(d, OwnedRanges::whole(r(at(10), at(99))));
-    view.peers.insert(d, Peer { name: "d".to_owned(), alive: true });
+    view.peers.insert(d, Owner { name: "d".to_owned(), alive: true });
     view.used = used_of_pool(&pool, []);
     let want = RangeRequest::Within(nets("10.0.0.0/24"), 0);
     assert_eq!(view.address(&pool), Found::Ask(vec![d, B], want));
@@ -191,7 +191,7 @@ fn what_is_asked_for_is_had_from_its_owner() {
 fn several_owners_are_asked_one_after_the_other() {
     let none = Ranges::default();
     let mut view = cluster(&[r(0, 9)], &[r(10, 19), r(30, 39)], &[r(20, 29)]);
-    view.peers.insert(C, Peer { name: "c".to_owned(), alive: true });
+    view.peers.insert(C, Owner { name: "c".to_owned(), alive: true });
     for _ in 0..3 {
         let Found::Ask(nodes, want) = view.exactly(r(5, 35), "this") else { panic!("not yet") };
         let giver = view.owned_ranges.get_mut(&nodes[0]).unwrap();

@@ -6,21 +6,18 @@
 //! | a day | prevent the removal of their network |
 //! | any time | keep their addresses, until the node is removed |
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{GRACE, Machine, Output};
+use super::local::GRACE;
+use super::{Machine, Output};
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
-use crate::core::cluster::voting::{Reason, is_majority};
 use crate::core::tables::Id;
 
 /// How long a node may be silent before flows to its endpoints end.
 const SILENCE: Duration = Duration::from_secs(5 * 60);
 /// How long a silent node's endpoints prevent the removal of their network.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
-/// How long a node waits for each node before it to remove absent members.
-const TURN: Duration = Duration::from_secs(2);
 
 impl Machine {
     /// Returns a network's hidden endpoints that still prevent its removal: their nodes have been silent for
@@ -41,45 +38,28 @@ impl Machine {
     /// Whether a member does not answer, but may only have paused: the data plane keeps the
     /// member's endpoints, and nobody else sees them.
     pub fn is_silent(&self, now: Now, id: &NodeId) -> bool {
-        self.admitted.contains_key(id)
+        self.local.admitted.contains_key(id)
             && !self.is_visible(now, id)
             && self.silence(now, id) < SILENCE
     }
 
     /// How long a node has been silent. The time before this node's start does not count.
-    fn silence(&self, now: Now, id: &NodeId) -> Duration {
-        now.saturating_sub(self.down_since(id).unwrap_or(self.started))
-    }
-
-    /// Begins to remove the members that have been silent for `limit`. Nodes that are up take turns, so that
-    /// usually one of them begins.
-    pub fn remove_absent(&mut self, now: Now, limit: Duration) {
-        let me = self.me();
-        let up = self.up();
-        let turn = up.iter().filter(|id| **id < me).count() as u32;
-        let is_absent =
-            |id: &NodeId| !self.is_visible(now, id) && self.silence(now, id) >= limit + turn * TURN;
-        let absent: BTreeSet<NodeId> = self.replica.others().filter(is_absent).collect();
-        let voters = self.voters();
-        let here = voters.iter().filter(|id| **id == me || up.contains(id)).count();
-        if !absent.is_empty() && is_majority(here, &voters) {
-            // If another removal is under way, the next call tries again.
-            let _ = self.begin_removal(now, absent, Reason::Absent);
-        }
+    pub(super) fn silence(&self, now: Now, id: &NodeId) -> Duration {
+        now.saturating_sub(self.down_since(id).unwrap_or(self.local.started))
     }
 
     /// Reports that [`Machine::is_silent`] has changed with time alone.
     pub(super) fn review_silence(&mut self, now: Now) {
         if self.next_silence.is_some_and(|at| at <= now) {
-            self.outputs.push_back(Output::Visible);
+            self.local.outputs.push_back(Output::Visible);
             self.expect_silence(now);
         }
     }
 
     /// Schedules the next [`Machine::review_silence`].
     pub(super) fn expect_silence(&mut self, now: Now) {
-        let unheard = [self.started + GRACE, self.started + SILENCE];
-        let down = self.down.values().map(|since| *since + SILENCE);
+        let unheard = [self.local.started + GRACE, self.local.started + SILENCE];
+        let down = self.local.down.values().map(|since| *since + SILENCE);
         self.next_silence = unheard.into_iter().chain(down).filter(|at| *at > now).min();
     }
 }

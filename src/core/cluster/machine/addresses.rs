@@ -12,10 +12,11 @@
 //! A new host can thus have the address of one that is down. This node exchanges no frames with the rest.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Machine, Output};
+use super::probes::SURVEY_INTERVAL;
+use super::{DataPath, Machine, Output, Way};
 use crate::core::Now;
 use crate::core::cluster::entry::{Key, NodeId, Version};
 use crate::core::pmtu::Standing;
@@ -23,20 +24,20 @@ use crate::core::pmtu::Standing;
 impl Machine {
     /// Whether a member is at the VTEP address that it names, as far as this host knows.
     pub fn has_its_address(&self, id: &NodeId) -> bool {
-        !self.paths.claims.contains_key(id)
+        !self.probes.claims.contains_key(id)
     }
 
     /// Members that name the VTEP address of another member, with that member. Both are up.
     pub fn false_claims(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         let both_up = |(id, holder): &(&NodeId, &NodeId)| self.is_up(id) && self.is_up(holder);
-        self.paths.claims.iter().filter(both_up).map(|(id, holder)| (*id, *holder))
+        self.probes.claims.iter().filter(both_up).map(|(id, holder)| (*id, *holder))
     }
 
     /// Assigns the addresses again after entries have changed.
-    pub(super) fn settle_addresses(&mut self, now: Now) {
+    fn settle_addresses(&mut self, now: Now) {
         let mut named: BTreeMap<IpAddr, Vec<NodeId>> = BTreeMap::new();
-        for id in self.replica.members() {
-            if let Some(node) = self.replica.node(&id) {
+        for id in self.local.replica.members() {
+            if let Some(node) = self.local.replica.node(&id) {
                 named.entry(node.vtep).or_default().push(id);
             }
         }
@@ -47,30 +48,68 @@ impl Machine {
             };
             claims.extend(ids.into_iter().filter(|id| *id != holder).map(|id| (id, holder)));
         }
-        if claims != self.paths.claims {
-            self.paths.claims = claims;
-            self.paths.next_survey.get_or_insert(now);
-            self.outputs.push_back(Output::Visible);
+        if claims != self.probes.claims {
+            self.probes.claims = claims;
+            self.probes.next_survey.get_or_insert(now);
+            self.local.outputs.push_back(Output::Visible);
         }
     }
 
     /// Assigns the addresses again after some time, if several members name one.
     pub(super) fn review_addresses(&mut self, now: Now) {
-        if !self.paths.claims.is_empty() {
+        if !self.probes.claims.is_empty() {
             self.settle_addresses(now);
         }
     }
 
     fn rank(&self, id: &NodeId, vtep: IpAddr) -> (bool, bool, u8, Reverse<(Version, NodeId)>) {
-        let answers = match self.paths.prober.standing(*id) {
+        let answers = match self.probes.prober.standing(*id) {
             // The probes went to another address.
-            _ if self.paths.probed.get(id) != Some(&vtep) => 1,
+            _ if self.probes.probed.get(id) != Some(&vtep) => 1,
             Standing::Answers(_) => 2,
             Standing::Unknown => 1,
             Standing::Silent(_) => 0,
         };
-        let admitted = self.replica.entry(&Key::Member(*id)).map(|entry| entry.version);
+        let admitted = self.local.replica.entry(&Key::Member(*id)).map(|entry| entry.version);
         let first = Reverse((admitted.unwrap_or_default(), *id));
         (*id == self.me(), self.is_up(id), answers, first)
+    }
+
+    /// Reviews the hosts to probe and the VTEP addresses after a change.
+    pub(super) fn paths_changed(&mut self, now: Now, changed: &BTreeSet<Key>) {
+        let matters = |k: &Key| matches!(k, Key::Endpoint(..) | Key::Member(_) | Key::Node(_));
+        if self.probes.next_survey.is_none() && changed.iter().any(matters) {
+            self.probes.next_survey = Some(now + SURVEY_INTERVAL);
+        }
+        if changed.iter().any(|k| matches!(k, Key::Member(_) | Key::Node(_))) {
+            self.settle_addresses(now);
+        }
+    }
+
+    /// The largest IP packet that is known to reach a member, in bytes; `None`
+    /// while nothing is known.
+    pub fn path_mtu(&self, id: &NodeId) -> Option<u16> {
+        self.probes.prober.confirmed(*id)
+    }
+
+    /// The members to which there are data paths.
+    pub fn data_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.probes.probed.keys().copied().filter(|id| self.has_its_address(id))
+    }
+
+    /// The state of the data path to a member. `None` if the path is not probed.
+    pub fn data_path(&self, id: &NodeId) -> Option<DataPath> {
+        self.probes.data_path(id)
+    }
+
+    /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns
+    /// the probe's number, which [`Output::Pong`] repeats after an answer.
+    pub fn ping(&mut self, to: &NodeId, way: Way, size: u16) -> Option<u64> {
+        self.probes.ping(&mut self.local, to, way, size)
+    }
+
+    /// Checks the paths to hosts that do not seem to answer containers.
+    pub fn check_paths(&mut self, now: Now, vteps: &[IpAddr]) {
+        self.probes.check(&mut self.local, now, vteps);
     }
 }

@@ -1,6 +1,6 @@
 //! Answers to requests of other nodes.
 
-use super::Machine;
+use super::{Machine, succession};
 use crate::core::Now;
 use crate::core::cluster::entry::{Body, Entry, Key, Member, Node, NodeId, Resource};
 use crate::core::cluster::owned::{OwnedRanges, RangeRequest};
@@ -8,38 +8,35 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::cluster::voting::Reason;
 use crate::core::tables::Id;
 
-/// Why a request is refused.
-type Refusal = String;
-
 impl Machine {
-    pub(super) fn answer(&mut self, now: Now, peer: NodeId, request: Request) -> Response {
-        if self.replica.is_removed(&peer) {
-            return self.notice_of_removal(peer);
-        }
-        self.carry_out(now, peer, request).unwrap_or_else(Response::Refused)
+    /// Answers a request that `peer` has sent over a connection.
+    pub fn request(&mut self, now: Now, peer: NodeId, request: Request) -> Response {
+        let response = self.carry_out(now, peer, request).unwrap_or_else(Response::Refused);
+        self.after_changes(now);
+        self.drain_membership(now);
+        response
     }
 
-    fn carry_out(&mut self, now: Now, peer: NodeId, request: Request) -> Result<Response, Refusal> {
-        if !self.replica.is_member(&peer) || self.removed_by().is_some() {
-            return Err("this host is not a member of the cluster".into());
+    fn carry_out(&mut self, now: Now, peer: NodeId, request: Request) -> Result<Response, String> {
+        if self.local.replica.is_removed(&peer) {
+            return Ok(self.notice_of_removal(peer));
         }
-        if let Request::Start(started) = request {
-            return Ok(Response::Starts(self.starts_of(now, peer, started)));
-        }
-        if !self.takes_part() {
-            return Err("this host is starting".into());
-        }
-        if !request.is_without_entries() {
-            self.check_disk()?;
-        }
-        let next = self.replica.next_decision();
+        self.local.check_request(peer, &request)?;
         match request {
+            Request::Start(started) => {
+                return Ok(Response::Starts(self.claim.starts_of(
+                    &mut self.local,
+                    now,
+                    peer,
+                    started,
+                )));
+            }
             Request::Digests { realms, behind } => {
-                let part = self.replica.answer_digests(&realms, behind.map(|key| *key));
+                let part = self.local.replica.answer_digests(&realms, behind.map(|key| *key));
                 return Ok(Response::Summaries(part));
             }
             Request::Exchange { entries, want } => {
-                return Ok(self.replica.answer_exchange(peer, entries, &want));
+                return Ok(self.local.replica.answer_exchange(peer, entries, &want));
             }
             Request::Share { resource, want, entries } => {
                 self.learn(now, peer, entries);
@@ -49,18 +46,13 @@ impl Machine {
                 self.learn(now, peer, entries);
                 self.begin_removal(now, [peer].into(), Reason::Left)?;
             }
-            Request::Promise { number, .. } | Request::Vote { number, .. } if number < next => {
-                return Ok(Response::Entries(self.decisions_until(next - 1)));
+            Request::Promise { .. } | Request::Vote { .. } => {
+                return self.answer_ballot(now, peer, request);
             }
-            Request::Promise { ballot, .. } | Request::Vote { ballot, .. } if ballot.by != peer => {
-                return Err("this ballot belongs to another node".into());
+            Request::Ranges(number) => {
+                self.settle_removal(now);
+                return succession::tell_ranges(&self.local, number);
             }
-            Request::Promise { number, ballot } => return self.promise(number, ballot),
-            Request::Vote { number, ballot, change, entries } => {
-                self.learn(now, peer, entries);
-                return self.vote(now, number, ballot, *change);
-            }
-            Request::Ranges(number) => return self.tell_ranges(now, number),
             Request::Join { exchange, entries } => {
                 let newcomer = entries.first().map(|entry| entry.author);
                 let newcomer = newcomer.filter(|author| *author != peer);
@@ -69,25 +61,20 @@ impl Machine {
             }
             // The caller asks the data plane for the flows.
             Request::Drain { entries, .. } => self.learn(now, peer, entries),
-            // The caller detaches interfaces and reports events.
-            Request::Detach { .. } | Request::Events { .. } => {}
-            Request::Ping | Request::Start(_) => {}
+            // The caller detaches interfaces, and reports events and routes.
+            Request::Detach { .. } | Request::Events { .. } | Request::Routes => {}
+            Request::Ping => {}
         }
         Ok(Response::Done)
     }
 
-    /// Takes entries that another node has sent.
-    pub(super) fn learn(&mut self, now: Now, from: NodeId, entries: Vec<Entry>) {
-        self.replica.accept(from, entries);
-        self.after_changes(now);
-    }
-
-    /// Fails if the last write to disk has failed.
-    pub(super) fn check_disk(&self) -> Result<(), Refusal> {
-        match self.store_failed {
-            true => Err("this host cannot write its state at present".into()),
-            false => Ok(()),
-        }
+    /// Returns the response to any request of a removed node: the proof of its removal.
+    fn notice_of_removal(&self, removed: NodeId) -> Response {
+        let removal =
+            self.local.replica.decisions().find(|(_, d)| d.change.removed.contains(&removed));
+        Response::Removed(
+            self.local.replica.decisions_until(removal.map_or(0, |(number, _)| number)),
+        )
     }
 
     /// Transfers a part of this node's ranges to the node that asks. The response contains the changed entry,
@@ -98,14 +85,25 @@ impl Machine {
         to: NodeId,
         resource: Resource,
         want: RangeRequest,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, String> {
         self.check_sole()?;
         let (key, used) = (Key::OwnedRanges(self.me(), resource), self.used(resource));
-        let owned: Option<&OwnedRanges> = self.replica.content(&key);
+        let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
         let mut owned = owned.cloned().ok_or("this host owns nothing of that")?;
         owned.grant(to, want, &used).ok_or("nothing of that is free here")?;
         self.write(now, key, Some(Body::OwnedRanges(owned)));
-        Ok(Response::Entries(self.replica.entry(&key).cloned().into_iter().collect()))
+        Ok(Response::Entries(self.local.replica.entry(&key).cloned().into_iter().collect()))
+    }
+
+    /// Answers a host that has shown the token and asks whether this node can admit it.
+    pub fn greet(&self) -> Response {
+        if self.waiting {
+            return Response::Waiting(self.me());
+        }
+        match self.removed_by() {
+            None => Response::Done,
+            Some(_) => Response::Refused("it was removed from its cluster itself".to_owned()),
+        }
     }
 
     /// Admits a host that has shown the token. The response has the entries that the new member needs first.
@@ -127,8 +125,8 @@ impl Machine {
         exchange: [u8; 32],
         entries: Vec<Entry>,
         copy_of: Option<NodeId>,
-    ) -> Result<Response, Refusal> {
-        if !self.takes_part() {
+    ) -> Result<Response, String> {
+        if !self.local.takes_part {
             return Err("this host is starting: try again".into());
         }
         match self.greet() {
@@ -136,8 +134,8 @@ impl Machine {
             no => return Ok(no),
         }
         // After a restart, this node would not know the new member.
-        self.check_disk()?;
-        if self.replica.is_removed(&newcomer) {
+        self.local.check_disk()?;
+        if self.local.replica.is_removed(&newcomer) {
             return Err(
                 "this host was removed from the cluster: start it with a fresh data directory"
                     .into(),
@@ -149,23 +147,27 @@ impl Machine {
         let said = said.and_then(|e| Some((e, e.body.as_ref()?.try_into().ok()?)));
         let said = said.filter(|(_, node): &(_, &Node)| node.exchange == exchange);
         let (entry, node) = said.ok_or("the request says nothing of who asks")?;
-        if !self.replica.is_credible(entry) {
+        if !self.local.replica.is_credible(entry) {
             return Err("what the host says of itself cannot be true".into());
         }
         if admissions.is_empty() {
+            self.check_release(node)?;
             self.check_free(now, newcomer, node, copy_of)?;
-            self.replica.write(Key::Member(newcomer), Some(Body::Member(Member { exchange })));
+            self.local
+                .replica
+                .write(Key::Member(newcomer), Some(Body::Member(Member { exchange })));
         } else {
             // A member joins again. If the node that has admitted it was removed, the member's ranges have another owner.
-            self.replica.readmit(admissions);
-            if !self.replica.is_member(&newcomer) {
+            self.local.replica.readmit(admissions);
+            if !self.local.replica.is_member(&newcomer) {
                 return Err("the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, and join again".into());
             }
         }
         self.learn(now, newcomer, own);
         self.drain_membership(now);
         // Entries of single networks have greater keys.
-        let first = self.replica.entries().take_while(|entry| entry.key < Key::Network(Id::FIRST));
+        let first =
+            self.local.replica.entries().take_while(|entry| entry.key < Key::Network(Id::FIRST));
         Ok(Response::Entries(first.cloned().collect()))
     }
 
@@ -177,14 +179,19 @@ impl Machine {
         newcomer: NodeId,
         new: &Node,
         copy_of: Option<NodeId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), String> {
         let Node { name, vtep, .. } = new;
-        let members = self.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
+        let members =
+            self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
         for id in members {
-            let Some(node) = self.replica.node(&id) else { continue };
-            if copy_of.is_none() && node.name == *name && self.is_visible(now, &id) {
+            let Some(node) = self.local.replica.node(&id) else { continue };
+            if copy_of.is_none()
+                && node.name.eq_ignore_ascii_case(name)
+                && self.is_visible(now, &id)
+            {
                 return Err(format!(
-                    "a node named {name} is a member already ({id:?}): start the daemon with another --name"
+                    "a node named {} is a member already ({id:?}): start the daemon with another --name",
+                    node.name
                 ));
             }
             if node.vtep == *vtep && (id == self.me() || self.is_up(&id)) {

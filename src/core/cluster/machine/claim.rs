@@ -20,11 +20,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use rand_core::{Rng, SeedableRng};
-
-use super::call::Call;
 use super::starts::{STARTS, Starts};
-use super::{ChaCha8Rng, Machine, Origin, Output, Sealer};
+use super::{Call, Local, Output};
 use crate::core::Now;
 use crate::core::cluster::entry::{Key, Node, NodeId, Secret};
 use crate::core::cluster::rpc::{Request, Response, Started};
@@ -37,10 +34,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The time between two failed attempts, and between two questions to another start.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// This host's [`Node`], and whether other hosts run as the same node.
-#[derive(Debug)]
+/// Whether other hosts run as this node. Call [`Claim::decide`] after each question about starts, and after each
+/// answer to one.
+#[derive(Debug, Default)]
 pub(super) struct Claim {
-    pub(super) own: Node,
     standing: Standing,
     /// A silent start whose entry this host overwrote. If the start writes again, it is up.
     replaced: Option<u64>,
@@ -48,9 +45,10 @@ pub(super) struct Claim {
     starts: Starts,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Standing {
     /// No second start of this node is known.
+    #[default]
     Sole,
     /// This host asks for other starts.
     Asking(Asking),
@@ -86,47 +84,17 @@ struct Copy {
 }
 
 impl Claim {
-    pub(super) fn new(own: Node) -> Claim {
-        Claim { own, standing: Standing::Sole, replaced: None, starts: Starts::default() }
-    }
-}
-
-impl Machine {
-    /// Begins to find out whether another host runs as this node.
-    pub(super) fn claim_identity(&mut self, now: Now, origin: Origin) {
-        let others = self.replica.members().count() > 1;
-        match origin {
-            Origin::Disk { same_machine } if others => {
-                self.after_changes(now);
-                self.ask_for_starts(now, Asking { same_machine, ..Asking::default() });
-            }
-            _ => self.take_part(now),
-        }
-    }
-
-    /// Whether this host takes part in the cluster as its node.
-    pub(super) fn takes_part(&self) -> bool {
-        matches!(self.claim.standing, Standing::Sole | Standing::Doubled { .. })
-    }
-
-    /// This host's [`Node`], as the running daemon describes it.
-    pub fn own(&self) -> &Node {
-        &self.claim.own
-    }
-
-    /// Whether this host will know in a moment if it may allocate.
-    pub fn is_deciding(&self) -> bool {
-        match &self.claim.standing {
+    pub(super) fn is_deciding(&self) -> bool {
+        match &self.standing {
             Standing::Asking(asking) => !asking.stuck,
             Standing::Copy(copy) => copy.refusal.is_none(),
             _ => false,
         }
     }
 
-    /// Fails with an error message while another host may allocate as this node.
-    pub fn check_sole(&self) -> Result<(), String> {
-        let me = &self.claim.own.name;
-        Err(match &self.claim.standing {
+    pub(super) fn check_sole(&self, local: &Local) -> Result<(), String> {
+        let me = &local.own.name;
+        Err(match &self.standing {
             Standing::Sole => return Ok(()),
             Standing::Asking(Asking { stuck: true, .. }) => format!(
                 "the data directory of node {me} may be a copy, since this machine has another machine-id than at the last start, and no other node answers: start one, or run `vxmesh cluster recover` if they are lost for good"
@@ -146,104 +114,91 @@ impl Machine {
         })
     }
 
-    /// Renews the random numbers and nonces, which must differ between hosts.
-    pub fn reseed(&mut self, seed: [u8; 32], session: [u8; 16]) {
-        self.rng = ChaCha8Rng::from_seed(seed);
-        self.sealer = Sealer::new(self.me(), session);
-    }
-
-    fn started(&self) -> Started {
-        let Node { start, control, .. } = self.claim.own;
-        Started { number: start, control, settled: self.takes_part() }
-    }
-
-    /// The members to ask. Ids that follow this host's come first.
-    fn whom_to_ask(&self) -> Vec<NodeId> {
-        let me = self.me();
-        let mut others: Vec<NodeId> = self.replica.others().collect();
-        let first = others.partition_point(|id| *id < me);
-        others.rotate_left(first);
-        others.truncate(ASKED);
-        others
-    }
-
-    fn ask_for_starts(&mut self, now: Now, asking: Asking) {
-        self.claim.standing = Standing::Asking(Asking { next: now + PATIENCE, ..asking });
-        self.tell_of_start();
+    /// Begins to find out whether another host runs as this node.
+    pub(super) fn ask_for_starts(&mut self, local: &mut Local, now: Now, same_machine: bool) {
+        local.takes_part = false;
+        // Only a host that is stuck asks a second time.
+        let stuck = matches!(self.standing, Standing::Asking(_));
+        let asking = Asking { same_machine, stuck, next: now + PATIENCE, ..Asking::default() };
+        self.standing = Standing::Asking(asking);
+        tell_of_start(local);
         // The host that has last written the node's entry may be up.
-        let last = self.replica.node(&self.me()).map(|node| node.control);
-        last.into_iter().for_each(|at| self.look_for_other(now, at));
-        self.decide(now);
-    }
-
-    /// Announces this start to some members, and asks for other starts of this node.
-    fn tell_of_start(&mut self) {
-        let request = Request::Start(self.started());
-        for to in self.whom_to_ask() {
-            self.call(to, Call::Starts, request.clone());
-        }
+        let last = local.replica.node(&local.me()).map(|node| node.control);
+        last.into_iter().for_each(|at| self.look_for_other(local, now, at));
     }
 
     /// Asks for another start of this node at an address.
-    fn look_for_other(&mut self, now: Now, at: SocketAddr) {
-        if at == self.claim.own.control {
+    fn look_for_other(&mut self, local: &mut Local, now: Now, at: SocketAddr) {
+        if at == local.own.control {
             return;
         }
-        if let Standing::Asking(asking) = &mut self.claim.standing {
+        if let Standing::Asking(asking) = &mut self.standing {
             asking.next = now + PATIENCE;
             if !asking.checked.insert(at) {
                 return;
             }
         }
-        let exchange = self.replica.identity().exchange_public();
-        let request = Request::Start(self.started());
-        self.call_at(self.me(), exchange, at, Call::Other { at }, request);
+        let exchange = local.replica.identity().exchange_public();
+        let request = Request::Start(own_start(local));
+        local.call_at(local.me(), exchange, at, Call::Other { at }, request);
+    }
+
+    /// Takes the answer to one of the claim's calls.
+    pub(super) fn answered(
+        &mut self,
+        local: &mut Local,
+        now: Now,
+        call: Call,
+        response: Option<Response>,
+    ) {
+        match (call, response) {
+            (Call::Starts, response) => self.starts_answered(local, now, response),
+            (Call::Admission, response) => self.admission_answered(local, now, response),
+            (Call::Other { at }, Some(Response::Starts(starts))) if !starts.is_empty() => {
+                self.meet_other(local, now, Started { control: at, ..starts[0] });
+            }
+            (Call::Other { at }, _) if matches!(self.standing, Standing::Sole) => {
+                self.describe_again(local, at);
+            }
+            _ => {}
+        }
     }
 
     /// Takes a member's answer to [`Call::Starts`].
-    pub(super) fn starts_answered(&mut self, now: Now, response: Option<Response>) {
+    fn starts_answered(&mut self, local: &mut Local, now: Now, response: Option<Response>) {
         let (others, heard) = match response {
             Some(Response::Starts(others)) => (others, true),
             Some(Response::Removed(entries)) => {
-                self.replica.accept(self.me(), entries);
+                local.replica.accept(local.me(), entries);
                 (Vec::new(), true)
             }
             _ => (Vec::new(), false),
         };
         // One more than a member remembers: the start that the node's entry names.
         let others = others.iter().take(STARTS + 1);
-        others.for_each(|other| self.look_for_other(now, other.control));
-        if let Standing::Asking(asking) = &mut self.claim.standing {
+        others.for_each(|other| self.look_for_other(local, now, other.control));
+        if let Standing::Asking(asking) = &mut self.standing {
             asking.heard |= heard;
         }
-        self.decide(now);
-    }
-
-    /// Takes the answer to [`Call::Other`]; `None` if no start of this node answers at the address.
-    pub(super) fn other_answered(&mut self, now: Now, at: SocketAddr, response: Option<Response>) {
-        let other = match response {
-            Some(Response::Starts(starts)) => starts.first().copied(),
-            _ => None,
-        };
-        match (&self.claim.standing, other) {
-            (Standing::Sole, None) => self.describe_again(at),
-            (_, None) => {}
-            (_, Some(other)) => self.meet_other(now, Started { control: at, ..other }),
-        }
-        self.decide(now);
     }
 
     /// Answers [`Request::Start`] from a member, or from another start of this node.
-    pub(super) fn starts_of(&mut self, now: Now, peer: NodeId, started: Started) -> Vec<Started> {
-        if peer == self.me() {
-            let own = self.started();
+    pub(super) fn starts_of(
+        &mut self,
+        local: &mut Local,
+        now: Now,
+        peer: NodeId,
+        started: Started,
+    ) -> Vec<Started> {
+        if peer == local.me() {
+            let own = own_start(local);
             if started.control != own.control {
-                self.meet_other(now, started);
+                self.meet_other(local, now, started);
             }
             return vec![own];
         }
-        let mut others = self.claim.starts.note(now, peer, started);
-        if let Some(node) = self.replica.node(&peer)
+        let mut others = self.starts.note(now, peer, started);
+        if let Some(node) = local.replica.node(&peer)
             && node.control != started.control
             && others.iter().all(|other| other.control != node.control)
         {
@@ -253,130 +208,117 @@ impl Machine {
     }
 
     /// Handles the discovery of another start that is up.
-    fn meet_other(&mut self, now: Now, other: Started) {
-        let own = self.started();
-        match &mut self.claim.standing {
+    fn meet_other(&mut self, local: &mut Local, now: Now, other: Started) {
+        let own = own_start(local);
+        match &mut self.standing {
             Standing::Asking(_) if other.settled || other.number < own.number => {
-                let mut seed = [0; 32];
-                self.rng.fill_bytes(&mut seed);
-                let (other, seed) = (other.control, Secret(seed));
+                let (other, seed) = (other.control, local.secret());
                 let copy = Copy { other, seed, asked: 0, next: now, refusal: None };
-                self.claim.standing = Standing::Copy(copy);
-                self.ask_for_admission(now);
+                self.standing = Standing::Copy(copy);
+                self.ask_for_admission(local, now);
             }
             Standing::Sole => {
                 if other.settled {
                     // Tell the other start at once, too.
-                    self.claim.standing = Standing::Doubled { other: other.control, next: now };
+                    self.standing = Standing::Doubled { other: other.control, next: now };
                 }
-                self.outputs.push_back(Output::Copied { at: other.control });
+                local.outputs.push_back(Output::Copied { at: other.control });
             }
             Standing::Asking(_) | Standing::Copy(_) | Standing::Doubled { .. } => {}
         }
     }
 
-    /// Whether questions for other starts are not answered yet.
-    fn has_questions(&self) -> bool {
-        self.calls.values().any(|(_, call)| matches!(call, Call::Starts | Call::Other { .. }))
-    }
-
-    /// Takes part as the node if that is safe.
-    fn decide(&mut self, now: Now) {
-        let is_open = self.has_questions();
-        let Standing::Asking(asking) = &mut self.claim.standing else { return };
-        if is_open && !(asking.heard && now >= asking.next) {
-            return;
+    /// Ends the questions if it is safe to go on as the node. Returns whether they have just ended.
+    pub(super) fn decide(&mut self, local: &mut Local, now: Now) -> bool {
+        let Standing::Asking(asking) = &mut self.standing else { return false };
+        if has_questions(local) && !(asking.heard && now >= asking.next) {
+            return false;
         }
-        if asking.heard || asking.same_machine || self.replica.members().count() < 2 {
-            self.claim.standing = Standing::Sole;
-            return self.take_part(now);
+        if asking.heard || asking.same_machine || local.replica.members().count() < 2 {
+            self.standing = Standing::Sole;
+            local.takes_part = true;
+            return true;
         }
         asking.stuck = true;
         asking.next = now + RETRY;
+        false
     }
 
-    fn ask_for_admission(&mut self, now: Now) {
-        let Standing::Copy(copy) = &mut self.claim.standing else { return };
+    fn ask_for_admission(&mut self, local: &mut Local, now: Now) {
+        let Standing::Copy(copy) = &mut self.standing else { return };
         copy.next = now + RETRY;
         copy.asked += 1;
         let nth = copy.asked - 1;
-        let request = Request::to_join(&Identity::from_seed(&copy.seed.0), &self.claim.own);
-        let members = self.whom_to_ask();
+        let request = Request::to_join(&Identity::from_seed(&copy.seed.0), &local.own);
+        let members = whom_to_ask(local);
         if let Some(to) = members.get(nth % members.len().max(1)) {
-            self.call(*to, Call::Admission, request);
+            local.call(*to, Call::Admission, request);
         }
     }
 
     /// Handles a member's answer to the request to admit this host as a new node.
-    pub(super) fn admission_answered(&mut self, now: Now, response: Option<Response>) {
-        let Standing::Copy(copy) = &mut self.claim.standing else { return };
+    fn admission_answered(&mut self, local: &mut Local, now: Now, response: Option<Response>) {
+        let Standing::Copy(copy) = &mut self.standing else { return };
         match response {
             Some(Response::Entries(entries)) => {
                 let (seed, other) = (copy.seed.clone(), copy.other);
-                self.outputs.push_back(Output::Renamed { seed, entries, other });
+                local.outputs.push_back(Output::Renamed { seed, entries, other });
             }
             Some(Response::Refused(why)) => copy.refusal = Some(why),
             _ => copy.next = now + RETRY / 10,
         }
     }
 
-    /// Runs the timers that are due.
-    pub(super) fn pursue_claim(&mut self, now: Now) {
-        if self.claim_due().is_none_or(|due| now < due) {
-            return;
-        }
-        let is_open = self.has_questions();
-        match &mut self.claim.standing {
-            Standing::Asking(_) if !is_open => {
-                self.ask_for_starts(now, Asking { stuck: true, ..Asking::default() });
-            }
-            Standing::Asking(_) => self.decide(now),
-            Standing::Copy(_) => self.ask_for_admission(now),
+    /// Asks again. Call this at [`Claim::due`].
+    pub(super) fn pursue(&mut self, local: &mut Local, now: Now) {
+        match &mut self.standing {
+            Standing::Asking(_) if !has_questions(local) => self.ask_for_starts(local, now, false),
+            Standing::Copy(_) => self.ask_for_admission(local, now),
             Standing::Doubled { other, next } => {
                 *next = now + RETRY;
                 let other = *other;
-                self.look_for_other(now, other);
+                self.look_for_other(local, now, other);
                 // Members remember both starts, and tell the daemon that restarts.
-                self.tell_of_start();
+                tell_of_start(local);
             }
-            Standing::Sole => {}
+            Standing::Asking(_) | Standing::Sole => {}
         }
     }
 
-    pub(super) fn claim_due(&self) -> Option<Now> {
-        match &self.claim.standing {
+    pub(super) fn due(&self, local: &Local) -> Option<Now> {
+        match &self.standing {
             Standing::Sole => None,
             Standing::Asking(asking) => {
-                (asking.heard || !self.has_questions()).then_some(asking.next)
+                (asking.heard || !has_questions(local)).then_some(asking.next)
             }
             Standing::Copy(Copy { next, .. }) | Standing::Doubled { next, .. } => Some(*next),
         }
     }
 
     /// Notices when another start writes this node's entry, or has become a node of its own.
-    pub(super) fn own_entry_changed(&mut self, now: Now, changed: &BTreeSet<Key>) {
-        let me = self.me();
+    pub(super) fn entries_changed(&mut self, local: &mut Local, now: Now, changed: &BTreeSet<Key>) {
+        let me = local.me();
         let node_changed = changed.iter().any(|key| matches!(key, Key::Node(_)));
-        match self.claim.standing {
+        match self.standing {
             Standing::Doubled { other, .. } if node_changed => {
-                let at = |id: &NodeId| self.replica.node(id).map(|node| node.control);
-                if self.replica.others().any(|id| at(&id) == Some(other)) {
-                    self.claim.standing = Standing::Sole;
-                    self.describe(self.claim.own.clone());
+                let at = |id: &NodeId| local.replica.node(id).map(|node| node.control);
+                if local.replica.others().any(|id| at(&id) == Some(other)) {
+                    self.standing = Standing::Sole;
+                    local.describe(local.own.clone());
                 }
             }
             Standing::Sole if changed.contains(&Key::Node(me)) => {
-                let Some(Node { start, control, .. }) = self.replica.node(&me) else { return };
+                let Some(Node { start, control, .. }) = local.replica.node(&me) else { return };
                 let (start, control) = (*start, *control);
-                if start == self.claim.own.start {
+                if start == local.own.start {
                     return;
                 }
-                if control == self.claim.own.control {
-                    self.describe(self.claim.own.clone());
-                } else if self.claim.replaced == Some(start) {
-                    self.meet_other(now, Started { number: start, control, settled: true });
+                if control == local.own.control {
+                    local.describe(local.own.clone());
+                } else if self.replaced == Some(start) {
+                    self.meet_other(local, now, Started { number: start, control, settled: true });
                 } else {
-                    self.look_for_other(now, control);
+                    self.look_for_other(local, now, control);
                 }
             }
             _ => {}
@@ -384,11 +326,39 @@ impl Machine {
     }
 
     /// Overwrites this node's entry if it names `at`, where no start answers.
-    fn describe_again(&mut self, at: SocketAddr) {
-        let node = self.replica.node(&self.me());
+    fn describe_again(&mut self, local: &mut Local, at: SocketAddr) {
+        let node = local.replica.node(&local.me());
         if let Some(node) = node.filter(|node| node.control == at) {
-            self.claim.replaced = Some(node.start);
-            self.describe(self.claim.own.clone());
+            self.replaced = Some(node.start);
+            local.describe(local.own.clone());
         }
     }
+}
+
+fn own_start(local: &Local) -> Started {
+    let Node { start, control, .. } = local.own;
+    Started { number: start, control, settled: local.takes_part }
+}
+
+/// The members to ask. Ids that follow this host's come first.
+fn whom_to_ask(local: &Local) -> Vec<NodeId> {
+    let me = local.me();
+    let mut others: Vec<NodeId> = local.replica.others().collect();
+    let first = others.partition_point(|id| *id < me);
+    others.rotate_left(first);
+    others.truncate(ASKED);
+    others
+}
+
+/// Announces this start to some members, and asks for other starts of this node.
+fn tell_of_start(local: &mut Local) {
+    let request = Request::Start(own_start(local));
+    for to in whom_to_ask(local) {
+        local.call(to, Call::Starts, request.clone());
+    }
+}
+
+/// Whether questions for other starts are not answered yet.
+fn has_questions(local: &Local) -> bool {
+    local.calls.values().any(|(_, call)| matches!(call, Call::Starts | Call::Other { .. }))
 }

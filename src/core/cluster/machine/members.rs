@@ -1,13 +1,17 @@
 //! Tells the failure detector about new and removed members, and contacts lost members.
+//!
+//! A node that was removed while it was away learns of the removal when it comes back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::vote::SETUP;
-use super::{Machine, Output};
+use super::{Call, Machine, Output, Packet};
 use crate::core::Now;
 use crate::core::cluster::entry::{Key, NodeId};
-use crate::core::cluster::membership::Peer;
+use crate::core::cluster::membership::{self, Peer};
+use crate::core::cluster::rpc::Request;
+use crate::core::cluster::voting::Reason;
 
 /// How long a member that has gone down counts as one that may come back at once.
 const RECENT: Duration = Duration::from_secs(30);
@@ -31,22 +35,22 @@ impl Machine {
             return Vec::new();
         }
         let me = self.me();
-        let members: BTreeSet<NodeId> = self.replica.members().collect();
-        self.down.retain(|id, _| members.contains(id));
+        let members: BTreeSet<NodeId> = self.local.replica.members().collect();
+        self.local.down.retain(|id, _| members.contains(id));
         self.differing.retain(|id, _| members.contains(id));
         if self.voting.setup_end == Now::MAX && members.len() > 1 {
             self.voting.setup_end = now + SETUP;
         }
-        let is_new = |id: &NodeId| *id != me && !self.admitted.contains_key(id);
+        let is_new = |id: &NodeId| *id != me && !self.local.admitted.contains_key(id);
         let new: Vec<NodeId> = members.iter().copied().filter(is_new).collect();
         for id in &new {
-            self.membership.admit(*id);
-            self.admitted.insert(*id, now);
+            self.local.membership.admit(*id);
+            self.local.admitted.insert(*id, now);
         }
-        for (id, _) in self.admitted.extract_if(.., |id, _| !members.contains(id)) {
-            self.membership.forget(now, id);
+        for (id, _) in self.local.admitted.extract_if(.., |id, _| !members.contains(id)) {
+            self.local.membership.forget(now, id);
         }
-        self.outputs.push_back(Output::Visible);
+        self.local.outputs.push_back(Output::Visible);
         new
     }
 
@@ -55,22 +59,82 @@ impl Machine {
     pub fn same_address(&self, now: Now) -> Vec<NodeId> {
         let recent =
             |id: &NodeId| self.down_since(id).is_some_and(|at| now.saturating_sub(at) < RECENT);
-        let same = self.paths.claims.iter().filter(|(_, holder)| **holder == self.me());
+        let same = self.probes.claims.iter().filter(|(_, holder)| **holder == self.me());
         same.map(|(id, _)| *id).filter(|id| self.is_up(id) || recent(id)).collect()
     }
 
     /// Contacts all members that are not up.
     pub(super) fn look_for_all(&mut self, now: Now) {
-        let all: Vec<NodeId> = self.admitted.keys().copied().collect();
+        let all: Vec<NodeId> = self.local.admitted.keys().copied().collect();
         all.into_iter().for_each(|id| self.look_for(now, id));
     }
 
     /// Contacts a member that is not up, if its address is known.
     fn look_for(&mut self, now: Now, id: NodeId) {
-        let lost = self.admitted.contains_key(&id) && !self.membership.is_up(&id);
-        if let Some(node) = self.replica.node(&id).filter(|_| lost) {
+        let lost = self.local.admitted.contains_key(&id) && !self.is_up(&id);
+        if let Some(node) = self.local.replica.node(&id).filter(|_| lost) {
             let peer = Peer { id, control: node.control, generation: 0 };
-            self.membership.announce(now, peer);
+            self.local.membership.announce(now, peer);
         }
+    }
+
+    pub(super) fn drain_membership(&mut self, now: Now) {
+        while let Some(output) = self.local.membership.output() {
+            match output {
+                membership::Output::Datagram { to, bytes } => {
+                    self.local.send(to.control, &Packet::Swim(bytes));
+                    if !self.is_up(&to.id) {
+                        self.seek(now, to.id);
+                    }
+                }
+                membership::Output::Stream { to } => {
+                    if !self.local.call(to.id, Call::Probe, Request::Ping) {
+                        self.local.membership.reached(now, to.id, false);
+                    }
+                }
+                membership::Output::Up(peer) => {
+                    self.local.down.remove(&peer.id);
+                    self.sync_soon(now, peer.id);
+                    self.local.outputs.push_back(Output::Visible);
+                }
+                membership::Output::Down(peer) => {
+                    self.local.down.insert(peer.id, now);
+                    self.expect_silence(now);
+                    self.local.outputs.push_back(Output::Visible);
+                }
+            }
+        }
+    }
+
+    /// The node with this X25519 public key: a member, or else a removed node.
+    pub fn peer_by_exchange(&self, exchange: &[u8; 32]) -> Option<NodeId> {
+        let mut members = self.local.replica.members();
+        let member =
+            members.find(|id| self.local.replica.exchange_of(id).as_ref() == Some(exchange));
+        let mut admitted = self.local.replica.admitted();
+        member.or_else(|| admitted.find(|(_, key)| key == exchange).map(|(id, _)| id))
+    }
+
+    /// A member that says without proof that this node was removed, while no other member answers. After
+    /// [`Machine::recover`], there is no proof, because the lost voters have not agreed.
+    pub fn disowned_by(&self) -> Option<NodeId> {
+        self.disowned_by.filter(|_| self.removed_by().is_none() && self.up().is_empty())
+    }
+
+    /// Handles this node's own removal: forgets all members, and hides their endpoints. Datagrams that still
+    /// wait are not sent.
+    fn stand_alone(&mut self, now: Now) {
+        let is_new = !self.local.admitted.is_empty();
+        if is_new && self.local.own_removal().is_some_and(|change| change.reason == Reason::Absent)
+        {
+            self.local.outputs.push_back(Output::Forgotten);
+        }
+        for id in std::mem::take(&mut self.local.admitted).into_keys() {
+            self.local.membership.forget(now, id);
+            // Members that were never up since this node's start count as down, too.
+            self.local.down.entry(id).or_insert(now);
+        }
+        self.drain_membership(now);
+        self.local.outputs.push_back(Output::Visible);
     }
 }

@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::cluster::entry::Entry;
 
+/// The content of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Packet {
+pub enum Packet {
     /// A message of the failure detector.
     Swim(Vec<u8>),
     /// Fresh entries.
@@ -37,13 +38,14 @@ impl Packet {
         packet(len.saturating_sub(around))
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    /// Returns the bytes for [`Packet::decode`].
+    pub fn encode(&self) -> Vec<u8> {
         // postcard fails only on types that it does not support, and there are none here.
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
     /// Returns `None` if the bytes are not exactly one packet.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Packet> {
+    pub fn decode(bytes: &[u8]) -> Option<Packet> {
         match postcard::take_from_bytes(bytes).ok()? {
             (packet, []) => Some(packet),
             _ => None,

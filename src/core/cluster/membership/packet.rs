@@ -9,14 +9,16 @@ use super::Peer;
 
 /// A decoded datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Packet {
-    pub(super) header: Header<Peer>,
-    pub(super) news: Vec<Member<Peer>>,
+pub struct Packet {
+    /// The message, with sender and receiver.
+    pub header: Header<Peer>,
+    /// News of members.
+    pub news: Vec<Member<Peer>>,
 }
 
 impl Packet {
     /// Decodes a packet. `None` if the bytes are not exactly one packet of a kind that is in use.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Packet> {
+    pub fn decode(bytes: &[u8]) -> Option<Packet> {
         let (header, rest) = postcard::take_from_bytes::<Header<Peer>>(bytes).ok()?;
         let bare = matches!(header.message, Message::Announce | Message::TurnUndead);
         if header.message == Message::Broadcast || (bare && !rest.is_empty()) {
@@ -38,7 +40,7 @@ impl Packet {
     }
 
     /// Returns the bytes for [`Packet::decode`].
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encoded(&self.header);
         if !matches!(self.header.message, Message::Announce | Message::TurnUndead) {
             // The number fits: a packet comes from a datagram or has one item, never 2^16.

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::entry::NodeId;
+use super::signer::NodeId;
 pub use ranges::{Range, Ranges};
 
 /// The most blocks in one transfer.

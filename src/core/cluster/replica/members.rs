@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::super::entry::{Entry, Key, Member, NodeId};
-use super::super::secret::identity;
-use super::super::voting::{Decision, is_majority};
-use super::{Refusal, Replica};
+use super::super::entry::{Entry, Key, Member, NodeId, Resource};
+use super::super::owned::OwnedRanges;
+use super::super::voting::Decision;
+use super::Replica;
 
 impl Replica {
     /// Whether a node belongs to the cluster.
@@ -79,41 +79,23 @@ impl Replica {
         self.recovering = follow;
     }
 
-    /// Whether more than half of the voters have signed a decision.
-    pub(super) fn judge_decision(
-        &self,
-        number: u64,
-        decision: &Decision,
-        entry: &Entry,
-    ) -> Result<bool, Refusal> {
-        // A sync brings missing decisions in their order.
-        let before = number.checked_sub(1).and_then(|before| self.decision(before));
-        let Some(before) = before else { return Ok(false) };
-        let voters = &before.change.voters;
-        let has_voted = |voter: &NodeId| {
-            let vote = decision.votes.get(voter);
-            vote.is_some_and(|vote| {
-                identity::verify_vote(*voter, vote, number, decision.ballot, &decision.change)
-            })
-        };
-        let count = voters.iter().filter(|voter| has_voted(voter)).count();
-        let recovers = self.recovering && self.is_member(&entry.author);
-        if !is_majority(count, voters) && !recovers {
-            return Err(Refusal::TooFewVotes);
-        }
-        if identity::verify(entry) { Ok(true) } else { Err(Refusal::Forged) }
+    /// Returns the last 64 decisions up to a number, as proof that they were made.
+    pub fn decisions_until(&self, number: u64) -> Vec<Entry> {
+        let numbers = number.saturating_sub(63)..=number;
+        numbers.filter_map(|n| self.entry(&Key::Decision(n)).cloned()).collect()
     }
 
-    /// Drops the removed nodes' own entries. Their networks, services and admissions stay.
-    pub(super) fn carry_out(&mut self, number: u64) {
-        let Some(decision) = self.decision(number) else { return };
-        let removed: Vec<NodeId> = decision.change.removed.iter().copied().collect();
-        for id in &removed {
-            self.removed.insert(*id);
-            self.sweep(*id);
-        }
-        self.review_vips(&removed);
-        let removed = &self.removed;
-        self.refused.retain(|(id, _), _| !removed.contains(id));
+    /// Members that have not settled the latest removal. Until then, nobody can use the removed nodes'
+    /// address ranges.
+    pub fn unsettled(&self) -> Vec<NodeId> {
+        let Some((number, _)) = self.latest_removal() else { return Vec::new() };
+        let settled = |id: &NodeId| self.node(id).is_some_and(|n| n.settled >= number);
+        self.members().filter(|id| !settled(id)).collect()
+    }
+
+    /// The members' ranges of a resource.
+    pub fn owned_ranges(&self, resource: Resource) -> impl Iterator<Item = (NodeId, &OwnedRanges)> {
+        let owned = move |id| self.content(&Key::OwnedRanges(id, resource));
+        self.members().filter_map(move |id| Some((id, owned(id)?)))
     }
 }

@@ -7,7 +7,7 @@ use super::super::entry::{Body, Entry, Key, Resource};
 use super::super::voting::MOST_VOTERS;
 use super::rumours::encoded_len;
 use crate::core::named;
-use crate::core::tables::{self, Network};
+use crate::core::tables::{self, NetworkBody};
 
 /// The longest entry, in bytes.
 pub const MAX_ENTRY: usize = 16 << 10;
@@ -20,7 +20,7 @@ pub const MAX_CONTAINER_ID: usize = 128;
 named! {
     /// Why an entry from a member was refused.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-    pub enum Refusal {
+    pub enum EntryRefusal {
         /// The signature is not the author's.
         Forged = "forged",
         /// The key belongs to another node than the author.
@@ -43,9 +43,9 @@ named! {
 }
 
 /// Checks an entry's size and content, whoever wrote it.
-pub(super) fn shape(entry: &Entry) -> Result<(), Refusal> {
+pub fn shape(entry: &Entry) -> Result<(), EntryRefusal> {
     if encoded_len(entry) > MAX_ENTRY {
-        return Err(Refusal::Oversize);
+        return Err(EntryRefusal::Oversize);
     }
     let fits = match (&entry.key, &entry.body) {
         // None of these is ever deleted. A node's own entry is dropped with the node, and a decision stays
@@ -73,7 +73,7 @@ pub(super) fn shape(entry: &Entry) -> Result<(), Refusal> {
         }
         (Key::Network(id), Some(Body::Network(network))) => {
             if id.is_encrypted() != network.encrypted() {
-                return Err(Refusal::EncryptionChanged);
+                return Err(EntryRefusal::EncryptionChanged);
             }
             network.id == *id && is_network(network)
         }
@@ -102,12 +102,14 @@ pub(super) fn shape(entry: &Entry) -> Result<(), Refusal> {
                 && endpoint.published.len() <= MANY
                 && endpoint.published.iter().all(|port| port.check().is_ok())
         }
+        // Only later versions know what is in it.
+        (Key::Extension(_), Some(Body::Extension(_))) => true,
         _ => false,
     };
-    if fits { Ok(()) } else { Err(Refusal::Malformed) }
+    if fits { Ok(()) } else { Err(EntryRefusal::Malformed) }
 }
 
-fn is_network(network: &Network) -> bool {
+fn is_network(network: &NetworkBody) -> bool {
     let whole = |net: IpNet| net == net.trunc();
     tables::check_name("a network", &network.name).is_ok()
         && network.vni.get() != 0

@@ -1,13 +1,8 @@
 //! A node gossips its own entries once they are on its disk. If the write to disk fails, the entries that they
 //! replaced come back.
 
-use std::collections::BTreeMap;
-
-use super::super::entry::{Entry, Key, Version};
-use super::Replica;
-
-/// Entries that were replaced, by key; `None` for keys that had no entry.
-pub type Replaced = BTreeMap<Key, Option<Entry>>;
+use super::super::entry::{Entry, Version};
+use super::{Replaced, Replica};
 
 impl Replica {
     /// Returns an upper bound for the versions of all entries that this node has written so far.
@@ -28,15 +23,6 @@ impl Replica {
     /// Stops collecting, and returns the replaced entries.
     pub(in crate::core::cluster) fn take_replaced(&mut self) -> Replaced {
         self.replaced.take().unwrap_or_default()
-    }
-
-    pub(super) fn note_replaced(&mut self, key: Key) {
-        // A node's own entry has the floor, which never goes back.
-        if self.replaced.is_none() || matches!(key, Key::Node(_)) {
-            return;
-        }
-        let before = self.entry(&key).cloned();
-        self.replaced.get_or_insert_default().entry(key).or_insert(before);
     }
 
     /// Undoes this node's writes. Call this only before the writes are gossiped.

@@ -97,11 +97,11 @@ impl Replica {
 
     /// Whether an entry that this node does not have is known to be deleted.
     fn is_dead(&self, key: &Key, version: Version) -> bool {
-        let Some(owner) = key.owner() else { return false };
+        let Some(owner) = key.owner() else { return self.is_orphan(key) };
         let floored = !matches!(key, Key::Node(_))
             && self.node(&owner).is_some_and(|node| version <= node.floor);
         let removed = self.is_removed(&owner) && !matches!(key, Key::Vips(..));
-        floored || removed || self.is_unused(key)
+        floored || removed || self.is_unused(key) || self.is_orphan(key)
     }
 }
 

@@ -22,9 +22,8 @@ impl Replica {
     /// the entry itself.
     pub(super) fn is_unused(&self, key: &Key) -> bool {
         let Key::Vips(node, network, service) = *key else { return false };
-        let is_deleted = |key| self.entry(&key).is_some_and(|entry| entry.body.is_none());
         self.is_removed(&node)
-            && (is_deleted(Key::Network(network)) || is_deleted(Key::Service(service)))
+            && (self.is_deleted(&Key::Network(network)) || self.is_deleted(&Key::Service(service)))
     }
 
     /// Whether an entry has a removed node's virtual IP that was given away again later. The node had deleted the

@@ -8,7 +8,9 @@
 //!
 //! Numbers are big-endian. The datagram is sealed by XChaCha20-Poly1305 with the key of that number, and the
 //! first 29 bytes are the associated data. The plaintext begins with the sender's id. No nonce repeats: each
-//! start of a node draws a random number of 128 bits, and the counter only rises.
+//! start of a node draws a random number of 128 bits, and the counter only rises. If a
+//! virtual machine is copied while it runs, both copies have the same start and counter. The counter
+//! therefore skips a random number of values each second ([`Sealer::skip`]).
 //!
 //! Bytes from strangers cost one look-up of the key and one Poly1305, and no allocation: only authentic
 //! datagrams are decrypted. Any member with the ring can claim to be any sender, so data that must hold
@@ -46,6 +48,12 @@ impl Sealer {
         Sealer { node, start, counter: 0 }
     }
 
+    /// Leaves out up to 2^36 counters. The number must be random, and drawn just now. At one call a second the
+    /// counters last for centuries.
+    pub fn skip(&mut self, random: u64) {
+        self.counter = self.counter.saturating_add(random >> 28);
+    }
+
     /// Returns a datagram with `plaintext`, sealed with the primary key. `None` when all 2^64 - 1 counters
     /// are used up.
     pub fn seal(&mut self, ring: &KeyRing, plaintext: &[u8]) -> Option<Vec<u8>> {
@@ -71,7 +79,7 @@ impl Sealer {
 named! {
     /// Why a datagram was not opened.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-    pub enum Refusal {
+    pub enum DatagramRefusal {
         /// The datagram is too short, or has another format.
         Malformed = "malformed",
         /// The datagram names a key that the ring does not have or accept.
@@ -96,25 +104,27 @@ impl Opener {
         &mut self,
         ring: &KeyRing,
         datagram: &'d mut [u8],
-    ) -> Result<(NodeId, u32, &'d [u8]), Refusal> {
+    ) -> Result<(NodeId, u32, &'d [u8]), DatagramRefusal> {
         let (header, rest) =
-            datagram.split_first_chunk_mut::<HEADER>().ok_or(Refusal::Malformed)?;
-        let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(Refusal::Malformed)?;
-        let [FORMAT, n0, n1, n2, n3, nonce @ ..] = &*header else { return Err(Refusal::Malformed) };
+            datagram.split_first_chunk_mut::<HEADER>().ok_or(DatagramRefusal::Malformed)?;
+        let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(DatagramRefusal::Malformed)?;
+        let [FORMAT, n0, n1, n2, n3, nonce @ ..] = &*header else {
+            return Err(DatagramRefusal::Malformed);
+        };
         if body.len() < SENDER {
-            return Err(Refusal::Malformed);
+            return Err(DatagramRefusal::Malformed);
         }
         let number = u32::from_be_bytes([*n0, *n1, *n2, *n3]);
         ring.cipher(number)
-            .ok_or(Refusal::UnknownKey)?
+            .ok_or(DatagramRefusal::UnknownKey)?
             .decrypt_inout_detached(nonce.into(), header, (&mut *body).into(), (&*tag).into())
-            .map_err(|_| Refusal::Forged)?;
-        let (sender, plaintext) = body.split_first_chunk().ok_or(Refusal::Malformed)?;
-        let (start, counter) = nonce.split_first_chunk().ok_or(Refusal::Malformed)?;
-        let counter = counter.try_into().map_err(|_| Refusal::Malformed)?;
+            .map_err(|_| DatagramRefusal::Forged)?;
+        let (sender, plaintext) = body.split_first_chunk().ok_or(DatagramRefusal::Malformed)?;
+        let (start, counter) = nonce.split_first_chunk().ok_or(DatagramRefusal::Malformed)?;
+        let counter = counter.try_into().map_err(|_| DatagramRefusal::Malformed)?;
         let sender = NodeId(*sender);
         if !self.replay.is_fresh(sender, *start, u64::from_be_bytes(counter)) {
-            return Err(Refusal::Replayed);
+            return Err(DatagramRefusal::Replayed);
         }
         Ok((sender, number, plaintext))
     }

@@ -22,6 +22,7 @@ use snow::{Builder, HandshakeState};
 
 use super::identity::Identity;
 use super::resolver::Resolver;
+pub use super::session::NoiseError;
 use super::session::Session;
 use super::token::{Tag, Token};
 
@@ -41,24 +42,6 @@ pub enum Kind {
 /// Returns the purpose of a connection by its first byte. `None` if the byte is unknown.
 pub fn opening(byte: u8) -> Option<Kind> {
     [Kind::Member, Kind::Join].into_iter().find(|kind| *kind as u8 == byte)
-}
-
-/// Why a handshake or a session ends. The connection is then closed without an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoiseError {
-    /// A message is not authentic: another key, another token, another cluster, or changed bytes.
-    #[error(
-        "the other end does not have the right key, or something on the way changed its bytes: check that both hosts are of one cluster"
-    )]
-    Forged,
-    /// A message was read or written out of turn, or has the wrong length.
-    #[error(
-        "the other end does not keep to the protocol: check that both hosts run the same version"
-    )]
-    Protocol,
-    /// A message is longer than [`MAX_MESSAGE`](crate::core::cluster::rpc::MAX_MESSAGE).
-    #[error("a message is longer than 4 MiB: send it in parts")]
-    TooLong,
 }
 
 /// A handshake under way.

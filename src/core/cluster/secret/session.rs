@@ -15,7 +15,6 @@ use std::fmt;
 
 use snow::TransportState;
 
-use super::noise::NoiseError;
 use crate::core::cluster::rpc::MAX_MESSAGE;
 
 #[cfg(test)]
@@ -30,6 +29,24 @@ const MAX_FRAME: usize = 65_535;
 
 /// The data in a full frame, in bytes.
 const FULL: usize = MAX_FRAME - TAG - END;
+
+/// Why a handshake or a session ends. The connection is then closed without an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoiseError {
+    /// A message is not authentic: another key, another token, another cluster, or changed bytes.
+    #[error(
+        "the other end does not have the right key, or something on the way changed its bytes: check that both hosts are of one cluster"
+    )]
+    Forged,
+    /// A message was read or written out of turn, or has the wrong length.
+    #[error(
+        "the other end does not keep to the protocol: check that both hosts run the same version"
+    )]
+    Protocol,
+    /// A message is longer than [`MAX_MESSAGE`].
+    #[error("a message is longer than 4 MiB: send it in parts")]
+    TooLong,
+}
 
 /// One end of an authenticated connection. The first error is final, and the connection must then be closed.
 pub struct Session {

@@ -50,10 +50,15 @@ impl Token {
         Token { tag, secret: Zeroizing::new(random) }
     }
 
-    /// Reads a token. Ignores case, and blanks around the text.
+    /// Reads the token in a text, such as the whole output of `vxmesh cluster token`. Ignores case.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let text = Zeroizing::new(text.trim().to_ascii_lowercase());
-        let parts = text.strip_prefix(PREFIX).ok_or(TokenError::NotAToken)?;
+        let text = Zeroizing::new(text.to_ascii_lowercase());
+        let words = text.split(|c: char| !c.is_alphanumeric() && c != '-');
+        let mut tokens = words.filter_map(|word| word.strip_prefix(PREFIX));
+        let parts = tokens.next().ok_or(TokenError::NotAToken)?;
+        if tokens.any(|other| other != parts) {
+            return Err(TokenError::Several);
+        }
         let (tag, secret) = parts.split_once('-').ok_or(TokenError::Incomplete)?;
         let tag = Tag(decode(tag)?);
         let bytes = Zeroizing::new(decode::<SECRET>(secret)?);
@@ -114,6 +119,9 @@ pub enum TokenError {
         PREFIX.len() + 8 + 1 + 56
     )]
     Incomplete,
+    /// The text has different tokens.
+    #[error("there are several join tokens: keep the one that \"vxmesh cluster token\" prints")]
+    Several,
     /// A character is wrong.
     #[error("the join token has a typo: copy it again rather than typing it")]
     Typo,

@@ -115,6 +115,20 @@ fn a_complaint_without_the_question_is_heard() {
     assert_eq!(asked(&mut f, ms(0), &mut question), Some(2));
 }
 
+#[test]
+fn a_name_without_a_dot_that_no_resolver_finds_does_not_exist() {
+    let mut f = forwarder(0);
+    for (name, code) in [
+        ("printer.", ResponseCode::NXDomain),
+        ("printer.lan.", ResponseCode::ServFail),
+        (".", ResponseCode::ServFail),
+    ] {
+        let asked = super::question(name, RecordType::A).to_vec().unwrap();
+        let answer = f.begin(ms(0), 1, asked).unwrap().give_up();
+        assert_eq!(Message::from_vec(&answer).unwrap().response_code, code, "{name}");
+    }
+}
+
 /// Runs a question that no resolver answers.
 fn fail(f: &mut Forwarder<u32>, now: Duration) -> usize {
     let mut question = f.begin(now, 1, message()).unwrap();

@@ -4,8 +4,10 @@ mod forward;
 mod service;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
+use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, Record};
 use proptest::prelude::*;
 
@@ -98,6 +100,43 @@ fn a_network_behind_the_name_says_which_is_meant() {
     assert_eq!(found("shared.", RecordType::A), ["198.18.0.9"], "db comes before web");
 }
 
+/// Two Kubernetes namespaces have a pod of the same name.
+#[test]
+fn a_name_is_looked_up_in_the_askers_domain_first() {
+    let alias = ["db-0.shop".to_owned()];
+    let ips = [2, 3, 4, 5].map(|n| [IpAddr::from([10, 1, 0, n])]);
+    let pods = [
+        Entry { name: "db-0", aliases: &alias, addresses: &ips[0] },
+        Entry { name: "db-0.test", aliases: &[], addresses: &ips[1] },
+        Entry { name: "web.test", aliases: &[], addresses: &ips[2] },
+        Entry { name: "other", aliases: &[], addresses: &ips[3] },
+    ];
+    let service = Service {
+        name: "web",
+        aliases: &[],
+        vips: Some(vec![ip("10.1.0.100")]),
+        tasks: vec![Task { name: "other", addresses: &ips[3], weight: 1 }],
+        ports: Vec::new(),
+    };
+    let zone = Arc::new(Zone::new("net", false, pods, [service]));
+    let view = |domain| View::new(vec![zone.clone()], [].into()).in_domain(domain);
+    for (domain, name, expected) in [
+        (Some("shop"), "db-0.", "10.1.0.2"),
+        (Some("Test"), "db-0.", "10.1.0.3"),
+        (Some("test"), "DB-0.vxmesh.internal.", "10.1.0.3"),
+        (Some("test"), "db-0.shop.", "10.1.0.2"),
+        (Some("test"), "other.", "10.1.0.5"),
+        (Some("more"), "db-0.", "10.1.0.2"),
+        (None, "db-0.", "10.1.0.2"),
+        // A service's name is nobody else's.
+        (Some("test"), "web.", "10.1.0.100"),
+    ] {
+        let answer = answered(&view(domain), &question(name, RecordType::A));
+        let found: Vec<String> = answer.answers.iter().map(|r| r.data.to_string()).collect();
+        assert_eq!(found, [expected], "{name} in {domain:?}");
+    }
+}
+
 #[test]
 fn a_name_without_such_data_is_still_a_name() {
     for kind in [RecordType::AAAA, RecordType::MX, RecordType::SRV, RecordType::TXT] {
@@ -120,18 +159,16 @@ fn addresses_point_back() {
     assert_eq!(found(&v6, RecordType::PTR), ["Box1.web."]);
     assert_eq!(found("2.0.1.10.in-addr.arpa.", RecordType::A), [""; 0]);
     // Parents of addresses have no data, but exist.
-    assert_eq!(found("1.10.in-addr.arpa.", RecordType::PTR), [""; 0]);
+    assert_eq!(found("0.1.10.in-addr.arpa.", RecordType::PTR), [""; 0]);
 }
 
 #[test]
 fn what_can_only_be_ours_never_leaves() {
     for name in [
         "77.0.1.10.in-addr.arpa.",
-        "1.0.168.192.in-addr.arpa.",
         "2.0.19.198.in-addr.arpa.", // of a network that the asker is not on
         "x.2.0.1.10.in-addr.arpa.",
-        "nobody.",
-        "com.",
+        "nobody.vxmesh.internal.",
     ] {
         assert_eq!(ask(name, RecordType::PTR).0, ResponseCode::NXDomain, "{name}");
         assert_eq!(ask(name, RecordType::A).0, ResponseCode::NXDomain, "{name}");
@@ -140,7 +177,15 @@ fn what_can_only_be_ours_never_leaves() {
 
 #[test]
 fn the_rest_is_forwarded_as_it_was_asked_and_without_what_is_between_neighbours() {
-    for name in ["www.Example.com.", "nobody.web.", "8.8.8.8.in-addr.arpa.", "a\\.b.c."] {
+    for name in [
+        "www.Example.com.",
+        "nobody.web.",
+        "8.8.8.8.in-addr.arpa.",
+        "1.0.168.192.in-addr.arpa.",
+        "printer.",
+        "_80._tcp.printer.",
+        "a\\.b.c.",
+    ] {
         let mut asked = question(name, RecordType::A);
         let mut edns = Edns::new();
         edns.set_max_payload(4096).set_dnssec_ok(true);
@@ -161,10 +206,58 @@ fn the_rest_is_forwarded_as_it_was_asked_and_without_what_is_between_neighbours(
 fn who_is_on_internal_networks_only_asks_nobody_outside() {
     let inside = View::new(vec![zone("db", true, &[("store", &[], &["10.2.0.2"])])], [].into());
     let outside = question("www.example.com.", RecordType::A);
-    assert_eq!(answered(&inside, &outside).response_code, ResponseCode::Refused);
+    assert_eq!(answered(&inside, &outside).response_code, ResponseCode::NXDomain);
     let own = question("store.", RecordType::A);
     assert_eq!(answered(&inside, &own).answers.len(), 1);
-    assert_eq!(answered(&View::default(), &outside).response_code, ResponseCode::Refused);
+    assert_eq!(answered(&View::default(), &outside).response_code, ResponseCode::NXDomain);
+    let machine = inside.of_machine();
+    assert_eq!(answered(&machine, &outside).response_code, ResponseCode::Refused);
+}
+
+#[test]
+fn nobody_outside_is_asked_for_a_name_that_a_network_had() {
+    let entry = Entry { name: "api", aliases: &[], addresses: &[ip("10.1.0.2")] };
+    let zone = Zone::new("web", false, [entry], []);
+    let known =
+        [("web", "api"), ("web", "gone"), ("other", "theirs"), ("other", "www.example.com")];
+    let known = known.map(|(network, name)| (network.into(), Arc::new([name.into()].into())));
+    let view = View::new(vec![zone.into()], [].into()).knowing(known.into());
+    for name in [
+        "gone.",
+        "Gone.WEB.",
+        "tasks.gone.",
+        "_80._tcp.gone.",
+        "gone.web.vxmesh.internal.",
+        "theirs.other.",
+    ] {
+        let code = answered(&view, &question(name, RecordType::A)).response_code;
+        assert_eq!(code, ResponseCode::NXDomain, "{name}");
+    }
+    assert_eq!(answered(&view, &question("api.", RecordType::A)).answers.len(), 1);
+    for name in ["gone.example.", "gone.db.", "www.example.com."] {
+        let verdict = verdict(&view, &question(name, RecordType::A));
+        assert!(matches!(verdict, Verdict::Forward(_)), "{name}");
+    }
+    // A container engine is asked after REFUSED, and would ask outside.
+    let view = view.of_engine();
+    for (name, code) in [
+        ("gone.web.", ResponseCode::NXDomain),
+        ("gone.", ResponseCode::Refused),
+        ("www.example.com.", ResponseCode::Refused),
+    ] {
+        let answer = answered(&view, &question(name, RecordType::A));
+        assert_eq!(answer.response_code, code, "{name}");
+    }
+}
+
+/// The search domain of virtual machines and of musl.
+#[test]
+fn all_names_are_in_the_domain_of_the_cluster_too() {
+    assert_eq!(found("box1.vxmesh.internal.", RecordType::A), ["10.1.0.2"]);
+    assert_eq!(found("Shared.Web.VXmesh.Internal.", RecordType::A), ["10.1.0.9"]);
+    assert_eq!(found("vxmesh.internal.", RecordType::A), [""; 0]);
+    let other = question("box1.notvxmesh.internal.", RecordType::A);
+    assert!(matches!(verdict(&view(), &other), Verdict::Forward(_)));
 }
 
 #[test]
@@ -185,6 +278,7 @@ fn programs_of_the_host_see_all_networks_and_ask_nobody_outside() {
         for (name, kind, code) in [
             ("www.example.com.", RecordType::A, ResponseCode::Refused),
             ("7.7.168.192.in-addr.arpa.", RecordType::PTR, ResponseCode::Refused),
+            ("printer.", RecordType::A, ResponseCode::Refused),
             ("77.0.1.10.in-addr.arpa.", RecordType::PTR, ResponseCode::NXDomain),
         ] {
             assert_eq!(answered(&view, &question(name, kind)).response_code, code, "{name}");
@@ -269,7 +363,13 @@ fn what_does_not_fit_a_datagram_is_asked_for_again_over_tcp() {
     let view = crowd(100);
     let mut asked = question("all.", RecordType::A);
     let short = answered(&view, &asked);
-    assert!(short.truncation && short.answers.is_empty());
+    assert!(short.truncation, "glibc asks again");
+    assert_eq!(short.answers.len(), 30, "older musl uses these");
+    let alone = answer(&view, Transport::DatagramOnly(4096), &asked.to_vec().unwrap(), 1);
+    let Verdict::Answer(alone) = alone else { panic!() };
+    let alone = Message::from_vec(&alone).unwrap();
+    assert!(!alone.truncation, "nobody answers over TCP");
+    assert_eq!(alone.answers.len(), 30);
     let bytes = asked.to_vec().unwrap();
     let Verdict::Answer(whole) = answer(&view, Transport::Tcp, &bytes, 1) else { panic!() };
     let whole = Message::from_vec(&whole).unwrap();

@@ -132,13 +132,14 @@ fn ports_that_are_not_served_do_not_exist_and_nothing_of_it_leaves() {
         "_x._80._tcp.shop.",
         "_icmp.shop.",
         "_80._tcp.box1.",
-        "_80._tcp.nobody.",
         "_.shop.",
     ] {
         assert_eq!(code(name, RecordType::SRV), ResponseCode::NXDomain, "{name}");
     }
-    let outside = question("_ldap._tcp.example.com.", RecordType::SRV);
-    assert!(matches!(verdict(&services(), &outside), Verdict::Forward(_)));
+    for outside in ["_ldap._tcp.example.com.", "_80._tcp.nobody."] {
+        let outside = question(outside, RecordType::SRV);
+        assert!(matches!(verdict(&services(), &outside), Verdict::Forward(_)));
+    }
 }
 
 #[test]
@@ -177,7 +178,7 @@ fn long_answers_fit_their_transport() {
     let few = answered(&crowd(6), &asked);
     assert_eq!((few.truncation, few.answers.len(), few.additionals.len()), (false, 6, 0));
     let cut = answered(&crowd(20), &asked);
-    assert_eq!((cut.truncation, cut.answers.len()), (true, 0));
+    assert_eq!((cut.truncation, cut.answers.len()), (true, 6));
     let whole = tcp(20);
     assert_eq!((whole.truncation, whole.answers.len(), whole.additionals.len()), (false, 20, 20));
     let most = tcp(3000);

@@ -1,6 +1,7 @@
 //! The ciphers that frames are sealed with: authenticated encryption with
 //! associated data (RFC 5116), by one of two libraries.
 
+mod aead;
 mod fast;
 mod portable;
 #[cfg(test)]
@@ -9,7 +10,7 @@ mod wiped;
 
 use zeroize::Zeroizing;
 
-use crate::wire::sealed::TAG;
+pub use self::aead::Aead;
 
 /// A cipher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,16 +61,6 @@ impl Suite {
             Suite::Aes256Gcm => 1 << 28,
         }
     }
-}
-
-/// A key that seals and opens. The nonce is 32 zero bits and the number, little-endian for both
-/// ciphers, as in Noise's ChaChaPoly. A number must never be used for two datagrams.
-pub trait Aead: Send {
-    /// Encrypts `text` in place. Returns the tag over `text` and `header`.
-    fn seal(&self, number: u64, header: &[u8], text: &mut [u8]) -> [u8; TAG];
-
-    /// Decrypts `text` in place. `false` if the tag is wrong: then the text must not be used.
-    fn open(&self, number: u64, header: &[u8], text: &mut [u8], tag: &[u8; TAG]) -> bool;
 }
 
 /// The library that implements the ciphers.

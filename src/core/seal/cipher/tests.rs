@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::wire::sealed::TAG;
 
 /// All pairs of a library and a cipher that it has.
 pub(in crate::core::seal) fn every() -> impl Iterator<Item = (Backend, Suite)> {

@@ -16,7 +16,7 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
 use super::cipher::{Backend, Suite};
-use super::{Config, Offer, Opened, Peer, Report, Route, Seal};
+use super::{Config, Offer, Opened, Peer, Route, Seal, SessionReport};
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Secret};
 use crate::core::drops::Reason;
@@ -280,7 +280,7 @@ impl World {
         self.until(self.now + time);
     }
 
-    fn report(&mut self, of: u8, on: u8) -> Report {
+    fn report(&mut self, of: u8, on: u8) -> SessionReport {
         let now = self.now;
         let reports = self.host(of).seal.report(now);
         reports.into_iter().find(|report| report.node == node(on)).unwrap()

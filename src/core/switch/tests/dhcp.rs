@@ -66,6 +66,9 @@ fn answer(lab: &mut Lab, client: Host, mut frame: Vec<u8>) -> (DhcpMessageType, 
     let packet = DhcpPacket::new_checked(&reply[view.l4 + 8..view.end]).unwrap();
     let repr = DhcpRepr::parse(&packet).unwrap();
     assert_eq!((repr.transaction_id, repr.server_identifier), (42, Some([10, 0, 1, 1].into())));
+    let domain = packet.options().find(|option| option.kind == 15).map(|option| option.data);
+    let has_lease = repr.message_type != DhcpMessageType::Nak;
+    assert_eq!(domain, has_lease.then_some(&b"vxmesh.internal"[..]));
     let mtu = packet.options().find(|option| option.kind == 26);
     (repr.message_type, repr.your_ip, mtu.map(|option| option.data.to_vec()).unwrap_or_default())
 }

@@ -46,7 +46,8 @@ fn a_machine_gets_its_ipv6_address() {
     let lease = [&own.octets()[..], &[0, 0, 14, 16, 0, 0, 14, 16]].concat();
     let lease = option(3, &[&INTERFACE[..], &[0; 8], &option(5, &lease)].concat());
     let IpAddr::V6(gateway) = ip("fd00:1::1") else { panic!() };
-    let all = [&server[..], &lease, &option(23, &gateway.octets())].concat();
+    let domain = option(24, b"\x06vxmesh\x08internal\0");
+    let all = [&server[..], &lease, &option(23, &gateway.octets()), &domain].concat();
     assert_eq!(answer(&mut lab, message(a(), 1, &[])), (2, all.clone()));
     assert_eq!(answer(&mut lab, message(a(), 3, &server)), (7, all.clone()));
     assert_eq!(answer(&mut lab, message(a(), 5, &server)), (7, all));

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::core::edge::message::{Container, Failure, Order, Origin, Report};
-use crate::core::edge::{EDGE_V4, EDGE_V6, Flow, PORT};
+use crate::core::edge::{EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
 use crate::core::plan::Exit;
 use crate::core::plan::Rules;
 use crate::wire::partial::{is_complete, looks_partial};
@@ -59,7 +59,7 @@ impl Lab {
     }
 
     fn orders(&mut self) -> Vec<Order> {
-        self.switch.take_orders()
+        self.switch.outside.take_orders()
     }
 
     /// Frames that the switch sends on its own.
@@ -304,6 +304,25 @@ fn pings_are_sent_by_the_edge() {
 }
 
 #[test]
+fn each_network_has_the_rules_of_its_own_exit() {
+    let with = |allowed: &[IpAddr]| {
+        let allowed = allowed.iter().map(|ip| (*ip).into()).collect();
+        let rules = Rules { own: vec![server(false)], allowed, ..Rules::default() };
+        Some(Arc::new(Exit { rules, ..Exit::clone(&exit().unwrap()) }))
+    };
+    let (open, closed) = (with(&[server(false)]), with(&[]));
+    let refused = Verdict::Reply(Some(Reason::Egress));
+    for (own, other, verdict) in [(&open, &closed, Verdict::Consumed), (&closed, &open, refused)] {
+        let other = Network::new(1, vni(999), Spec { exit: other.clone(), ..Spec::default() });
+        let own = Network::new(1, vni(VNI), Spec { exit: own.clone(), ..spec() });
+        let mut lab = lab();
+        lab.plan = Plan::new(1, lab.plan.vtep, [other, own].map(Arc::new));
+        let mut frame = lab.sent(false, syn(), Sum::Complete);
+        assert_eq!(lab.port(A, &mut frame), verdict);
+    }
+}
+
+#[test]
 fn some_places_are_closed_and_networks_may_be() {
     let mut lab = lab();
     for _ in 0..3 {
@@ -312,8 +331,8 @@ fn some_places_are_closed_and_networks_may_be() {
         assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::Egress)));
         assert_eq!((lab.reply().kind, lab.orders()), ((3, 13), vec![]));
     }
-    assert_eq!(lab.switch.outside_stats().out_refused, 3);
-    let refusal = Refusal { port: A, destination: ip("169.254.169.254"), reason: Reason::Egress };
+    assert_eq!(lab.switch.outside.stats().out_refused, 3);
+    let refusal = RefusedPacket { port: A, address: ip("169.254.169.254"), reason: Reason::Egress };
     assert_eq!(lab.switch.take_refusals(), [refusal], "reported once");
 
     let mut frame = lab.sent(true, syn(), Sum::Complete);
@@ -348,6 +367,68 @@ fn connections_of_before_go_on_with_a_new_daemon() {
     assert_eq!(lab.port(A, &mut stray), Verdict::Reply(Some(Reason::NoFlow)));
 }
 
+#[test]
+fn connections_that_the_edge_process_has_lost_are_reset() {
+    for v6 in [false, true] {
+        let mut lab = lab();
+        let flow = lab.connect(v6);
+        lab.hear(Report::Connected { flow });
+        lab.noticed();
+        lab.switch.outside.lose_edge(lab.now);
+        assert_eq!(lab.switch.due(), Some(Now::ZERO));
+        lab.switch.tick(&lab.plan, lab.now);
+        let noticed = lab.noticed();
+        let [(Target::Port(A), question)] = &noticed[..] else { panic!("{noticed:?}") };
+        let container = SocketAddr::new(if v6 { a().v6 } else { a().v4 }, 40_000);
+        assert_eq!(ends(question), (SocketAddr::new(server(v6), 80), container));
+        assert_eq!(View::parse(question).unwrap().dst, a().mac);
+
+        let answer = Packet { flags: flag::ACK, ack: 77, ..syn() };
+        let mut answer = lab.sent(v6, answer, Sum::Complete);
+        assert_eq!(lab.port(A, &mut answer), Verdict::Reply(Some(Reason::NoFlow)));
+        let reset = lab.switch.reply();
+        let tcp = &reset[View::parse(reset).unwrap().l4..];
+        assert_eq!((&tcp[4..8], tcp[13] & flag::RST), (&[0, 0, 0, 77][..], flag::RST));
+        // The container may connect again from the same port.
+        assert_ne!(lab.connect(v6), flow);
+    }
+}
+
+/// The daemon connects anew to an edge process that it wants to renew.
+#[test]
+fn connections_go_on_with_another_line_to_the_edge_process() {
+    let mut lab = lab();
+    let flow = lab.connect(false);
+    lab.hear(Report::Connected { flow });
+    lab.noticed();
+    lab.switch.outside.forget_edge();
+    lab.switch.tick(&lab.plan, lab.now);
+    let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
+    let mut frame = lab.sent(false, data.clone(), Sum::Complete);
+    assert_eq!(lab.port(A, &mut frame), Verdict::Drop(Reason::NoFlow), "not reset");
+    assert_eq!(lab.noticed(), []);
+    let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
+    let origin = Origin::Container { from, to: SocketAddr::new(server(false), 80), udp: false };
+    lab.hear(Report::Known { flow, origin });
+    let mut frame = lab.sent(false, data, Sum::Complete);
+    assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+}
+
+#[test]
+fn datagrams_after_a_pause_begin_a_new_flow() {
+    let mut lab = lab();
+    let mut numbers = Vec::new();
+    for _ in 0..2 {
+        let datagram = Packet { ports: (123, 123), ..Packet::udp(b"what time is it?") };
+        let mut frame = lab.sent(false, datagram, Sum::Complete);
+        assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+        let [Order::Relay { flow, .. }] = lab.orders()[..] else { panic!("no order") };
+        lab.hear(Report::Ended { flow });
+        numbers.push(flow);
+    }
+    assert_ne!(numbers[0], numbers[1]);
+}
+
 /// The server outside would wait for hours.
 #[test]
 fn connections_of_a_container_that_is_gone_end() {
@@ -361,4 +442,16 @@ fn connections_of_a_container_that_is_gone_end() {
     assert_eq!(lab.orders(), [Order::End { flow }]);
     lab.switch.replan(&lab.plan, Now::from_secs(62));
     assert_eq!(lab.orders(), []);
+}
+
+#[test]
+fn a_tftp_server_opens_no_way_to_a_closed_place() {
+    let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
+    let flow = Flow(INCOMING);
+    for (to, orders) in [(server(false), vec![]), (b().v4, vec![Order::End { flow }])] {
+        let mut lab = lab();
+        let origin = Origin::Container { from, to: SocketAddr::new(to, 5000), udp: true };
+        lab.hear(Report::Known { flow, origin });
+        assert_eq!(lab.orders(), orders);
+    }
 }

@@ -8,12 +8,14 @@ mod foreign;
 mod guard;
 mod isolation;
 mod member;
+mod moved;
 mod narrow;
 mod neighbor;
 mod published;
 mod question;
 mod router;
 mod services;
+mod shared;
 mod verify;
 mod waiting;
 
@@ -22,9 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::core::plan::{Port, Remote, Spec, Subnet};
+use crate::core::plan::{Network, Port, Remote, Spec, Subnet};
 use crate::wire::checksum;
 use crate::wire::frame::{ARP, IPV4, IPV6, protocol};
+use crate::wire::mac::Mac;
 use crate::wire::vnet::{Kind, Partial};
 
 /// An endpoint with an address of each family.
@@ -132,6 +135,8 @@ fn spec() -> Spec {
         exit: None,
         awaits_exit: false,
         published: Default::default(),
+        allowed: Vec::new(),
+        holders: Arc::default(),
     }
 }
 

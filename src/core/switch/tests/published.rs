@@ -8,6 +8,7 @@ use crate::core::edge::message::{Order, Origin, Report};
 use crate::core::edge::{Flow, HOST_MAC, INCOMING, PORT};
 use crate::core::plan::Rules;
 use crate::core::plan::{Entrance, Exit};
+use crate::wire::quote::Quote;
 use crate::wire::readdress::{Side, translate};
 use crate::wire::testing::{Packet, Sum, flag};
 
@@ -55,7 +56,8 @@ fn publishing(backend: Host, protocol: u8) -> Spec {
         bindings: [(("0.0.0.0:8080".parse().unwrap(), protocol), entrance)].into(),
         hosts: vec![own_vtep(), member(), member2()],
     };
-    let published = [(backend.v4, protocol, 80)].into();
+    let ports = Arc::new([(protocol, 80)].into());
+    let published = [(backend.v4, ports)].into_iter().collect();
     let vips = vec![Arc::new(Vip::new(service))];
     Spec { exit: Some(Arc::new(exit)), published, vips, ..spec() }
 }
@@ -134,7 +136,7 @@ fn a_container_here_sees_the_client_and_answers_it() {
     let mut syn = called(&mut lab);
     assert_eq!(lab.port(EDGE, &mut syn), Verdict::To(Target::Port(A)));
     assert_eq!(ends(&syn), (client(), backend_at(a())));
-    let orders = lab.switch.take_orders();
+    let orders = lab.switch.outside.take_orders();
     let [Order::Placed { flow: FLOW, at: placed }] = &orders[..] else { panic!("{orders:?}") };
     assert_eq!((placed.client, placed.backend), (client(), a().v4));
 
@@ -150,7 +152,7 @@ fn a_container_on_another_host_does_so_too() {
     let mut here = lab(remote());
     let mut syn = called(&mut here);
     assert_eq!(here.port(EDGE, &mut syn), Verdict::Tunnel(member()));
-    assert_eq!(here.switch.entered(), Some(vni(VNI)));
+    assert_eq!(here.switch.outside.entered(), Some(vni(VNI)));
     assert_eq!(ends(&syn), (client(), backend_at(remote())));
 
     // On the other host the container is local, and this host is a member.
@@ -158,7 +160,7 @@ fn a_container_on_another_host_does_so_too() {
     let mut arriving = segment(client(), backend_at(a()), (there.router_mac(), a().mac), flag::SYN);
     assert_eq!(there.vtep(member(), &mut arriving), Verdict::To(Target::Port(A)));
     // The edge of that host may end meanwhile.
-    there.switch.forget_edge(1);
+    there.switch.outside.lose_edge(there.now);
     let macs = (a().mac, there.router_mac());
     let mut answer = segment(backend_at(a()), client(), macs, flag::SYN | flag::ACK);
     assert_eq!(there.port(A, &mut answer), Verdict::To(Target::Vtep(member())));
@@ -199,6 +201,57 @@ fn fragments_of_clients_come_by_the_host_of_the_first() {
     }
 }
 
+/// The edge process must know the container, because the next daemon will ask for it.
+#[test]
+fn a_client_outside_that_is_refused_gets_another_container() {
+    let mut lab = lab(b());
+    let backend = |host: Host| Backend { ip: host.v4, weight: 1, standing: Standing::Ready };
+    let (scheduler, backends) = (Scheduler::Maglev, vec![backend(b()), backend(remote())]);
+    let service = VipSpec { ip: vip().ip(), version: 2, scheduler, affinity: None, backends };
+    let vips = vec![Arc::new(Vip::new(service))];
+    lab.plan = plan(Spec { vips, ..publishing(b(), protocol::TCP) });
+    let mut syn = called(&mut lab);
+    let (first, second) = match lab.port(EDGE, &mut syn) {
+        Verdict::To(Target::Port(B)) => (b(), remote()),
+        _ => (remote(), b()),
+    };
+    lab.switch.outside.take_orders();
+    let macs = (first.mac, lab.router_mac());
+    let mut reset = segment(backend_at(first), client(), macs, flag::RST | flag::ACK);
+    let verdict = match first.mac == b().mac {
+        true => lab.port(B, &mut reset),
+        false => lab.vtep(member(), &mut reset),
+    };
+    assert_eq!(verdict, Verdict::Consumed);
+    let notices = lab.switch.notices(&lab.plan);
+    assert_eq!(ends(&notices[0].frame), (client(), backend_at(second)));
+    let orders = lab.switch.outside.take_orders();
+    let [Order::Placed { flow: FLOW, at: placed }] = &orders[..] else { panic!("{orders:?}") };
+    assert_eq!(placed.backend, second.v4);
+}
+
+/// Only the client's host knows the other containers of the service.
+#[test]
+fn the_clients_host_hears_of_a_refused_datagram() {
+    for port in [5000, 5001] {
+        let mut lab = published(a(), protocol::UDP);
+        let macs = (lab.router_mac(), a().mac);
+        let at = |port| SocketAddr::new(client().ip(), port);
+        if port == 5001 {
+            // Another host's client has this port already, so this one gets the next.
+            lab.vtep(member2(), &mut datagram(at(5000), backend_at(a()), macs));
+        }
+        let mut question = datagram(at(5000), backend_at(a()), macs);
+        assert_eq!(lab.vtep(member(), &mut question), Verdict::To(Target::Port(A)));
+        assert_eq!(ends(&question), (at(port), backend_at(a())));
+        let to = (lab.router_mac(), client().ip());
+        let mut error = icmp((a().mac, a().v4), to, 64, (3, 3), [0; 4], &question[View::L3..]);
+        assert_eq!(lab.port(A, &mut error), Verdict::To(Target::Vtep(member())));
+        let quoted = Quote::read(&error, &View::parse(&error).unwrap()).unwrap();
+        assert_eq!(quoted.ports, (5000, 80));
+    }
+}
+
 #[test]
 fn a_container_that_calls_a_host_keeps_its_address() {
     let mut lab = lab(b());
@@ -207,6 +260,75 @@ fn a_container_that_calls_a_host_keeps_its_address() {
     assert_eq!(lab.port(A, &mut syn), Verdict::To(Target::Port(B)));
     assert_eq!(ends(&syn), (own, backend_at(b())));
     let mut answer = segment(backend_at(b()), own, (b().mac, a().mac), flag::SYN | flag::ACK);
+    assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(A)));
+    assert_eq!(ends(&answer), (host, own));
+}
+
+/// The container is the service's only one, and calls the service by a host's address.
+#[test]
+fn a_container_reaches_itself_by_a_host() {
+    for protocol in [protocol::TCP, protocol::UDP] {
+        let mut lab = published(a(), protocol);
+        let macs = (a().mac, lab.router_mac());
+        let send = |from, to| match protocol {
+            protocol::TCP => segment(from, to, macs, flag::SYN | flag::ACK),
+            _ => datagram(from, to, macs),
+        };
+        // Also if the container's port for the call is the published one.
+        for (port, host) in [(6000, own_vtep()), (8080, member())] {
+            let (own, host) = (SocketAddr::new(a().v4, port), SocketAddr::new(host, 8080));
+            let mut call = match protocol {
+                protocol::TCP => segment(own, host, macs, flag::SYN),
+                _ => send(own, host),
+            };
+            assert_eq!(lab.port(A, &mut call), Verdict::To(Target::Port(A)));
+            let (shown, to) = ends(&call);
+            assert_eq!((shown.ip(), to), (host.ip(), backend_at(a())));
+            let mut answer = send(backend_at(a()), shown);
+            assert_eq!(lab.port(A, &mut answer), Verdict::To(Target::Port(A)));
+            assert_eq!(ends(&answer), (host, own));
+        }
+    }
+}
+
+/// A client may use one port for the service, for two hosts and for the container.
+#[test]
+fn calls_of_hosts_and_of_the_service_are_told_apart() {
+    let mut lab = lab(b());
+    let (own, router) = (SocketAddr::new(a().v4, 6000), lab.router_mac());
+    let hosts = [own_vtep(), member()].map(|host| SocketAddr::new(host, 8080));
+    let places =
+        [(vip(), router), (hosts[0], router), (hosts[1], router), (backend_at(b()), b().mac)];
+    let mut shown = Vec::new();
+    for (to, mac) in places {
+        let mut syn = segment(own, to, (a().mac, mac), flag::SYN);
+        assert_eq!(lab.port(A, &mut syn), Verdict::To(Target::Port(B)));
+        let (from, to) = ends(&syn);
+        assert_eq!((from.ip(), to), (own.ip(), backend_at(b())));
+        assert!(!shown.contains(&from), "{from} is another connection");
+        shown.push(from);
+    }
+    for ((to, _), from) in places.into_iter().zip(shown) {
+        let macs = (b().mac, a().mac);
+        let mut answer = segment(backend_at(b()), from, macs, flag::SYN | flag::ACK);
+        assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(A)));
+        assert_eq!(ends(&answer), (to, own));
+    }
+}
+
+/// Version 0.1 has saved the flow as if the container had called the virtual IP.
+#[test]
+fn calls_of_hosts_go_on_after_an_upgrade() {
+    let mut lab = lab(b());
+    let (own, host) = (SocketAddr::new(a().v4, 6000), SocketAddr::new(own_vtep(), 8080));
+    let macs = (a().mac, lab.router_mac());
+    lab.port(A, &mut segment(own, vip(), macs, flag::SYN));
+    let saved = lab.switch.save_flows(lab.now);
+    lab.switch = Switch::new(1);
+    assert_eq!(lab.switch.restore_flows(&saved, Duration::ZERO, lab.now), (1, true));
+    let mut data = segment(own, host, macs, flag::ACK);
+    assert_eq!(lab.port(A, &mut data), Verdict::To(Target::Port(B)));
+    let mut answer = segment(backend_at(b()), own, (b().mac, a().mac), flag::ACK);
     assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(A)));
     assert_eq!(ends(&answer), (host, own));
 }
@@ -230,7 +352,10 @@ fn a_container_of_another_network_keeps_its_address_too() {
             assert_eq!(lab.port(B, &mut stray), Verdict::Reply(Some(Reason::NoRoute)));
             assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(CALLER)));
         } else {
-            assert_eq!((there, lab.switch.entered()), (Verdict::Tunnel(member()), Some(vni(VNI))));
+            assert_eq!(
+                (there, lab.switch.outside.entered()),
+                (Verdict::Tunnel(member()), Some(vni(VNI)))
+            );
             assert_eq!(lab.vtep(member(), &mut stray), Verdict::Drop(Reason::NotHere));
             assert_eq!(lab.vtep(member(), &mut answer), Verdict::To(Target::Port(CALLER)));
         }
@@ -267,6 +392,33 @@ fn hosts_lead_their_own_containers_only_to_other_networks() {
     for host in [member(), member2()] {
         assert_eq!(lab.vtep(host, &mut syn), spoofed, "two hosts claim the address");
     }
+}
+
+/// The service's only container gets no more connections, and those that it has go on.
+#[test]
+fn connections_to_a_drained_container_go_on() {
+    let mut lab = lab(b());
+    let (own, host) = (SocketAddr::new(a().v4, 6000), SocketAddr::new(own_vtep(), 8080));
+    let macs = (a().mac, lab.router_mac());
+    lab.port(A, &mut segment(own, host, macs, flag::SYN));
+    let answer = segment(backend_at(b()), own, (b().mac, a().mac), flag::SYN | flag::ACK);
+    lab.port(B, &mut answer.clone());
+    let backends = vec![Backend { ip: b().v4, weight: 0, standing: Standing::Ready }];
+    let (scheduler, affinity) = (Scheduler::RoundRobin, None);
+    let drained = VipSpec { ip: vip().ip(), version: 2, scheduler, affinity, backends };
+    let vips = vec![Arc::new(Vip::new(drained))];
+    lab.plan = plan(Spec { vips, ..publishing(b(), protocol::TCP) });
+    lab.switch.replan(&lab.plan, lab.now);
+    lab.switch.tick(&lab.plan, lab.now);
+    assert_eq!(lab.switch.notices(&lab.plan), []);
+    let mut data = segment(own, host, macs, flag::ACK);
+    assert_eq!(lab.port(A, &mut data), Verdict::To(Target::Port(B)));
+    let mut back = answer;
+    assert_eq!(lab.port(B, &mut back), Verdict::To(Target::Port(A)));
+    assert_eq!(ends(&back), (host, own));
+    let mut new = segment(SocketAddr::new(own.ip(), 6001), host, macs, flag::SYN);
+    assert_eq!(lab.port(A, &mut new), Verdict::Reply(Some(Reason::NoBackend)));
+    assert_eq!(ends(lab.switch.reply()).0, host);
 }
 
 #[test]
@@ -346,7 +498,7 @@ fn after_a_restart_the_edge_tells_which_clients_are_still_there() {
         let mut lab = lab(a());
         let mut syn = called(&mut lab);
         assert_eq!(lab.port(EDGE, &mut syn), Verdict::To(Target::Port(A)));
-        let orders = lab.switch.take_orders();
+        let orders = lab.switch.outside.take_orders();
         let [Order::Placed { at, .. }] = orders[..] else { panic!("{orders:?}") };
         let saved = lab.switch.save_flows(lab.now);
 
@@ -477,6 +629,11 @@ fn a_client_whose_port_is_taken_on_another_host_gets_another() {
     let packet = Packet { ack: 5, ..Packet::tcp(b"") };
     let mut taken = addressed(packet, backend_at(remote()), client(), macs);
     assert_eq!(lab.vtep(member(), &mut taken), Verdict::Drop(Reason::NotHere));
+    // The edge's kernel hears it too, and sends the next SYN at once.
+    let notices = lab.switch.notices(&lab.plan);
+    assert_eq!((notices.len(), notices[0].target), (1, Target::Port(EDGE)));
+    let there = SocketAddr::new(FLOW.address(false), PORT);
+    assert_eq!(ends(&notices[0].frame), (there, FLOW.edge(false, true)));
     let mut again = syn;
     assert_eq!(lab.port(EDGE, &mut again), Verdict::Tunnel(member()));
     assert_eq!(ends(&again).0, later);

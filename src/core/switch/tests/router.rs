@@ -261,7 +261,7 @@ fn the_gateway_answers_no_strange_ping() {
         } else {
             fragmented = fragment(&fragmented, 0, true, 58);
         }
-        assert_eq!(lab.port(A, &mut fragmented), closed, "a fragment");
+        assert_eq!(lab.port(A, &mut fragmented), Verdict::Consumed, "others may follow");
         let mut reply = icmp(from, to, 64, (family.by(0, 129), 0), [0; 4], &[]);
         assert_eq!(lab.port(A, &mut reply), closed, "a reply");
         let mut other = ethernet(a().mac, to.0, 0x88cc, &[0; 50]);

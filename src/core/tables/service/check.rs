@@ -1,11 +1,10 @@
-//! Checks of services: their settings, and conflicts with other names.
+//! Checks of a service's own settings and names.
 
 use std::collections::BTreeSet;
 
 use super::{Health, Mode, Probe, Service};
 use crate::core::balance::Scheduler;
-use crate::core::tables::reserved::check_not_localhost;
-use crate::core::tables::{Id, Network, Refusal, Tables, check_name};
+use crate::core::tables::{Id, PublishMode, Published, Refusal, ServiceBody, check_name};
 
 /// The most aliases, and the most published ports, of one service.
 const MANY: usize = 64;
@@ -20,7 +19,7 @@ const PATH: usize = 256;
 /// The prefix of the names that stand for a service's endpoints.
 const TASKS: &str = "tasks.";
 
-impl Service {
+impl ServiceBody {
     /// Checks the service by itself. Services from other hosts must pass too.
     pub fn check(&self) -> Result<(), Refusal> {
         check_service_name(&self.name)?;
@@ -54,9 +53,11 @@ impl Service {
         }
         Ok(())
     }
+}
 
+impl Service {
     /// Checks that the service's settings agree with each other.
-    pub fn check_consistent(&self) -> Result<(), Refusal> {
+    pub(in crate::core::tables) fn check_consistent(&self) -> Result<(), Refusal> {
         self.check_reachable()?;
         let what = match (self.mode, self.affinity, self.scheduler) {
             (Mode::Vip, ..) | (Mode::Dnsrr, None, Scheduler::RoundRobin) => return Ok(()),
@@ -70,7 +71,7 @@ impl Service {
     }
 
     /// Whether DNS has the service under this name, on the service's networks.
-    fn is_called(&self, name: &str) -> bool {
+    pub(in crate::core::tables) fn is_called(&self, name: &str) -> bool {
         let own = |name: &str| name.eq_ignore_ascii_case(&self.name);
         match strip_tasks(name) {
             Some(rest) => own(rest) || self.has_alias(rest),
@@ -78,12 +79,22 @@ impl Service {
         }
     }
 
-    fn has_alias(&self, name: &str) -> bool {
+    pub(in crate::core::tables) fn has_alias(&self, name: &str) -> bool {
         self.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
     }
 
-    fn shares_network(&self, other: &Service) -> bool {
-        self.networks.iter().any(|network| other.is_on(network))
+    /// Checks that the service's mode allows its published ports.
+    fn check_reachable(&self) -> Result<(), Refusal> {
+        let everywhere = |port: &&Published| port.mode == PublishMode::Ingress;
+        match self.published.iter().find(everywhere) {
+            Some(port) if self.mode == Mode::Dnsrr && port.protocol.opens_on_hosts() => {
+                Err(Refusal::Invalid(format!(
+                    "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
+                    self.name
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -110,80 +121,6 @@ impl Health {
             return Ok(());
         };
         Err(invalid(problem))
-    }
-}
-
-impl Tables {
-    /// Checks a new or changed service, and its names against all others. [`Tables::settle_ports`]
-    /// checks the ports.
-    pub fn check_service(&self, service: &Service) -> Result<(), Refusal> {
-        service.check()?;
-        service.check_consistent()?;
-        check_not_localhost(&service.name)?;
-        service.aliases.iter().try_for_each(|alias| check_not_localhost(alias))?;
-        let others = || self.services().filter(|other| other.id != service.id);
-        if let Some(other) = others().find(|s| s.name.eq_ignore_ascii_case(&service.name)) {
-            return Err(Refusal::Conflict(format!(
-                "service {} exists already ({}): choose another name, or remove it first",
-                other.name,
-                other.id.short()
-            )));
-        }
-        for other in others() {
-            check_beside(service, other)?;
-        }
-        service.networks.iter().try_for_each(|network| self.check_endpoints(service, network))
-    }
-
-    /// Checks that no endpoint of a network has a name of the service.
-    fn check_endpoints(&self, service: &Service, network: &Id) -> Result<(), Refusal> {
-        let clash = self.endpoints_of(network).find_map(|endpoint| {
-            let named = service.is_called(&endpoint.name) || service.has_alias(&endpoint.name);
-            let alias = endpoint.aliases.iter().find(|alias| service.is_called(alias));
-            let what = if named { "name" } else { "alias" };
-            let name = named.then_some(&endpoint.name).or(alias)?;
-            Some((endpoint, what, name))
-        });
-        let Some((endpoint, what, name)) = clash else { return Ok(()) };
-        let network = self.get_network(network).map_or_else(|| network.short(), |n| n.name.clone());
-        Err(Refusal::Conflict(format!(
-            "{name} is the {what} of endpoint {} on network {network}, and would be that of service {} too: choose another, or detach that endpoint",
-            endpoint.name, service.name
-        )))
-    }
-
-    /// Checks that no service of a network has this name, which a new endpoint wants. A service and
-    /// an endpoint may share an alias.
-    pub(in crate::core::tables) fn check_not_a_services(
-        &self,
-        network: &Network,
-        name: &str,
-        own: bool,
-    ) -> Result<(), Refusal> {
-        let clash = |s: &&Service| s.is_called(name) || (own && s.has_alias(name));
-        match self.services().filter(|s| s.is_on(&network.id)).find(clash) {
-            Some(service) => Err(Refusal::Conflict(format!(
-                "{name} is a name of service {} on network {}: choose another, or attach with --service {}",
-                service.name, network.name, service.name
-            ))),
-            None => Ok(()),
-        }
-    }
-}
-
-/// Checks that two services on one network have no name in common.
-fn check_beside(service: &Service, other: &Service) -> Result<(), Refusal> {
-    if !service.shares_network(other) {
-        return Ok(());
-    }
-    let alias = service.aliases.iter().find(|alias| other.is_called(alias));
-    let name = other.has_alias(&service.name).then_some(&service.name).or(alias);
-    match name {
-        Some(name) => Err(Refusal::Conflict(format!(
-            "{name} is a name of service {} already, on a network that both are on: choose another",
-            other.name
-        ))),
-        None => Ok(()),
     }
 }
 

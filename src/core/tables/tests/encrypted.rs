@@ -1,6 +1,7 @@
 //! Encrypted networks.
 
 use super::*;
+use crate::core::ledger::Reading;
 
 fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
     NewNetwork {
@@ -57,8 +58,8 @@ fn the_seal_takes_its_part_of_the_mtu() {
     let network = create(&mut ipv6, 1, encrypted("a", "", &["10.1.0.0/24"])).unwrap();
     assert_eq!(ipv6.mtu(&network), 1404);
     let mut narrow = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1375 });
-    refused(create(&mut narrow, 1, encrypted("a", "", &["fd00::/64"])), "leaves 1279 bytes");
-    create(&mut narrow, 1, named("a", &["fd00::/64"])).unwrap();
+    let network = create(&mut narrow, 1, encrypted("a", "", &["fd00::/64"])).unwrap();
+    assert_eq!(narrow.mtu(&network), 1280, "its datagrams leave in fragments");
 }
 
 #[test]

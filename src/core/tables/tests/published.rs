@@ -38,7 +38,7 @@ fn ports_are_published_once() {
     refused(settle(&[Published::tcp(80, 1)]), "port 80/tcp is published by service shop");
     refused(settle(&[Published::tcp(1, 2), Published::tcp(1, 3)]), "is published twice");
     refused(settle(&[Published::tcp(0, 2)]), "port 0 is no port");
-    refused(settle(&vec![Published::tcp(None, 2); 65]), "64 is the most");
+    refused(settle(&vec![Published::tcp(None, 2); 20_001]), "20000 is the most");
     let chosen = settle(&[Published::tcp(None, 1), Published::tcp(None, 1)]).unwrap();
     assert_eq!(chosen, [Published::tcp(30_000, 1), Published::tcp(30_001, 1)]);
     // A service keeps what it has.
@@ -102,6 +102,19 @@ fn a_port_is_bound_to_an_address_or_an_interface() {
     );
 }
 
+/// Containers that have called the port before can end their connections.
+#[test]
+fn containers_find_a_service_without_a_ready_container() {
+    let mut tables = web();
+    publish(&mut tables, &[Published::tcp(80, 8080)]);
+    let openings = tables.openings(&own());
+    assert_eq!(openings[0].bindings, Err(Closed::Idle));
+    let called = tables.called(&openings, &own());
+    let called: Vec<String> =
+        called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
+    assert_eq!(called, ["0.0.0.0:80>10.1.0.100:8080", "[::]:80>[fd00::100]:8080"]);
+}
+
 /// Two parts of a cluster, which did not see each other, have published one port.
 #[test]
 fn the_older_of_two_has_a_port() {
@@ -115,4 +128,76 @@ fn the_older_of_two_has_a_port() {
         openings(&mut tables),
         ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]
     );
+}
+
+/// The container `n` of another host, which publishes a port.
+fn far(n: u8, port: &Published) -> Endpoint {
+    let (address, vtep) = (format!("10.1.0.{n}"), format!("192.0.2.{n}"));
+    let there = remote(1, n, &format!("c{n}"), &[&address], &vtep);
+    Endpoint { published: vec![port.clone()], created: format!("{n}"), ..there }
+}
+
+/// Attaches container `n` of this host, which publishes a port.
+fn near(tables: &mut Tables, n: u8, port: &Published) -> Result<(), Refusal> {
+    let new = NewEndpoint { published: vec![port.clone()], ..endpoint(&format!("c{n}")) };
+    add(tables, 1, n, new)?;
+    tables.bind(&id(n), PortId(n.into()));
+    Ok(())
+}
+
+#[test]
+fn each_host_leads_a_port_to_its_own_container() {
+    let mut tables = web();
+    let port = Published::tcp(80, 8080);
+    let shared = "on this host, the port leads to endpoint";
+    for n in [2, 3] {
+        tables.put_endpoint(far(n, &port));
+    }
+    let oldest = "0.0.0.0:80>10.1.0.2:8080 [::]:80>10.1.0.2:8080";
+    assert_eq!(openings(&mut tables), [oldest.to_owned(), format!("{shared} c2")]);
+    near(&mut tables, 10, &port).unwrap();
+    let own = "0.0.0.0:80>10.1.0.10:8080 [::]:80>[fd00::a]:8080";
+    let led = [own.to_owned(), format!("{shared} c10"), format!("{shared} c10")];
+    assert_eq!(openings(&mut tables), led);
+    refused(near(&mut tables, 11, &port), "port 80/tcp is published by endpoint c10 already");
+    // Containers that call another host get that host's container.
+    let openings_here = tables.openings(&self::own());
+    let called = tables.called(&openings_here, &self::own());
+    let called: Vec<String> =
+        called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
+    let expected = [
+        "0.0.0.0:80>10.1.0.10:8080",
+        "192.0.2.2:80>10.1.0.2:8080",
+        "192.0.2.3:80>10.1.0.3:8080",
+        "[::]:80>[fd00::a]:8080",
+    ];
+    assert_eq!(called, expected);
+    // The next container answers for a host that is away.
+    tables.remove_endpoint(&id(10));
+    tables.put_endpoint(Endpoint { silent: true, ..far(2, &port) });
+    let next = "0.0.0.0:80>10.1.0.3:8080 [::]:80>10.1.0.3:8080";
+    assert_eq!(openings(&mut tables), ["no container is ready", next]);
+}
+
+#[test]
+fn a_port_of_one_address_and_one_of_all_cannot_be_open_together() {
+    let mut tables = web();
+    let bound = |address: &str| Published {
+        bind: Some(Bind::Address(ip(address))),
+        ..Published::tcp(80, 8080)
+    };
+    tables.put_endpoint(far(2, &Published::tcp(80, 8080)));
+    tables.put_endpoint(far(3, &bound("127.0.0.1")));
+    near(&mut tables, 10, &bound("192.0.2.1")).unwrap();
+    let led = [
+        "192.0.2.1:80>10.1.0.10:8080",
+        "on this host, the port leads to endpoint c10",
+        "127.0.0.1:80>10.1.0.3:8080",
+    ];
+    assert_eq!(openings(&mut tables), led);
+    let udp = Published { protocol: Protocol::Udp, ..Published::tcp(80, 53) };
+    near(&mut tables, 11, &udp).unwrap();
+    publish(&mut tables, &[]);
+    let taken = tables.settle_ports(&id(2), &mut [Published::tcp(80, 1)]);
+    refused(taken, "port 80/tcp is published by endpoint");
 }

@@ -1,7 +1,7 @@
 //! Services: their names beside others', their virtual IPs, and what follows.
 
 use super::*;
-use crate::core::balance::{Scheduler, Standing};
+use crate::core::balance::{Scheduler, Standing, Vip};
 use crate::core::names::{Transport, Verdict, View, answer};
 
 /// The membership of a healthy endpoint in a service.
@@ -36,7 +36,7 @@ pub(super) fn put(tables: &mut Tables, service: Service, vips: &[&str]) {
 
 /// An endpoint of a service, here.
 pub(super) fn join(tables: &mut Tables, n: u8, service: u8) {
-    let new = NewEndpoint { service: Some(of(service)), ..endpoint(&format!("c{n}")) };
+    let new = NewEndpoint { backing: Some(of(service)), ..endpoint(&format!("c{n}")) };
     add(tables, 1, n, new).unwrap();
     tables.bind(&id(n), PortId(n.into()));
 }
@@ -215,7 +215,7 @@ fn names_that_would_be_ambiguous_are_refused() {
     ] {
         refused(add(&mut tables, 1, 11, new), part);
     }
-    let default = NewEndpoint { name: None, default_name: "shop".into(), ..endpoint("") };
+    let default = NewEndpoint { name: None, default_name: Some("shop".into()), ..endpoint("") };
     assert_eq!(add(&mut tables, 1, 11, default).unwrap().name, "shop-0b0000000000");
 }
 

@@ -96,8 +96,13 @@ pub(super) fn install(
 
 /// Removes the plug-in, unless Docker has networks of vxmesh.
 pub(super) fn uninstall(dockerd: &Dockerd, steps: &Steps<'_>) -> anyhow::Result<()> {
-    let mut networks = dockerd.networks(NAME)?;
-    networks.extend(dockerd.networks(PLAIN)?);
+    let networks = dockerd.networks(PLAIN)?;
+    ensure!(
+        networks.is_empty(),
+        "Docker has networks of vxmesh: leave the cluster first with `vxmesh cluster leave`, or remove them on all hosts with `vxmesh network rm {}`",
+        networks.join(" ")
+    );
+    let networks = dockerd.networks(NAME)?;
     ensure!(
         networks.is_empty(),
         "Docker has networks of vxmesh: remove them first with `docker network rm {}`",

@@ -25,12 +25,13 @@ use crate::client::{Client, path};
 use crate::core::cluster::secret::token::Token;
 pub use crate::engine::steps::Steps;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
+use crate::host::socket_file;
 
 /// The ports that Docker's Swarm needs on each host.
 const PORTS_OF_SWARM: [u16; 2] = [4789, 7946];
 
 /// The host that is set up.
-pub struct Host<'a> {
+pub struct Target<'a> {
     /// A client of this host's daemon.
     pub daemon: &'a Client,
     /// Where Docker's API is, if the user says so: the value of DOCKER_HOST.
@@ -40,7 +41,7 @@ pub struct Host<'a> {
 /// Does what is missing. With `join` this host joins a cluster. With `overlay`, the user gets a
 /// Docker context in which `overlay` means vxmesh.
 pub fn install(
-    host: &Host<'_>,
+    host: &Target<'_>,
     join: Option<&api::ClusterJoin>,
     overlay: bool,
     steps: &Steps<'_>,
@@ -66,31 +67,39 @@ pub fn install(
             );
         }
     };
-    let dockerd = Dockerd::new(&host.socket(&docker)?)?;
+    let socket = host.socket(&docker)?;
+    let dockerd = Dockerd::new(&socket)?;
     if let Some(request) = join {
         join_cluster(host.daemon, request, steps)?;
     }
     managed::install(&dockerd, &sockets::managed(&data_dir), steps)?;
     if overlay {
-        context::install(&sockets::proxy(host.daemon.socket()), steps)?;
+        context::install(&sockets::proxy(host.daemon.socket(), &socket), steps)?;
     }
     Ok(())
 }
 
 /// Takes back what [`install`] has done. The host stays in its cluster.
-pub fn uninstall(host: &Host<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
     let status = host.daemon.get::<api::Status>(&path(&["status"]));
     let served = status.ok().and_then(|status| status.docker);
-    let dockerd = Dockerd::new(&host.socket(&served.unwrap_or_default())?)?;
+    let socket = host.socket(&served.unwrap_or_default())?;
+    let dockerd = Dockerd::new(&socket)?;
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
     if systemd::is_in_charge() {
         systemd::uninstall(steps)?;
     }
+    // A daemon that still runs removes the file at its end.
+    let plugin = sockets::plain(&socket);
+    if socket_file::is_dead(&plugin) {
+        let step = format!("no {}", plugin.display());
+        steps.take(&step, false, || Ok(std::fs::remove_file(&plugin)?))?;
+    }
     Ok(())
 }
 
-impl Host<'_> {
+impl Target<'_> {
     /// Returns dockerd's socket, or an error if DOCKER_HOST and the daemon disagree.
     fn socket(&self, served: &str) -> anyhow::Result<PathBuf> {
         let named = self.docker.as_deref().map(docker_socket).transpose()?;

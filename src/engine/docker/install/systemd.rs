@@ -89,6 +89,8 @@ const VXMESH_ADDITION: &str = "\
 [Service]
 ExecStartPre=+/bin/mkdir -p /run/docker/plugins
 ReadWritePaths=/run/docker/plugins
+# dockerd would wait for the socket of a daemon that has crashed.
+ExecStopPost=+/bin/rm -f /run/docker/plugins/vxmesh.sock
 ";
 
 /// All keys of the file are on its first level, so a new one can stand at its end.

@@ -11,6 +11,9 @@ use serde_json::Value;
 
 use super::refusal::Refusal;
 
+/// The longest answer that is changed, in bytes. Other answers are never read whole.
+pub(super) const ANSWER: usize = 16 << 20;
+
 /// A body of a request or an answer, either way.
 pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 

@@ -3,27 +3,28 @@
 use std::sync::Arc;
 
 use hyper::body::Incoming;
-use hyper::header::{HOST, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use super::body::{self, Body};
+use super::body::{self, ANSWER, Body};
 use super::dockerd::Dockerd;
 use super::refusal::Refusal;
-use super::{Client, early, networks, relay, services};
+use super::{Client, early, ingress, networks, options, relay, services};
 
-/// Bounds in bytes for bodies that are changed. Other bodies are never read whole.
+/// The longest request that is changed, in bytes. Other requests are never read whole.
 const REQUEST: usize = 4 << 20;
-const ANSWER: usize = 16 << 20;
 
-/// The calls that concern overlay networks.
+/// The calls that concern overlay networks and ports.
 #[derive(Debug, PartialEq, Eq)]
 enum Call {
     CreateNetwork,
-    ListNetworks,
+    ShowNetworks,
     ChangeService,
     ShowServices,
+    ShowTasks,
+    ListContainers,
+    ShowContainer,
     Other,
 }
 
@@ -32,9 +33,12 @@ impl Call {
         let segments: Vec<&str> = without_version(path).split('/').skip(1).collect();
         match (method.as_str(), &segments[..]) {
             ("POST", ["networks", "create"]) => Call::CreateNetwork,
-            ("GET", ["networks"]) => Call::ListNetworks,
+            ("GET", ["networks"] | ["networks", _]) => Call::ShowNetworks,
             ("POST", ["services", "create"] | ["services", _, "update"]) => Call::ChangeService,
             ("GET", ["services"] | ["services", _]) => Call::ShowServices,
+            ("GET", ["tasks"] | ["tasks", _]) => Call::ShowTasks,
+            ("GET", ["containers", "json"]) => Call::ListContainers,
+            ("GET", ["containers", _, "json"]) => Call::ShowContainer,
             _ => Call::Other,
         }
     }
@@ -56,19 +60,22 @@ pub(super) async fn answer(
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
     let dockerd = &client.dockerd;
-    match Call::of(request.method(), request.uri().path()) {
+    let call = Call::of(request.method(), request.uri().path());
+    match call {
         Call::CreateNetwork => {
             let (head, mut network) = read(request).await?;
             networks::create(&mut network);
+            options::check(&network)?;
             dockerd.ask(Request::from_parts(head, body::json(&network))).await
         }
-        Call::ListNetworks => {
-            widen_filter(request.uri_mut());
-            dockerd.ask(request.map(early::Request::boxed)).await
-        }
         Call::ChangeService => change_service(dockerd, request).await,
-        Call::ShowServices => show_services(dockerd, request).await,
         Call::Other => relay::pass_on(client, request).await,
+        _ => {
+            if call == Call::ShowNetworks {
+                widen_filter(request.uri_mut());
+            }
+            show(&client, call, request).await
+        }
     }
 }
 
@@ -76,46 +83,58 @@ async fn change_service(
     dockerd: &Dockerd,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
-    let (head, mut spec) = read(request).await?;
+    let (head, typed) = read(request).await?;
+    let mut spec = typed.clone();
     let ports = services::take_ports(&mut spec)?;
     if ports.is_empty() {
         return dockerd.ask(Request::from_parts(head, body::json(&spec))).await;
     }
     let _numbers = dockerd.numbers.lock().await;
-    let mut list = Request::new(body::full(""));
-    *list.uri_mut() = services_of(head.uri.path());
-    list.headers_mut().insert(HOST, HeaderValue::from_static("docker"));
-    let answer = dockerd.ask(list).await?;
-    if answer.status() != StatusCode::OK {
-        // For example, dockerd says that this node is no manager.
-        return Ok(answer);
-    }
-    let mut services = body::read(answer.into_body(), ANSWER, "the list of services").await?;
-    show(&mut services);
+    let version = version_of(head.uri.path());
+    let mut services = dockerd.read(version, "/services").await?;
+    show_each(&mut services, services::show);
     services::put_label(&mut spec, ports, services.as_array().map_or(&[], Vec::as_slice))?;
+    if !ingress::join(dockerd, version, &mut spec).await? {
+        spec = typed;
+    }
     dockerd.ask(Request::from_parts(head, body::json(&spec))).await
 }
 
-async fn show_services(
-    dockerd: &Dockerd,
+/// Changes what dockerd answers.
+async fn show(
+    client: &Client,
+    call: Call,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
-    let answer = dockerd.ask(request.map(early::Request::boxed)).await?;
+    let version = version_of(request.uri().path()).to_owned();
+    let answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
     if answer.status() != StatusCode::OK {
         return Ok(answer);
     }
     let (mut head, body) = answer.into_parts();
-    let mut services = body::read(body, ANSWER, "dockerd's answer").await?;
-    show(&mut services);
+    let mut shown = body::read(body, ANSWER, "dockerd's answer").await?;
+    match call {
+        Call::ShowNetworks => show_each(&mut shown, networks::show),
+        Call::ShowServices => show_each(&mut shown, services::show),
+        Call::ShowTasks => {
+            show_each(&mut shown, networks::show_attachments);
+            client.containers.show_tasks(&mut shown);
+        }
+        Call::ListContainers => {
+            client.containers.show_list(&client.dockerd, &version, &mut shown).await;
+        }
+        Call::ShowContainer => client.containers.show(&mut shown),
+        Call::CreateNetwork | Call::ChangeService | Call::Other => {}
+    }
     body::forget_length(&mut head.headers);
-    Ok(Response::from_parts(head, body::json(&services)))
+    Ok(Response::from_parts(head, body::json(&shown)))
 }
 
-/// Shows the ports of a service, or of every service in a list.
-fn show(services: &mut Value) {
-    match services {
-        Value::Array(list) => list.iter_mut().for_each(services::show_ports),
-        service => services::show_ports(service),
+/// Changes one object, or every object in a list.
+fn show_each(shown: &mut Value, change: fn(&mut Value)) {
+    match shown {
+        Value::Array(list) => list.iter_mut().for_each(change),
+        one => change(one),
     }
 }
 
@@ -127,10 +146,9 @@ async fn read(request: Request<Incoming>) -> Result<(Parts, Value), Refusal> {
     Ok((head, json))
 }
 
-/// The list of services in the version of the API that the client uses.
-fn services_of(path: &str) -> Uri {
-    let version = &path[..path.len() - without_version(path).len()];
-    format!("{version}/services").parse().unwrap_or_default()
+/// `/v1.41` of `/v1.41/services`, so that further calls use the client's version of the API.
+fn version_of(path: &str) -> &str {
+    &path[..path.len() - without_version(path).len()]
 }
 
 fn widen_filter(uri: &mut Uri) {
@@ -149,8 +167,9 @@ mod tests {
         let cases = [
             ("POST", "/networks/create", Call::CreateNetwork),
             ("POST", "/v1.41/networks/create", Call::CreateNetwork),
-            ("GET", "/v1.41/networks", Call::ListNetworks),
-            ("GET", "/v1.41/networks/create", Call::Other),
+            ("GET", "/v1.41/networks", Call::ShowNetworks),
+            ("GET", "/v1.41/networks/my-net", Call::ShowNetworks),
+            ("DELETE", "/v1.41/networks/my-net", Call::Other),
             ("POST", "/v1.50/services/create", Call::ChangeService),
             ("POST", "/services/web/update", Call::ChangeService),
             ("GET", "/v1.41/services", Call::ShowServices),
@@ -158,6 +177,10 @@ mod tests {
             ("GET", "/v1.41/services/web/logs", Call::Other),
             ("DELETE", "/v1.41/services/web", Call::Other),
             ("POST", "/v1.41/containers/networks/create", Call::Other),
+            ("GET", "/v1.41/tasks", Call::ShowTasks),
+            ("GET", "/v1.41/containers/json", Call::ListContainers),
+            ("GET", "/v1.41/containers/web/json", Call::ShowContainer),
+            ("GET", "/v1.41/containers/web/logs", Call::Other),
             ("GET", "/volumes/services", Call::Other),
             ("GET", "*", Call::Other),
         ];
@@ -167,8 +190,8 @@ mod tests {
     }
 
     #[test]
-    fn services_are_listed_in_the_same_version() {
-        assert_eq!(services_of("/v1.41/services/create"), "/v1.41/services");
-        assert_eq!(services_of("/services/web/update"), "/services");
+    fn further_calls_use_the_same_version() {
+        assert_eq!(version_of("/v1.41/services/create"), "/v1.41");
+        assert_eq!(version_of("/services/web/update"), "");
     }
 }

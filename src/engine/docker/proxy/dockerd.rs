@@ -5,13 +5,16 @@ use std::path::PathBuf;
 
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::http::request;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use super::body::Body;
+use super::body::{self, ANSWER, Body};
 use super::early::Writer;
 use super::refusal::Refusal;
 
@@ -44,6 +47,35 @@ impl Dockerd {
             };
             body.map_frame(kept).boxed_unsync()
         }))
+    }
+
+    /// Reads what is at a path, in a version of the API such as `/v1.41`.
+    pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, Refusal> {
+        self.call(Request::get(format!("{version}{path}")), body::full("")).await
+    }
+
+    /// Posts JSON to a path.
+    pub(super) async fn post(
+        &self,
+        version: &str,
+        path: &str,
+        value: &Value,
+    ) -> Result<Value, Refusal> {
+        let head = Request::post(format!("{version}{path}"));
+        self.call(head.header(CONTENT_TYPE, "application/json"), body::json(value)).await
+    }
+
+    /// A refusal has dockerd's own words.
+    async fn call(&self, head: request::Builder, body: Body) -> Result<Value, Refusal> {
+        let request = head.header(HOST, "docker").body(body);
+        let request = request.map_err(|e| Refusal(StatusCode::BAD_REQUEST, e.to_string()))?;
+        let answer = self.ask(request).await?;
+        let status = answer.status();
+        let json = body::read(answer.into_body(), ANSWER, "dockerd's answer").await?;
+        if status.is_success() {
+            return Ok(json);
+        }
+        Err(Refusal(status, json["message"].as_str().unwrap_or_default().to_owned()))
     }
 
     fn unreachable(&self, error: &io::Error) -> Refusal {

@@ -26,12 +26,7 @@ fn one(port: &str) -> Option<Published> {
     Some(Published {
         published: Some(number(published)?),
         target: number(target)?,
-        protocol: match protocol {
-            "tcp" => Protocol::Tcp,
-            "udp" => Protocol::Udp,
-            "sctp" => Protocol::Sctp,
-            _ => return None,
-        },
+        protocol: Protocol::named(protocol)?,
         mode: PublishMode::Ingress,
         bind: None,
     })

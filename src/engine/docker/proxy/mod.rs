@@ -7,16 +7,21 @@
 //! | call | change |
 //! | --- | --- |
 //! | `POST /networks/create` | the driver `overlay` becomes [`DRIVER`] |
-//! | `GET /networks` | a filter for the driver `overlay` finds [`DRIVER`] too |
-//! | `POST /services/create`, `/services/ID/update` | ports of the routing mesh become the label [`LABEL`] |
+//! | `GET /networks`, `/networks/ID` | such a network has the driver `overlay`; a filter for it finds [`DRIVER`] too |
+//! | `POST /services/create`, `/services/ID/update` | ports of the routing mesh become the label [`LABEL`], and need a network of vxmesh |
 //! | `GET /services`, `/services/ID` | the label becomes ports again |
+//! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | ports that vxmesh opens for single containers are added |
 
 mod body;
 mod call;
+mod containers;
 mod dockerd;
 mod early;
+mod fields;
+mod ingress;
 mod label;
 mod networks;
+mod options;
 mod refusal;
 mod relay;
 mod services;
@@ -36,6 +41,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use body::Body;
+use containers::Containers;
+pub use containers::Find;
 use dockerd::Dockerd;
 pub use label::{LABEL, published};
 pub use networks::DRIVER;
@@ -50,9 +57,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
 Connection: close\r\n\r\n{\"message\": \"500 clients are connected to vxmesh's Docker socket: end some of them\"}\n";
 
-/// Serves Docker's API at `listener`; dockerd itself listens at the socket `docker`.
-pub async fn serve(listener: UnixListener, docker: PathBuf) {
+/// Serves Docker's API at `listener`; dockerd itself listens at the socket `docker`. `find` knows
+/// the ports that vxmesh opens for containers.
+pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<Find>) {
     let dockerd = Arc::new(Dockerd::new(docker));
+    let containers = Arc::new(Containers::new(find));
     let places = Arc::new(Semaphore::new(MOST));
     loop {
         let stream = match listener.accept().await {
@@ -69,7 +78,8 @@ pub async fn serve(listener: UnixListener, docker: PathBuf) {
             continue;
         };
         if let Ok(socket) = stream.as_fd().try_clone_to_owned() {
-            let client = Client { dockerd: dockerd.clone(), socket, _place: place };
+            let (dockerd, containers) = (dockerd.clone(), containers.clone());
+            let client = Client { dockerd, containers, socket, _place: place };
             tokio::spawn(client.serve(stream));
         }
     }
@@ -78,6 +88,7 @@ pub async fn serve(listener: UnixListener, docker: PathBuf) {
 /// A connected client, until its connection ends. An upgraded connection counts too.
 struct Client {
     dockerd: Arc<Dockerd>,
+    containers: Arc<Containers>,
     socket: OwnedFd,
     _place: OwnedSemaphorePermit,
 }

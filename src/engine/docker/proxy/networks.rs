@@ -3,16 +3,48 @@
 use form_urlencoded::Serializer;
 use serde_json::{Value, json};
 
+use super::fields::{at, object};
+
 /// The driver of Swarm's networks that vxmesh carries.
 pub const DRIVER: &str = "vxmesh:swarm";
 
 const OVERLAY: &str = "overlay";
+
+/// The label of a network that has [`DRIVER`] instead of the driver that the user named. Its value
+/// is that driver.
+const NAMED: &str = "vxmesh.driver";
 
 /// Changes the driver of a network that is about to be created. The network `ingress` can only be
 /// Docker's own.
 pub(super) fn create(network: &mut Value) {
     if network["Driver"] == OVERLAY && network["Ingress"] != true {
         network["Driver"] = DRIVER.into();
+        if let Some(labels) = at(network, &["Labels"]).and_then(object) {
+            labels.insert(NAMED.to_owned(), OVERLAY.into());
+        }
+    }
+}
+
+/// Shows a network with the driver that the user named.
+pub(super) fn show(network: &mut Value) {
+    let labels = network.get_mut("Labels").and_then(Value::as_object_mut);
+    if let Some(named) = labels.and_then(|labels| labels.remove(NAMED)) {
+        network["Driver"] = named;
+    }
+}
+
+/// Shows a task's networks in the same way.
+pub(super) fn show_attachments(task: &mut Value) {
+    let attachments = task.get_mut("NetworksAttachments").and_then(Value::as_array_mut);
+    for attachment in attachments.into_iter().flatten() {
+        let Some(network) = attachment.get_mut("Network") else { continue };
+        let labels = network.pointer_mut("/Spec/Labels").and_then(Value::as_object_mut);
+        let Some(named) = labels.and_then(|labels| labels.remove(NAMED)) else { continue };
+        for driver in ["/Spec/DriverConfiguration/Name", "/DriverState/Name"] {
+            if let Some(driver) = network.pointer_mut(driver) {
+                driver.clone_from(&named);
+            }
+        }
     }
 }
 
@@ -53,8 +85,36 @@ mod tests {
         });
         let mut expected = network.clone();
         expected["Driver"] = json!("vxmesh:swarm");
+        expected["Labels"] = json!({"vxmesh.driver": "overlay"});
         create(&mut network);
         assert_eq!(network, expected);
+    }
+
+    #[test]
+    fn a_network_is_shown_with_the_driver_that_the_user_named() {
+        for driver in ["overlay", "vxmesh:swarm", "bridge"] {
+            let mut network = json!({"Name": "a", "Driver": driver, "Labels": {"team": "blue"}});
+            let typed = network.clone();
+            create(&mut network);
+            show(&mut network);
+            assert_eq!(network, typed);
+        }
+    }
+
+    #[test]
+    fn a_task_names_the_same_driver() {
+        let task = |driver: &str, labels: Value| {
+            json!({"NetworksAttachments": [{"Network": {
+                "Spec": {"Labels": labels, "DriverConfiguration": {"Name": driver}},
+                "DriverState": {"Name": driver, "Options": {}},
+            }}]})
+        };
+        let mut shown = task(DRIVER, json!({"a": "b", "vxmesh.driver": "overlay"}));
+        show_attachments(&mut shown);
+        assert_eq!(shown, task("overlay", json!({"a": "b"})));
+        let mut typed = task(DRIVER, json!({}));
+        show_attachments(&mut typed);
+        assert_eq!(typed, task(DRIVER, json!({})));
     }
 
     #[test]

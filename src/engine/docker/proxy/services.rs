@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use hyper::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::fields::{at, object};
+use super::ingress;
 use super::label::{self, LABEL, published};
 use super::refusal::Refusal;
 use crate::core::tables::{CHOSEN, Protocol, PublishMode, Published};
@@ -35,7 +37,7 @@ pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, Refusal> {
 }
 
 /// Puts ports into a specification as a label. Ports without a number get a free one. `services`
-/// are all services of the swarm, after [`show_ports`].
+/// are all services of the swarm, after [`show`].
 pub(super) fn put_label(
     spec: &mut Value,
     mut ports: Vec<Published>,
@@ -48,8 +50,11 @@ pub(super) fn put_label(
     Ok(())
 }
 
-/// Shows the ports of a service's label where Docker shows ports.
-pub(super) fn show_ports(service: &mut Value) {
+/// Shows a service as Docker does: the ports of its label as ports, and no network for them.
+pub(super) fn show(service: &mut Value) {
+    for spec in ["Spec", "PreviousSpec"] {
+        service.get_mut(spec).into_iter().for_each(ingress::hide);
+    }
     if let Some(spec) = service.get_mut("PreviousSpec") {
         let ports = take_label(spec).unwrap_or_default();
         add(spec, &["EndpointSpec", "Ports"], &ports);
@@ -106,16 +111,12 @@ fn ports_of(service: &Value) -> impl Iterator<Item = Published> {
 /// Reads a port of the routing mesh. Docker takes the names of protocols and modes in any case.
 fn from_docker(port: &Value) -> Option<Published> {
     let number = |name: &str| u16::try_from(port[name].as_u64().unwrap_or_default()).ok();
-    let is = |name: &str, value: &str| {
-        port[name].as_str().is_some_and(|text| text.eq_ignore_ascii_case(value))
-    };
-    let protocols = [("udp", Protocol::Udp), ("sctp", Protocol::Sctp)];
-    let protocol = protocols.into_iter().find(|(name, _)| is("Protocol", name));
+    let word = |name: &str| port[name].as_str().unwrap_or_default().to_ascii_lowercase();
     let port = Published {
         published: number("PublishedPort")?.into(),
         target: number("TargetPort")?,
-        protocol: protocol.map_or(Protocol::Tcp, |(_, protocol)| protocol),
-        mode: if is("PublishMode", "host") { PublishMode::Host } else { PublishMode::Ingress },
+        protocol: Protocol::named(&word("Protocol")).unwrap_or_default(),
+        mode: if word("PublishMode") == "host" { PublishMode::Host } else { PublishMode::Ingress },
         bind: None,
     };
     let published = port.published.filter(|number| *number != 0);
@@ -123,7 +124,8 @@ fn from_docker(port: &Value) -> Option<Published> {
         .then_some(Published { published, ..port })
 }
 
-fn to_docker(port: &Published) -> Value {
+/// A port as Docker has it in services and tasks.
+pub(super) fn to_docker(port: &Published) -> Value {
     json!({
         "Protocol": port.protocol,
         "TargetPort": port.target,
@@ -150,20 +152,6 @@ fn add(value: &mut Value, path: &[&str], ports: &[Published]) {
         Some(list @ Value::Null) => *list = ports.collect(),
         _ => {}
     }
-}
-
-/// The value at a path. Missing objects on the way are made.
-fn at<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
-    path.iter()
-        .try_fold(value, |value, name| Some(object(value)?.entry(*name).or_insert(Value::Null)))
-}
-
-/// The value as an object. A missing value becomes an empty object.
-fn object(value: &mut Value) -> Option<&mut Map<String, Value>> {
-    if value.is_null() {
-        *value = Map::new().into();
-    }
-    value.as_object_mut()
 }
 
 #[cfg(test)]

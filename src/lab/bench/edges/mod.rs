@@ -18,10 +18,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 
 use super::lanes::Lane;
-use super::load::Peer;
+use super::load::Counterpart;
 use super::load::connect;
+use crate::host::netns::Namespace;
 use crate::lab::link::{self, End};
-use crate::lab::namespace::Namespace;
 
 /// The host's address that the computer outside sees.
 const HOST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
@@ -33,8 +33,8 @@ const MTU: u32 = 1500;
 const PORT: u16 = 8080;
 
 /// Joins a new computer to a host.
-fn outside(host: &Namespace) -> io::Result<Peer> {
-    let peer = Peer::new(OUTSIDE.into())?;
+fn outside(host: &Namespace) -> io::Result<Counterpart> {
+    let peer = Counterpart::new(OUTSIDE.into())?;
     link::veth(
         End { namespace: host, name: IFNAME },
         End { namespace: &peer.namespace, name: "eth0" },
@@ -47,8 +47,8 @@ fn outside(host: &Namespace) -> io::Result<Peer> {
 }
 
 /// A container that the computer outside calls at the host's open port.
-fn published(container: Peer) -> Peer {
-    Peer { called: HOST.into(), port: PORT, ..container }
+fn published(container: Counterpart) -> Counterpart {
+    Counterpart { called: HOST.into(), port: PORT, ..container }
 }
 
 /// An address with its subnet of 256.

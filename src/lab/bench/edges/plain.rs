@@ -9,32 +9,32 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use super::{HOST, IFNAME, MTU, PORT, subnet};
+use crate::host::netns::Namespace;
 use crate::lab::bench::lanes::Lane;
-use crate::lab::bench::load::Peer;
+use crate::lab::bench::load::Counterpart;
 use crate::lab::custody::Custody;
 use crate::lab::link::{self, End};
-use crate::lab::namespace::Namespace;
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 
-struct Host {
+struct Bare {
     namespace: Arc<Namespace>,
-    container: Peer,
-    outside: Peer,
+    container: Counterpart,
+    outside: Counterpart,
 }
 
-impl Host {
-    fn new() -> io::Result<Host> {
+impl Bare {
+    fn new() -> io::Result<Bare> {
         let namespace = Arc::new(Namespace::new()?);
         let outside = super::outside(&namespace)?;
-        let container = Peer::new(CONTAINER.into())?;
+        let container = Counterpart::new(CONTAINER.into())?;
         let inside = End { namespace: &container.namespace, name: "eth0" };
         link::veth(End { namespace: &namespace, name: "box" }, inside, MTU)?;
         link::add_address(&namespace, "box", subnet(GATEWAY)?)?;
         link::add_address(&container.namespace, "eth0", subnet(CONTAINER)?)?;
         link::use_cubic(&namespace, "box", container.ip)?;
-        Ok(Host { namespace, container, outside })
+        Ok(Bare { namespace, container, outside })
     }
 
     fn way_out(self) -> io::Result<Lane> {
@@ -46,7 +46,7 @@ impl Host {
     }
 }
 
-fn lane(from: Peer, to: Peer, host: Arc<Namespace>) -> io::Result<Lane> {
+fn lane(from: Counterpart, to: Counterpart, host: Arc<Namespace>) -> io::Result<Lane> {
     let from = from.namespace.into();
     let lane = Lane { from, to: vec![to], daemons: Vec::new(), tenant: None, _held: vec![host] };
     super::answering(lane).map_err(|e| unsupported(format!("requests are not answered: {e}")))
@@ -62,8 +62,8 @@ pub(in crate::lab::bench) fn dnat() -> io::Result<Lane> {
     nat()?.way_in()
 }
 
-fn nat() -> io::Result<Host> {
-    let host = Host::new()?;
+fn nat() -> io::Result<Bare> {
+    let host = Bare::new()?;
     link::add_gateway(&host.container.namespace, GATEWAY)?;
     let rules = format!(
         "table ip nat {{
@@ -77,7 +77,7 @@ fn nat() -> io::Result<Host> {
             }}
         }}"
     );
-    host.namespace.run(|| {
+    host.namespace.run_io(|| {
         fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let output = Command::new("nft").arg(rules).output().map_err(|e| missing("nftables", e))?;
         let complaint = String::from_utf8_lossy(&output.stderr);
@@ -89,7 +89,7 @@ fn nat() -> io::Result<Host> {
 
 /// haproxy on the host, from the outside to a container. `splicing` is its option for `splice`.
 pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::Result<Lane> {
-    let host = Host::new()?;
+    let host = Bare::new()?;
     let file = custody.directory().join(format!("haproxy-{splicing}.cfg"));
     let settings = format!(
         "defaults
@@ -111,14 +111,14 @@ pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::R
 /// slirp4netns on the host, from a container to the outside. The container has no other
 /// interface.
 pub(in crate::lab::bench) fn slirp4netns(custody: &Custody) -> io::Result<Lane> {
-    let host = Host::new()?;
-    let container = Peer::new(CONTAINER.into())?;
+    let host = Bare::new()?;
+    let container = Counterpart::new(CONTAINER.into())?;
     let mut slirp = Command::new("slirp4netns");
     // The MTU that Podman and rootless Docker set; the default of 1500 is many times slower.
     slirp.args(["--configure", "--mtu=65520", "--netns-type=path"]);
     slirp.arg(container.namespace.path()).arg("tap0");
     start(&mut slirp, &host.namespace, custody)?;
-    Host { container, ..host }.way_out()
+    Bare { container, ..host }.way_out()
 }
 
 fn start(program: &mut Command, host: &Namespace, custody: &Custody) -> io::Result<()> {

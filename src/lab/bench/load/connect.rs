@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{PATIENCE, Peer, Stop};
+use super::{Counterpart, PATIENCE, Stop};
+use crate::host::netns::Namespace;
 use crate::lab::custody::until;
-use crate::lab::namespace::{Namespace, joined};
+use crate::lab::joined;
 
 /// Number of client threads, and of server threads.
 const THREADS: usize = 4;
@@ -31,7 +32,7 @@ pub(in crate::lab::bench) enum Visit {
 /// be used again at once.
 pub(in crate::lab::bench) fn rate(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     visit: Visit,
     time: Duration,
 ) -> io::Result<f64> {
@@ -39,13 +40,15 @@ pub(in crate::lab::bench) fn rate(
     let (stop, made) = (Stop::default(), Arc::new(AtomicU64::new(0)));
     let clients = (0..THREADS).map(|_| {
         let (at, stop, made) = (server.called, stop.flag(), made.clone());
-        from.spawn(move || {
+        let from = from.try_clone()?;
+        Ok(thread::spawn(move || {
+            from.enter()?;
             while !stop.load(Ordering::Relaxed) {
                 call(at, visit)?;
                 made.fetch_add(1, Ordering::Relaxed);
             }
-            Ok(())
-        })
+            io::Result::Ok(())
+        }))
     });
     let clients = clients.collect::<io::Result<Vec<_>>>()?;
     thread::sleep(time / 4);
@@ -59,11 +62,11 @@ pub(in crate::lab::bench) fn rate(
 }
 
 /// Waits until a request is answered: a process on the way may still be starting.
-pub(in crate::lab::bench) fn await_answer(from: &Namespace, to: &Peer) -> io::Result<()> {
+pub(in crate::lab::bench) fn await_answer(from: &Namespace, to: &Counterpart) -> io::Result<()> {
     let server = Server::start(to, Visit::Answered)?;
     let mut last = Ok(());
     let answered = until(PATIENCE, || {
-        last = from.run(|| call(server.called, Visit::Answered));
+        last = from.run_io(|| call(server.called, Visit::Answered));
         last.is_ok().then_some(())
     });
     server.finish(to)?;
@@ -96,8 +99,8 @@ struct Server {
 }
 
 impl Server {
-    fn start(to: &Peer, visit: Visit) -> io::Result<Server> {
-        let listener = to.namespace.run(|| TcpListener::bind(to.at()))?;
+    fn start(to: &Counterpart, visit: Visit) -> io::Result<Server> {
+        let listener = to.namespace.run_io(|| TcpListener::bind(to.at()))?;
         let (called, stop) = (to.called_at(listener.local_addr()?), Stop::default());
         let threads = (0..THREADS).map(|_| {
             let (listener, stop) = (listener.try_clone()?, stop.flag());
@@ -107,12 +110,12 @@ impl Server {
         Ok(Server { listener, called, stop, threads })
     }
 
-    fn finish(self, to: &Peer) -> io::Result<()> {
+    fn finish(self, to: &Counterpart) -> io::Result<()> {
         self.stop.raise();
         let local = self.listener.local_addr()?;
         // Wakes those that wait for a connection.
         for _ in 0..THREADS {
-            to.namespace.run(|| TcpStream::connect_timeout(&local, PATIENCE)).map(drop)?;
+            to.namespace.run_io(|| TcpStream::connect_timeout(&local, PATIENCE)).map(drop)?;
         }
         self.threads.into_iter().try_for_each(joined)
     }

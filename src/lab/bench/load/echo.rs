@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{PATIENCE, Peer, Stop, is_timeout, tcp};
+use super::{Counterpart, PATIENCE, Stop, tcp};
+use crate::host::error::nothing_came;
+use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
-use crate::lab::namespace::{Namespace, joined};
+use crate::lab::joined;
 
 /// How long an answer may take before the request goes again (UDP only).
 const LOST: Duration = Duration::from_millis(200);
@@ -24,7 +26,7 @@ pub(in crate::lab::bench) struct Echoes {
 /// Over one TCP connection without Nagle's delay.
 pub(in crate::lab::bench) fn tcp(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     time: Duration,
 ) -> io::Result<Echoes> {
     let pair = tcp::connect(from, to, 1)?.pop();
@@ -51,11 +53,11 @@ pub(in crate::lab::bench) fn tcp(
 /// Over UDP; a request that is lost is not counted.
 pub(in crate::lab::bench) fn udp(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     time: Duration,
 ) -> io::Result<Echoes> {
-    let server = to.namespace.run(|| UdpSocket::bind(to.at()))?;
-    let client = from.run(|| {
+    let server = to.namespace.run_io(|| UdpSocket::bind(to.at()))?;
+    let client = from.run_io(|| {
         let client = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         client.connect(to.called_at(server.local_addr()?))?;
         Ok::<_, io::Error>(client)
@@ -68,7 +70,7 @@ pub(in crate::lab::bench) fn udp(
     let echoes = ask(time, || {
         client.send(&[1])?;
         match client.recv(&mut [0]) {
-            Err(e) if is_timeout(&e) => Ok(false),
+            Err(e) if nothing_came(&e) => Ok(false),
             received => received.map(|_| true),
         }
     });
@@ -81,7 +83,7 @@ fn answer(server: &UdpSocket, ended: &AtomicBool) -> io::Result<()> {
     let mut byte = [0];
     while !ended.load(Ordering::Relaxed) {
         match server.recv_from(&mut byte) {
-            Err(e) if is_timeout(&e) => {}
+            Err(e) if nothing_came(&e) => {}
             received => drop(server.send_to(&byte, received?.1)?),
         }
     }

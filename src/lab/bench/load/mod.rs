@@ -20,14 +20,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::lab::namespace::Namespace;
+use crate::host::netns::Namespace;
 
 /// Longer than anything takes on a path that works.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A container that traffic goes to.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct Counterpart {
     pub(super) namespace: Namespace,
     pub(super) ip: IpAddr,
     /// The address that clients call: the container's, a service's or a host's.
@@ -36,10 +36,10 @@ pub(super) struct Peer {
     pub(super) port: u16,
 }
 
-impl Peer {
+impl Counterpart {
     /// A new namespace that will get this address.
-    pub(super) fn new(ip: IpAddr) -> io::Result<Peer> {
-        Ok(Peer { namespace: Namespace::new()?, ip, called: ip, port: 0 })
+    pub(super) fn new(ip: IpAddr) -> io::Result<Counterpart> {
+        Ok(Counterpart { namespace: Namespace::new()?, ip, called: ip, port: 0 })
     }
 
     /// The address for a socket that clients can call.
@@ -72,9 +72,4 @@ impl Drop for Stop {
     fn drop(&mut self) {
         self.raise();
     }
-}
-
-/// Whether a read or write timeout was all that went wrong.
-fn is_timeout(e: &io::Error) -> bool {
-    matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }

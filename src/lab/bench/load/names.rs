@@ -9,9 +9,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::echo::Echoes;
-use super::{PATIENCE, Stop, is_timeout};
+use super::{PATIENCE, Stop};
+use crate::host::error::nothing_came;
+use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
-use crate::lab::namespace::{Namespace, joined};
+use crate::lab::joined;
 
 /// The resolver in a container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
@@ -40,7 +42,7 @@ pub(in crate::lab::bench) fn rate(
 }
 
 fn connected(from: &Namespace) -> io::Result<UdpSocket> {
-    from.run(|| {
+    from.run_io(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect(RESOLVER)?;
         Ok(socket)
@@ -92,7 +94,7 @@ fn ask_outside(socket: &UdpSocket, ended: &Arc<AtomicBool>) -> io::Result<()> {
     while !ended.load(Ordering::Relaxed) {
         socket.send(&question)?;
         match socket.recv(&mut answer) {
-            Err(e) if is_timeout(&e) => {}
+            Err(e) if nothing_came(&e) => {}
             // The daemon refuses questions above the limit at once, as it should.
             answered => drop(answered?),
         }

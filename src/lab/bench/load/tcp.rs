@@ -14,8 +14,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{PATIENCE, Peer, Stop};
-use crate::lab::namespace::{Namespace, joined};
+use super::{Counterpart, PATIENCE, Stop};
+use crate::host::netns::Namespace;
+use crate::lab::joined;
 
 const BLOCK: usize = 128 << 10;
 /// Most blocks that are written to a stream before the next poll.
@@ -47,7 +48,7 @@ pub(in crate::lab::bench) struct Crowd {
 /// `time`; `observe` is called before and after that.
 pub(in crate::lab::bench) fn bulk<T>(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     crowd: Crowd,
     time: Duration,
     mut observe: impl FnMut() -> io::Result<T>,
@@ -73,7 +74,7 @@ pub(in crate::lab::bench) fn bulk<T>(
 /// Connects some streams, and starts a sender and a receiver for all of them.
 fn start(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     streams: usize,
     stop: Arc<AtomicBool>,
     received: Arc<AtomicU64>,
@@ -88,12 +89,12 @@ fn start(
 /// Connections between two namespaces, one after the other: both ends of each.
 pub(in crate::lab::bench) fn connect(
     from: &Namespace,
-    to: &Peer,
+    to: &Counterpart,
     count: usize,
 ) -> io::Result<Vec<(TcpStream, TcpStream)>> {
-    let listener = to.namespace.run(|| listen(to.at()))?;
+    let listener = to.namespace.run_io(|| listen(to.at()))?;
     let address = to.called_at(listener.local_addr()?);
-    from.run(|| (0..count).map(|_| pair(address, &listener)).collect())
+    from.run_io(|| (0..count).map(|_| pair(address, &listener)).collect())
 }
 
 fn pair(address: SocketAddr, listener: &TcpListener) -> io::Result<(TcpStream, TcpStream)> {

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::set_timerslack;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg, sendmmsg, setsockopt, sockopt};
 
-use super::{Peer, Stop, is_timeout};
+use super::{Counterpart, Stop};
+use crate::host::error::nothing_came;
+use crate::host::netns::Namespace;
 use crate::lab::bench::search::Probe;
-use crate::lab::namespace::{Namespace, joined};
+use crate::lab::joined;
 
 /// Datagrams a call.
 const BATCH: usize = 32;
@@ -63,7 +65,7 @@ impl Range {
     /// Sockets from one container to some peers.
     pub(in crate::lab::bench) fn new(
         from: &Namespace,
-        to: &[Peer],
+        to: &[Counterpart],
         shape: Shape,
     ) -> io::Result<Range> {
         let (count, to) = match shape {
@@ -79,12 +81,12 @@ impl Range {
         };
         let mut addresses = Vec::new();
         for peer in to {
-            let socket = peer.namespace.run(|| UdpSocket::bind(peer.at()))?;
+            let socket = peer.namespace.run_io(|| UdpSocket::bind(peer.at()))?;
             addresses.push(peer.called_at(socket.local_addr()?));
             range.count(socket)?;
         }
         for address in addresses.iter().cycle().take(count) {
-            range.flows.push(from.run(|| {
+            range.flows.push(from.run_io(|| {
                 let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
                 socket.connect(address)?;
                 Ok::<_, io::Error>(socket)
@@ -240,7 +242,7 @@ fn receive(
                 let count: usize = messages.map(|m| datagrams(m.bytes)).sum();
                 received.fetch_add(count as u64, Ordering::Relaxed);
             }
-            Err(e) if is_timeout(&e.into()) => {}
+            Err(e) if nothing_came(&e.into()) => {}
             Err(e) => return Err(e.into()),
         }
     }

@@ -3,6 +3,7 @@
 mod absent;
 mod addresses;
 mod claim;
+mod extensions;
 mod members;
 mod mesh;
 mod parts;
@@ -19,12 +20,15 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 
 use self::mesh::Mesh;
+use super::changes::GOSSIP_PAUSE;
 use super::*;
-use crate::core::cluster::entry::{Body, EndpointBody, Member, Resource, Version};
+use crate::core::cluster::entry::{Body, EndpointBody, Entry, Member, Resource, Secret, Version};
 use crate::core::cluster::owned::{OwnedRanges, Range, RangeRequest};
-use crate::core::cluster::replica::Refusal;
+use crate::core::cluster::replica::EntryRefusal;
+use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::secret::identity::Identity;
 use crate::core::ipam::Pool;
-use crate::core::tables::{Id, Network};
+use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -66,9 +70,9 @@ fn node(n: usize) -> Node {
     }
 }
 
-fn network(n: u8) -> Network {
+fn network(n: u8) -> NetworkBody {
     let net = format!("10.{n}.0.0/24").parse().unwrap();
-    Network {
+    NetworkBody {
         id: Id([n; 32]),
         name: format!("net{n}"),
         created: String::new(),
@@ -142,16 +146,16 @@ fn a_hostile_member_cannot_bring_an_encrypted_network_into_the_open() {
     let mut mesh = Mesh::new(2);
     let now = mesh.now;
     let options = BTreeMap::from([("encrypted".to_owned(), String::new())]);
-    let sealed = Network { id: Id::of_network([1; 32], true), options, ..network(1) };
+    let sealed = NetworkBody { id: Id::of_network([1; 32], true), options, ..network(1) };
     mesh.hosts[0].publish_network(now, &sealed);
     mesh.run(1000);
-    let opened = Network { options: BTreeMap::new(), ..sealed.clone() };
+    let opened = NetworkBody { options: BTreeMap::new(), ..sealed.clone() };
     mesh.hosts[1].publish_network(now, &opened);
     mesh.run(10_000);
     assert_eq!(mesh.hosts[1].networks().collect::<Vec<_>>(), [&opened], "so it was told");
     assert_eq!(mesh.hosts[0].networks().collect::<Vec<_>>(), [&sealed]);
     let refused = mesh.hosts[0].replica().refused();
-    assert!(refused[&(id(1), Refusal::EncryptionChanged)] > 0, "{refused:?}");
+    assert!(refused[&(id(1), EntryRefusal::EncryptionChanged)] > 0, "{refused:?}");
     // Deleting the network first does not help.
     let now = mesh.now;
     mesh.hosts[1].write(now, Key::Network(sealed.id), None);

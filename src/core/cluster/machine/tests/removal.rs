@@ -154,6 +154,13 @@ fn a_cluster_that_has_lost_half_of_its_voters_can_be_recovered() {
     assert_eq!(mesh.hosts[1].networks().count(), 1);
     assert_eq!(mesh.check(POOL), 256);
     assert_eq!(mesh.hosts[0].voters(), [id(0), id(1)].into());
+
+    // A removed host comes back. Too few voters have signed its removal, so it cannot check what the others say.
+    mesh.cut.remove(&3);
+    mesh.run(20_000);
+    assert_eq!(mesh.hosts[3].removed_by(), None);
+    assert!([Some(id(0)), Some(id(1))].contains(&mesh.hosts[3].disowned_by()));
+    assert_eq!(mesh.hosts[0].disowned_by(), None);
 }
 
 /// One voter has agreed to remove host 4, which comes back. Then two voters are lost, and nobody knows whether
@@ -241,7 +248,7 @@ fn a_captured_member_removes_nobody() {
         let now = mesh.now;
         let told = Request::Exchange { entries: vec![entry], want: Vec::new() };
         mesh.hosts[0].request(now, id(2), told);
-        assert!(mesh.hosts[0].replica().refused()[&(id(2), Refusal::TooFewVotes)] > n as u64);
+        assert!(mesh.hosts[0].replica().refused()[&(id(2), EntryRefusal::TooFewVotes)] > n as u64);
         // The other voters do not vote against a host that answers.
         let entries = known_to(&mesh, 2);
         let ask = Request::Vote { number, ballot, change: Box::new(change), entries };
@@ -272,7 +279,7 @@ fn a_captured_voter_does_not_stand_in_the_way_of_a_removal() {
             voters: [id(captured)].into(),
         };
         let record = Record { number, promised: ballot, accepted: Some((ballot, lie)) };
-        mesh.hosts[captured].rewrite_node(|node| node.vote = Some(Box::new(record)));
+        mesh.hosts[captured].local.rewrite_node(|node| node.vote = Some(Box::new(record)));
         remove(&mut mesh, 0, &[4]).unwrap();
         assert!(mesh.hosts[captured].replica().is_member(&id(0)));
     }
@@ -330,7 +337,7 @@ fn a_host_does_not_decide_its_own_removal() {
     for n in [1, 2] {
         let accepted = Some((ballot, change.clone()));
         let record = Record { number, promised: ballot, accepted };
-        mesh.hosts[n].rewrite_node(|node| node.vote = Some(Box::new(record)));
+        mesh.hosts[n].local.rewrite_node(|node| node.vote = Some(Box::new(record)));
     }
     let why = remove(&mut mesh, 2, &[0]).unwrap_err();
     assert!(why.contains("run the command on another host"), "{why}");

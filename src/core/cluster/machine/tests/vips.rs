@@ -1,13 +1,13 @@
 //! Virtual IPs, and the nodes to which they belong.
 
 use super::*;
-use crate::core::tables::Service;
+use crate::core::tables::ServiceBody;
 
 const SECOND: Resource = Resource::Pool(Id([2; 32]), 0);
 
 /// A service on these networks.
-fn service(networks: &[u8]) -> Service {
-    Service {
+fn service(networks: &[u8]) -> ServiceBody {
+    ServiceBody {
         id: Id([9; 32]),
         name: "shop".into(),
         created: String::new(),
@@ -23,11 +23,11 @@ fn service(networks: &[u8]) -> Service {
     }
 }
 
-fn services(host: &Machine) -> impl Iterator<Item = &Service> {
+fn services(host: &Machine) -> impl Iterator<Item = &ServiceBody> {
     host.replica().contents(Key::Service(Id::FIRST)..=Key::Service(Id::LAST)).map(|(_, s)| s)
 }
 
-fn write_service(host: &mut Machine, now: Now, service: Service) {
+fn write_service(host: &mut Machine, now: Now, service: ServiceBody) {
     host.write(now, Key::Service(service.id), Some(Body::Service(service)));
 }
 
@@ -74,7 +74,7 @@ fn an_address_is_not_free_because_a_change_was_lost() {
     write_service(&mut mesh.hosts[0], now, service(&[1, 2]));
     give(&mut mesh, 0, 2, 2);
     for n in 0..50 {
-        write_service(&mut mesh.hosts[1], now, Service { drain: n + 20, ..service(&[1]) });
+        write_service(&mut mesh.hosts[1], now, ServiceBody { drain: n + 20, ..service(&[1]) });
     }
     mesh.run(1000);
     mesh.cut.clear();
@@ -122,7 +122,7 @@ fn deletion_beats_whatever_is_changed_at_the_same_time() {
     let now = mesh.now;
     mesh.hosts[0].write(now, Key::Service(service(&[]).id), None);
     for n in 0..20 {
-        write_service(&mut mesh.hosts[1], now, Service { drain: n, ..service(&[1]) });
+        write_service(&mut mesh.hosts[1], now, ServiceBody { drain: n, ..service(&[1]) });
     }
     give(&mut mesh, 1, 1, 200);
     mesh.run(1000);
@@ -199,7 +199,7 @@ fn an_undone_deletion_keeps_a_removed_nodes_virtual_ip() {
 fn a_new_leader_of_an_engine_replaces_what_the_last_one_wrote() {
     let mut mesh = Mesh::new(3);
     let now = mesh.now;
-    let by_engine = Network { allocator: crate::core::tables::Allocator::Engine, ..network(1) };
+    let by_engine = NetworkBody { allocator: crate::core::tables::Allocator::Engine, ..network(1) };
     mesh.hosts[0].publish_network(now, &by_engine);
     write_service(&mut mesh.hosts[0], now, service(&[1]));
     give(&mut mesh, 0, 1, 2);

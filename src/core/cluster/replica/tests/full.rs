@@ -36,13 +36,13 @@ fn whoever_uses_most_gives_way() {
         replicas[0].accept(id(2), vec![long(2, n, 50)]);
     }
     assert_eq!(count(&replicas[0], 2), 100);
-    assert!(refusals(&replicas[0], 2, Refusal::TooMuch) >= 200);
+    assert!(refusals(&replicas[0], 2, EntryRefusal::TooMuch) >= 200);
     // Host 3 gets as much room as host 2 keeps.
     for n in 0..50 {
         assert_eq!(replicas[0].accept(id(2), vec![long(3, n, 60)]), 1);
     }
     assert_eq!((count(&replicas[0], 2), count(&replicas[0], 3)), (50, 50));
-    assert_eq!(refusals(&replicas[0], 3, Refusal::TooMuch), 0);
+    assert_eq!(refusals(&replicas[0], 3, EntryRefusal::TooMuch), 0);
     // Known entries can change, and this host's own entries always have room.
     assert_eq!(replicas[0].accept(id(2), vec![long(2, 0, 70)]), 1);
     (0..200).for_each(|n| write_endpoint(&mut replicas[0], n, true));
@@ -77,7 +77,7 @@ fn made_up_members_take_no_room_from_others() {
         assert_eq!(attacked.accept(id(3), vec![long(3, n, 400)]), 1);
     }
     assert_eq!(count(attacked, 3), 40);
-    assert_eq!(refusals(attacked, 3, Refusal::TooMuch), 0);
+    assert_eq!(refusals(attacked, 3, EntryRefusal::TooMuch), 0);
     assert!(attacked.room.used <= attacked.room.most);
 }
 
@@ -153,7 +153,7 @@ fn there_are_only_so_many_members() {
     };
     replicas[0].accept(id(2), (0..room::MOST_MEMBERS + 10).map(|n| made_up(n, 2)).collect());
     assert_eq!(replicas[0].members().count(), room::MOST_MEMBERS);
-    assert_eq!(refusals(&replicas[0], 2, Refusal::TooMuch), 12);
+    assert_eq!(refusals(&replicas[0], 2, EntryRefusal::TooMuch), 12);
     replicas[0].accept(id(1), vec![super::members::decision(1, &[1, 2], &[2])]);
     assert_eq!(replicas[0].members().count(), room::MOST_MEMBERS - 1);
     assert_eq!(replicas[0].accept(id(1), vec![made_up(9999, 1)]), 1, "there is room again");
@@ -166,7 +166,7 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
     let Body::Network(plain) = network(1, "n") else { panic!() };
     let of = |labels: usize, len: usize| {
         let labels = (0..labels).map(|i| (format!("{i:x}"), "x".repeat(len))).collect();
-        Some(Body::Network(Network { labels, ..plain.clone() }))
+        Some(Body::Network(NetworkBody { labels, ..plain.clone() }))
     };
     // `measured` is the memory of one entry, estimated from the resident memory of a replica with many such
     // entries. The values are doubled for the tables' copy, which was not measured.
@@ -176,7 +176,7 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
         let mut replica = cluster(2).remove(0);
         let entry = |n: u8| {
             let body = body.clone().map(|body| match body {
-                Body::Network(network) => Body::Network(Network { id: Id([n; 32]), ..network }),
+                Body::Network(network) => Body::Network(NetworkBody { id: Id([n; 32]), ..network }),
                 other => other,
             });
             identity(2).sign_entry(Key::Network(Id([n; 32])), Version(50), body)

@@ -81,9 +81,9 @@ fn more_than_half_of_the_voters_decide() {
         vote(1, decision(1, &[1, 2, 3], &[4]), |d| d.ballot.round = 2),
         vote(1, decision(2, &[1, 2, 3], &[4]), |_| {}),
     ] {
-        let before = refusals(&replicas[0], 3, Refusal::TooFewVotes);
+        let before = refusals(&replicas[0], 3, EntryRefusal::TooFewVotes);
         assert_eq!(replicas[0].accept(id(3), vec![entry]), 0);
-        assert_eq!(refusals(&replicas[0], 3, Refusal::TooFewVotes), before + 1);
+        assert_eq!(refusals(&replicas[0], 3, EntryRefusal::TooFewVotes), before + 1);
     }
     // A decision counts when the one before it is known.
     let two = [decision(1, &[1, 2, 3], &[4]), decision(2, &[1, 2, 3], &[2])];

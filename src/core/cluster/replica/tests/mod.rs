@@ -7,13 +7,15 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 
-use super::super::entry::{EndpointBody, Member, Pools, Secret};
+use super::super::entry::{EndpointBody, Member, Pools, Resource, Secret};
 use super::super::owned::{OwnedRanges, Range};
 use super::super::rpc::{MAX_MESSAGE, Request, Response};
 use super::super::voting::{Ballot, Change, Decision, Reason};
+use super::accept::LEAP;
+use super::write::OWN_TOMBSTONES;
 use super::*;
 use crate::core::ipam::Pool;
-use crate::core::tables::{Id, Network};
+use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -48,7 +50,7 @@ fn admitted(n: u8) -> Body {
 
 fn network(n: u8, name: &str) -> Body {
     let net = format!("10.{n}.0.0/24").parse().unwrap();
-    Body::Network(Network {
+    Body::Network(NetworkBody {
         id: Id([n; 32]),
         name: name.into(),
         created: "2024-05-01T00:00:00Z".into(),
@@ -161,7 +163,7 @@ fn fits<T: serde::Serialize>(message: &T) {
     assert!(len < MAX_MESSAGE, "{len} bytes");
 }
 
-fn refusals(replica: &Replica, from: u8, refusal: Refusal) -> u64 {
+fn refusals(replica: &Replica, from: u8, refusal: EntryRefusal) -> u64 {
     replica.refused().get(&(id(from), refusal)).copied().unwrap_or(0)
 }
 
@@ -326,12 +328,12 @@ fn only_its_owner_writes_what_it_owns() {
     }
     assert_eq!(replicas[1].entries().count(), before);
     assert_eq!(
-        refusals(&replicas[1], 3, Refusal::NotTheOwner),
+        refusals(&replicas[1], 3, EntryRefusal::NotTheOwner),
         5,
         "a node's own entry has no tombstone"
     );
-    assert_eq!(refusals(&replicas[1], 3, Refusal::Malformed), 1);
-    assert_eq!(refusals(&replicas[1], 3, Refusal::Forged), 6);
+    assert_eq!(refusals(&replicas[1], 3, EntryRefusal::Malformed), 1);
+    assert_eq!(refusals(&replicas[1], 3, EntryRefusal::Forged), 6);
     assert_eq!(replicas[1].refused().len(), 3, "nobody else is blamed");
     // The owner itself does not believe forged entries either.
     let forged = Entry { author: id(1), ..evil.sign_entry(victim, Version(100), None) };
@@ -352,7 +354,7 @@ fn versions_from_the_future_do_not_move_the_clock() {
         assert_eq!(replicas[0].accept(id(2), vec![network]), 0);
     }
     assert_eq!(replicas[0].clock, clock);
-    assert_eq!(refusals(&replicas[0], 2, Refusal::Future), 2);
+    assert_eq!(refusals(&replicas[0], 2, EntryRefusal::Future), 2);
     let edge = Version(clock + LEAP);
     let network = identity(2).sign_entry(Key::Network(Id([1; 32])), edge, None);
     assert_eq!(replicas[0].accept(id(2), vec![network]), 1);
@@ -369,7 +371,7 @@ fn what_no_entry_may_be_is_refused_and_counted() {
     };
     long.labels.insert("l".into(), "x".repeat(MAX_ENTRY));
     let swapped = match network(2, "web") {
-        Body::Network(network) => Body::Network(Network { id: Id([1; 32]), ..network }),
+        Body::Network(network) => Body::Network(NetworkBody { id: Id([1; 32]), ..network }),
         _ => panic!(),
     };
     let control = match node("n\u{1b}[2J") {
@@ -393,8 +395,8 @@ fn what_no_entry_may_be_is_refused_and_counted() {
     let before = all(&replicas[0]);
     assert_eq!(replicas[0].accept(id(2), entries), 0);
     assert_eq!(all(&replicas[0]), before);
-    assert_eq!(refusals(&replicas[0], 2, Refusal::Oversize), 1);
-    assert_eq!(refusals(&replicas[0], 2, Refusal::Malformed), 7);
+    assert_eq!(refusals(&replicas[0], 2, EntryRefusal::Oversize), 1);
+    assert_eq!(refusals(&replicas[0], 2, EntryRefusal::Malformed), 7);
 }
 
 /// The network's id says whether it is encrypted, so even the creator cannot change that.
@@ -404,7 +406,7 @@ fn no_member_changes_whether_a_network_is_encrypted() {
     let told = |id: &Id, options: &[&str], version| {
         let Body::Network(network) = network(1, "web") else { panic!() };
         let options = options.iter().map(|value| ("encrypted".to_owned(), (*value).to_owned()));
-        let body = Network { id: *id, options: options.collect(), ..network };
+        let body = NetworkBody { id: *id, options: options.collect(), ..network };
         let key = Key::Network(*id);
         identity(2).sign_entry(key, Version(version), Some(Body::Network(body)))
     };
@@ -422,7 +424,7 @@ fn no_member_changes_whether_a_network_is_encrypted() {
     for lie in lies.clone() {
         assert_eq!(replicas[0].accept(id(2), vec![lie]), 0);
     }
-    assert_eq!(refusals(&replicas[0], 2, Refusal::EncryptionChanged), 5);
+    assert_eq!(refusals(&replicas[0], 2, EntryRefusal::EncryptionChanged), 5);
     assert_eq!(all(&replicas[0]), before);
     // Such entries are refused from the disk, too, and from the member that admits this host.
     let mut fresh = cluster(2).swap_remove(0);
@@ -456,7 +458,7 @@ fn a_joiner_may_be_told_of_after_what_it_says() {
     third.write(Key::Node(id(3)), Some(node("third")));
     let own = all(&third);
     assert_eq!(replicas[1].accept(id(1), own.clone()), 0);
-    assert_eq!(refusals(&replicas[1], 1, Refusal::Stranger), 1);
+    assert_eq!(refusals(&replicas[1], 1, EntryRefusal::Stranger), 1);
     replicas[0].write(Key::Member(id(3)), Some(admitted(3)));
     let admission = replicas[0].entry(&Key::Member(id(3))).unwrap().clone();
     // Host 3 admits a fourth, whose id sorts before or after its own.

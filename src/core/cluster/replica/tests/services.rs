@@ -2,10 +2,10 @@
 
 use super::super::rules::{MAX_ENTRY, shape};
 use super::*;
-use crate::core::tables::{Bind, Health, Probe, Protocol, PublishMode, Published, Service};
+use crate::core::tables::{Bind, Health, Probe, Protocol, PublishMode, Published, ServiceBody};
 
-pub(super) fn service() -> Service {
-    Service {
+pub(super) fn service() -> ServiceBody {
+    ServiceBody {
         id: Id([9; 32]),
         name: "shop".into(),
         created: "2024-05-01T00:00:00Z".into(),
@@ -27,31 +27,31 @@ pub(super) fn service() -> Service {
 }
 
 /// A change that makes a service invalid.
-type Change = Box<dyn FnOnce(&mut Service)>;
+type Change = Box<dyn FnOnce(&mut ServiceBody)>;
 
 const KEY: Key = Key::Service(Id([9; 32]));
 
 /// Sends a service from host 2 to host 1. Returns whether host 1 takes the service, and how many entries it
 /// has refused.
-fn told(service: Service) -> (bool, u64) {
+fn told(service: ServiceBody) -> (bool, u64) {
     let mut replicas = cluster(2);
     let entry = identity(2).sign_entry(KEY, Version(50), Some(Body::Service(service)));
     replicas[0].accept(id(2), vec![entry]);
-    (replicas[0].get(&KEY).is_some(), refusals(&replicas[0], 2, Refusal::Malformed))
+    (replicas[0].get(&KEY).is_some(), refusals(&replicas[0], 2, EntryRefusal::Malformed))
 }
 
 #[test]
 fn services_that_no_host_would_write_are_refused() {
     assert_eq!(told(service()), (true, 0));
     let probe = |probe| {
-        move |s: &mut Service| {
+        move |s: &mut ServiceBody| {
             if let Some(health) = &mut s.health {
                 health.probe = probe;
             }
         }
     };
     let health = |change: fn(&mut Health)| {
-        move |s: &mut Service| {
+        move |s: &mut ServiceBody| {
             if let Some(health) = &mut s.health {
                 change(health);
             }
@@ -113,7 +113,7 @@ fn the_largest_service_fits_an_entry() {
         retries: u8::MAX,
     });
     large.check().unwrap();
-    let entry = |s: &Service| {
+    let entry = |s: &ServiceBody| {
         identity(2).sign_entry(KEY, Version(u64::MAX), Some(Body::Service(s.clone())))
     };
     assert_eq!(shape(&entry(&large)), Ok(()));

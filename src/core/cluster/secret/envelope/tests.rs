@@ -1,8 +1,10 @@
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 
 use super::super::ring::KeyRing;
 use super::super::testing::assert_hidden;
-use super::{OVERHEAD, Opener, Refusal, Sealer};
+use super::{DatagramRefusal, OVERHEAD, Opener, Sealer};
 use crate::core::cluster::entry::{NodeId, Secret};
 
 const NODE: NodeId = NodeId([1; 32]);
@@ -15,7 +17,7 @@ fn sealer() -> Sealer {
     Sealer::new(NODE, [5; 16])
 }
 
-fn open(opener: &mut Opener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>, Refusal> {
+fn open(opener: &mut Opener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>, DatagramRefusal> {
     let mut datagram = datagram.to_vec();
     let (sender, number, plaintext) = opener.open(ring, &mut datagram)?;
     assert!(ring.keys.contains_key(&number));
@@ -33,7 +35,7 @@ fn once_and_not_again_in_any_order() {
         assert_eq!(open(&mut opener, &ring(), datagram).unwrap(), n.to_be_bytes());
     }
     for (_, datagram) in &sent {
-        assert_eq!(open(&mut opener, &ring(), datagram), Err(Refusal::Replayed));
+        assert_eq!(open(&mut opener, &ring(), datagram), Err(DatagramRefusal::Replayed));
     }
 }
 
@@ -47,6 +49,25 @@ fn no_nonce_twice_and_none_after_the_last() {
     assert!(sealer.seal(&ring(), b"the last").is_some());
     assert_eq!(sealer.seal(&ring(), b"one more"), None);
     assert_eq!(sealer.seal(&ring(), b"one more"), None);
+}
+
+#[test]
+fn a_machine_that_runs_twice_repeats_no_nonce() {
+    let mut copies = [sealer(), sealer()];
+    let mut opener = Opener::default();
+    let mut nonces = BTreeSet::new();
+    for second in 1..100u64 {
+        for (copy, random) in copies.iter_mut().zip([0x9e37_79b9_7f4a_7c15, 0xc2b2_ae3d_27d4_eb4f])
+        {
+            copy.skip(second.wrapping_mul(random));
+            for _ in 0..100 {
+                assert!(nonces.insert(copy.seal(&ring(), b"text").unwrap()[5..29].to_vec()));
+            }
+        }
+        let datagram = copies[0].seal(&ring(), b"later").unwrap();
+        assert_eq!(open(&mut opener, &ring(), &datagram).unwrap(), b"later");
+        assert_eq!(open(&mut opener, &ring(), &datagram), Err(DatagramRefusal::Replayed));
+    }
 }
 
 #[test]
@@ -79,14 +100,17 @@ fn only_keys_of_the_ring_open_datagrams() {
     };
     let seal = |number| sealer().seal(&with(9..11, number), b"ahead").unwrap();
     assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(9)).unwrap(), b"ahead");
-    assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(10)), Err(Refusal::UnknownKey));
+    assert_eq!(
+        open(&mut Opener::default(), &with(5..10, 7), &seal(10)),
+        Err(DatagramRefusal::UnknownKey)
+    );
 }
 
 #[test]
 fn another_clusters_ring_opens_nothing() {
     let other = KeyRing::new(7, Secret([43; 32]));
     let datagram = sealer().seal(&ring(), b"ours").unwrap();
-    assert_eq!(open(&mut Opener::default(), &other, &datagram), Err(Refusal::Forged));
+    assert_eq!(open(&mut Opener::default(), &other, &datagram), Err(DatagramRefusal::Forged));
 }
 
 #[test]
@@ -94,7 +118,7 @@ fn a_refused_datagram_leaves_no_trace() {
     let (mut opener, mut forged) = (Opener::default(), sealer().seal(&ring(), b"text").unwrap());
     *forged.last_mut().unwrap() ^= 1;
     let before = forged.clone();
-    assert_eq!(opener.open(&ring(), &mut forged), Err(Refusal::Forged));
+    assert_eq!(opener.open(&ring(), &mut forged), Err(DatagramRefusal::Forged));
     assert_eq!(forged, before);
     // The true datagram can still use the same counter.
     *forged.last_mut().unwrap() ^= 1;

@@ -10,14 +10,14 @@ use crate::core::cluster::entry::{
 };
 use crate::core::cluster::owned::OwnedRanges;
 use crate::core::cluster::voting::{Ballot, Change, Decision, Reason, Record};
-use crate::core::tables::{Id, Network};
+use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 fn entries() -> Vec<Entry> {
     let me = identity(1);
     let id = me.id();
-    let network = Network {
+    let network = NetworkBody {
         id: Id([4; 32]),
         name: "blue".into(),
         created: "2024-05-01T00:00:00Z".into(),

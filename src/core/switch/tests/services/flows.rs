@@ -108,30 +108,7 @@ fn a_client_keeps_its_backend() {
     }
 }
 
-#[test]
-fn two_services_before_one_backend_are_told_apart() {
-    for family in FAMILIES {
-        let second = host(1, 101);
-        let one = Service::of(&[remote()]);
-        let mut vips = one.vips();
-        let backends =
-            vec![Backend { ip: family.of(remote()), weight: 1, standing: Standing::Ready }];
-        let (scheduler, affinity) = (Scheduler::RoundRobin, None);
-        let ip = family.of(second);
-        vips.push(Arc::new(Vip::new(VipSpec { ip, version: 9, scheduler, affinity, backends })));
-        let mut lab = Lab::new(Spec { vips, ..super::super::spec() });
-        connect(&mut lab, family, 40_000, remote());
-        let to = (lab.router_mac(), family.of(second));
-        let mut same = tcp(client(family), to, (40_000, 80), SYN);
-        assert_eq!(lab.port(A, &mut same.clone()), Verdict::Drop(Reason::FlowClash));
-        send(&mut lab, family, 40_000, Seg { flags: RST_ACK, ..DATA });
-        assert_eq!(lab.port(A, &mut same), Verdict::To(home(remote())), "the first is over");
-        let (_, frame) = answer(&mut lab, family, 40_000, remote(), SYN_ACK);
-        assert_eq!(addressed(&frame).0, to);
-    }
-}
-
-fn fin(seg: Seg) -> Seg {
+pub(super) fn fin(seg: Seg) -> Seg {
     Seg { flags: flag::FIN | flag::ACK, ..seg }
 }
 
@@ -152,11 +129,11 @@ fn timers_are_those_of_the_rfcs() {
         ("opening", 4 * MINUTE, |lab| drop(send(lab, Family::V4, 40_000, SYN))),
         ("established", 124 * MINUTE, established),
         ("half closed", 124 * MINUTE, half_closed),
-        ("closed", 4 * MINUTE, |lab| {
+        ("closed", 2 * MINUTE, |lab| {
             half_closed(lab);
             answer(lab, Family::V4, 40_000, remote(), fin(ANSWER));
         }),
-        ("reset", 4 * MINUTE, |lab| {
+        ("reset", 2 * MINUTE, |lab| {
             established(lab);
             answer(lab, Family::V4, 40_000, remote(), Seg { flags: RST_ACK, ..ANSWER });
         }),

@@ -45,18 +45,18 @@ fn errors_about_either_side_are_turned_back() {
 }
 
 #[test]
-fn equal_ports_cannot_be_told_apart() {
+fn equal_ports_are_told_apart() {
     for family in FAMILIES {
         let mut lab = lab();
         let (own, vip) = (client(family), vip(&lab, family));
-        let mut same = datagram(own, vip, (53, 53), b"something");
-        assert_eq!(lab.port(A, &mut same), Verdict::Drop(Reason::FlowClash));
-        // With another backend there is nothing to be told apart.
-        let mut lab = Service::of(&[a(), remote()]).lab();
-        for _ in 0..4 {
-            let mut same = datagram(own, vip, (53, 53), b"something");
-            assert_eq!(lab.port(A, &mut same), Verdict::To(home(remote())));
-        }
+        let mut call = datagram(own, vip, (53, 53), b"question");
+        assert_eq!(lab.port(A, &mut call), Verdict::To(Target::Port(A)));
+        let (shown, service) = View::parse(&call).unwrap().ports;
+        assert!(shown != 53 && service == 53, "{shown}");
+        let mut reply = datagram(own, vip, (53, shown), b"reply");
+        assert_eq!(lab.port(A, &mut reply), Verdict::To(Target::Port(A)));
+        assert_eq!(addressed(&reply), (vip, own));
+        assert_eq!(View::parse(&reply).unwrap().ports, (53, 53));
     }
 }
 

@@ -5,7 +5,9 @@ mod errors;
 mod flows;
 mod fragments;
 mod hairpin;
+mod ports;
 mod refusals;
+mod refused;
 mod way;
 
 use super::*;

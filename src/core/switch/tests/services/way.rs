@@ -114,6 +114,27 @@ fn the_router_answers_for_a_virtual_ip() {
 }
 
 #[test]
+fn a_ping_in_fragments_is_answered() {
+    let payload = vec![7; 3000];
+    for family in FAMILIES {
+        let mut lab = Service::of(&[remote()]).lab();
+        let (from, vip) = (client(family), vip(&lab, family));
+        let (echo, reply) = if family == Family::V4 { (8, 0) } else { (128, 129) };
+        let whole = icmp(from, vip, 64, (echo, 0), [1, 2, 0, 3], &payload);
+        let [mut first, mut second] = <[Vec<u8>; 2]>::try_from(pieces(&whole, 5)).unwrap();
+        assert_eq!(lab.port(A, &mut first), Verdict::Consumed);
+        assert_eq!(lab.port(A, &mut second), Verdict::Reply(None));
+        let answer = lab.reply();
+        assert_eq!(
+            (answer.kind, answer.rest, answer.body),
+            ((reply, 0), [1, 2, 0, 3], payload.clone())
+        );
+        assert_eq!((answer.view.src, answer.view.source), vip);
+        assert_eq!(lab.port(A, &mut second), Verdict::Drop(Reason::LostFragment));
+    }
+}
+
+#[test]
 fn from_another_subnet_it_is_reached_over_the_gateway() {
     for family in FAMILIES {
         let mut lab = Service::of(&[remote()]).lab();

@@ -30,7 +30,7 @@ fn sent(mut spec: Value, services: &[Value]) -> Result<Value, String> {
 /// A service as dockerd answers and the proxy shows it.
 fn shown(spec: Value) -> Value {
     let mut service = json!({"ID": "x", "Spec": spec, "Endpoint": {"Spec": {"Mode": "vip"}}});
-    show_ports(&mut service);
+    show(&mut service);
     service
 }
 
@@ -71,7 +71,7 @@ fn the_specification_before_an_update_is_shown_alike() {
         "Spec": sent(spec("web", &[]), &[]).unwrap(),
         "PreviousSpec": sent(spec("web", &ports), &[]).unwrap(),
     });
-    show_ports(&mut service);
+    show(&mut service);
     assert_eq!(service, json!({"Spec": spec("web", &[]), "PreviousSpec": spec("web", &ports)}));
 }
 

@@ -1,0 +1,162 @@
+//! Networks, as answers show them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::core::tables::{self, Allocator, Endpoint, Holder, Tables};
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+
+/// A network, in the shape of `docker network inspect`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Network {
+    /// The network's name.
+    pub name: String,
+    /// 64 hexadecimal digits.
+    pub id: String,
+    /// RFC 3339, UTC.
+    pub created: String,
+    /// Always `swarm`: the network spans hosts.
+    pub scope: String,
+    /// Always `vxmesh`.
+    pub driver: String,
+    /// Whether the network has an IPv6 subnet.
+    #[serde(rename = "EnableIPv6")]
+    pub enable_ipv6: bool,
+    /// Address management.
+    #[serde(rename = "IPAM")]
+    pub ipam: Ipam,
+    /// Whether the network is closed to the outside and to the hosts.
+    pub internal: bool,
+    /// The VXLAN network identifier.
+    #[serde(rename = "VNI")]
+    pub vni: Vni,
+    /// The largest IP packet on the network, in bytes.
+    #[serde(rename = "MTU")]
+    pub mtu: u16,
+    /// The endpoints on this host, by id.
+    pub containers: BTreeMap<String, Container>,
+    /// As given at creation.
+    pub options: BTreeMap<String, String>,
+    /// As given at creation.
+    pub labels: BTreeMap<String, String>,
+    /// The hosts with endpoints on this network, and its foreign VTEPs.
+    pub peers: Vec<NetworkVtep>,
+}
+
+/// Address management of a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Ipam {
+    /// Always `default`.
+    pub driver: String,
+    /// `vxmesh`, or `engine` if the container engine allocates addresses.
+    pub allocator: String,
+    /// The subnets.
+    pub config: Vec<IpamConfig>,
+}
+
+/// A subnet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct IpamConfig {
+    /// The subnet.
+    pub subnet: IpNet,
+    /// The part of the subnet from which addresses are allocated, if limited.
+    #[serde(rename = "IPRange", skip_serializing_if = "Option::is_none", default)]
+    pub ip_range: Option<IpNet>,
+    /// The router's address.
+    pub gateway: IpAddr,
+}
+
+/// An endpoint on this host, as Docker shows it inside a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Container {
+    /// The endpoint's name.
+    pub name: String,
+    /// The endpoint's id.
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: String,
+    /// The endpoint's MAC.
+    pub mac_address: Mac,
+    /// The IPv4 address with its prefix length; empty if there is none.
+    #[serde(rename = "IPv4Address")]
+    pub ipv4_address: String,
+    /// The IPv6 address with its prefix length; empty if there is none.
+    #[serde(rename = "IPv6Address")]
+    pub ipv6_address: String,
+}
+
+/// A VTEP of a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NetworkVtep {
+    /// The node's name, or the address of a foreign VTEP.
+    pub name: String,
+    /// The underlay address.
+    #[serde(rename = "IP")]
+    pub ip: IpAddr,
+}
+
+/// Networks that were removed because they were unused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pruned {
+    /// The names of these networks.
+    pub networks: Vec<String>,
+}
+
+impl Network {
+    /// Shows a record of these tables.
+    pub fn new(tables: &Tables, network: &tables::Network, peers: Vec<NetworkVtep>) -> Network {
+        let config = network.pools.iter().map(|p| IpamConfig {
+            subnet: p.net,
+            ip_range: p.range,
+            gateway: p.gateway,
+        });
+        let local = tables.endpoints_of(&network.id).filter(|e| e.holder == Holder::Here);
+        let allocator = match network.allocator {
+            Allocator::Vxmesh => "vxmesh",
+            Allocator::Engine => "engine",
+        };
+        Network {
+            name: network.name.clone(),
+            id: network.id.to_string(),
+            created: network.created.clone(),
+            scope: "swarm".to_owned(),
+            driver: "vxmesh".to_owned(),
+            enable_ipv6: network.has_ipv6(),
+            ipam: Ipam {
+                driver: "default".to_owned(),
+                allocator: allocator.to_owned(),
+                config: config.collect(),
+            },
+            internal: network.internal,
+            vni: network.vni,
+            mtu: tables.mtu(network),
+            containers: local.map(|e| (e.id.to_string(), container(network, e))).collect(),
+            options: network.options.clone(),
+            labels: network.labels.clone(),
+            peers,
+        }
+    }
+}
+
+fn container(network: &tables::Network, endpoint: &Endpoint) -> Container {
+    let prefixes = endpoint.prefixes(network);
+    let first = |ipv4: bool| {
+        let found = prefixes.iter().find(|p| p.addr().is_ipv4() == ipv4);
+        found.map(IpNet::to_string).unwrap_or_default()
+    };
+    Container {
+        name: endpoint.name.clone(),
+        endpoint_id: endpoint.id.to_string(),
+        mac_address: endpoint.mac,
+        ipv4_address: first(true),
+        ipv6_address: first(false),
+    }
+}

@@ -1,0 +1,27 @@
+//! `vxmesh hold`: the process that keeps interfaces open while the daemon restarts.
+
+use std::io::stdin;
+
+use anyhow::Context;
+use clap::Args;
+
+use crate::host::held;
+
+/// Hold the interfaces of this host's containers until the next daemon takes them
+///
+/// The daemon starts this process when it ends. The standard input is the socket to which the
+/// next daemon connects. Without one, the process ends after half a second.
+#[derive(Debug, Args)]
+#[command(
+    hide = true,
+    after_help = "\
+Examples:
+  systemctl restart vxmesh"
+)]
+pub(super) struct Hold;
+
+impl Hold {
+    pub(super) fn run(self) -> anyhow::Result<()> {
+        held::hold(stdin()).context("interfaces are not held for the next daemon")
+    }
+}

@@ -1,0 +1,144 @@
+//! What the balancer remembers in case that a backend refuses a flow: the flow's first packet, who has
+//! refused the flow, and which backends to avoid for a while.
+
+use std::hash::BuildHasher;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use foldhash::fast::FixedState;
+
+use super::flow::{Flow, Tuple};
+use crate::core::Now;
+use crate::core::map::{self, Map};
+use crate::wire::vxlan::Vni;
+
+/// Flows whose first packet is remembered. At the highest rate of one container, they last for 50 ms.
+const MOST: usize = 1024;
+/// The longest TCP header.
+const HEADER: usize = 60;
+const UDP_HEADER: usize = 8;
+/// For how long new flows avoid a backend that has refused one. Kernels send a client no more than one
+/// ICMP error a second, so further datagrams would be lost without a word.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Most ports of backends that are avoided at a time.
+const AVOIDED: usize = 4096;
+
+/// What is known of a flow that no backend has taken yet.
+pub(super) struct Attempt {
+    flow: Tuple,
+    at: Now,
+    first: First,
+    /// Backends that have refused it.
+    pub(super) refused: Vec<IpAddr>,
+}
+
+/// The flow's first packet.
+#[derive(Clone, Copy)]
+enum First {
+    /// A TCP header, and its length.
+    Syn([u8; HEADER], u8),
+    /// The hash of a datagram. A backend's ICMP error quotes the datagram itself, but another backend
+    /// must get nothing that the client has not sent.
+    Datagram(u64),
+    Unknown,
+}
+
+/// The latest attempts. A new one replaces the oldest.
+pub(super) struct Attempts {
+    hasher: FixedState,
+    ring: Vec<Attempt>,
+    next: usize,
+}
+
+impl Attempts {
+    pub(super) fn new(seed: u64) -> Attempts {
+        Attempts { hasher: FixedState::with_seed(seed), ring: Vec::new(), next: 0 }
+    }
+
+    /// Takes note of a flow's first packet, of which `message` is the transport's part.
+    pub(super) fn begin(&mut self, flow: Tuple, at: Now, message: &[u8], tcp: bool) {
+        let first = match tcp {
+            true => {
+                let (mut header, len) = ([0; HEADER], message.len().min(HEADER));
+                header[..len].copy_from_slice(&message[..len]);
+                First::Syn(header, len as u8)
+            }
+            false => First::Datagram(self.hasher.hash_one(message.get(UDP_HEADER..))),
+        };
+        self.keep(Attempt { flow, at, first, refused: Vec::new() });
+    }
+
+    pub(super) fn keep(&mut self, attempt: Attempt) {
+        match self.ring.get_mut(self.next) {
+            Some(oldest) => *oldest = attempt,
+            None => self.ring.push(attempt),
+        }
+        self.next = (self.next + 1) % MOST;
+    }
+
+    /// The latest attempt of a flow. It may be kept again for the next backend.
+    pub(super) fn take(&mut self, flow: &Flow, now: Now) -> Attempt {
+        let (tuple, syn) = (flow.forward(), flow.syn().map(|syn| syn.sequence.to_be_bytes()));
+        let (new, old) = self.ring.split_at_mut(self.next);
+        let same = |attempt: &&mut Attempt| {
+            let sequence = match &attempt.first {
+                First::Syn(header, _) => Some(&header[4..8]),
+                _ => None,
+            };
+            attempt.flow == tuple
+                && now < attempt.at + PATIENCE
+                && sequence == syn.as_ref().map(|syn| &syn[..])
+        };
+        let found = new.iter_mut().rev().chain(old.iter_mut().rev()).find(same);
+        let unknown = Attempt { flow: tuple, at: now, first: First::Unknown, refused: Vec::new() };
+        found.map_or(unknown, |a| Attempt {
+            at: now,
+            refused: std::mem::take(&mut a.refused),
+            ..*a
+        })
+    }
+
+    /// The transport's part of the flow's first packet. `quoted`: the datagram in a backend's ICMP
+    /// error.
+    pub(super) fn first<'a>(
+        &self,
+        attempt: &'a Attempt,
+        quoted: Option<&'a [u8]>,
+    ) -> Option<&'a [u8]> {
+        match &attempt.first {
+            First::Syn(header, len) => Some(&header[..usize::from(*len)]),
+            First::Datagram(hash) => {
+                quoted.filter(|quoted| self.hasher.hash_one(quoted.get(UDP_HEADER..)) == *hash)
+            }
+            First::Unknown => None,
+        }
+    }
+}
+
+/// Ports of backends that have refused a flow, and for how long new flows avoid them.
+pub(super) struct Refusers(Map<(Vni, u8, SocketAddr), Now>);
+
+impl Refusers {
+    pub(super) fn new(seed: u64) -> Refusers {
+        Refusers(map::map(seed))
+    }
+
+    pub(super) fn note(&mut self, port: (Vni, u8, SocketAddr), now: Now) {
+        if self.0.len() < AVOIDED {
+            self.0.insert(port, now + PATIENCE);
+        }
+    }
+
+    /// Until when new flows avoid a port. `None` if they need not.
+    pub(super) fn until(&self, port: (Vni, u8, SocketAddr), now: Now) -> Option<Now> {
+        if self.0.is_empty() {
+            return None;
+        }
+        self.0.get(&port).copied().filter(|until| now < *until)
+    }
+
+    /// Forgets the ports that are not avoided any more.
+    pub(super) fn purge(&mut self, now: Now) {
+        self.0.retain(|_, until| now < *until);
+    }
+}

@@ -1,0 +1,109 @@
+//! Gives each connection of a client a separate port at the backend; see the [module](super).
+
+use std::net::SocketAddr;
+
+use super::balancer::{Balancer, Context, Ends};
+use super::conntrack::Sender;
+use super::flow::{Flow, Opening, Phase, Tuple};
+use super::packet::{Packet, Segment};
+use crate::core::Now;
+use crate::core::plan::PortId;
+use crate::core::plan::schedule::mix;
+use crate::wire::frame::protocol;
+
+/// Most ports that are tried if the client's own is taken.
+const PORTS: u64 = 64;
+/// Ports that only privileged programs use. Some servers trust them.
+const PRIVILEGED: u16 = 1024;
+/// The lowest port that Linux chooses for clients. Ports below clash less often.
+const EPHEMERAL: u16 = 32_768;
+
+impl Balancer {
+    /// Takes note of a container's packet to another endpoint, which clients also reach by a virtual
+    /// IP or by a host's published port. Returns the packet's new ends if it belongs to a flow.
+    pub fn direct(&mut self, context: Context, port: PortId, packet: &Packet) -> Option<Ends> {
+        let Context { network, now, addresses, protocol } = context;
+        let Packet::Headed { ports, segment, .. } = packet else { return None };
+        let opens = segment.as_ref().is_none_or(Segment::opens);
+        let tuple = Tuple::new(network.vni, protocol, addresses, *ports);
+        if let Some((id, sender)) = self.live_flow(&tuple, opens, now) {
+            let ends = self.flows.get(id).filter(|_| sender == Sender::Client)?.to_backend();
+            self.flows.see(id, sender, segment.as_ref(), now);
+            return Some(ends);
+        }
+        let new = opens && network.is_server(addresses.1);
+        if new { self.open_direct(context, port, *ports, segment.as_ref()) } else { None }
+    }
+
+    fn open_direct(
+        &mut self,
+        context: Context,
+        port: PortId,
+        ports: (u16, u16),
+        segment: Option<&Segment>,
+    ) -> Option<Ends> {
+        let Context { network, now, addresses: (client, called), protocol } = context;
+        let opening =
+            Opening { vni: network.vni, port: Some(port), protocol, client, called, ports };
+        let flow = Flow::new(&opening, SocketAddr::new(called, ports.1), 0, now);
+        let mut flow = flow.of_kind(false, None);
+        // Kernels do not remember ended flows of datagrams, so only live flows matter.
+        let matters = protocol == protocol::TCP || !self.is_free(&flow, now);
+        if !matters || !self.openings.take(port, now, 1) || !self.find_room(&mut flow, true, now) {
+            return None;
+        }
+        let ends = flow.to_backend();
+        let id = self.flows.insert(flow, now).ok()?;
+        self.flows.see(id, Sender::Client, segment, now);
+        Some(ends)
+    }
+
+    /// Finds a port by which the backend can tell the client's new flow from all others: the client's
+    /// own, or with `others` another one. `false` if there is none.
+    pub(super) fn find_room(&mut self, flow: &mut Flow, others: bool, now: Now) -> bool {
+        let own = flow.ports().0;
+        let start = mix(self.seed ^ u64::from(own));
+        // SCTP's checksum covers the ports and all data, and is not computed here.
+        let others = if others && flow.protocol != protocol::SCTP { PORTS } else { 0 };
+        let others = (0..others).map(|n| other_port(own, mix(start ^ n)));
+        for port in std::iter::once(own).chain(others) {
+            flow.show_as(port);
+            if self.is_free(flow, now) {
+                self.make_way(flow);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Whether no other flow has packets with the same addresses and ports.
+    pub(super) fn is_free(&self, flow: &Flow, now: Now) -> bool {
+        // A client's kernel may use a port again for the same address and port at once, because its
+        // sequence numbers and timestamps go on. Both differ for another address.
+        let yields = |other: &Flow| {
+            let ended = other.phase == Phase::Closed;
+            let again = other.forward() == flow.forward();
+            other.is_expired(now) || ended && (again || !other.lingers())
+        };
+        let free = |tuple| {
+            let other = self.flows.find(&tuple).and_then(|(id, _)| self.flows.get(id));
+            other.is_none_or(yields)
+        };
+        flow.forward() != flow.reply() && free(flow.forward()) && free(flow.reply())
+    }
+
+    /// Removes finished flows whose packets have the same addresses and ports.
+    pub(super) fn make_way(&mut self, flow: &Flow) {
+        for tuple in [flow.forward(), flow.reply()] {
+            if let Some((id, _)) = self.flows.find(&tuple) {
+                self.expire(id);
+            }
+        }
+    }
+}
+
+/// Another port for a client. `own` is the port that the client uses itself.
+fn other_port(own: u16, random: u64) -> u16 {
+    let range = if own < PRIVILEGED { PRIVILEGED / 2..PRIVILEGED } else { PRIVILEGED..EPHEMERAL };
+    range.start + (random % range.len() as u64) as u16
+}

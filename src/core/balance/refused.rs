@@ -1,0 +1,178 @@
+//! Takes a flow to another backend if its backend refuses it. The server of a new container may not
+//! listen yet, and that of an old one no more.
+//!
+//! The client notices nothing: the next backend gets the same SYN or datagram. The client hears of the
+//! refusal if all backends refuse.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::balancer::{Balancer, Called, Context, Ends, Route};
+use super::conntrack::Sender;
+use super::flow::{Flow, Tuple};
+use super::packet::Packet;
+use super::sweep::{Notice, service};
+use crate::core::Now;
+use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::limit::Rate;
+use crate::core::plan::{Network, Target, Vip};
+use crate::wire::frame::{Net, View, protocol};
+use crate::wire::mss;
+use crate::wire::quote::Quote;
+use crate::wire::vnet::Kind;
+
+/// Most backends that are tried for one SYN or datagram.
+const TRIES: usize = 64;
+/// Most flows of one container that go on to another backend. Beyond that rate, clients hear of the
+/// refusal.
+pub(super) const RATE: Rate = Rate::per_second(5000, 1000);
+
+/// A backend's message that nobody listens at a port: a TCP reset, or an ICMP error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refused<'a> {
+    /// The protocol of the refused packet.
+    pub protocol: u8,
+    /// Source and destination of the backend's packets.
+    pub ends: Ends,
+    /// The sequence number of the SYN that a reset answers.
+    syn: Option<u32>,
+    /// The refused datagram, if the ICMP error quotes all of it.
+    datagram: Option<&'a [u8]>,
+}
+
+/// A flow that has got another backend.
+#[derive(Debug)]
+pub struct Moved {
+    /// Source and destination of the backend's packets, as the client knows them.
+    pub ends: Ends,
+    /// The client's SYN or datagram for the backend. `None` if it is not known any more. The client
+    /// then has to repeat it.
+    pub notice: Option<Notice>,
+}
+
+impl<'a> Refused<'a> {
+    /// Reads a refusal. `None` for any other packet.
+    pub fn read(frame: &'a [u8], view: &View) -> Option<Refused<'a>> {
+        if view.protocol != protocol::TCP {
+            return Refused::in_icmp(frame, view);
+        }
+        let Packet::Headed { ports, segment: Some(segment), .. } = Packet::read(frame, view) else {
+            return None;
+        };
+        let ends =
+            (SocketAddr::new(view.source, ports.0), SocketAddr::new(view.destination, ports.1));
+        let syn = Some(segment.acknowledged.wrapping_sub(1));
+        let refuses = segment.rst() && segment.ack();
+        refuses.then_some(Refused { protocol: protocol::TCP, ends, syn, datagram: None })
+    }
+
+    fn in_icmp(frame: &'a [u8], view: &View) -> Option<Refused<'a>> {
+        let port_unreachable = if view.net == Net::V4 { [3, 3] } else { [1, 4] };
+        let quote = Quote::read(frame, view).filter(|quote| quote.destination == view.source)?;
+        if !frame[view.l4..].starts_with(&port_unreachable) {
+            return None;
+        }
+        let (source, destination) = quote.ports;
+        let ends = (
+            SocketAddr::new(quote.destination, destination),
+            SocketAddr::new(quote.source, source),
+        );
+        let rest = &frame[quote.l4..view.end];
+        let len = rest.get(4..6).map(|len| usize::from(u16::from_be_bytes([len[0], len[1]])));
+        let datagram = len.filter(|len| *len >= 8).and_then(|len| rest.get(..len));
+        Some(Refused { protocol: quote.protocol, ends, syn: None, datagram })
+    }
+
+    fn tuple(&self, network: &Network) -> Tuple {
+        let (from, to) = self.ends;
+        Tuple::new(network.vni, self.protocol, (from.ip(), to.ip()), (from.port(), to.port()))
+    }
+
+    /// Whether this is about the beginning of a flow, or about any datagram.
+    fn concerns(&self, flow: &Flow) -> bool {
+        let syn = flow.syn().map(|syn| syn.sequence);
+        let begins = syn.is_some_and(|syn| self.syn.is_none_or(|refused| refused == syn));
+        flow.has_service() && (begins || self.protocol == protocol::UDP)
+    }
+}
+
+impl Balancer {
+    /// Remembers a client's SYN or first datagram to a service, in case that the backend refuses it.
+    /// `message` begins with the transport's header.
+    pub fn remember(&mut self, context: Context, ports: (u16, u16), message: &[u8]) {
+        let Context { network, now, addresses, protocol } = context;
+        let flow = Tuple::new(network.vni, protocol, addresses, ports);
+        self.attempts.begin(flow, now, message, protocol == protocol::TCP);
+    }
+
+    /// Takes a flow that its backend refuses to another one. `None` if the client must hear of the
+    /// refusal.
+    pub fn move_on(&mut self, network: &Network, refused: &Refused, now: Now) -> Option<Moved> {
+        let (id, sender) = self.live_flow(&refused.tuple(network), false, now)?;
+        let flow = self.flows.get(id).filter(|flow| refused.concerns(flow))?;
+        let vip = network.versioned_vip(service(network, flow)?.ip)?;
+        if sender != Sender::Backend || !self.retries.take(flow.port(), now, 1) {
+            return None;
+        }
+        let made = self.flows.stats.made;
+        let flow = self.flows.remove(id)?;
+        let mut attempt = self.attempts.take(&flow, now);
+        attempt.refused.push(flow.backend());
+        self.refusers.note((network.vni, refused.protocol, refused.ends.0), now);
+        let route = self.try_another(network, vip, &flow, &attempt.refused, now);
+        if route.is_none() {
+            // The refusal still has to find its client.
+            let _ = self.flows.insert(flow.clone(), now);
+        }
+        self.flows.stats.made = made;
+        let route = route?;
+        self.flows.stats.moved += 1;
+        let message = self.attempts.first(&attempt, refused.datagram);
+        let notice = message.and_then(|message| write(network, &flow, route, message));
+        self.attempts.keep(attempt);
+        Some(Moved { ends: flow.to_client(), notice })
+    }
+
+    fn try_another(
+        &mut self,
+        network: &Network,
+        vip: (u64, &Vip),
+        flow: &Flow,
+        refused: &[IpAddr],
+        now: Now,
+    ) -> Option<Route> {
+        let behind = SocketAddr::new(vip.1.ip, flow.to_backend().1.port());
+        let called = Called { service: Some(vip), behind: Some(behind) };
+        let (opening, syn) = (flow.opening(), flow.syn());
+        let addresses = (opening.client, opening.called);
+        let context = Context { network, now, addresses, protocol: opening.protocol };
+        let route = (refused.len() <= TRIES)
+            .then(|| self.begin(context, called, &opening, syn.as_ref(), refused));
+        route?.ok()
+    }
+}
+
+/// Writes the client's SYN or datagram for another backend. `message` has the transport's header.
+fn write(network: &Network, flow: &Flow, route: Route, message: &[u8]) -> Option<Notice> {
+    let client = network.client(flow.client(), flow.port())?;
+    let (mac, to, (source, destination)) = match route {
+        Route::Backend(backend, ends) => (client.mac, backend, ends),
+        Route::Back(ends) => (network.router_mac, client, ends),
+    };
+    let kind = if flow.is_tcp() { Kind::Tcp } else { Kind::Udp };
+    let sum_at = kind.checksum_offset();
+    let mut message = message.to_vec();
+    message[..2].copy_from_slice(&source.port().to_be_bytes());
+    message[2..4].copy_from_slice(&destination.port().to_be_bytes());
+    message[sum_at..sum_at + 2].fill(0);
+    let (from, receiver) = ((mac, source.ip()), (to.mac, destination.ip()));
+    let envelope = Envelope { from, to: receiver, hop_limit: HOP_LIMIT };
+    let mut frame = Vec::new();
+    envelope.write(&mut frame, flow.protocol, &[&message], sum_at);
+    if let Target::Vtep(vtep) = to.target
+        && network.mtu_to(vtep) < network.mtu
+        && let Ok(view) = View::parse(&frame)
+    {
+        mss::clamp(&mut frame, &view, network.mtu_to(vtep), false);
+    }
+    Some(Notice { vni: network.vni, target: to.target, frame })
+}

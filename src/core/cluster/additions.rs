@@ -1,0 +1,89 @@
+//! The types of extensions: later versions' additions to the cluster's tables.
+//!
+//! A type's content is a struct. Later versions may append fields to it: a host that does not know a field
+//! ignores it, and a field that an earlier host has not written reads as 0, `false`, `None` or an empty list.
+//!
+//! `core::node::records` lists all kinds, and has the types that the cluster itself does not read.
+
+use ipnet::IpNet;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Body, Extension, Key, NodeId, Realm};
+use crate::core::tables::Id;
+
+/// The content of an extension.
+pub trait Addition: Serialize + DeserializeOwned {
+    /// The number of the extension's type. No number is ever used again.
+    const KIND: u16;
+}
+
+/// The addresses that an endpoint may use besides its own. The extension has the endpoint's owner and id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowedAddresses {
+    /// Single addresses and whole networks.
+    pub prefixes: Vec<IpNet>,
+}
+
+impl Addition for AllowedAddresses {
+    const KIND: u16 = 1;
+}
+
+/// More zeros than any new field has bytes while it is 0, `false`, `None` or empty.
+const MISSING: [u8; 64] = [0; 64];
+
+/// The key of an extension of this type.
+pub fn key<T: Addition>(owner: Option<NodeId>, realm: Realm, id: Id) -> Key {
+    Key::Extension(Extension { owner, realm, kind: T::KIND, id })
+}
+
+/// The body of an extension.
+pub fn body<T: Addition>(content: &T) -> Body {
+    Body::Extension(postcard::to_stdvec(content).unwrap_or_default())
+}
+
+/// Reads the content of an extension. `None` if another host has written something else.
+pub fn read<T: Addition>(bytes: &[u8]) -> Option<T> {
+    let padded = [bytes, &MISSING].concat();
+    postcard::take_from_bytes(&padded).ok().map(|(content, _)| content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Later {
+        prefixes: Vec<IpNet>,
+        priority: u32,
+        names: Vec<String>,
+        until: Option<u64>,
+    }
+
+    impl Addition for Later {
+        const KIND: u16 = AllowedAddresses::KIND;
+    }
+
+    fn bytes<T: Addition>(content: &T) -> Vec<u8> {
+        let Body::Extension(bytes) = body(content) else { panic!("an extension has bytes") };
+        bytes
+    }
+
+    #[test]
+    fn versions_with_more_and_with_fewer_fields_read_each_other() {
+        let prefixes = vec!["10.0.0.100/32".parse().unwrap(), "fd00::/64".parse().unwrap()];
+        let early = AllowedAddresses { prefixes: prefixes.clone() };
+        let names = vec!["a".to_owned()];
+        let late = Later { prefixes: prefixes.clone(), priority: 7, names, until: Some(9) };
+        assert_eq!(read::<AllowedAddresses>(&bytes(&late)), Some(early.clone()));
+        let filled = Later { prefixes, priority: 0, names: Vec::new(), until: None };
+        assert_eq!(read::<Later>(&bytes(&early)), Some(filled));
+    }
+
+    #[test]
+    fn the_bytes_of_each_type_stay() {
+        let allowed = AllowedAddresses { prefixes: vec!["10.0.0.0/24".parse().unwrap()] };
+        assert_eq!(bytes(&allowed), [1, 0, 10, 0, 0, 0, 24]);
+        assert_eq!(read::<AllowedAddresses>(&[200, 1, 9]), None);
+    }
+}

@@ -1,0 +1,54 @@
+//! Reads and writes [`additions`] to the cluster's tables.
+
+use ipnet::IpNet;
+
+use super::Machine;
+use crate::core::Now;
+use crate::core::cluster::additions::{self, Addition, AllowedAddresses};
+use crate::core::cluster::entry::{NodeId, Realm};
+use crate::core::cluster::release::Release;
+use crate::core::tables::{Id, MOST_ALLOWED, listed};
+
+impl Machine {
+    /// Fails if a member runs a version without extensions. `what` needs them, such as `--allow-address`.
+    pub fn check_additions(&self, what: &str) -> Result<(), String> {
+        let old = |id: &NodeId| self.release_of(id) < Release::WITH_EXTENSIONS;
+        let names: Vec<String> =
+            self.local.replica.members().filter(old).map(|id| self.name_of(&id)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "{what} needs vxmesh {} on all hosts of the cluster: upgrade {} first, or remove what is gone for good with `vxmesh node rm`",
+            Release::WITH_EXTENSIONS,
+            listed(names)
+        ))
+    }
+
+    /// The content of an extension.
+    pub fn addition<T: Addition>(&self, owner: Option<NodeId>, realm: Realm, id: Id) -> Option<T> {
+        let bytes: &Vec<u8> = self.local.replica.content(&additions::key::<T>(owner, realm, id))?;
+        additions::read(bytes)
+    }
+
+    /// Writes an extension, if its content has changed. `None` deletes it.
+    pub fn write_addition<T: Addition + PartialEq>(
+        &mut self,
+        now: Now,
+        (owner, realm, id): (Option<NodeId>, Realm, Id),
+        content: Option<T>,
+    ) {
+        if self.addition::<T>(owner, realm, id) != content {
+            let body = content.as_ref().map(additions::body);
+            self.write(now, additions::key::<T>(owner, realm, id), body);
+        }
+    }
+
+    /// The addresses that an endpoint may use besides its own.
+    pub fn allowed(&self, node: NodeId, network: Id, endpoint: Id) -> Vec<IpNet> {
+        let found = self.addition(Some(node), Realm::Network(network), endpoint);
+        let mut allowed = found.map(|AllowedAddresses { prefixes }| prefixes).unwrap_or_default();
+        allowed.truncate(MOST_ALLOWED);
+        allowed
+    }
+}

@@ -1,0 +1,108 @@
+//! Changes of entries, and all that follows from them.
+//!
+//! A node gossips its own entries once they are on its disk. A change that the disk refuses is undone.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Machine, upkeep};
+use crate::core::Now;
+use crate::core::cluster::entry::{Body, Entry, Key, NodeId, Version};
+use crate::core::cluster::replica::Replaced;
+use crate::core::cluster::rpc::Response;
+
+/// The shortest time between two rounds of gossip, which applies when there are new entries. memberlist does
+/// not have this: new entries wait for its next round.
+pub(super) const GOSSIP_PAUSE: Duration = Duration::from_millis(5);
+
+impl Machine {
+    /// Writes an entry, of which all hosts hear. `None` deletes the entry. An extension may have to wait: see
+    /// [`Machine::level`].
+    pub fn write(&mut self, now: Now, key: Key, body: Option<Body>) {
+        match key {
+            Key::Extension(_) => self.write_extension(key, body),
+            _ => self.local.replica.write(key, body),
+        }
+        self.after_changes(now);
+    }
+
+    /// Takes entries that another node has sent.
+    pub(super) fn learn(&mut self, now: Now, from: NodeId, entries: Vec<Entry>) {
+        self.local.replica.accept(from, entries);
+        self.after_changes(now);
+    }
+
+    /// Takes the entries of a response to the daemon's request, such as that of [`Machine::ask_for_share`].
+    pub fn absorb(&mut self, now: Now, from: NodeId, response: Response) -> Result<(), String> {
+        match response {
+            Response::Entries(entries) => self.learn(now, from, entries),
+            Response::Removed(entries) => {
+                self.learn(now, from, entries);
+                return Err("this host was removed from the cluster".into());
+            }
+            Response::Refused(why) => return Err(why),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles changes of the replica.
+    pub(super) fn after_changes(&mut self, now: Now) {
+        loop {
+            let changed = self.local.replica.take_changes();
+            if changed.is_empty() {
+                return;
+            }
+            self.members_changed(now, &changed);
+            self.review_level(&changed);
+            if changed.iter().any(|k| matches!(k, Key::Secret(_))) {
+                self.local.keys.learn(&self.local.replica, now);
+            }
+            self.paths_changed(now, &changed);
+            self.claim.entries_changed(&mut self.local, now, &changed);
+            if changed.iter().any(|key| self.local.replica.is_untold(key)) {
+                // Users may run the next command on another host, so new entries are gossiped at once, also
+                // those of other nodes. Older entries, and those that do not fit, wait for the next round.
+                self.gossip_soon(now);
+            }
+            self.changes.extend(&changed);
+            upkeep::tend(&mut self.local.replica, &changed);
+        }
+    }
+
+    fn gossip_soon(&mut self, now: Now) {
+        self.next_gossip = self.next_gossip.min(now.max(self.last_gossip + GOSSIP_PAUSE));
+    }
+
+    /// Returns the keys that have changed since the last call. Store their entries before any
+    /// call, result of a removal or response is sent. Gossip may be sent earlier if the caller
+    /// reports to [`Machine::stored`] what is on the disk.
+    pub fn take_changes(&mut self) -> BTreeSet<Key> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Reports that this node's entries up to a version ([`Replica::newest`]) are on the disk. The node
+    /// gossips them at once, and keeps later ones back. Before the first call, no entries are kept back.
+    ///
+    /// [`Replica::newest`]: crate::core::cluster::replica::Replica::newest
+    pub fn stored(&mut self, now: Now, version: Version) {
+        self.local.replica.set_stored(version);
+        self.gossip_soon(now);
+    }
+
+    /// Begins a change that can be undone. [`Machine::take_replaced`] ends it.
+    pub fn begin_undo(&mut self) {
+        self.local.replica.begin_undo();
+    }
+
+    /// Ends the change. Returns the entries that it has replaced, for [`Machine::put_back`].
+    pub fn take_replaced(&mut self) -> Replaced {
+        self.local.replica.take_replaced()
+    }
+
+    /// Undoes a change that was not gossiped.
+    pub fn put_back(&mut self, now: Now, replaced: Replaced) {
+        self.local.replica.put_back(replaced);
+        self.after_changes(now);
+    }
+}

@@ -1,0 +1,75 @@
+//! The cluster's level: the lowest release among its members. A node of an earlier release cannot read what a
+//! later one adds, so additions wait until the last member is upgraded.
+
+use std::collections::BTreeSet;
+
+use super::Machine;
+use crate::core::cluster::entry::{Body, Key, Node, NodeId};
+use crate::core::cluster::release::Release;
+
+impl Machine {
+    /// Returns the release that a member runs. A member whose description has not arrived counts as one of
+    /// the first release.
+    pub fn release_of(&self, id: &NodeId) -> Release {
+        self.local.replica.node(id).map_or(Release::FIRST, |node| Release::of(&node.program))
+    }
+
+    /// The lowest release among all members, also those that are away. The level does not fall below what the
+    /// tables need.
+    pub fn level(&self) -> Release {
+        let lowest = self.local.replica.members().map(|id| self.release_of(&id)).min();
+        let needed = match self.local.replica.has_extensions() {
+            true => Release::WITH_EXTENSIONS,
+            false => Release::FIRST,
+        };
+        lowest.unwrap_or(Release::FIRST).max(needed)
+    }
+
+    /// The members that run an earlier release than this node.
+    pub fn older(&self) -> impl Iterator<Item = NodeId> {
+        let own = self.release_of(&self.me());
+        self.local.replica.members().filter(move |id| self.release_of(id) < own)
+    }
+
+    /// The members that cannot read the tables, since others have written later forms of entries already.
+    pub fn too_old(&self) -> impl Iterator<Item = NodeId> {
+        let level = self.level();
+        let described =
+            self.local.replica.members().filter(|id| self.local.replica.node(id).is_some());
+        described.filter(move |id| self.release_of(id) < level)
+    }
+
+    /// Fails if a newcomer runs an earlier release than all members.
+    pub(super) fn check_release(&self, newcomer: &Node) -> Result<(), String> {
+        let (level, theirs) = (self.level(), Release::of(&newcomer.program));
+        if theirs >= level {
+            return Ok(());
+        }
+        Err(format!(
+            "this host runs vxmesh {theirs}, and all hosts of the cluster run {level} or later: install {level} here"
+        ))
+    }
+
+    /// Writes an extension once all members can read it. `None` deletes the extension. The wait ends with the
+    /// process, so a node writes its extensions again at each start.
+    pub(super) fn write_extension(&mut self, key: Key, body: Option<Body>) {
+        self.held_back.insert(key, body);
+        self.write_held_back();
+    }
+
+    /// Writes the extensions that were held back, if the members or their releases have changed.
+    pub(super) fn review_level(&mut self, changed: &BTreeSet<Key>) {
+        let counts = |key: &Key| matches!(key, Key::Member(_) | Key::Node(_) | Key::Decision(_));
+        if changed.iter().any(counts) {
+            self.write_held_back();
+        }
+    }
+
+    fn write_held_back(&mut self) {
+        if !self.held_back.is_empty() && self.level() >= Release::WITH_EXTENSIONS {
+            for (key, body) in std::mem::take(&mut self.held_back) {
+                self.local.replica.write(key, body);
+            }
+        }
+    }
+}

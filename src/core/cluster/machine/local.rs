@@ -1,0 +1,250 @@
+//! What all parts of the machine work with. Nothing here reacts to changed entries.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng, SeedableRng};
+
+use super::keys::Keys;
+use super::{Call, CallId, Output, Packet, Progress, Start};
+use crate::core::Now;
+use crate::core::cluster::entry::{Body, Key, Node, NodeId, Secret};
+use crate::core::cluster::membership::{Membership, Peer};
+use crate::core::cluster::replica::Replica;
+use crate::core::cluster::rpc::Request;
+use crate::core::cluster::secret::envelope::Sealer;
+use crate::core::cluster::voting::Change;
+
+/// The most calls under way. Calls about votes, ranges or copies are always made.
+const MAX_CALLS: usize = 16;
+/// For this long after the start, silent members count as up unless they are declared dead.
+pub(super) const GRACE: Duration = Duration::from_secs(10);
+
+/// This node's entries, its view of the other members, and its means to reach them.
+pub(super) struct Local {
+    /// This host's [`Node`], as the running daemon describes it.
+    pub(super) own: Node,
+    /// Whether this host takes part in the cluster as its node. Only the claim changes this.
+    pub(super) takes_part: bool,
+    pub(super) replica: Replica,
+    pub(super) membership: Membership,
+    /// The other members that the failure detector knows, and when this process learned of them.
+    pub(super) admitted: BTreeMap<NodeId, Now>,
+    /// Nodes that are down, and since when.
+    pub(super) down: BTreeMap<NodeId, Now>,
+    pub(super) started: Now,
+    pub(super) keys: Keys,
+    pub(super) sealer: Sealer,
+    pub(super) rng: ChaCha8Rng,
+    pub(super) calls: BTreeMap<CallId, (NodeId, Call)>,
+    last_call: u64,
+    /// Entries cannot be stored, so the machine sends no new ones.
+    pub(super) store_failed: bool,
+    pub(super) outputs: VecDeque<Output>,
+}
+
+impl Local {
+    pub(super) fn new(now: Now, start: Start, seed: [u8; 32], session: [u8; 16]) -> Local {
+        let mut rng = ChaCha8Rng::from_seed(seed);
+        let me = start.identity.id();
+        let peer = Peer { id: me, control: start.node.control, generation: start.generation };
+        let mut replica = Replica::new(start.identity);
+        replica.restore(start.entries);
+        Local {
+            own: start.node,
+            takes_part: true,
+            replica,
+            membership: Membership::new(peer, random_bytes(&mut rng)),
+            admitted: BTreeMap::new(),
+            down: BTreeMap::new(),
+            started: now,
+            keys: Keys::new(Secret(random_bytes(&mut rng))),
+            sealer: Sealer::new(me, session),
+            rng,
+            calls: BTreeMap::new(),
+            last_call: 0,
+            store_failed: false,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn me(&self) -> NodeId {
+        self.replica.me()
+    }
+
+    pub(super) fn name_of(&self, id: &NodeId) -> String {
+        self.replica.node(id).map_or_else(|| format!("{id:?}"), |n| n.name.clone())
+    }
+
+    pub(super) fn names_of(&self, ids: &BTreeSet<NodeId>) -> String {
+        let names: BTreeSet<String> = ids.iter().map(|id| self.name_of(id)).collect();
+        names.into_iter().collect::<Vec<_>>().join(", ")
+    }
+
+    pub(super) fn voters(&self) -> BTreeSet<NodeId> {
+        let latest = self.replica.decisions().next();
+        latest.map(|(_, decision)| decision.change.voters.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn removed_by(&self) -> Option<NodeId> {
+        self.own_removal().map(|change| change.successor)
+    }
+
+    pub(super) fn own_removal(&self) -> Option<&Change> {
+        match &self.replica.own_removal()?.body {
+            Some(Body::Decision(decision)) => Some(&decision.change),
+            _ => None,
+        }
+    }
+
+    pub(super) fn describe(&mut self, node: Node) {
+        let me = self.me();
+        let exchange = self.replica.identity().exchange_public();
+        let node = match self.replica.node(&me) {
+            Some(Node { floor, settled, vote, .. }) => {
+                Node { floor: *floor, settled: *settled, vote: vote.clone(), exchange, ..node }
+            }
+            None => Node { exchange, ..node },
+        };
+        self.replica.write(Key::Node(me), Some(Body::Node(node)));
+    }
+
+    pub(super) fn rewrite_node(&mut self, change: impl FnOnce(&mut Node)) {
+        let me = self.me();
+        let Some(mut node) = self.replica.node(&me).cloned() else { return };
+        change(&mut node);
+        self.replica.write(Key::Node(me), Some(Body::Node(node)));
+    }
+
+    pub(super) fn is_up(&self, id: &NodeId) -> bool {
+        self.membership.is_up(id)
+    }
+
+    pub(super) fn up(&self) -> Vec<NodeId> {
+        self.membership.up().map(|p| p.id).collect()
+    }
+
+    pub(super) fn until_known(&self, now: Now) -> Duration {
+        (self.started + GRACE).saturating_sub(now)
+    }
+
+    pub(super) fn is_visible(&self, now: Now, id: &NodeId) -> bool {
+        let early = !self.until_known(now).is_zero();
+        let me = *id == self.me();
+        me || self.membership.is_up(id) || (early && !self.down.contains_key(id))
+    }
+
+    /// Fails if the last write to disk has failed.
+    pub(super) fn check_disk(&self) -> Result<(), String> {
+        match self.store_failed {
+            true => Err("this host cannot write its state at present".into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails if this node may not answer a request now.
+    pub(super) fn check_request(&self, peer: NodeId, request: &Request) -> Result<(), String> {
+        if !self.replica.is_member(&peer) || self.removed_by().is_some() {
+            return Err("this host is not a member of the cluster".into());
+        }
+        match request {
+            Request::Start(_) => Ok(()),
+            _ if !self.takes_part => Err("this host is starting".into()),
+            _ if request.is_without_entries() => Ok(()),
+            _ => self.check_disk(),
+        }
+    }
+
+    pub(super) fn contact(&self, id: &NodeId) -> Option<([u8; 32], SocketAddr)> {
+        Some((self.replica.exchange_of(id)?, self.control_of(id)?))
+    }
+
+    /// Returns a node's control address. While the node's entry is missing, the address comes from the
+    /// failure detector, so that this node can ask there for the entry.
+    pub(super) fn control_of(&self, id: &NodeId) -> Option<SocketAddr> {
+        let said = self.replica.node(id).map(|node| node.control);
+        said.or_else(|| self.membership.up().find(|peer| peer.id == *id).map(|peer| peer.control))
+    }
+
+    /// Starts a call, unless the node is unknown or too many calls are under way.
+    pub(super) fn call(&mut self, to: NodeId, call: Call, request: Request) -> bool {
+        let Some((exchange, at)) = self.contact(&to) else { return false };
+        let of_claim = matches!(call, Call::Starts | Call::Admission);
+        if self.removed_by().is_some() || !(of_claim || self.takes_part) {
+            return false;
+        }
+        // A sync that began earlier would send entries that are not on the disk.
+        if self.store_failed && !request.is_without_entries() {
+            return false;
+        }
+        let must = of_claim || matches!(call, Call::Voter { .. } | Call::Ranges);
+        if self.calls.len() >= MAX_CALLS && !must {
+            return false;
+        }
+        self.call_at(to, exchange, at, call, request);
+        true
+    }
+
+    pub(super) fn call_at(
+        &mut self,
+        to: NodeId,
+        exchange: [u8; 32],
+        at: SocketAddr,
+        call: Call,
+        request: Request,
+    ) {
+        self.last_call += 1;
+        let id = CallId(self.last_call);
+        self.calls.insert(id, (to, call));
+        self.outputs.push_back(Output::Call { id, to, exchange, at, request });
+    }
+
+    /// Begins or continues a sync.
+    pub(super) fn sync(&mut self, to: NodeId, at: Progress) {
+        let request = self.replica.ask_digests(at.behind);
+        self.call(to, Call::Digests(at), request);
+    }
+
+    pub(super) fn send(&mut self, to: SocketAddr, packet: &Packet) {
+        let bytes = self.seal(packet);
+        self.outputs.extend(bytes.map(|bytes| Output::Datagram { to, bytes }));
+    }
+
+    /// Like [`Local::send`], but to the data port.
+    pub(super) fn send_by_data_port(&mut self, vtep: IpAddr, packet: &Packet) {
+        let bytes = self.seal(packet);
+        self.outputs.extend(bytes.map(|bytes| Output::Probe { vtep, bytes }));
+    }
+
+    fn seal(&mut self, packet: &Packet) -> Option<Vec<u8>> {
+        let may_send = self.removed_by().is_none() && self.takes_part;
+        may_send.then(|| self.sealer.seal(&self.keys.ring, &packet.encode()))?
+    }
+
+    /// Returns some random nodes of `all`.
+    pub(super) fn choose(&mut self, mut all: Vec<NodeId>, count: usize) -> Vec<NodeId> {
+        let mut chosen = Vec::new();
+        while !all.is_empty() && chosen.len() < count {
+            let i = (self.rng.next_u64() % all.len() as u64) as usize;
+            chosen.push(all.swap_remove(i));
+        }
+        chosen
+    }
+
+    /// Returns 75 to 125 % of an interval: nodes should not act in step.
+    pub(super) fn jittered(&mut self, interval: Duration) -> Duration {
+        interval.mul_f64(0.75 + (self.rng.next_u32() as f64 / f64::from(u32::MAX)) / 2.0)
+    }
+
+    pub(super) fn secret(&mut self) -> Secret {
+        Secret(random_bytes(&mut self.rng))
+    }
+}
+
+pub(super) fn random_bytes(rng: &mut ChaCha8Rng) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    rng.fill_bytes(&mut bytes);
+    bytes
+}

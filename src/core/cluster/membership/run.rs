@@ -1,0 +1,129 @@
+//! Passes commands, datagrams and time to foca, and looks for lost members.
+
+use foca::{Member, State, Timer};
+use rand_core::Rng;
+
+use super::{FAN_OUT, Membership, Peer, settings};
+use crate::core::Now;
+use crate::core::cluster::entry::NodeId;
+
+impl Membership {
+    /// Removes a node from the cluster. The node is down at once and stays so, unless it is admitted again.
+    pub fn forget(&mut self, now: Now, id: NodeId) {
+        self.admitted.remove(&id);
+        self.seeds.remove(&id);
+        self.asked.remove(&id);
+        self.agenda.acquit(&id);
+        if let Some(peer) = self.record(&id).map(|member| *member.id()) {
+            let down = std::iter::once(Member::down(peer));
+            // Only the codec could fail, and it has nothing to refuse here.
+            let _ = self.foca.apply_many(down, false, &mut self.effects);
+            let _ = self.foca.handle_timer(Timer::RemoveDown(peer), &mut self.effects);
+            self.settle(now);
+        }
+    }
+
+    /// Contacts a member, after joining and after a restart, and keeps trying until the member answers. The
+    /// generation in `to` need not be right. Does nothing if the member is not [admitted](Membership::admit).
+    pub fn announce(&mut self, now: Now, to: Peer) {
+        let to = to.portable();
+        if to.id == self.me().id || !self.admitted.contains(&to.id) {
+            return;
+        }
+        if self.record(&to.id).is_none() {
+            self.seeds.insert(to.id, to);
+        }
+        self.seek(now, to);
+    }
+
+    /// Handles a datagram from a member, after its seal was opened. A datagram that breaks the protocol
+    /// changes nothing.
+    pub fn datagram(&mut self, now: Now, bytes: &[u8]) {
+        let Some(passed) = self.pass(bytes) else { return };
+        // foca refuses what breaks the protocol, and then has no effects.
+        let _ = self.foca.handle_data(&passed.bytes, &mut self.effects);
+        self.settle(now);
+        passed.accuser.into_iter().for_each(|accuser| self.defend(accuser));
+        if let Some(generation) = passed.overtaken {
+            self.overtake(now, generation);
+        }
+        passed.mistaken.into_iter().for_each(|sender| self.seek(now, sender));
+    }
+
+    /// Does everything that is due. A tick that is later than `PROBE_TIMEOUT` counts as ill
+    /// health, and suspects get the delay as extra time.
+    pub fn tick(&mut self, now: Now) {
+        let late = self.agenda.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
+        if late > settings::PROBE_TIMEOUT {
+            self.health.worse(1);
+            self.agenda.overslept(late);
+        }
+        while let Some(timer) = self.agenda.pop(now, self.health) {
+            let relayed = match &timer {
+                Timer::SendIndirectProbe { probed_id, .. } => Some(*probed_id),
+                _ => None,
+            };
+            // foca's only error here is a probe cycle that lost its middle, and foca then resumes by itself.
+            let _ = self.foca.handle_timer(timer, &mut self.effects);
+            self.settle(now);
+            relayed.into_iter().for_each(|peer| self.ask_by_stream(peer));
+        }
+        if self.reconnect <= now {
+            self.reconnect = now + settings::SEARCH_INTERVAL;
+            self.look_around(now);
+        }
+    }
+
+    /// Returns when to call [`tick`](Membership::tick) next.
+    pub fn due(&self) -> Now {
+        self.agenda.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
+    }
+
+    /// Reports how an [`Output::Stream`](super::Output::Stream) has ended. An answer ends this node's
+    /// suspicion of the peer.
+    pub fn reached(&mut self, now: Now, peer: NodeId, answered: bool) {
+        if !self.asked.remove(&peer) || !answered {
+            return;
+        }
+        self.agenda.acquit(&peer);
+        if let Some(probe) = self.probe.clone().filter(|p| p.peer.id == peer && !p.answered) {
+            let ack = self.ack_of(&probe);
+            let _ = self.foca.handle_data(&ack, &mut self.effects);
+            self.settle(now);
+        }
+    }
+
+    fn seek(&mut self, now: Now, to: Peer) {
+        // The codec fails only if a packet is too small for a header.
+        let _ = self.foca.announce(to, &mut self.effects);
+        self.settle(now);
+    }
+
+    /// May contact a lost member. If this node has never heard of some members, asks live members for them.
+    fn look_around(&mut self, now: Now) {
+        let mut lost = self.seeds.clone();
+        let down = self.foca.iter_membership_state().filter(|m| m.state() == State::Down);
+        lost.extend(down.map(|m| (m.id().id, *m.id())));
+        // All nodes do the same. Together they contact each lost member about once a period.
+        let eager = self.eager > 0 && !lost.is_empty();
+        self.eager = self.eager.saturating_sub(1);
+        if eager || self.below(self.up.len() + 1) < lost.len() {
+            let nth = self.below(lost.len());
+            let to = lost.values().nth(nth).copied();
+            to.into_iter().for_each(|to| self.seek(now, to));
+        }
+        let others = self.admitted.iter().filter(|id| **id != self.me().id).count();
+        if self.up.len() + lost.len() < others && !self.up.is_empty() {
+            for _ in 0..FAN_OUT {
+                let nth = self.below(self.up.len());
+                let to = self.up.values().nth(nth).copied();
+                to.into_iter().for_each(|to| self.seek(now, to));
+            }
+        }
+    }
+
+    /// Returns a random number below `n`, which is greater than 0 and far below 2^32.
+    fn below(&mut self, n: usize) -> usize {
+        ((u64::from(self.random.next_u32()) * n as u64) >> 32) as usize
+    }
+}

@@ -1,0 +1,46 @@
+//! Versions of vxmesh, as far as members must know each other's.
+
+use std::fmt;
+
+/// A version without its last number, such as 0.2. A change of the last number changes no format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release(u32, u32);
+
+impl Release {
+    /// The first release.
+    pub const FIRST: Release = Release(0, 1);
+    /// The first release whose nodes keep and pass on [extensions](super::entry::Extension).
+    pub const WITH_EXTENSIONS: Release = Release(0, 2);
+
+    /// Returns the release of a program's version, such as `0.2.0`. An unreadable text counts as the first
+    /// release.
+    pub fn of(program: &str) -> Release {
+        let mut numbers = program.split('.').map_while(|part| part.parse().ok());
+        match (numbers.next(), numbers.next()) {
+            (Some(major), Some(minor)) => Release(major, minor),
+            _ => Release::FIRST,
+        }
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0, self.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_ordered_as_numbers() {
+        assert!(Release::of("0.10.1") > Release::of("0.9.0"));
+        assert!(Release::of("1.0.0") > Release::of("0.10.0"));
+        assert_eq!(Release::of("0.2.0"), Release::of("0.2.7-rc1"));
+        assert_eq!(Release::of("0.2.0").to_string(), "0.2");
+        for unreadable in ["", "0", "simulated", "x.1", "0.x", "99999999999.1"] {
+            assert_eq!(Release::of(unreadable), Release::FIRST, "{unreadable}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Judges the entries that come from other nodes, or from the disk.
+
+use super::super::entry::{Body, Entry, Key, NodeId};
+use super::super::secret::identity;
+use super::super::voting::{Decision, is_majority};
+use super::{EntryRefusal, Replica, room, rules, rumours};
+
+/// How far a version may be ahead of all versions seen so far. A node writes far fewer entries than this
+/// between two that others receive.
+pub(super) const LEAP: u64 = 1 << 20;
+
+impl Replica {
+    /// Takes entries from this node's disk, or from the member that has admitted this node. Signatures are
+    /// checked, but not whether the authors are members.
+    pub fn restore(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            let signed = if identity::verify(&entry) { Ok(()) } else { Err(EntryRefusal::Forged) };
+            if let Err(refusal) = rules::shape(&entry).and(signed) {
+                self.left_out.push((entry.key, refusal));
+            } else if !self.is_superseded(&entry) {
+                self.clock = self.clock.max(entry.version.0);
+                self.insert(entry);
+            }
+        }
+    }
+
+    /// Takes entries that `from` has sent, in any order. Returns how many were new.
+    pub fn accept(&mut self, from: NodeId, entries: Vec<Entry>) -> usize {
+        let mut entries = entries;
+        // Admissions come first, because other entries depend on them.
+        entries.sort_by_key(|e| (e.key, e.version));
+        let few = entries.len() <= rumours::HANDED_ON;
+        let (mut new, mut waiting) = (0, entries);
+        loop {
+            let before = waiting.len();
+            let mut strangers = Vec::new();
+            for entry in std::mem::take(&mut waiting) {
+                match self.judge(&entry) {
+                    Ok(true) => new += usize::from(self.take(entry, few)),
+                    Ok(false) => {}
+                    Err(EntryRefusal::Stranger) => strangers.push(entry),
+                    Err(refusal) => self.refuse(from, refusal),
+                }
+            }
+            // A later entry may have admitted an earlier one's author.
+            if strangers.is_empty() || strangers.len() == before {
+                strangers.iter().for_each(|_| self.refuse(from, EntryRefusal::Stranger));
+                return new;
+            }
+            waiting = strangers;
+        }
+    }
+
+    /// Adds an entry, and gossips it if `tell` is set. Returns whether there was room.
+    fn take(&mut self, entry: Entry, tell: bool) -> bool {
+        self.clock = self.clock.max(entry.version.0);
+        if !self.make_room(&entry) {
+            // The author is to blame, not the node that has passed the entry on.
+            self.refuse(entry.author, EntryRefusal::TooMuch);
+            return false;
+        }
+        if tell {
+            self.rumours.add(&entry);
+        }
+        self.insert(entry);
+        true
+    }
+
+    /// Drops entries of the author that uses most room, if there is none for a new entry. Returns `false` if
+    /// the new entry itself would be dropped.
+    fn make_room(&mut self, entry: &Entry) -> bool {
+        let before = self.entries.get(&entry.key).map(|old| old.author);
+        if before.is_none() && room::is_admission(entry) && self.is_crowded() {
+            return false;
+        }
+        let Some(dropped) = self.room.fit(self.me(), entry, before) else { return false };
+        for key in dropped {
+            if let Some(author) = self.entries.get(&key).map(|entry| entry.author) {
+                self.refuse(author, EntryRefusal::TooMuch);
+            }
+            self.drop_entry(&key);
+        }
+        true
+    }
+
+    fn is_crowded(&self) -> bool {
+        // Removed nodes do not count.
+        self.entries.len() >= room::MOST_MEMBERS && self.members().count() >= room::MOST_MEMBERS
+    }
+
+    /// Takes the admissions of an unknown node, of the member that has admitted the node, and so on. Only
+    /// admissions by members count. The first false signature ends the check.
+    pub fn readmit(&mut self, chain: Vec<Entry>) {
+        for entry in chain.into_iter().rev() {
+            if !matches!(entry.key, Key::Member(_)) {
+                return;
+            }
+            if !self.is_member(&entry.author) {
+                continue;
+            }
+            match self.judge(&entry) {
+                Ok(true) => drop(self.take(entry, true)),
+                Ok(false) => {}
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Returns whether to take an entry. `false` if the entry is known or superseded.
+    fn judge(&self, entry: &Entry) -> Result<bool, EntryRefusal> {
+        rules::shape(entry)?;
+        if self.is_superseded(entry) {
+            return Ok(false);
+        }
+        if entry.author == self.me() && entry.key.owner().is_some() {
+            // Only this node writes such entries. An entry that is newer than the known one means that the
+            // node has lost its state, and must take the entry back.
+            return if identity::verify(entry) { Ok(true) } else { Err(EntryRefusal::Forged) };
+        }
+        if entry.version.0 > self.clock.saturating_add(LEAP) {
+            return Err(EntryRefusal::Future);
+        }
+        if let (Key::Decision(number), Some(Body::Decision(decision))) = (entry.key, &entry.body) {
+            return self.judge_decision(number, decision, entry);
+        }
+        if entry.key.owner().is_some_and(|owner| owner != entry.author) {
+            return Err(EntryRefusal::NotTheOwner);
+        }
+        // Members pass on shared entries of removed nodes, and could write the same themselves.
+        let outlives = entry.key.owner().is_none() || matches!(entry.key, Key::Vips(..));
+        if self.is_removed(&entry.author) && !outlives {
+            return Ok(false);
+        }
+        if !self.entries.contains_key(&Key::Member(entry.author)) {
+            return Err(EntryRefusal::Stranger);
+        }
+        // A node admits others only after its own admission, and so cannot claim older members.
+        if room::is_admission(entry)
+            && let Some(admission) = self.entries.get(&Key::Member(entry.author))
+            && room::is_admission(admission)
+            && entry.version < admission.version
+        {
+            return Err(EntryRefusal::Stranger);
+        }
+        if identity::verify(entry) { Ok(true) } else { Err(EntryRefusal::Forged) }
+    }
+
+    /// Whether more than half of the voters have signed a decision.
+    fn judge_decision(
+        &self,
+        number: u64,
+        decision: &Decision,
+        entry: &Entry,
+    ) -> Result<bool, EntryRefusal> {
+        // A sync brings missing decisions in their order.
+        let before = number.checked_sub(1).and_then(|before| self.decision(before));
+        let Some(before) = before else { return Ok(false) };
+        let voters = &before.change.voters;
+        let has_voted = |voter: &NodeId| {
+            let vote = decision.votes.get(voter);
+            vote.is_some_and(|vote| {
+                identity::verify_vote(*voter, vote, number, decision.ballot, &decision.change)
+            })
+        };
+        let count = voters.iter().filter(|voter| has_voted(voter)).count();
+        let recovers = self.recovering && self.is_member(&entry.author);
+        if !is_majority(count, voters) && !recovers {
+            return Err(EntryRefusal::TooFewVotes);
+        }
+        if identity::verify(entry) { Ok(true) } else { Err(EntryRefusal::Forged) }
+    }
+
+    /// Returns whether the entry would be taken if its author were a member and could write it. Requests to
+    /// join are checked with this first.
+    pub fn is_credible(&self, entry: &Entry) -> bool {
+        rules::shape(entry).is_ok()
+            && entry.version.0 <= self.clock.saturating_add(LEAP)
+            && identity::verify(entry)
+    }
+
+    /// Whether a newer entry is known, or the owner has deleted this one.
+    pub(super) fn is_superseded(&self, entry: &Entry) -> bool {
+        let newer = self.entries.get(&entry.key).is_some_and(|old| !entry.beats(old));
+        newer
+            || self.is_under_floor(entry)
+            || self.is_unused(&entry.key)
+            || self.is_given_again(entry)
+            || self.is_orphan(&entry.key)
+    }
+
+    fn refuse(&mut self, from: NodeId, refusal: EntryRefusal) {
+        *self.refused.entry((from, refusal)).or_default() += 1;
+    }
+}

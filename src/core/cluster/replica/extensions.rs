@@ -1,0 +1,55 @@
+//! Rules for extensions. The rules need only the keys, because this version may not know an extension's kind.
+
+use std::ops::RangeInclusive;
+
+use super::super::entry::{Extension, Key, NodeId, Realm};
+use super::Replica;
+use crate::core::tables::Id;
+
+/// The keys of all extensions that belong to a node.
+pub(super) fn of(node: NodeId) -> RangeInclusive<Key> {
+    let (realm, id) = (Realm::Cluster, Id::FIRST);
+    let first = Extension { owner: Some(node), realm, kind: 0, id };
+    let (realm, id) = (Realm::Network(Id::LAST), Id::LAST);
+    let last = Extension { owner: Some(node), realm, kind: u16::MAX, id };
+    Key::Extension(first)..=Key::Extension(last)
+}
+
+impl Replica {
+    /// All extensions, also deleted ones.
+    fn extensions(&self) -> impl Iterator<Item = (Key, Extension)> {
+        let first = Extension { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
+        self.entries.range(Key::Extension(first)..).filter_map(|(key, _)| match key {
+            Key::Extension(extension) => Some((*key, *extension)),
+            _ => None,
+        })
+    }
+
+    /// Whether the tables have extensions. Nodes of the first release cannot read these tables.
+    pub fn has_extensions(&self) -> bool {
+        self.extensions().next().is_some()
+    }
+
+    /// Whether a key is an extension whose network is deleted. The node that deletes a network may not know
+    /// the extension's kind, and so cannot delete the extension with it.
+    pub(super) fn is_orphan(&self, key: &Key) -> bool {
+        let Key::Extension(Extension { realm: Realm::Network(network), .. }) = key else {
+            return false;
+        };
+        self.is_deleted(&Key::Network(*network))
+    }
+
+    /// Drops the extensions of a network that has just been deleted.
+    pub(super) fn drop_orphans(&mut self, changed: &Key) {
+        let Key::Network(network) = changed else { return };
+        if self.get(changed).is_some() {
+            return;
+        }
+        let of_network = |(_, e): &(Key, Extension)| e.realm == Realm::Network(*network);
+        let orphans: Vec<Key> = self.extensions().filter(of_network).map(|(key, _)| key).collect();
+        for key in orphans {
+            self.note_replaced(key);
+            self.drop_entry(&key);
+        }
+    }
+}

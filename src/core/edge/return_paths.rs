@@ -1,0 +1,285 @@
+//! The paths of connections, for their answers. Such a path is the host that a client outside came
+//! by, or the host's address that a container called.
+//!
+//! A client may use one port for several hosts, and these may lead to one container. For the container,
+//! the later datagrams, or the later program, then have another port: see [`ReturnPaths::enter`]. For TCP, the
+//! host that the client has called chooses the port: see [`handshakes`](super::handshakes).
+
+use std::hash::Hash;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::flows::Ends;
+use crate::core::Now;
+use crate::core::balance::Segment;
+use crate::core::map::{self, Map};
+use crate::wire::frame::protocol;
+use crate::wire::vxlan::Vni;
+
+/// All connections at a time.
+const MOST: usize = 65_536;
+/// How long a silent one is remembered: as in the table of services' flows.
+const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
+const DATAGRAMS: Duration = Duration::from_secs(5 * 60);
+const CLOSED: Duration = Duration::from_secs(60);
+/// Old connections are looked for this often at most.
+const PURGE: Duration = Duration::from_secs(1);
+/// Ports that are tried for a client whose own is taken.
+const TRIES: usize = 64;
+
+#[derive(Debug)]
+struct Path<V> {
+    by: V,
+    seen: Now,
+    /// One FIN of each side, or a reset.
+    ends: u8,
+    /// Whether its beginning was seen. One that only seems to go on may be over: its last packet
+    /// came after a restart.
+    begun: bool,
+}
+
+/// A bounded table, which heals itself: every packet of a client enters the connection.
+#[derive(Debug)]
+pub struct ReturnPaths<V> {
+    paths: Map<Ends, Path<V>>,
+    /// The ports of clients that containers know by another port than their own.
+    moved: Map<(Ends, V), u16>,
+    /// The latest connection of each client, as the container sees them.
+    clients: Map<Client, Ends>,
+    purged: Now,
+}
+
+type Client = (Vni, u8, SocketAddr);
+
+const CLIENT: u8 = 1;
+const CONTAINER: u8 = 2;
+const BOTH: u8 = CLIENT | CONTAINER;
+
+impl<V: Copy + Eq + Hash> ReturnPaths<V> {
+    /// An empty table. `seed` keys the look-ups.
+    pub fn new(seed: u64) -> ReturnPaths<V> {
+        let (paths, moved, clients) = (map::map(seed), map::map(seed), map::map(seed));
+        ReturnPaths { paths, moved, clients, purged: Now::ZERO }
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.paths.is_empty()
+    }
+
+    /// As [`ReturnPaths::note`], but if another connection has the client's port already, or `is_taken`
+    /// says so, the container knows the client by another port: the result.
+    pub fn enter(
+        &mut self,
+        ends: Ends,
+        by: V,
+        segment: Option<&Segment>,
+        now: Now,
+        is_taken: impl Fn(&Ends) -> bool,
+    ) -> Option<u16> {
+        let own = ends.outside.port();
+        let opens = segment.is_none_or(Segment::opens);
+        let first = self.moved(&ends, by, opens).unwrap_or(own);
+        let tries = if opens && ends.is_connection() { TRIES } else { 1 };
+        let next = |port: &u16| Some(port.checked_add(1).unwrap_or(1024));
+        for port in std::iter::successors(Some(first), next).take(tries) {
+            let shown = at_port(&ends, port);
+            let known = self.paths.get(&shown).is_some_and(|path| path.by == by);
+            if (known || !opens || !is_taken(&shown)) && self.note(shown, by, segment, now) {
+                match port == own {
+                    true => self.moved.remove(&(ends, by)),
+                    false => self.moved.insert((ends, by), port),
+                };
+                return Some(port);
+            }
+        }
+        None
+    }
+
+    /// The other port by which a container knows a client. A new connection may have its own again.
+    fn moved(&self, ends: &Ends, by: V, opens: bool) -> Option<u16> {
+        if self.moved.is_empty() {
+            return None;
+        }
+        let port = *self.moved.get(&(*ends, by))?;
+        let path = self.paths.get(&at_port(ends, port)).filter(|path| path.by == by)?;
+        (!opens || path.ends != BOTH).then_some(port)
+    }
+
+    /// Whether a client's connection is known.
+    pub fn is_known(&self, ends: &Ends, by: V) -> bool {
+        let own = self.paths.get(ends).is_some_and(|path| path.by == by);
+        own || self.moved(ends, by, false).is_some()
+    }
+
+    /// Whether a connection of this client is not over.
+    pub fn has_client(&self, Ends { vni, protocol, outside, .. }: &Ends, now: Now) -> bool {
+        let ends = self.clients.get(&(*vni, *protocol, *outside));
+        let found = ends.and_then(|ends| Some((ends, self.paths.get(ends)?)));
+        found.is_some_and(|(ends, path)| path.ends != BOTH && !is_over(ends, path, now))
+    }
+
+    /// Takes note of a client's packet and its path. `false` if the answers would be taken for
+    /// those of a connection by another path, or if the table is full.
+    pub fn note(&mut self, ends: Ends, by: V, segment: Option<&Segment>, now: Now) -> bool {
+        let opens = segment.is_none_or(Segment::opens);
+        match self.paths.get_mut(&ends) {
+            Some(path) if path.by == by => {
+                path.seen = now;
+                path.begun |= opens;
+                path.ends = if opens { 0 } else { path.ends | marks(segment, CLIENT) };
+                return true;
+            }
+            // A client may use its port again at once, and for another host.
+            Some(path) if !yields(&ends, path, opens, now) => return false,
+            _ => {}
+        }
+        self.purge(now);
+        let room = self.paths.len() < MOST || self.paths.contains_key(&ends);
+        if room {
+            let path = Path { by, seen: now, ends: marks(segment, CLIENT), begun: opens };
+            self.paths.insert(ends, path);
+            self.clients.insert((ends.vni, ends.protocol, ends.outside), ends);
+        }
+        room
+    }
+
+    /// Forgets what is over if a table is full.
+    fn purge(&mut self, now: Now) {
+        let most = self.paths.len().max(self.moved.len()).max(self.clients.len());
+        if most < MOST || now < self.purged + PURGE {
+            return;
+        }
+        self.purged = now;
+        self.paths.retain(|ends, path| !is_over(ends, path, now));
+        let paths = &self.paths;
+        self.clients.retain(|_, ends| paths.contains_key(ends));
+        self.moved.retain(|(ends, by), port| {
+            paths.get(&at_port(ends, *port)).is_some_and(|path| path.by == *by)
+        });
+    }
+
+    /// Forgets a connection.
+    pub fn forget(&mut self, ends: &Ends) {
+        self.paths.remove(ends);
+    }
+
+    /// The path back for an answer.
+    pub fn back(&mut self, ends: &Ends, segment: Option<&Segment>, now: Now) -> Option<V> {
+        let path = self.paths.get_mut(ends)?;
+        path.seen = path.seen.max(now);
+        path.ends |= marks(segment, CONTAINER);
+        Some(path.by)
+    }
+}
+
+/// The same ends with another port of the client.
+fn at_port(ends: &Ends, port: u16) -> Ends {
+    Ends { outside: SocketAddr::new(ends.outside.ip(), port), ..*ends }
+}
+
+fn marks(segment: Option<&Segment>, side: u8) -> u8 {
+    match segment {
+        Some(segment) if segment.rst() => BOTH,
+        Some(segment) if segment.fin() => side,
+        _ => 0,
+    }
+}
+
+/// Whether a new connection may replace this one.
+fn yields<V>(ends: &Ends, path: &Path<V>, opens: bool, now: Now) -> bool {
+    opens && (path.ends == BOTH || !path.begun || !ends.is_connection()) || is_over(ends, path, now)
+}
+
+fn is_over<V>(ends: &Ends, path: &Path<V>, now: Now) -> bool {
+    let patience = match ends.protocol {
+        protocol::TCP if path.ends == BOTH => CLOSED,
+        protocol::TCP => ESTABLISHED,
+        _ => DATAGRAMS,
+    };
+    now.saturating_sub(path.seen) > patience
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, SocketAddr};
+
+    use super::*;
+    use crate::wire::testing::flag;
+
+    const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
+
+    fn ends(client: u32) -> Ends {
+        let [a, b, c, d] = client.to_be_bytes();
+        Ends {
+            vni: Vni::new(7).unwrap(),
+            protocol: protocol::TCP,
+            inside: "10.0.0.5:80".parse().unwrap(),
+            outside: SocketAddr::new([a | 0x60, b, c, d].into(), 5000),
+        }
+    }
+
+    fn segment(flags: u8) -> Segment {
+        Segment { flags, sequence: 1, acknowledged: 1, len: 0 }
+    }
+
+    #[test]
+    fn answers_go_back_the_way_that_the_client_came() {
+        let mut paths = ReturnPaths::new(1);
+        assert_eq!(paths.back(&ends(1), None, Now::ZERO), None);
+        assert!(paths.note(ends(1), HOST, Some(&segment(flag::SYN)), Now::ZERO));
+        assert_eq!(paths.back(&ends(1), None, Now::ZERO), Some(HOST));
+        assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), Now::ZERO));
+        assert_eq!(paths.back(&ends(1), None, Now::ZERO), Some(HOST));
+    }
+
+    #[test]
+    fn a_closed_connection_makes_room_for_one_by_another_host() {
+        let mut paths = ReturnPaths::new(1);
+        assert!(paths.note(ends(1), HOST, Some(&segment(flag::SYN)), Now::ZERO));
+        assert!(paths.note(ends(1), HOST, Some(&segment(flag::FIN | flag::ACK)), Now::ZERO));
+        let later = CLOSED + Duration::from_secs(1);
+        assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), later), "half closed");
+        paths.back(&ends(1), Some(&segment(flag::FIN | flag::ACK)), Now::ZERO);
+        assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::ACK)), Now::ZERO));
+        assert!(paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), Now::ZERO));
+        assert_eq!(paths.back(&ends(1), None, Now::ZERO), Some(OTHER));
+    }
+
+    #[test]
+    fn of_two_clients_with_one_port_the_later_gets_another() {
+        let mut paths = ReturnPaths::new(1);
+        let (syn, ack) = (segment(flag::SYN), segment(flag::ACK));
+        let mut enter = |by, segment| {
+            paths.enter(ends(1), by, Some(segment), Now::ZERO, |ends| ends.outside.port() == 5001)
+        };
+        assert_eq!(enter(HOST, &syn), Some(5000));
+        assert_eq!(enter(OTHER, &ack), None, "it never began");
+        assert_eq!(enter(OTHER, &syn), Some(5002));
+        assert_eq!(enter(HOST, &syn), Some(5000), "a repeated SYN");
+        assert_eq!([enter(OTHER, &syn), enter(OTHER, &ack)], [Some(5002); 2]);
+        assert_eq!(paths.back(&at_port(&ends(1), 5002), None, Now::ZERO), Some(OTHER));
+        assert_eq!(paths.back(&ends(1), None, Now::ZERO), Some(HOST));
+        assert!(paths.has_client(&ends(1), Now::ZERO) && !paths.has_client(&ends(2), Now::ZERO));
+    }
+
+    /// The last packet of a connection came just after a restart.
+    #[test]
+    fn a_connection_whose_beginning_was_not_seen_makes_room() {
+        let mut paths = ReturnPaths::new(1);
+        assert!(paths.note(ends(1), HOST, Some(&segment(flag::ACK)), Now::ZERO));
+        assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::ACK)), Now::ZERO));
+        assert!(paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), Now::ZERO));
+    }
+
+    #[test]
+    fn a_full_table_forgets_what_is_over() {
+        let mut paths = ReturnPaths::new(1);
+        let opened = (0..100_000)
+            .filter(|client| paths.note(ends(*client), HOST, Some(&segment(flag::RST)), Now::ZERO));
+        assert_eq!(opened.count(), MOST);
+        assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), CLOSED * 2));
+        assert_eq!(paths.paths.len(), 1);
+    }
+}

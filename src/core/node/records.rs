@@ -1,0 +1,166 @@
+//! Records and the cluster's entries. A record is its frozen entry of version 0.1, and later fields from
+//! extensions. One function joins each type of record, and one writes it.
+//!
+//! A new field needs a type of [`Addition`], an arm in [`subject`], and a line in both functions.
+
+use serde::{Deserialize, Serialize};
+
+use crate::core::Now;
+use crate::core::cluster::additions::{Addition, AllowedAddresses};
+use crate::core::cluster::entry::{Body, Extension, Key, NodeId, Realm};
+use crate::core::cluster::machine::Machine;
+use crate::core::tables::{
+    Endpoint, EndpointBody, Holder, IN_ENTRY, Id, MOST_PORTS, Network, NetworkBody, PortRange,
+    Published, Service, ServiceBody,
+};
+
+/// The key of the entry that an extension adds to. Any other key stands for itself.
+pub(super) fn subject(key: Key) -> Key {
+    let Key::Extension(Extension { kind, owner, realm, id }) = key else { return key };
+    match (kind, owner, realm) {
+        (AllowedAddresses::KIND | FurtherPorts::KIND, Some(node), Realm::Network(network)) => {
+            Key::Endpoint(node, network, id)
+        }
+        (FurtherPorts::KIND, None, Realm::Cluster) => Key::Service(id),
+        _ => key,
+    }
+}
+
+/// The record of a network. `None` if the network is unknown or deleted.
+pub(super) fn network(machine: &Machine, id: Id) -> Option<Network> {
+    let body: &NetworkBody = machine.replica().content(&Key::Network(id))?;
+    let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } =
+        body.clone();
+    Some(Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
+}
+
+/// Writes a network. The extensions of a network go when the network is deleted.
+pub(super) fn write_network(machine: &mut Machine, now: Now, network: &Network) {
+    machine.publish_network(now, &network.entry());
+}
+
+/// The record of a service. `None` if the service is unknown or deleted.
+pub(super) fn service(machine: &Machine, id: Id) -> Option<Service> {
+    let body: &ServiceBody = machine.replica().content(&Key::Service(id))?;
+    let further = further_ports(machine, None, Realm::Cluster, id);
+    Some(Service {
+        id: body.id,
+        name: body.name.clone(),
+        created: body.created.clone(),
+        mode: body.mode,
+        scheduler: body.scheduler,
+        affinity: body.affinity,
+        health: body.health.clone(),
+        drain: body.drain,
+        aliases: body.aliases.clone(),
+        published: body.published.iter().cloned().chain(further).collect(),
+        networks: body.networks.clone(),
+        weights: body.weights.clone(),
+    })
+}
+
+/// Writes a service. `None` deletes the service.
+pub(super) fn write_service(machine: &mut Machine, now: Now, id: Id, service: Option<&Service>) {
+    machine.write(now, Key::Service(id), service.map(|s| Body::Service(s.entry())));
+    let further = service.and_then(|s| FurtherPorts::of(&s.published));
+    machine.write_addition(now, (None, Realm::Cluster, id), further);
+}
+
+/// The record of an endpoint, as that of a host that answers.
+pub(super) fn endpoint(
+    machine: &Machine,
+    (node, network, id): (NodeId, Id, Id),
+    body: &EndpointBody,
+    holder: Holder,
+) -> Endpoint {
+    let further = further_ports(machine, Some(node), Realm::Network(network), id);
+    Endpoint {
+        id,
+        network,
+        name: body.name.clone(),
+        mac: body.mac,
+        addresses: body.addresses.clone(),
+        aliases: body.aliases.clone(),
+        created: body.created.clone(),
+        service: body.service.clone(),
+        default_route: body.default_route,
+        container: body.container.clone(),
+        published: body.published.iter().cloned().chain(further).collect(),
+        allowed: machine.allowed(node, network, id),
+        holder,
+        silent: false,
+    }
+}
+
+/// Writes an endpoint of this host. `None` deletes the endpoint, after its extensions.
+pub(super) fn write_endpoint(
+    machine: &mut Machine,
+    now: Now,
+    network: Id,
+    id: Id,
+    endpoint: Option<&Endpoint>,
+) {
+    let key = Key::Endpoint(machine.me(), network, id);
+    if let Some(endpoint) = endpoint {
+        machine.write(now, key, Some(Body::Endpoint(endpoint.entry())));
+    }
+    let place = (Some(machine.me()), Realm::Network(network), id);
+    let prefixes = endpoint.map(|e| e.allowed.clone()).filter(|allowed| !allowed.is_empty());
+    machine.write_addition(now, place, prefixes.map(|prefixes| AllowedAddresses { prefixes }));
+    machine.write_addition(now, place, endpoint.and_then(|e| FurtherPorts::of(&e.published)));
+    if endpoint.is_none() {
+        machine.write(now, key, None);
+    }
+}
+
+/// The published ports of a service or an endpoint for which its own entry has no room. The extension has the id
+/// of the service or endpoint, and the endpoint's owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FurtherPorts {
+    /// The ports, as ranges.
+    ranges: Vec<PortRange>,
+}
+
+impl Addition for FurtherPorts {
+    const KIND: u16 = 2;
+}
+
+impl FurtherPorts {
+    /// The ports behind the first [`IN_ENTRY`] ones. `None` if there are no more.
+    fn of(ports: &[Published]) -> Option<FurtherPorts> {
+        let further = ports.get(IN_ENTRY..).filter(|further| !further.is_empty())?;
+        Some(FurtherPorts { ranges: PortRange::join(further.iter().cloned()) })
+    }
+
+    /// The single ports. Other hosts may have written anything.
+    fn ports(&self) -> impl Iterator<Item = Published> {
+        let all = self.ranges.iter().flat_map(PortRange::ports);
+        all.filter(|port| port.check().is_ok()).take(MOST_PORTS - IN_ENTRY)
+    }
+}
+
+/// The published ports of a service or an endpoint that its own entry does not have.
+pub(super) fn further_ports(
+    machine: &Machine,
+    owner: Option<NodeId>,
+    realm: Realm,
+    id: Id,
+) -> Vec<Published> {
+    let further = machine.addition::<FurtherPorts>(owner, realm, id);
+    further.map(|further| further.ports().collect()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::cluster::additions::body;
+    use crate::core::tables::Protocol;
+
+    #[test]
+    fn the_bytes_of_each_type_stay() {
+        let mut first = Published::tcp(30_000, 80);
+        first.protocol = Protocol::Udp;
+        let ports = FurtherPorts { ranges: vec![PortRange { first, count: 2000 }] };
+        assert_eq!(body(&ports), Body::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
+    }
+}

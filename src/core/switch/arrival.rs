@@ -1,0 +1,107 @@
+//! The question to the switch, and its answer.
+
+use std::net::IpAddr;
+
+use crate::core::Now;
+use crate::core::balance::Context;
+use crate::core::drops::Reason;
+use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::names::gateway;
+use crate::core::plan::{Network, Plan, Target};
+use crate::wire::frame::View;
+use crate::wire::readdress::is_partial;
+use crate::wire::vnet::Offload;
+use crate::wire::{checksum, partial};
+
+/// What to do with a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Drop the frame, and count the reason.
+    Drop(Reason),
+    /// Drop the frame without counting it: the router has handled it.
+    Consumed,
+    /// Send the frame to this target. The switch may have rewritten its headers in place.
+    To(Target),
+    /// Send the frame to this VTEP, as a frame of the network [`Outside::entered`](super::Outside::entered).
+    /// Only frames of the edge process and of the host get this verdict.
+    Tunnel(IpAddr),
+    /// Send a copy to each of [`Switch::targets`](super::Switch::targets).
+    Flood,
+    /// The frame is the answer to a frame of `network verify`.
+    Verified,
+    /// The frame is a DNS question to the gateway; see [`crate::core::names::gateway`].
+    Question,
+    /// Send [`Switch::reply`](super::Switch::reply) to the sender, and drop the frame. If there is a reason, count it.
+    Reply(Option<Reason>),
+}
+
+/// A frame's headers, origin and network.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) network: &'a Network,
+    pub(super) now: Now,
+    pub(super) from: Target,
+    pub(super) view: &'a View,
+    pub(super) offload: &'a Offload,
+}
+
+impl<'a> Arrival<'a> {
+    /// Length of the IP packet in bytes; for a super-frame, of its longest segment.
+    #[inline]
+    pub(super) fn packet_len(&self) -> usize {
+        let end = match self.offload.gso {
+            Some(gso) => self.view.end.min(self.view.payload + usize::from(gso.size)),
+            None => self.view.end,
+        };
+        end - View::L3
+    }
+
+    /// The number of frames on the wire, after segmentation.
+    #[inline]
+    pub(super) fn frames(&self) -> u32 {
+        let payload = self.view.end - self.view.payload;
+        self.offload.gso.map_or(1, |gso| payload.div_ceil(usize::from(gso.size.max(1))) as u32)
+    }
+
+    /// Whether the transport checksum is partial. `frame` must not have changed since it arrived.
+    #[inline]
+    pub(super) fn is_partial(&self, frame: &[u8]) -> bool {
+        match self.from {
+            Target::Port(_) => is_partial(self.offload, self.view),
+            Target::Vtep(_) => partial::looks_partial(frame, self.view),
+        }
+    }
+
+    #[inline]
+    pub(super) fn context(&self) -> Context<'a> {
+        let Arrival { network, now, view, .. } = *self;
+        let addresses = (view.source, view.destination);
+        Context { network, now, addresses, protocol: view.protocol }
+    }
+
+    /// The drop reason for malformed contents.
+    pub(super) fn malformed(&self) -> Reason {
+        match self.from {
+            Target::Port(_) => Reason::Malformed,
+            Target::Vtep(_) => Reason::InnerMalformed,
+        }
+    }
+
+    /// Whether an unfragmented datagram has a partial checksum, a correct one, or none.
+    pub(super) fn udp_is_sound(&self, frame: &[u8]) -> bool {
+        let view = self.view;
+        let datagram = gateway::datagram(frame, view);
+        if self.offload.checksum.is_some() || datagram[6..8] == [0, 0] {
+            return true;
+        }
+        let pseudo = checksum::pseudo_header(view.addresses(frame), view.protocol, datagram.len());
+        checksum::fold(pseudo + checksum::sum(datagram)) == 0xffff
+    }
+
+    /// The addresses of the router's answer from `source` to the sender.
+    pub(super) fn answer_from(&self, source: IpAddr) -> Envelope {
+        let to = (self.view.src, self.view.source);
+        Envelope { from: (self.network.router_mac, source), to, hop_limit: HOP_LIMIT }
+    }
+}

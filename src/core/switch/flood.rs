@@ -1,0 +1,118 @@
+//! Broadcast and multicast: who gets a copy of a frame, and how many frames may be copied.
+
+use super::arrival::{Arrival, Verdict};
+use super::icmp::{self, Seen, v6};
+use crate::core::drops::Reason;
+use crate::core::limit::{Limiter, Rate};
+use crate::core::plan::{Network, Target};
+use crate::wire::frame::{Net, View};
+use crate::wire::vxlan::Vni;
+
+/// Broadcast and multicast of one network. Discovery and cluster protocols
+/// (mDNS, VRRP, JGroups) send tens of frames a second, a loop or a storm as many
+/// as the CPU allows, and head-end replication multiplies them by the number
+/// of hosts: 2,000 full frames are 24 Mbit/s to each.
+const BROADCASTS: Rate = Rate::per_second(2000, 1000);
+
+/// Broadcast and multicast of one container. Half of the network's rate stays for the other
+/// containers.
+const OWN_BROADCASTS: Rate = Rate::per_second(1000, 500);
+
+/// Chooses the receivers of copies.
+pub(super) struct Flood {
+    /// The receivers of the last flooded frame.
+    pub(super) targets: Vec<Target>,
+    broadcasts: Limiter<Vni>,
+    own_broadcasts: Limiter<(Vni, Target)>,
+}
+
+impl Flood {
+    pub(super) fn new(seed: u64) -> Flood {
+        Flood {
+            targets: Vec::new(),
+            broadcasts: Limiter::new(seed, BROADCASTS),
+            own_broadcasts: Limiter::new(seed, OWN_BROADCASTS),
+        }
+    }
+
+    /// Floods to the foreign VTEPs only, since the plan knows all other hosts' endpoints.
+    pub(super) fn foreign(&mut self, network: &Network) -> Verdict {
+        self.targets.clear();
+        self.targets.extend(network.foreign.iter().copied().map(Target::Vtep));
+        Verdict::Flood
+    }
+
+    pub(super) fn multicast_from_port(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
+        let network = arrival.network;
+        if !network.multicast && is_mld(frame, arrival.view) {
+            return Verdict::Consumed;
+        }
+        if !network.multicast && network.foreign.is_empty() {
+            return Verdict::Drop(Reason::Multicast);
+        }
+        if !self.may_flood(arrival) {
+            return Verdict::Drop(Reason::MulticastRate);
+        }
+        match network.multicast {
+            true => self.choose_everybody(arrival),
+            false => return self.foreign(network),
+        }
+        Verdict::Flood
+    }
+
+    /// Chooses all containers and foreign VTEPs as the receivers of a container's frame.
+    pub(super) fn choose_everybody(&mut self, arrival: Arrival) {
+        let network = arrival.network;
+        self.foreign(network);
+        let members = network.members.iter().filter(|vtep| !network.is_foreign(**vtep));
+        self.targets.extend(members.copied().map(Target::Vtep));
+        self.add_ports(arrival);
+    }
+
+    /// Floods a container's frame to the chosen targets, unless the container floods too much.
+    pub(super) fn within_rate(&mut self, arrival: Arrival) -> Verdict {
+        match self.may_flood(arrival) {
+            true => Verdict::Flood,
+            false => Verdict::Drop(Reason::MulticastRate),
+        }
+    }
+
+    /// Whether a container's flooded frame is within the rates of the container and of its network.
+    fn may_flood(&mut self, arrival: Arrival) -> bool {
+        let (vni, now, frames) = (arrival.network.vni, arrival.now, arrival.frames());
+        self.own_broadcasts.take((vni, arrival.from), now, frames) && self.allow(arrival)
+    }
+
+    /// Counts a flooded frame. Returns whether the rate of its network allows it.
+    pub(super) fn allow(&mut self, arrival: Arrival) -> bool {
+        self.broadcasts.take(arrival.network.vni, arrival.now, arrival.frames())
+    }
+
+    pub(super) fn multicast_from_vtep(&mut self, arrival: Arrival) -> Verdict {
+        if !arrival.network.multicast {
+            return Verdict::Drop(Reason::Multicast);
+        }
+        if !self.allow(arrival) {
+            return Verdict::Drop(Reason::MulticastRate);
+        }
+        self.here(arrival)
+    }
+
+    /// Floods to the containers of this host.
+    pub(super) fn here(&mut self, arrival: Arrival) -> Verdict {
+        self.targets.clear();
+        self.add_ports(arrival);
+        Verdict::Flood
+    }
+
+    fn add_ports(&mut self, arrival: Arrival) {
+        let ports = arrival.network.ports.iter().map(|port| Target::Port(port.id));
+        self.targets.extend(ports.filter(|port| *port != arrival.from));
+    }
+}
+
+/// Whether a frame is a multicast listener report. IPv6 hosts send these unasked.
+fn is_mld(frame: &[u8], view: &View) -> bool {
+    let kinds = [v6::MLD_QUERY, v6::MLD_REPORT, v6::MLD_DONE, v6::MLD2_REPORT];
+    view.net == Net::V6 && kinds.iter().any(|kind| icmp::seen(frame, view) == Seen::Type(*kind))
+}

@@ -1,0 +1,54 @@
+//! The timers of flows, and what the daemon asks about flows through virtual IPs.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::Switch;
+use crate::core::Now;
+use crate::core::balance::Stats;
+use crate::core::plan::Plan;
+use crate::wire::vxlan::Vni;
+
+impl Switch {
+    /// When to call [`Switch::tick`] next.
+    pub fn due(&self) -> Option<Now> {
+        self.outside.due().or_else(|| self.inside.balancer.due())
+    }
+
+    /// Runs the timers of flows. [`Switch::notices`] may then have frames to send.
+    pub fn tick(&mut self, plan: &Plan, now: Now) {
+        self.inside.balancer.tick(plan, now);
+        self.translator(plan, now).ask_lost();
+    }
+
+    /// Counters of flows through virtual IPs.
+    pub fn flow_stats(&self) -> Stats {
+        self.inside.balancer.stats()
+    }
+
+    /// The number of open flows to these backends, which will soon be detached. Silent flows of
+    /// datagrams are ended.
+    pub fn flows(&mut self, vni: Vni, backends: &[IpAddr]) -> u64 {
+        let live = self.inside.balancer.live(vni, backends);
+        if live > 0 {
+            self.inside.balancer.drain_backends(vni, backends);
+        }
+        live
+    }
+
+    /// Resets all flows to these backends, with the next ticks.
+    pub fn reset_flows(&mut self, vni: Vni, backends: &[IpAddr]) {
+        self.inside.balancer.reset_backends(vni, backends);
+    }
+
+    /// Saves all flows for the next daemon.
+    pub fn save_flows(&self, now: Now) -> Vec<u8> {
+        self.inside.balancer.save(self.outside.port(), now)
+    }
+
+    /// Restores the result of [`Switch::save_flows`], `elapsed` after it was saved. Returns the
+    /// number of flows, and whether all could be read.
+    pub fn restore_flows(&mut self, bytes: &[u8], elapsed: Duration, now: Now) -> (usize, bool) {
+        self.inside.balancer.restore(bytes, elapsed, now)
+    }
+}

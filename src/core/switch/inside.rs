@@ -1,0 +1,93 @@
+//! The switch's state for frames within networks, and the last step of each unicast frame.
+
+use std::net::IpAddr;
+
+use super::arrival::{Arrival, Verdict};
+use super::flood::Flood;
+use super::icmp::IcmpError;
+use super::learn::Learned;
+use super::moved::Heard;
+use super::pieces::Pings;
+use super::refusals::Refusals;
+use super::replies::Replies;
+use super::waiting::Waiting;
+use crate::core::Now;
+use crate::core::balance::{Balancer, Notice};
+use crate::core::drops::Reason;
+use crate::core::limit::{Limiter, Rate};
+use crate::core::plan::{Network, PortId, Target};
+use crate::wire::frame::{Net, SMALLEST_MTU_V6};
+use crate::wire::mac::Mac;
+use crate::wire::mss;
+
+/// DNS questions to the gateway from one container. No resolver sends as many, and a single
+/// container cannot keep the daemon busy.
+const QUESTIONS: Rate = Rate::per_second(5000, 1000);
+
+/// Bridge, router and services of all networks. Knows nothing of the outside.
+pub(super) struct Inside {
+    pub(super) learned: Learned,
+    pub(super) replies: Replies,
+    pub(super) flood: Flood,
+    pub(super) questions: Limiter<PortId>,
+    pub(super) waiting: Waiting,
+    pub(super) heard: Heard,
+    pub(super) balancer: Balancer,
+    pub(super) pings: Pings,
+    pub(super) refusals: Refusals,
+    /// Frames that the switch sends on its own, or as late answers.
+    pub(super) notices: Vec<Notice>,
+}
+
+impl Inside {
+    pub(super) fn new(seed: u64) -> Inside {
+        Inside {
+            learned: Learned::new(seed),
+            replies: Replies::new(seed),
+            flood: Flood::new(seed),
+            questions: Limiter::new(seed, QUESTIONS),
+            waiting: Waiting::new(seed),
+            heard: Heard::default(),
+            balancer: Balancer::new(seed),
+            pings: Pings::new(seed),
+            refusals: Refusals::new(seed),
+            notices: Vec::new(),
+        }
+    }
+
+    /// Finds the place of a MAC: first in the plan, then among the learned ones.
+    #[inline]
+    pub(super) fn locate(&self, network: &Network, mac: Mac, now: Now) -> Option<Target> {
+        let learned = || self.learned.vtep_of(network, mac, now).map(Target::Vtep);
+        network.lookup(mac).or_else(learned)
+    }
+
+    /// Forwards a frame. Refuses a frame that would return to its sender, go from one tunnel into
+    /// another, or exceed the path MTU.
+    #[inline(always)] // a call would copy all of `Arrival`
+    pub(super) fn forward(&mut self, arrival: Arrival, frame: &mut [u8], to: Target) -> Verdict {
+        match (arrival.from, to) {
+            (Target::Vtep(_), Target::Vtep(_)) => Verdict::Drop(Reason::NotHere),
+            (from, _) if from == to => Verdict::Drop(Reason::UnknownUnicast),
+            (_, Target::Vtep(vtep)) => self.tunnel(arrival, frame, vtep),
+            (_, Target::Port(_)) => Verdict::To(to),
+        }
+    }
+
+    /// Forwards a container's frame to a VTEP, if it fits the path MTU. If the path MTU is below
+    /// the network's, this lowers the MSS in SYNs, so that new connections fit from the start.
+    #[inline]
+    fn tunnel(&mut self, arrival: Arrival, frame: &mut [u8], vtep: IpAddr) -> Verdict {
+        let Arrival { network, view, offload, .. } = arrival;
+        let mtu = network.mtu_to(vtep);
+        let largest = if view.net == Net::V6 { mtu.max(SMALLEST_MTU_V6) } else { mtu };
+        if arrival.packet_len() > usize::from(largest) {
+            return self.replies.error(arrival, frame, IcmpError::TooBig(largest));
+        }
+        if mtu < network.mtu {
+            let partial = offload.checksum.is_some_and(|sum| usize::from(sum.start) == view.l4);
+            mss::clamp(frame, view, mtu, partial);
+        }
+        Verdict::To(Target::Vtep(vtep))
+    }
+}

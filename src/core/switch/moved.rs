@@ -1,0 +1,59 @@
+//! Tells containers that an address has got another MAC.
+//!
+//! An address may go from a container to another one, to a service, or back. Kernels that know the old
+//! MAC would send there for up to 48 seconds. The switch answers all ARP and ND requests, so it knows
+//! which MACs containers have heard, and corrects them with the plan that changes one.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::net::IpAddr;
+
+use super::guard;
+use super::neighbor::{self, owner};
+use crate::core::balance::Notice;
+use crate::core::plan::{Network, Plan, Target};
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+
+/// Most addresses that are remembered. Half of them may have no owner at the moment.
+const MOST: usize = 65_536;
+
+/// The MACs that containers have heard.
+#[derive(Debug, Default)]
+pub(super) struct Heard {
+    macs: BTreeMap<(Vni, IpAddr), Mac>,
+}
+
+impl Heard {
+    /// Takes note of an answer.
+    pub(super) fn note(&mut self, vni: Vni, ip: IpAddr, mac: Mac) {
+        if self.macs.len() < MOST || self.macs.contains_key(&(vni, ip)) {
+            self.macs.insert((vni, ip), mac);
+        }
+    }
+
+    /// Corrects what containers have heard, if the plan differs.
+    pub(super) fn correct(&mut self, plan: &Plan, notices: &mut Vec<Notice>) {
+        let roomy = self.macs.len() < MOST / 2;
+        self.macs.retain(|(vni, ip), mac| {
+            let Some(network) = plan.network(*vni) else { return false };
+            let Some((new, router)) = owner(network, *ip) else { return roomy };
+            if mem::replace(mac, new) != new {
+                tell(notices, network, *ip, new, router);
+            }
+            true
+        });
+    }
+}
+
+/// Sends an address's MAC to the network's containers here. Foreign VTEPs hear it from the host of
+/// the endpoint.
+fn tell(notices: &mut Vec<Notice>, network: &Network, ip: IpAddr, mac: Mac, router: bool) {
+    let frame = neighbor::announcement(ip, mac, router);
+    let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
+    let others = others.map(|port| Target::Port(port.id));
+    let is_here = matches!(network.lookup(mac), Some(Target::Port(_)));
+    let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| Target::Vtep(*vtep));
+    let notice = |target| Notice { vni: network.vni, target, frame: frame.clone() };
+    notices.extend(others.chain(foreign).map(notice));
+}

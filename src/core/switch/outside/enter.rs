@@ -1,0 +1,108 @@
+//! Packets from the edge process, and the way of all packets from outside into a network.
+
+use super::packet::{container, ends_to, for_edge};
+use super::state::Translator;
+use crate::core::balance::{Packet, Segment};
+use crate::core::drops::Reason;
+use crate::core::edge::Flow;
+use crate::core::edge::flows::Ends;
+use crate::core::edge::message::{Order, Placement};
+use crate::core::plan::{PortId, Target};
+use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::wire::frame::View;
+use crate::wire::readdress::{Side, is_partial, translate};
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+impl Translator<'_> {
+    /// Handles a packet from the edge process.
+    pub(super) fn take_from_edge(
+        &mut self,
+        port: PortId,
+        frame: &mut [u8],
+        view: &View,
+        offload: &Offload,
+    ) -> Verdict {
+        let Translator { plan, now, .. } = *self;
+        let Some(flow) = Flow::at(view.destination) else {
+            // The kernel in the edge's namespace sends router solicitations and multicast reports.
+            return Verdict::Consumed;
+        };
+        let Some(ends) = self.outside.flows.ends(flow) else {
+            return Verdict::Drop(Reason::NoFlow);
+        };
+        let Some(network) = plan.network(ends.vni) else {
+            return Verdict::Drop(Reason::NoEndpoint);
+        };
+        let partial = is_partial(offload, view);
+        translate(frame, view, partial, Side::Source, ends.outside);
+        translate(frame, view, partial, Side::Destination, ends.inside);
+        let view = &View { source: ends.outside.ip(), destination: ends.inside.ip(), ..*view };
+        let arrival = Arrival { plan, network, now, from: Target::Port(port), view, offload };
+        let packet = Packet::read(frame, view);
+        let opens = matches!(packet, Packet::Headed { segment: Some(tcp), .. } if tcp.opens());
+        let verdict = self.enter(arrival, frame);
+        if matches!(verdict, Verdict::To(_) | Verdict::Tunnel(..))
+            && self.outside.flows.placed(flow, opens)
+        {
+            self.note_place(flow, &ends, frame);
+        }
+        if matches!(verdict, Verdict::Reply(_)) {
+            for_edge(&mut self.inside.replies.frame, &ends, flow);
+        }
+        verdict
+    }
+
+    /// Takes note that `frame` goes to another backend, if its client is outside.
+    pub(crate) fn note_move(&mut self, ends: &Ends, frame: &[u8]) {
+        if let Some(flow) = self.outside.flows.find(ends) {
+            self.note_place(flow, ends, frame);
+        }
+    }
+
+    /// Tells the edge process which container a client has got. The next daemon will ask for it.
+    fn note_place(&mut self, flow: Flow, ends: &Ends, frame: &[u8]) {
+        let Ok(view) = View::parse(frame) else { return };
+        let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };
+        let backend = view.destination;
+        let seen = Ends { protocol: ends.protocol, ..ends_to(ends.vni, &view, ports) };
+        self.outside.visitors.forget(&seen);
+        if let Some(syn) = segment.filter(Segment::opens) {
+            self.outside.handshakes.call(seen, &syn, Some(flow), self.now);
+        }
+        let at = Placement { client: ends.outside, service: container(ends), backend };
+        self.outside.orders.push(Order::Placed { flow, at });
+    }
+
+    /// Forwards a packet from outside to a container or a virtual IP. The packet already has the
+    /// addresses that the container will see.
+    pub(super) fn enter(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
+        let Arrival { network, view, .. } = arrival;
+        frame[6..12].copy_from_slice(&network.router_mac.0);
+        let verdict = match network.versioned_vip(view.destination) {
+            Some(vip) => self.inside.balance(arrival, frame, vip),
+            None => match network.neighbor(view.destination) {
+                Some(neighbor) => {
+                    frame[..6].copy_from_slice(&neighbor.mac.0);
+                    Verdict::To(neighbor.target)
+                }
+                None => {
+                    self.inside.ask_for_holder(arrival);
+                    Verdict::Drop(Reason::HostUnreachable)
+                }
+            },
+        };
+        self.enter_tunnel(network.vni, verdict)
+    }
+
+    /// A packet from outside may go to another host, as a frame of this network.
+    pub(super) fn enter_tunnel(&mut self, vni: Vni, verdict: Verdict) -> Verdict {
+        match verdict {
+            Verdict::To(Target::Vtep(vtep)) => {
+                self.outside.entered = Some(vni);
+                Verdict::Tunnel(vtep)
+            }
+            _ => verdict,
+        }
+    }
+}

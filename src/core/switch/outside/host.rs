@@ -1,0 +1,78 @@
+//! Packets between containers and programs of this host, through the interface `vxmesh0`.
+//! Containers see the programs as the gateway.
+
+use std::net::SocketAddr;
+
+use super::packet::{Echo, ends_from, ends_to};
+use super::state::{Outside, Translator};
+use crate::core::Now;
+use crate::core::balance::Packet;
+use crate::core::drops::Reason;
+use crate::core::edge::HOST_MAC;
+use crate::core::edge::flows::Ends;
+use crate::core::plan::{PortId, Target};
+use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::wire::frame::{View, protocol};
+use crate::wire::readdress::{Side, is_partial, translate};
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+impl Translator<'_> {
+    /// Handles a packet that the host's kernel has routed to containers.
+    pub(super) fn take_from_host(
+        &mut self,
+        port: PortId,
+        frame: &mut [u8],
+        view: &View,
+        offload: &Offload,
+    ) -> Verdict {
+        let Translator { plan, now, .. } = *self;
+        let network = plan.network_at(view.destination);
+        let found = network.and_then(|n| Some((n, n.subnet_of(view.destination)?)));
+        let Some((network, subnet)) = found else { return Verdict::Drop(Reason::NoRoute) };
+        let arrival = Arrival { plan, network, now, from: Target::Port(port), view, offload };
+        let icmp = matches!(view.protocol, protocol::ICMP | protocol::ICMPV6);
+        let vip = network.vip(view.destination).is_some();
+        if network.is_gateway(view.destination) || (icmp && vip) {
+            return self.inside.at_router(arrival, frame);
+        }
+        let headed = self.outside.ports(arrival, frame, Echo::Request);
+        let Some((ports, segment)) = headed else {
+            return Verdict::Drop(Reason::GatewayClosed);
+        };
+        let program = SocketAddr::new(view.source, ports.0);
+        let shown = SocketAddr::new(subnet.gateway, ports.0);
+        let ends = Ends { outside: shown, ..ends_to(network.vni, view, ports) };
+        let Outside { programs, visitors, .. } = self.outside;
+        if !ends.is_connection() {
+            visitors.forget(&ends);
+        }
+        // Programs of other hosts appear as the gateway too. If pings share an identifier, the
+        // latest gets the answers.
+        let is_taken = |ends: &Ends| ends.is_connection() && visitors.has_client(ends, now);
+        let Some(port) = programs.enter(ends, program, segment.as_ref(), now, is_taken) else {
+            return Verdict::Drop(Reason::FlowClash);
+        };
+        let shown = SocketAddr::new(shown.ip(), port);
+        translate(frame, view, is_partial(offload, view), Side::Source, shown);
+        let view = &View { source: shown.ip(), ..*view };
+        let verdict = self.enter(Arrival { view, ..arrival }, frame);
+        if matches!(verdict, Verdict::Reply(_)) {
+            self.outside.notify_program(&mut self.inside.replies.frame, network.vni);
+        }
+        verdict
+    }
+}
+
+impl Outside {
+    /// Translates a complete frame to the gateway for the program behind it.
+    pub(super) fn notify_program(&mut self, frame: &mut [u8], vni: Vni) {
+        let Ok(view) = View::parse(frame) else { return };
+        let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };
+        let ends = ends_from(vni, &view, ports);
+        if let Some(program) = self.programs.back(&ends, segment.as_ref(), Now::ZERO) {
+            translate(frame, &view, false, Side::Destination, program);
+            frame[..6].copy_from_slice(&HOST_MAC.0);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Connections that have ended with the edge process: their containers get a reset.
+//!
+//! A reset counts only if it has the sequence number that the container expects. The switch
+//! therefore sends a segment with any number first. The container answers with the right one (RFC 9293
+//! section 3.10.7.4), and then gets the reset.
+
+use super::state::Translator;
+use crate::core::balance::Notice;
+use crate::core::balance::reset::{self, End};
+use crate::core::drops::Reason;
+use crate::core::edge::Flow;
+use crate::core::plan::Target;
+use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::wire::frame::{View, protocol};
+use crate::wire::vnet::Offload;
+
+/// Connections that one step handles. More would make other frames wait.
+const STEP: usize = 256;
+const ACK: u8 = 0x10;
+
+impl Translator<'_> {
+    /// Asks the next containers for the sequence numbers of their lost connections.
+    pub(crate) fn ask_lost(&mut self) {
+        let left = self.outside.lost.len().saturating_sub(STEP);
+        for flow in self.outside.lost.split_off(left) {
+            self.ask(flow);
+        }
+    }
+
+    fn ask(&mut self, flow: Flow) {
+        let flows = &self.outside.flows;
+        let Some(ends) = flows.ends(flow).filter(|_| flows.is_lost(flow)) else { return };
+        let Translator { plan, now, .. } = *self;
+        let Some(network) = plan.network(ends.vni) else { return };
+        let Some(exit) = &network.exit else { return };
+        let [from, to] = [ends.outside, ends.inside].map(|at| {
+            // The way into the network finds the container's MAC.
+            End { mac: network.router_mac, ip: at.ip(), port: at.port() }
+        });
+        let mut frame = Vec::new();
+        reset::write(&mut frame, from, to, (0, 0, ACK));
+        let Ok(view) = View::parse(&frame) else { return };
+        let (from, offload) = (Target::Port(exit.port), &Offload::NONE);
+        let arrival = Arrival { plan, network, now, from, view: &view, offload };
+        let target = match self.enter(arrival, &mut frame) {
+            Verdict::To(target) => target,
+            Verdict::Tunnel(vtep) => Target::Vtep(vtep),
+            _ => return,
+        };
+        self.inside.notices.push(Notice { vni: ends.vni, target, frame });
+    }
+
+    /// Tells the balancer that a TCP connection is over.
+    pub(super) fn close(&mut self, flow: Flow) {
+        if let Some(ends) = self.outside.flows.ends(flow).filter(|e| e.protocol == protocol::TCP) {
+            let addresses = (ends.outside.ip(), ends.inside.ip());
+            let ports = (ends.outside.port(), ends.inside.port());
+            self.inside.balancer.close(ends.vni, addresses, ports);
+        }
+    }
+
+    /// Resets a container's connection that the edge process has lost.
+    pub(super) fn reset_lost(&mut self, arrival: Arrival, frame: &[u8], flow: Flow) -> Verdict {
+        self.close(flow);
+        self.outside.flows.remove(flow);
+        self.inside.replies.reset_always(arrival, frame, Reason::NoFlow)
+    }
+}

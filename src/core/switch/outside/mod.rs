@@ -1,0 +1,95 @@
+//! Translates packets between containers and the outside: the edge process (see
+//! [`crate::core::edge`]), clients that come through other hosts, and programs of this host.
+//!
+//! [`Outside`] has the state, and only this module sees its fields. Packets and reports come in by a
+//! [`Translator`], which lives for one call. The translator uses `Inside`, which never calls back.
+//!
+//! | what arrives | method | file |
+//! | --- | --- | --- |
+//! | a packet from the TAP of the edge process or of the host | `take` | enter, host |
+//! | a container's packet to an address outside its network | `leave` | leave |
+//! | a container's packet to the gateway, or from another host to the router | `answer` | answers |
+//! | another host's packet from an address that no endpoint has | `visits` | visitors |
+//! | a backend's refusal of a client outside | `tell_other_host`, `note_move` | answers, enter |
+//! | a report of the edge process | `hear` | reports |
+//! | a tick after the end of the edge process | `ask_lost` | lost |
+
+mod answers;
+mod enter;
+mod host;
+mod leave;
+mod lost;
+mod packet;
+mod reports;
+mod state;
+mod visitors;
+
+use std::net::IpAddr;
+
+use super::arrival::Verdict;
+use crate::core::balance::{Notice, Packet};
+use crate::core::drops::Reason;
+use crate::core::plan::{Plan, PortId, Target};
+use crate::wire::frame::View;
+use crate::wire::vnet::Offload;
+use packet::{ends_from, for_edge};
+pub use state::Outside;
+pub(super) use state::Translator;
+
+impl Translator<'_> {
+    /// Handles a frame from a TAP that belongs to no network: the edge's, or the host's.
+    #[cold]
+    #[inline(never)] // out of the way of containers' frames
+    pub(super) fn take(
+        &mut self,
+        port: PortId,
+        frame: &mut [u8],
+        view: &View,
+        offload: &Offload,
+    ) -> Verdict {
+        let plan = self.plan;
+        let early = [PortId::EDGE, PortId::HOST].contains(&port) && !plan.has_port(port);
+        if early || view.dst.is_multicast() {
+            // Kernels send router solicitations and multicast reports, even before a network has an
+            // exit.
+            Verdict::Consumed
+        } else if plan.is_edge(port) {
+            self.take_from_edge(port, frame, view, offload)
+        } else if plan.host() == Some(port) {
+            self.take_from_host(port, frame, view, offload)
+        } else {
+            Verdict::Drop(Reason::NoEndpoint)
+        }
+    }
+}
+
+impl Outside {
+    /// Translates the balancer's frames for clients outside, for other networks' containers, and
+    /// for programs of this host.
+    pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [Notice]) {
+        for notice in notices.iter_mut() {
+            if self.host.is_some_and(|host| notice.target == Target::Port(host)) {
+                self.notify_program(&mut notice.frame, notice.vni);
+            }
+        }
+        let Some(port) = self.port else { return };
+        for notice in notices.iter_mut().filter(|notice| notice.target == Target::Port(port)) {
+            let Ok(view) = View::parse(&notice.frame) else { continue };
+            let Packet::Headed { ports, .. } = Packet::read(&notice.frame, &view) else { continue };
+            let ends = ends_from(notice.vni, &view, ports);
+            match self.flows.find(&ends) {
+                Some(flow) => for_edge(&mut notice.frame, &ends, flow),
+                None => lead_home(plan, view.destination, notice),
+            }
+        }
+    }
+}
+
+/// Sends a notice to a container of another network, which has called a published port.
+fn lead_home(plan: &Plan, caller: IpAddr, notice: &mut Notice) {
+    let home = plan.network_at(caller).and_then(|home| Some((home.vni, home.neighbor(caller)?)));
+    if let Some((vni, caller)) = home {
+        notice.frame[..6].copy_from_slice(&caller.mac.0);
+        (notice.vni, notice.target) = (vni, caller.target);
+    }
+}

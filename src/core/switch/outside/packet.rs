@@ -1,0 +1,119 @@
+//! Reads the ends of packets, and translates them for the edge's namespace.
+
+use std::net::SocketAddr;
+
+use super::state::Outside;
+use crate::core::balance::{Packet, Segment};
+use crate::core::edge::flows::Ends;
+use crate::core::edge::message::Container;
+use crate::core::edge::{self, Flow};
+use crate::core::plan::Exit;
+use crate::core::switch::arrival::Arrival;
+use crate::core::switch::icmp::{self, Seen};
+use crate::core::switch::pieces;
+use crate::core::switch::router::rewrite;
+use crate::wire::frame::{Net, View, protocol};
+use crate::wire::readdress::{Side, translate};
+use crate::wire::vnet::{self, Offload};
+use crate::wire::vxlan::Vni;
+
+/// Source and destination port, and the header of TCP.
+type Head = ((u16, u16), Option<Segment>);
+
+/// A container's packet to the outside, or to a program of a host.
+pub(super) struct Outgoing<'a> {
+    pub(super) arrival: Arrival<'a>,
+    pub(super) exit: &'a Exit,
+    pub(super) ends: Ends,
+    pub(super) segment: Option<Segment>,
+}
+
+/// Whether a packet is a ping's request or its reply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Echo {
+    Request,
+    Reply,
+}
+
+impl Outside {
+    /// Source and destination port of a packet. For a ping, the identifier is the requesting
+    /// program's port. Later fragments get the ports of the first.
+    pub(super) fn ports(&mut self, arrival: Arrival, frame: &[u8], echo: Echo) -> Option<Head> {
+        let Arrival { network, view, now, .. } = arrival;
+        let Some(piece) = view.piece(frame) else { return headed(frame, view, echo) };
+        let key = pieces::key(network.vni, view, piece);
+        if !piece.is_first() {
+            return Some((self.fragments.find(view.source, &key, now)?, None));
+        }
+        let (ports, segment) = headed(frame, view, echo)?;
+        if segment.is_none() {
+            self.fragments.note(view.source, key, ports, now);
+        }
+        Some((ports, segment))
+    }
+}
+
+/// The ports of a packet or first fragment.
+fn headed(frame: &[u8], view: &View, echo: Echo) -> Option<Head> {
+    if let Packet::Headed { ports, segment, .. } = Packet::read(frame, view) {
+        return Some((ports, segment));
+    }
+    let (request, reply) = icmp::echo_types(view.source);
+    let kind = if echo == Echo::Request { request } else { reply };
+    let is_icmp = matches!(view.protocol, protocol::ICMP | protocol::ICMPV6);
+    if !is_icmp || icmp::seen(frame, view) != Seen::Type(kind) {
+        return None;
+    }
+    let identifier = frame.get(view.l4 + 4..view.l4 + 6)?;
+    let identifier = u16::from_be_bytes([identifier[0], identifier[1]]);
+    Some((if echo == Echo::Request { (identifier, 0) } else { (0, identifier) }, None))
+}
+
+/// Both ends of a packet with these ports that comes from a container.
+#[inline]
+pub(super) fn ends_from(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+    let inside = SocketAddr::new(view.source, ports.0);
+    let outside = SocketAddr::new(view.destination, ports.1);
+    Ends { vni, protocol: view.protocol, inside, outside }
+}
+
+/// Both ends of a packet with these ports that goes to a container.
+#[inline]
+pub(super) fn ends_to(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+    let ends = ends_from(vni, view, ports);
+    Ends { inside: ends.outside, outside: ends.inside, ..ends }
+}
+
+pub(super) fn container(ends: &Ends) -> Container {
+    Container { vni: ends.vni.get(), at: ends.inside }
+}
+
+/// Translates a complete frame of the switch for the edge's namespace.
+pub(super) fn for_edge(frame: &mut [u8], ends: &Ends, flow: Flow) {
+    let Ok(view) = View::parse(frame) else { return };
+    let (v6, tcp) = (ends.inside.is_ipv6(), ends.protocol == protocol::TCP);
+    let there = SocketAddr::new(flow.address(v6), edge::PORT);
+    translate(frame, &view, false, Side::Source, there);
+    translate(frame, &view, false, Side::Destination, flow.edge(v6, tcp));
+}
+
+/// Translates a container's packet for the edge's namespace.
+pub(super) fn to_edge(arrival: Arrival, frame: &mut [u8], exit: &Exit, flow: Flow) {
+    let Arrival { network, view, .. } = arrival;
+    let partial = arrival.is_partial(frame);
+    let v6 = view.net == Net::V6;
+    let tcp = view.protocol == protocol::TCP;
+    rewrite(frame, view, network.router_mac, exit.mac);
+    let there = SocketAddr::new(flow.address(v6), edge::PORT);
+    translate(frame, view, partial, Side::Source, there);
+    translate(frame, view, partial, Side::Destination, flow.edge(v6, tcp));
+}
+
+/// A copy of the frame with its checksum final.
+pub(super) fn completed(frame: &[u8], view: &View, offload: &Offload) -> Vec<u8> {
+    let mut copy = frame.to_vec();
+    if let Some(partial) = offload.checksum {
+        vnet::complete(&mut copy, partial, view.end);
+    }
+    copy
+}

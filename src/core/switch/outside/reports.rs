@@ -1,0 +1,217 @@
+//! Handles reports of the edge process.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::packet::to_edge;
+use super::state::{Outside, Translator};
+use crate::core::balance::{Notice, Packet};
+use crate::core::drops::Reason;
+use crate::core::edge::flows::{Ends, Phase};
+use crate::core::edge::message::{Failure, Order, Origin, Placement, Report};
+use crate::core::edge::{Flow, INCOMING};
+use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::plan::{Entrance, Exit, Network, Target};
+use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::core::switch::icmp::{self, IcmpError, is_link_local};
+use crate::wire::frame::{View, protocol};
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+impl Translator<'_> {
+    /// Handles a report of the edge process.
+    pub(crate) fn hear(&mut self, report: Report) {
+        match report {
+            Report::Connected { flow } => self.connected(flow),
+            Report::Failed { flow, failure } => self.failed(flow, failure),
+            Report::Error { flow, from, failure } => self.error(flow, from, failure),
+            Report::Echoed { flow, sequence, payload } => self.echoed(flow, sequence, &payload),
+            Report::Ended { flow } => {
+                self.close(flow);
+                self.outside.flows.end(flow, self.now);
+            }
+            Report::Known { flow, origin: Origin::Container { from, to, udp } } => {
+                let Some(vni) = Vni::new(from.vni) else { return };
+                let protocol = if udp { protocol::UDP } else { protocol::TCP };
+                let ends = Ends { vni, protocol, inside: from.at, outside: to };
+                self.known_container(flow, ends);
+            }
+            Report::Known { flow, origin: Origin::Client { placed: Some(at), udp, .. } } => {
+                self.known_client(flow, at, udp);
+            }
+            Report::Incoming { flow, listener, client, .. }
+            | Report::Known { flow, origin: Origin::Client { listener, client, .. } } => {
+                self.admit_client(flow, listener, client);
+            }
+            Report::Complete => {
+                self.outside.complete = true;
+                self.inside.balancer.all_adopted();
+            }
+            Report::Room { flows } => self.outside.flows.set_most(flows as usize),
+            Report::Full(full) => self.outside.full.push(full),
+            Report::Hello | Report::Listening { .. } | Report::Program { .. } => {}
+        }
+    }
+
+    /// A client outside connects to a published port.
+    fn admit_client(&mut self, flow: Flow, listener: u32, client: SocketAddr) {
+        let entrance = self.plan.entrance(listener);
+        let place = entrance.and_then(|to| Some((to, self.plan.network(to.vni)?)));
+        let Some((Entrance { vni, to, udp }, network)) = place else {
+            return self.outside.orders.push(Order::End { flow });
+        };
+        // A client appears as the gateway if the container cannot answer to the client's address.
+        let ip = client.ip().to_canonical();
+        let shown = match network.subnet_of(to.ip()) {
+            Some(subnet)
+                if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() =>
+            {
+                subnet.gateway
+            }
+            _ => ip,
+        };
+        let protocol = if udp { protocol::UDP } else { protocol::TCP };
+        let outside = SocketAddr::new(shown, client.port());
+        let Outside { flows, visitors, .. } = self.outside;
+        let ends = Ends { vni, protocol, inside: to, outside };
+        if !flows.call(flow, ends, |ends| visitors.has_client(ends, self.now)) {
+            self.outside.orders.push(Order::End { flow });
+        }
+    }
+
+    /// Takes a container's flow from the edge process. If a TFTP server has begun the flow, no daemon may have checked
+    /// the server's port yet.
+    fn known_container(&mut self, flow: Flow, ends: Ends) {
+        let exit = self.plan.network(ends.vni).and_then(with_exit);
+        match flow.0 < INCOMING || exit.is_some_and(|(_, exit)| exit.rules.allow(ends.outside)) {
+            true => self.outside.flows.insert(flow, ends, Phase::Open),
+            false => self.outside.orders.push(Order::End { flow }),
+        }
+    }
+
+    /// Restores the flow of a client outside that was connected before this daemon started.
+    fn known_client(&mut self, flow: Flow, at: Placement, udp: bool) {
+        let Placement { client, service, backend } = at;
+        let Some(vni) = Vni::new(service.vni) else { return };
+        let protocol = if udp { protocol::UDP } else { protocol::TCP };
+        let ends = Ends { vni, protocol, inside: service.at, outside: client };
+        self.outside.flows.insert(flow, ends, Phase::Open);
+        if backend != service.at.ip() {
+            let addresses = (client.ip(), service.at.ip());
+            let ports = (client.port(), service.at.port());
+            self.inside.balancer.adopt(vni, protocol, addresses, ports, backend, self.now);
+        }
+    }
+
+    /// The edge process has connected: forwards the container's SYN to it.
+    fn connected(&mut self, flow: Flow) {
+        let Translator { plan, now, .. } = *self;
+        let Some(mut syn) = self.outside.flows.connected(flow) else { return };
+        let Ok(view) = View::parse(&syn) else { return };
+        let Some(ends) = self.outside.flows.ends(flow) else { return };
+        let Some((network, exit)) = plan.network(ends.vni).and_then(with_exit) else { return };
+        let from = Target::Port(exit.port);
+        let arrival = Arrival { plan, network, now, from, view: &view, offload: &Offload::NONE };
+        to_edge(arrival, &mut syn, exit, flow);
+        self.inside.notices.push(Notice { vni: network.vni, target: from, frame: syn });
+    }
+
+    /// The edge process could not connect: tells the container why.
+    fn failed(&mut self, flow: Flow, failure: Failure) {
+        let syn = self.outside.flows.connected(flow);
+        let vni = self.outside.flows.get(flow).map(|(ends, _)| ends.vni);
+        self.outside.flows.remove(flow);
+        if let (Some(syn), Some(vni)) = (syn, vni) {
+            self.answer_failure(vni, &syn, failure, None);
+        }
+    }
+
+    /// Sends a container an ICMP error about its datagram. The datagram is gone, so its headers are
+    /// made anew from the flow.
+    fn error(&mut self, flow: Flow, from: IpAddr, failure: Failure) {
+        let Some(ends) = self.outside.flows.ends(flow) else { return };
+        if from.is_ipv4() != ends.outside.is_ipv4() {
+            return; // no router answers in another family
+        }
+        let Some(network) = self.plan.network(ends.vni) else { return };
+        let Some(neighbor) = network.neighbor(ends.inside.ip()) else { return };
+        let envelope = Envelope {
+            from: (neighbor.mac, ends.inside.ip()),
+            to: (network.router_mac, ends.outside.ip()),
+            hop_limit: 1,
+        };
+        let (inside, outside) =
+            (ends.inside.port().to_be_bytes(), ends.outside.port().to_be_bytes());
+        let sequence = self.outside.flows.sequence(flow).to_be_bytes();
+        let mut quoted = Vec::new();
+        match ends.protocol {
+            protocol::UDP => {
+                envelope.write(&mut quoted, protocol::UDP, &[&inside, &outside, &[0, 8, 0, 0]], 6);
+            }
+            other => {
+                let (protocol, echo) = match other {
+                    protocol::ICMP => (protocol::ICMP, icmp::v4::ECHO),
+                    _ => (protocol::ICMPV6, icmp::v6::ECHO),
+                };
+                envelope.write(&mut quoted, protocol, &[&[echo, 0, 0, 0], &inside, &sequence], 2);
+            }
+        }
+        // Errors from this host's own kernel have the destination as their source.
+        let router = Some(from).filter(|from| *from != ends.outside.ip());
+        let router = if failure == Failure::Refused { Some(from) } else { router };
+        self.answer_failure(ends.vni, &quoted, failure, router);
+    }
+
+    /// Answers a container's packet that could not reach its destination. `from` is the router
+    /// outside that has reported the error, if any.
+    fn answer_failure(&mut self, vni: Vni, frame: &[u8], failure: Failure, from: Option<IpAddr>) {
+        let Translator { plan, now, .. } = *self;
+        let (Some(network), Ok(view)) = (plan.network(vni), View::parse(frame)) else { return };
+        let Some(target) = network.lookup(view.src) else { return };
+        let arrival =
+            Arrival { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
+        let verdict = match (failure, Packet::read(frame, &view)) {
+            (Failure::Silence, _) => return,
+            (Failure::Refused, Packet::Headed { segment: Some(_), .. }) => {
+                self.inside.replies.reset(arrival, frame, Reason::NoBackend)
+            }
+            _ => self.inside.replies.error_from(arrival, frame, icmp_error(failure), from),
+        };
+        if matches!(verdict, Verdict::Reply(_)) {
+            let frame = self.inside.replies.frame.clone();
+            self.inside.notices.push(Notice { vni, target, frame });
+        }
+    }
+
+    /// Answers a container's echo request.
+    fn echoed(&mut self, flow: Flow, sequence: u16, payload: &[u8]) {
+        let Some(ends) = self.outside.flows.ends(flow) else { return };
+        let Some(network) = self.plan.network(ends.vni) else { return };
+        let Some(neighbor) = network.neighbor(ends.inside.ip()) else { return };
+        let envelope = Envelope {
+            from: (network.router_mac, ends.outside.ip()),
+            to: (neighbor.mac, ends.inside.ip()),
+            hop_limit: HOP_LIMIT,
+        };
+        let (_, kind) = icmp::echo_types(ends.inside.ip());
+        let [a, b] = ends.inside.port().to_be_bytes();
+        let [c, d] = sequence.to_be_bytes();
+        let mut frame = Vec::new();
+        icmp::write(&mut frame, &envelope, (kind, 0), [a, b, c, d], payload);
+        self.inside.notices.push(Notice { vni: ends.vni, target: neighbor.target, frame });
+    }
+}
+
+fn with_exit(network: &Network) -> Option<(&Network, &Exit)> {
+    Some((network, network.exit.as_deref()?))
+}
+
+fn icmp_error(failure: Failure) -> IcmpError {
+    match failure {
+        Failure::NoNetwork => IcmpError::NoRoute,
+        Failure::NoHost | Failure::Silence => IcmpError::HostUnreachable,
+        Failure::Prohibited => IcmpError::Prohibited,
+        Failure::Refused => IcmpError::PortUnreachable,
+        Failure::TooBig(mtu) => IcmpError::TooBig(mtu),
+        Failure::HopLimit => IcmpError::TimeExceeded,
+    }
+}

@@ -1,0 +1,152 @@
+//! The state of all translations, and what the worker asks about it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::core::Now;
+use crate::core::balance::Fragments;
+use crate::core::edge::Flow;
+use crate::core::edge::flows::{Flows, Stats};
+use crate::core::edge::handshakes::Handshakes;
+use crate::core::edge::message::{Full, Order};
+use crate::core::edge::return_paths::ReturnPaths;
+use crate::core::plan::{Plan, PortId};
+use crate::core::switch::inside::Inside;
+use crate::wire::frame::View;
+use crate::wire::vxlan::Vni;
+
+/// After its start, a daemon resets no unknown connections for this long.
+pub(super) const GRACE: Now = Now::from_secs(60);
+
+/// The switch's state for the edge process, for clients outside and for programs of this host.
+pub struct Outside {
+    pub(super) flows: Flows,
+    /// For clients outside that come through other hosts: the host, and the client's port there.
+    pub(super) visitors: ReturnPaths<(IpAddr, u16)>,
+    /// Handshakes of clients outside that no container has answered yet.
+    pub(super) handshakes: Handshakes,
+    /// Programs of this host. Containers see them as the gateway.
+    pub(super) programs: ReturnPaths<SocketAddr>,
+    /// Ports of first fragments. Later fragments have none, and follow the first.
+    pub(super) fragments: Fragments<(u16, u16)>,
+    /// Limits of the edge process that were reached.
+    pub(super) full: Vec<Full>,
+    pub(super) orders: Vec<Order>,
+    /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
+    /// of them.
+    pub(super) complete: bool,
+    /// Connections that were lost with an edge process, and whose containers must hear of it.
+    pub(super) lost: Vec<Flow>,
+    /// The network that the last packet from outside has entered.
+    pub(super) entered: Option<Vni>,
+    /// The edge's TAP.
+    pub(super) port: Option<PortId>,
+    /// The TAP of the host's own interface.
+    pub(super) host: Option<PortId>,
+}
+
+/// The door for packets: the state of the outside, with the networks that it translates for.
+pub(in crate::core::switch) struct Translator<'a> {
+    pub(crate) outside: &'a mut Outside,
+    pub(crate) inside: &'a mut Inside,
+    pub(crate) plan: &'a Plan,
+    pub(crate) now: Now,
+}
+
+impl Outside {
+    pub(crate) fn new(seed: u64) -> Outside {
+        Outside {
+            flows: Flows::new(seed),
+            visitors: ReturnPaths::new(seed),
+            handshakes: Handshakes::new(seed),
+            programs: ReturnPaths::new(seed),
+            fragments: Fragments::new(seed),
+            full: Vec::new(),
+            orders: Vec::new(),
+            complete: false,
+            lost: Vec::new(),
+            entered: None,
+            port: None,
+            host: None,
+        }
+    }
+
+    /// Takes note of a new plan, and ends outside connections of containers that are gone. Otherwise
+    /// the other end would wait for hours.
+    pub(crate) fn replan(&mut self, plan: &Plan, now: Now) {
+        (self.port, self.host) = (plan.edge(), plan.host());
+        // Just after a start, some containers may not be attached again yet.
+        if now <= GRACE {
+            return;
+        }
+        let is_there = |vni, ip| {
+            let network = plan.network(vni);
+            network.is_some_and(|n| n.neighbor(ip).is_some() || n.vip(ip).is_some())
+        };
+        for flow in self.flows.stranded(is_there) {
+            self.flows.end(flow, now);
+            self.orders.push(Order::End { flow });
+        }
+    }
+
+    /// The edge's TAP.
+    pub(crate) fn port(&self) -> Option<PortId> {
+        self.port
+    }
+
+    /// When to ask for lost connections next.
+    #[inline]
+    pub(crate) fn due(&self) -> Option<Now> {
+        (!self.lost.is_empty()).then_some(Now::ZERO)
+    }
+
+    /// Whether clients outside come through other hosts.
+    #[inline]
+    pub(crate) fn has_visitors(&self) -> bool {
+        !self.visitors.is_empty()
+    }
+
+    /// The network of the last frame from outside, after
+    /// [`Verdict::Tunnel`](crate::core::switch::Verdict::Tunnel).
+    pub fn entered(&self) -> Option<Vni> {
+        self.entered
+    }
+
+    /// Whether a packet of the edge process belongs to a known flow.
+    pub fn knows_flow(&self, view: &View) -> bool {
+        Flow::at(view.destination).is_some_and(|flow| self.flows.get(flow).is_some())
+    }
+
+    /// Counters of connections between containers and the outside.
+    pub fn stats(&self) -> Stats {
+        self.flows.stats()
+    }
+
+    /// Takes the edge process's limits that were reached since the last call.
+    pub fn take_full(&mut self) -> Vec<Full> {
+        std::mem::take(&mut self.full)
+    }
+
+    /// Whether there are orders for the edge.
+    #[inline]
+    pub fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
+    }
+
+    /// Takes the orders for the edge process since the last call. Send them before any frame.
+    pub fn take_orders(&mut self) -> Vec<Order> {
+        std::mem::take(&mut self.orders)
+    }
+
+    /// Handles the end of the edge process. Clients that come through other hosts stay.
+    pub fn lose_edge(&mut self, now: Now) {
+        self.lost.extend(self.flows.lose_all(now));
+        self.forget_edge();
+    }
+
+    /// Forgets what the edge process has reported, because another connection to it follows.
+    pub fn forget_edge(&mut self) {
+        self.flows.forget_live();
+        self.orders.clear();
+        self.complete = false;
+    }
+}

@@ -1,0 +1,110 @@
+//! Clients outside that come through another host.
+
+use std::net::SocketAddr;
+
+use super::packet::{Echo, ends_to};
+use super::state::{Outside, Translator};
+use crate::core::balance::{Context, Segment};
+use crate::core::drops::Reason;
+use crate::core::edge::flows::Ends;
+use crate::core::plan::Target;
+use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::wire::partial::looks_partial;
+use crate::wire::readdress::{Side, translate};
+
+impl Translator<'_> {
+    /// Accepts a packet that another host has routed here, or returns what happens to the packet
+    /// instead. Accepted senders are clients outside and containers of other networks, if they call a
+    /// published port, and programs of that host, which appear as the gateway.
+    pub(crate) fn visits(&mut self, arrival: Arrival, frame: &mut [u8]) -> Result<(), Verdict> {
+        let refused = Err(Verdict::Drop(Reason::SpoofedIp));
+        let Arrival { plan, network, view, now, from, .. } = arrival;
+        let (Some(exit), Target::Vtep(vtep)) = (&network.exit, from) else { return refused };
+        if view.src != network.router_mac || !exit.hosts.contains(&vtep) {
+            return refused;
+        }
+        let headed = self.outside.ports(arrival, frame, Echo::Request);
+        let Some((ports, segment)) = headed else { return refused };
+        let program = network.is_gateway(view.source);
+        let published = network.published.contains(view.destination, view.protocol, ports.1);
+        let outside = !exit.rules.is_inside(view.source) || plan.is_caller(view.source, vtep);
+        if !(program || published && outside) {
+            return refused;
+        }
+        let ends = ends_to(network.vni, view, ports);
+        let own = ports.0;
+        let balancer = &self.inside.balancer;
+        let Outside { flows, visitors, programs, handshakes, .. } = self.outside;
+        if !ends.is_connection() {
+            programs.forget(&ends);
+        }
+        // Whether the container's answers would go to another client that came through this host.
+        let is_taken = |ends: &Ends| {
+            if !ends.is_connection() {
+                return false; // the latest ping gets the answers
+            }
+            let addresses = (ends.inside.ip(), ends.outside.ip());
+            let context = Context { addresses, ..arrival.context() };
+            flows.is_live(ends)
+                // This host's client may not have a container yet.
+                || flows.has_client(ends)
+                || programs.has_client(ends, now)
+                || handshakes.is_taken(ends)
+                || balancer.is_taken(context, (ends.inside.port(), ends.outside.port()))
+        };
+        let by = (vtep, own);
+        let is_later = view.piece(frame).is_some_and(|piece| !piece.is_first());
+        if is_later && !visitors.is_known(&ends, by) {
+            return refused;
+        }
+        let syn = segment.filter(Segment::opens);
+        // The client's host chooses another port if this one is taken, and remembers the port over
+        // restarts. For datagrams and programs, no other host does so.
+        let port = match segment.filter(|_| !program) {
+            Some(segment) => {
+                let free = syn.is_none() || visitors.is_known(&ends, by) || !is_taken(&ends);
+                (free && visitors.note(ends, by, Some(&segment), now)).then_some(own)
+            }
+            None => visitors.enter(ends, by, segment.as_ref(), now, is_taken),
+        };
+        let Some(port) = port else {
+            return match syn.filter(|_| !program) {
+                Some(syn) => Err(self.refuse_port(arrival, ports, &syn)),
+                None => refused,
+            };
+        };
+        if let Some(syn) = syn {
+            let shown = Ends { outside: SocketAddr::new(view.source, port), ..ends };
+            self.make_room(arrival, &shown);
+            if !program {
+                self.outside.handshakes.call(shown, &syn, None, now);
+            }
+        }
+        if port != own {
+            let partial = looks_partial(frame, view);
+            translate(frame, view, partial, Side::Source, SocketAddr::new(view.source, port));
+        }
+        Ok(())
+    }
+
+    /// Tells the client's host that the container has a connection with the client's port already: as
+    /// the container's kernel does, with an acknowledgement of other bytes than the SYN. See
+    /// [`handshakes`](crate::core::edge::handshakes).
+    fn refuse_port(&mut self, arrival: Arrival, ports: (u16, u16), syn: &Segment) -> Verdict {
+        if !self.inside.replies.allow_segment(arrival) {
+            return Verdict::Drop(Reason::FlowClash);
+        }
+        self.inside.replies.write_segment(arrival, ports, syn.of_another());
+        Verdict::Reply(Some(Reason::FlowClash))
+    }
+
+    /// Forgets the client's earlier connections through this host, which are over.
+    fn make_room(&mut self, arrival: Arrival, ends: &Ends) {
+        if let Some(flow) = self.outside.flows.find(ends) {
+            self.outside.flows.remove(flow);
+        }
+        let addresses = (ends.inside.ip(), ends.outside.ip());
+        let context = Context { addresses, ..arrival.context() };
+        self.inside.balancer.make_room(context, (ends.inside.port(), ends.outside.port()));
+    }
+}

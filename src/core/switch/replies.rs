@@ -1,0 +1,108 @@
+//! The switch's reply to the sender of a frame, and the rates of such replies.
+
+use std::net::IpAddr;
+
+use super::arrival::{Arrival, Verdict};
+use super::icmp::{self, IcmpError, is_link_local};
+use crate::core::balance::Packet;
+use crate::core::balance::reset::{self, End, Numbers};
+use crate::core::drops::Reason;
+use crate::core::limit::{Limiter, Rate};
+use crate::core::plan::{Network, Target};
+use crate::wire::vxlan::Vni;
+
+/// ICMP errors and answers to `network verify` for one sender. Path MTU discovery and traceroute
+/// need a burst now and then, and a few a second. Each sender has its own limit, so that none can
+/// use up another's (RFC 4443 section 2.4(f)).
+const REPLIES: Rate = Rate::per_second(100, 50);
+
+/// TCP resets to one sender. The rate is high, so that even a program that retries quickly is
+/// refused at once. A reset is smaller than the packet that it answers.
+const RESETS: Rate = Rate::per_second(5000, 1000);
+
+/// Writes replies within each sender's rates.
+pub(super) struct Replies {
+    /// The last reply.
+    pub(super) frame: Vec<u8>,
+    messages: Limiter<(Vni, Target)>,
+    resets: Limiter<(Vni, Target)>,
+}
+
+impl Replies {
+    pub(super) fn new(seed: u64) -> Replies {
+        let (messages, resets) = (Limiter::new(seed, REPLIES), Limiter::new(seed, RESETS));
+        Replies { frame: Vec::new(), messages, resets }
+    }
+
+    /// Counts a message to the sender. Returns whether the rate allows it.
+    pub(super) fn allow(&mut self, arrival: Arrival) -> bool {
+        self.messages.take((arrival.network.vni, arrival.from), arrival.now, 1)
+    }
+
+    /// As [`Replies::allow`], for a TCP segment.
+    pub(super) fn allow_segment(&mut self, arrival: Arrival) -> bool {
+        self.resets.take((arrival.network.vni, arrival.from), arrival.now, 1)
+    }
+
+    /// Drops a packet, and answers with an ICMP error, if the RFCs and the rate limit allow it.
+    pub(super) fn error(&mut self, arrival: Arrival, frame: &[u8], error: IcmpError) -> Verdict {
+        self.error_from(arrival, frame, error, None)
+    }
+
+    /// As [`Replies::error`], with another router as the source.
+    pub(super) fn error_from(
+        &mut self,
+        arrival: Arrival,
+        frame: &[u8],
+        error: IcmpError,
+        router: Option<IpAddr>,
+    ) -> Verdict {
+        let Arrival { network, view, .. } = arrival;
+        let reason = error.reason();
+        let Some(source) = router.or_else(|| router_address(network, view.source)) else {
+            return Verdict::Drop(reason);
+        };
+        if !icmp::answerable(network, frame, view) || !self.allow(arrival) {
+            return Verdict::Drop(reason);
+        }
+        icmp::write_error(&mut self.frame, &arrival.answer_from(source), error, frame, view);
+        Verdict::Reply(Some(reason))
+    }
+
+    /// Answers a TCP segment with a reset, unless the segment is a reset itself.
+    pub(super) fn reset(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+        match self.allow_segment(arrival) {
+            true => self.reset_always(arrival, frame, reason),
+            false => Verdict::Drop(reason),
+        }
+    }
+
+    /// As [`Replies::reset`], without a limit.
+    pub(super) fn reset_always(&mut self, arrival: Arrival, frame: &[u8], why: Reason) -> Verdict {
+        match Packet::read(frame, arrival.view) {
+            Packet::Headed { ports, segment: Some(segment), .. } if !segment.rst() => {
+                self.write_segment(arrival, ports, segment.refusal());
+                Verdict::Reply(Some(why))
+            }
+            _ => Verdict::Drop(why),
+        }
+    }
+
+    /// Answers a TCP segment with these ports, in the name of its destination.
+    pub(super) fn write_segment(&mut self, arrival: Arrival, ports: (u16, u16), numbers: Numbers) {
+        let Arrival { network, view, .. } = arrival;
+        let router = End { mac: network.router_mac, ip: view.destination, port: ports.1 };
+        let client = End { mac: view.src, ip: view.source, port: ports.0 };
+        reset::write(&mut self.frame, router, client, numbers);
+    }
+}
+
+/// The router's address in the subnet of `host`, or any for a shared address outside the subnets.
+pub(super) fn router_address(network: &Network, host: IpAddr) -> Option<IpAddr> {
+    if is_link_local(host) {
+        return Some(network.router_mac.link_local().into());
+    }
+    let own = network.subnet_of(host);
+    let any = || network.subnets.iter().find(|s| s.gateway.is_ipv4() == host.is_ipv4());
+    own.or_else(|| any().filter(|_| network.is_shared(host))).map(|subnet| subnet.gateway)
+}

@@ -1,0 +1,95 @@
+//! Answers ARP (RFC 826) and neighbor discovery (RFC 4861) from the plan. The cluster's hosts never
+//! flood such messages to each other.
+
+use super::arrival::{Arrival, Verdict};
+use super::bridge::deliver;
+use super::guard;
+use super::inside::Inside;
+use super::neighbor::{self, Kind, Message, owner};
+use crate::core::drops::Reason;
+use crate::core::plan::{Network, Port, Target};
+use crate::wire::mac::Mac;
+
+impl Inside {
+    /// Handles a container's ARP or ND message, which the guard has passed.
+    pub(super) fn neighbor_from_port(
+        &mut self,
+        arrival: Arrival,
+        port: &Port,
+        frame: &mut [u8],
+        message: &Message,
+    ) -> Verdict {
+        let network = arrival.network;
+        let probe = message.sender.is_unspecified();
+        if let Some(verdict) = self.share_from_port(arrival, port, frame, message) {
+            return verdict;
+        }
+        match message.kind {
+            Kind::RouterSolicitation if port.machine => self.advertise(arrival),
+            Kind::RouterSolicitation => Verdict::Consumed,
+            Kind::Reply if arrival.view.dst == network.router_mac => Verdict::Consumed,
+            Kind::Reply if !arrival.view.dst.is_multicast() => self.bridge(arrival, frame),
+            Kind::Reply => self.announce(network),
+            Kind::Request if guard::owns(port, message.target) => self.announce(network),
+            Kind::Request => match owner(network, message.target) {
+                Some(owner) => self.answer(arrival, message, owner),
+                None if probe => self.announce(network),
+                None => {
+                    self.waiting.keep(arrival, port, message);
+                    self.ask_foreign(arrival)
+                }
+            },
+        }
+    }
+
+    /// Handles an ARP or ND message from a VTEP. Members answer their containers' requests
+    /// themselves, so only requests from foreign VTEPs need an answer.
+    pub(super) fn neighbor_from_vtep(
+        &mut self,
+        arrival: Arrival,
+        message: &Message,
+        foreign: bool,
+    ) -> Verdict {
+        let (network, view) = (arrival.network, arrival.view);
+        if let Some(verdict) = self.share_from_vtep(arrival, message) {
+            return verdict;
+        }
+        match message.kind {
+            Kind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => {
+                deliver(network, view)
+            }
+            Kind::Request if foreign => match owner(network, message.target) {
+                Some((mac, router))
+                    if router || matches!(network.lookup(mac), Some(Target::Port(_))) =>
+                {
+                    self.answer(arrival, message, (mac, router))
+                }
+                _ => Verdict::Consumed,
+            },
+            _ => Verdict::Consumed,
+        }
+    }
+
+    fn answer(&mut self, arrival: Arrival, message: &Message, owner: (Mac, bool)) -> Verdict {
+        self.heard.note(arrival.network.vni, message.target, owner.0);
+        neighbor::write_answer(&mut self.replies.frame, arrival.view, message, owner);
+        Verdict::Reply(None)
+    }
+
+    /// Forwards a container's announcement to foreign VTEPs. The cluster already knows the address.
+    fn announce(&mut self, network: &Network) -> Verdict {
+        if network.foreign.is_empty() { Verdict::Consumed } else { self.flood.foreign(network) }
+    }
+
+    /// Forwards a request that the plan cannot answer to foreign VTEPs. A unicast request checks
+    /// whether a known neighbor is still there, and goes to that neighbor's VTEP only.
+    fn ask_foreign(&mut self, arrival: Arrival) -> Verdict {
+        if arrival.network.foreign.is_empty() {
+            return Verdict::Drop(Reason::UnknownNeighbour);
+        }
+        match self.learned.vtep_of(arrival.network, arrival.view.dst, arrival.now) {
+            Some(vtep) => Verdict::To(Target::Vtep(vtep)),
+            None => self.flood.foreign(arrival.network),
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Changes of the tables. Each change drops the built forms that it makes stale.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::{Endpoint, Id, Network, Refusal, Service, Tables, Underlay};
+use crate::core::plan::{self, PortId};
+
+impl Tables {
+    /// Adds a network from the cluster's tables, or updates its record.
+    pub fn put_network(&mut self, network: Network) {
+        self.built.touch_network(&network.id);
+        let services = &self.services;
+        self.built.vips.retain(|id, _| services.get(id).is_some_and(|s| !s.is_on(&network.id)));
+        self.networks.insert(network.id, network);
+    }
+
+    /// Removes an [unused](Tables::check_unused) network and its foreign VTEPs.
+    pub fn remove_network(&mut self, id: &Id) {
+        self.foreign.remove(id);
+        self.built.touch_network(id);
+        self.known.remove(id);
+        self.lasting.remove(id);
+        self.networks.remove(id);
+    }
+
+    /// Adds an endpoint from the cluster's tables, or updates its record. Returns whether the
+    /// record has changed.
+    pub fn put_endpoint(&mut self, endpoint: Endpoint) -> bool {
+        let old = self.endpoints.get(&endpoint.id);
+        if old == Some(&endpoint) {
+            return false;
+        }
+        self.built.touch_endpoint(old);
+        self.built.touch_endpoint(Some(&endpoint));
+        self.endpoints.insert(endpoint);
+        true
+    }
+
+    /// Removes an endpoint's record. Returns whether there was one.
+    pub fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
+        self.unbind(endpoint);
+        self.machines.remove(endpoint);
+        self.endpoints.remove(endpoint).is_some()
+    }
+
+    /// Sets the data plane's number for a local endpoint's TAP. From now on, the endpoint is part
+    /// of the plan.
+    pub fn bind(&mut self, endpoint: &Id, port: PortId) {
+        self.ports.insert(*endpoint, port);
+        self.built.touch_endpoint(self.endpoints.get(endpoint));
+    }
+
+    /// Notes that an endpoint is a virtual machine. Call this before [`Tables::bind`].
+    pub fn note_machine(&mut self, endpoint: &Id) {
+        self.machines.insert(*endpoint);
+    }
+
+    /// Takes a local endpoint out of the plan; its record stays.
+    pub fn unbind(&mut self, endpoint: &Id) -> Option<PortId> {
+        self.built.touch_endpoint(self.endpoints.get(endpoint));
+        self.ports.remove(endpoint)
+    }
+
+    /// Adds a service from the cluster's tables, or updates its record.
+    pub fn put_service(&mut self, service: Service) {
+        self.remove_service(&service.id);
+        self.built.touch_service(Some(&service));
+        self.services.insert(service.id, service);
+    }
+
+    /// Removes a service. Returns whether there was one.
+    pub fn remove_service(&mut self, id: &Id) -> bool {
+        self.built.touch_service(self.services.get(id));
+        self.services.remove(id).is_some()
+    }
+
+    /// Sets a service's virtual IPs on a network: one for each family of the network, or more if
+    /// several hosts chose one at once. Returns whether they have changed.
+    pub fn put_vips(&mut self, service: &Id, network: &Id, vips: BTreeSet<IpAddr>) -> bool {
+        let place = (*network, *service);
+        if self.vips(service, network).eq(&vips) {
+            return false;
+        }
+        match vips.is_empty() {
+            true => self.vips.remove(&place),
+            false => self.vips.insert(place, vips),
+        };
+        self.built.touch_service(self.services.get(service));
+        true
+    }
+
+    /// Forgets all virtual IPs.
+    pub fn forget_vips(&mut self) {
+        self.vips.clear();
+        self.built.vips.clear();
+    }
+
+    /// Restores stored foreign VTEPs, which were checked when users added them.
+    pub fn restore(&mut self, foreign: impl IntoIterator<Item = (Id, BTreeSet<IpAddr>)>) {
+        self.foreign.extend(foreign);
+        self.built.networks.clear();
+    }
+
+    /// Adds a foreign VTEP; adding it again changes nothing.
+    pub fn add_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
+        self.underlay.check_vtep(vtep)?;
+        if let Some(encrypted) = self.networks.get(network).filter(|n| n.encrypted()) {
+            return Err(Refusal::Conflict(format!(
+                "network {} is encrypted, and what is no member of the cluster has no key for it: create a network without --opt encrypted for VTEP {vtep}",
+                encrypted.name
+            )));
+        }
+        self.foreign.entry(*network).or_default().insert(vtep);
+        self.built.networks.remove(network);
+        Ok(())
+    }
+
+    /// Removes a foreign VTEP.
+    pub fn remove_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
+        let gone = self.foreign.get_mut(network).is_some_and(|all| all.remove(&vtep));
+        if !gone {
+            let name = self.network_name(network);
+            return Err(Refusal::NotFound(format!(
+                "network {name} has no foreign VTEP {vtep}: see `vxmesh network inspect {name}` for those it has"
+            )));
+        }
+        self.built.networks.remove(network);
+        Ok(())
+    }
+
+    /// Changes this host's VTEP and MTU.
+    pub fn set_underlay(&mut self, underlay: Underlay) {
+        self.underlay = underlay;
+        self.built.networks.clear();
+    }
+
+    /// Replaces the exit. Returns whether it has changed.
+    pub fn set_exit(&mut self, exit: Option<Arc<plan::Exit>>) -> bool {
+        let changed = self.exit != exit;
+        if changed {
+            self.exit = exit;
+            self.built.networks.clear();
+        }
+        changed
+    }
+}

@@ -1,0 +1,249 @@
+//! New endpoints: their names, addresses and MACs.
+
+use std::net::IpAddr;
+use std::time::SystemTime;
+
+use ipnet::IpNet;
+
+use crate::core::tables::endpoint::{MOST_ALLOWED, single};
+use crate::core::tables::name::{check_name, check_not_localhost};
+use crate::core::tables::network::rfc3339;
+use crate::core::tables::{Endpoint, Holder, Id, Network, NewEndpoint, Refusal, Tables, listed};
+use crate::wire::mac::Mac;
+
+/// The most aliases that an endpoint takes over from a container engine.
+const ALIASES: usize = 32;
+
+impl Tables {
+    /// Checks a new endpoint of this host, fills in defaults and adds the endpoint. The addresses
+    /// must already be allocated.
+    pub fn add_endpoint(
+        &mut self,
+        network: &Id,
+        mut new: NewEndpoint,
+        id: Id,
+        now: SystemTime,
+    ) -> Result<Endpoint, Refusal> {
+        let Some(net) = self.networks.get(network) else {
+            return Err(Refusal::NotFound(format!("there is no network {}", network.short())));
+        };
+        new.aliases.iter().try_for_each(|alias| self.check_dns_name(net, alias, false))?;
+        let name = self.endpoint_name(net, &new, &id)?;
+        self.settle_ports_here(&mut new.published)?;
+        self.check_addresses(net, &new.ips)?;
+        self.check_allowed(net, &new.allowed)?;
+        let mut addresses = new.ips.clone();
+        // IPv4 first: the MAC is made from it.
+        addresses.sort_by_key(|ip| ip.is_ipv6());
+        let mac = match new.mac {
+            Some(mac) => self.check_mac(net, mac)?,
+            None => self.derived_mac(net, &addresses, &id),
+        };
+        let endpoint = Endpoint {
+            id,
+            network: *network,
+            name,
+            mac,
+            addresses,
+            aliases: new.aliases,
+            created: rfc3339(now),
+            service: new.backing,
+            default_route: false,
+            container: None,
+            published: new.published,
+            allowed: new.allowed,
+            holder: Holder::Here,
+            silent: false,
+        };
+        self.put_endpoint(endpoint.clone());
+        Ok(endpoint)
+    }
+
+    /// Checks an endpoint's `own` name, or an alias. A service and an endpoint may share an alias.
+    fn check_dns_name(&self, net: &Network, name: &str, own: bool) -> Result<(), Refusal> {
+        check_name(if own { "an endpoint" } else { "an alias" }, name)?;
+        check_not_localhost(name)?;
+        let mut services = self.services().filter(|s| s.is_on(&net.id));
+        match services.find(|s| s.is_called(name) || (own && s.has_alias(name))) {
+            Some(service) => Err(Refusal::Conflict(format!(
+                "{name} is a name of service {} on network {}: choose another, or attach with --service {}",
+                service.name, net.name, service.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn endpoint_name(&self, net: &Network, new: &NewEndpoint, id: &Id) -> Result<String, Refusal> {
+        let namesake =
+            |name: &str| self.endpoints_of(&net.id).find(|e| e.name.eq_ignore_ascii_case(name));
+        if let Some(name) = &new.name {
+            self.check_dns_name(net, name, true)?;
+            if let Some(other) = namesake(name) {
+                return Err(Refusal::Conflict(format!(
+                    "endpoint {} exists already on network {}: choose another name, or detach it first",
+                    other.name, net.name
+                )));
+            }
+            return Ok(name.clone());
+        }
+        let fit: String = new
+            .proposed_name()
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() || "_.-".contains(c) { c } else { '-' })
+            .skip_while(|c| !c.is_ascii_alphanumeric())
+            .take(50)
+            .collect();
+        let usable =
+            |name: &str| namesake(name).is_none() && self.check_dns_name(net, name, true).is_ok();
+        // A pod has an alias with its namespace behind the name.
+        let is_longer = |alias: &&String| {
+            alias.strip_prefix(&fit).is_some_and(|rest| rest.starts_with('.')) && usable(alias)
+        };
+        Ok(match fit.as_str() {
+            "" => id.short().to_owned(),
+            fit if usable(fit) => fit.to_owned(),
+            fit => match new.aliases.iter().find(is_longer) {
+                Some(alias) => alias.clone(),
+                None => format!("{fit}-{}", id.short()),
+            },
+        })
+    }
+
+    /// Returns the name and the aliases that an endpoint can have. If `name` is taken or invalid,
+    /// the endpoint keeps its old name.
+    pub fn free_names(
+        &self,
+        endpoint: &Endpoint,
+        name: &str,
+        aliases: &[String],
+    ) -> (String, Vec<String>) {
+        let old = endpoint.name.clone();
+        let Some(net) = self.network_of(endpoint) else { return (old, Vec::new()) };
+        let mut others = self.endpoints_of(&net.id).filter(|e| e.id != endpoint.id);
+        let is_free = !others.any(|e| e.name.eq_ignore_ascii_case(name));
+        let fits = is_free && self.check_dns_name(net, name, true).is_ok();
+        let name = if fits { name.to_owned() } else { old };
+        let mut fit: Vec<String> = Vec::new();
+        for alias in aliases.iter().filter(|alias| **alias != name) {
+            let usable = self.check_dns_name(net, alias, false).is_ok();
+            if usable && !fit.contains(alias) && fit.len() < ALIASES {
+                fit.push(alias.clone());
+            }
+        }
+        (name, fit)
+    }
+
+    /// Checks that an endpoint may have these addresses.
+    pub fn check_addresses(&self, net: &Network, ips: &[IpAddr]) -> Result<(), Refusal> {
+        let mut each = ips.iter().enumerate();
+        each.try_for_each(|(i, ip)| self.check_address(net, &ips[..i], *ip))
+    }
+
+    fn check_address(&self, net: &Network, before: &[IpAddr], ip: IpAddr) -> Result<(), Refusal> {
+        let Some(pool) = net.pool_of(ip) else {
+            return Err(Refusal::Invalid(format!(
+                "address {ip} lies outside the subnets of network {} ({})",
+                net.name,
+                listed(net.pools.iter().map(|p| p.net.to_string()))
+            )));
+        };
+        if let Some(what) = pool.reserved(ip) {
+            return Err(Refusal::Invalid(format!(
+                "address {ip} is {what} ({}): choose another, or leave it out",
+                pool.net
+            )));
+        }
+        if let Some(other) = before.iter().find(|b| pool.net.contains(*b)) {
+            return Err(Refusal::Invalid(format!(
+                "addresses {other} and {ip} are in one subnet ({}): an endpoint has one in each",
+                pool.net
+            )));
+        }
+        // The entry of a virtual IP may come before that of its service.
+        let is_vip = self.vips.iter().any(|((of, _), vips)| *of == net.id && vips.contains(&ip));
+        if let Some(holder) = self.address_holder(net, ip).or(is_vip.then(|| "service ".into())) {
+            return Err(Refusal::Conflict(format!(
+                "address {ip} is taken by {holder}: choose another, or leave it out"
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_mac(&self, net: &Network, mac: Mac) -> Result<Mac, Refusal> {
+        if !mac.is_unicast() {
+            let what = if mac.is_multicast() { "a group's address" } else { "all zero" };
+            return Err(Refusal::Invalid(format!(
+                "MAC {mac} is {what}: use one whose first byte is even, such as 02:42:0a:00:00:02"
+            )));
+        }
+        match self.mac_holder(net, mac) {
+            Some(holder) => Err(Refusal::Conflict(format!(
+                "MAC {mac} is taken by {holder} of network {}: choose another, or leave it out",
+                net.name
+            ))),
+            None => Ok(mac),
+        }
+    }
+
+    fn mac_holder(&self, net: &Network, mac: Mac) -> Option<String> {
+        if mac == net.router_mac() {
+            return Some("the router".to_owned());
+        }
+        let holder = self.endpoints_of(&net.id).find(|e| e.mac == mac)?;
+        Some(format!("endpoint {}", holder.name))
+    }
+
+    /// Returns Docker's MAC for the first address. If another endpoint has this MAC, four bytes of
+    /// the id replace the address.
+    fn derived_mac(&self, net: &Network, addresses: &[IpAddr], id: &Id) -> Mac {
+        let digits = id.to_string();
+        let from_id = (0..=56).filter_map(|start| {
+            let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
+            Some(Mac::for_ip(IpAddr::from(word.to_be_bytes())))
+        });
+        let mut candidates =
+            addresses.first().map(|ip| Mac::for_ip(*ip)).into_iter().chain(from_id);
+        let free = candidates.find(|mac| self.mac_holder(net, *mac).is_none());
+        free.unwrap_or(Mac([0x02, 0x42, 0, 0, 0, 2]))
+    }
+
+    /// Checks the addresses that a new endpoint may use besides its own.
+    fn check_allowed(&self, net: &Network, allowed: &[IpNet]) -> Result<(), Refusal> {
+        if allowed.len() > MOST_ALLOWED {
+            return Err(Refusal::Invalid(format!(
+                "an endpoint can have {MOST_ALLOWED} allowed addresses at most: allow a prefix such as 10.0.0.0/24 instead"
+            )));
+        }
+        allowed.iter().try_for_each(|prefix| self.check_allowed_prefix(net, *prefix))
+    }
+
+    fn check_allowed_prefix(&self, net: &Network, prefix: IpNet) -> Result<(), Refusal> {
+        if prefix != prefix.trunc() {
+            return Err(Refusal::Invalid(format!(
+                "{prefix} is an address with the length of its subnet: write {} for the address, or {} for the subnet",
+                prefix.addr(),
+                prefix.trunc()
+            )));
+        }
+        let Some(ip) = single(prefix) else { return Ok(()) };
+        let reserved = net.pool_of(ip).and_then(|pool| pool.reserved(ip));
+        if let Some(what) = reserved {
+            return Err(Refusal::Invalid(format!(
+                "address {ip} is {what}: no container can have it"
+            )));
+        }
+        let Some(holder) = self.address_holder(net, ip) else { return Ok(()) };
+        Err(Refusal::Conflict(format!(
+            "address {ip} is {holder}'s own and cannot move: choose another"
+        )))
+    }
+
+    /// The endpoint or the service that has an address. A service keeps its address when it leaves the network.
+    fn address_holder(&self, net: &Network, ip: IpAddr) -> Option<String> {
+        if let Some(endpoint) = self.endpoints_of(&net.id).find(|e| e.addresses.contains(&ip)) {
+            return Some(format!("endpoint {}", endpoint.name));
+        }
+        let service = self.services().find(|s| self.vips(&s.id, &net.id).any(|vip| *vip == ip))?;
+        Some(format!("service {}", service.name))
+    }
+}

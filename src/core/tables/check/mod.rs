@@ -1,0 +1,5 @@
+//! Checks of new records against those that exist.
+
+mod endpoint;
+mod network;
+mod service;

@@ -1,0 +1,60 @@
+//! Conflicts between the names of services and other names.
+
+use crate::core::tables::name::check_not_localhost;
+use crate::core::tables::{Id, Refusal, Service, Tables};
+
+impl Tables {
+    /// Checks a new or changed service, and its names against all others. [`Tables::settle_ports`]
+    /// checks the ports.
+    pub fn check_service(&self, service: &Service) -> Result<(), Refusal> {
+        service.entry().check()?;
+        service.check_consistent()?;
+        check_not_localhost(&service.name)?;
+        service.aliases.iter().try_for_each(|alias| check_not_localhost(alias))?;
+        let others = || self.services().filter(|other| other.id != service.id);
+        if let Some(other) = others().find(|s| s.name.eq_ignore_ascii_case(&service.name)) {
+            return Err(Refusal::Conflict(format!(
+                "service {} exists already ({}): choose another name, or remove it first",
+                other.name,
+                other.id.short()
+            )));
+        }
+        for other in others() {
+            check_beside(service, other)?;
+        }
+        service.networks.iter().try_for_each(|network| self.check_endpoints(service, network))
+    }
+
+    /// Checks that no endpoint of a network has a name of the service.
+    fn check_endpoints(&self, service: &Service, network: &Id) -> Result<(), Refusal> {
+        let clash = self.endpoints_of(network).find_map(|endpoint| {
+            let named = service.is_called(&endpoint.name) || service.has_alias(&endpoint.name);
+            let alias = endpoint.aliases.iter().find(|alias| service.is_called(alias));
+            let what = if named { "name" } else { "alias" };
+            let name = named.then_some(&endpoint.name).or(alias)?;
+            Some((endpoint, what, name))
+        });
+        let Some((endpoint, what, name)) = clash else { return Ok(()) };
+        let network = self.network_name(network);
+        Err(Refusal::Conflict(format!(
+            "{name} is the {what} of endpoint {} on network {network}, and would be that of service {} too: choose another, or detach that endpoint",
+            endpoint.name, service.name
+        )))
+    }
+}
+
+/// Checks that two services on one network have no name in common.
+fn check_beside(service: &Service, other: &Service) -> Result<(), Refusal> {
+    if !service.networks.iter().any(|network| other.is_on(network)) {
+        return Ok(());
+    }
+    let alias = service.aliases.iter().find(|alias| other.is_called(alias));
+    let name = other.has_alias(&service.name).then_some(&service.name).or(alias);
+    match name {
+        Some(name) => Err(Refusal::Conflict(format!(
+            "{name} is a name of service {} already, on a network that both are on: choose another",
+            other.name
+        ))),
+        None => Ok(()),
+    }
+}

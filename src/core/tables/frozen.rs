@@ -1,0 +1,160 @@
+//! The records of version 0.1, as the cluster's entries have them.
+//!
+//! No field of these types, or of the types in them, ever changes: hosts store, send and sign their bytes.
+//! A later field of a record is an extension beside the entry. `core::node::records` joins the two.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::endpoint::Endpoint;
+use super::network::{Allocator, ENCRYPTED_OPTION, Network, is_on};
+use super::{Backing, Health, IN_ENTRY, Id, Mode, Published, Service};
+use crate::core::balance::Scheduler;
+use crate::core::ipam::Pool;
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+
+/// The entry of a network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkBody {
+    /// Never changes.
+    pub id: Id,
+    /// Unique, unless two parts of a split cluster each created a network with this name.
+    pub name: String,
+    /// RFC 3339, UTC.
+    pub created: String,
+    /// The network's identifier on the wire.
+    pub vni: Vni,
+    /// The requested MTU; `None` for the largest that fits the underlay.
+    pub mtu: Option<u16>,
+    /// The subnets; at least one.
+    pub pools: Vec<Pool>,
+    /// The party that gives out its addresses.
+    pub allocator: Allocator,
+    /// Whether the network is closed to the outside and to the hosts.
+    pub internal: bool,
+    /// As given.
+    pub options: BTreeMap<String, String>,
+    /// As given.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl NetworkBody {
+    /// Whether the options ask for encryption.
+    pub fn encrypted(&self) -> bool {
+        is_on(&self.options, ENCRYPTED_OPTION)
+    }
+}
+
+/// The entry of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceBody {
+    /// Never changes.
+    pub id: Id,
+    /// Unique, unless two parts of a split cluster each created a service with this name.
+    pub name: String,
+    /// RFC 3339, UTC.
+    pub created: String,
+    /// The DNS answer for the service's name.
+    pub mode: Mode,
+    /// How a backend is chosen.
+    pub scheduler: Scheduler,
+    /// For how many seconds a client keeps its backend; `None` for no affinity.
+    pub affinity: Option<u32>,
+    /// How backends are tested; `None` if attached backends count as healthy.
+    pub health: Option<Health>,
+    /// How long a detach waits for running flows to end, in seconds.
+    pub drain: u32,
+    /// Further names.
+    pub aliases: Vec<String>,
+    /// Published ports.
+    pub published: Vec<Published>,
+    /// The networks that the service is on.
+    pub networks: Vec<Id>,
+    /// Shares of new flows that users have changed after the attach, by endpoint id. They override
+    /// [`Backing::weight`].
+    pub weights: BTreeMap<Id, u16>,
+}
+
+/// An endpoint as other nodes need it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointBody {
+    /// The endpoint's name, unique on its network.
+    pub name: String,
+    /// The endpoint's only MAC.
+    pub mac: Mac,
+    /// The endpoint's only addresses.
+    pub addresses: Vec<IpAddr>,
+    /// Further names.
+    pub aliases: Vec<String>,
+    /// The time of creation: RFC 3339, UTC.
+    pub created: String,
+    /// The service that the endpoint belongs to.
+    pub service: Option<Backing>,
+    /// Whether the container has its default route through this endpoint's network. A container has at most
+    /// one such endpoint.
+    pub default_route: bool,
+    /// The container's id in its engine.
+    pub container: Option<String>,
+    /// Published ports.
+    pub published: Vec<Published>,
+}
+
+impl Network {
+    /// The network as its own entry has it.
+    pub fn entry(&self) -> NetworkBody {
+        let Network {
+            id,
+            name,
+            created,
+            vni,
+            mtu,
+            pools,
+            allocator,
+            internal,
+            options,
+            labels,
+            ..
+        } = self.clone();
+        NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels }
+    }
+}
+
+impl Service {
+    /// The service as its own entry has it, with the first [`IN_ENTRY`] published ports.
+    pub fn entry(&self) -> ServiceBody {
+        ServiceBody {
+            id: self.id,
+            name: self.name.clone(),
+            created: self.created.clone(),
+            mode: self.mode,
+            scheduler: self.scheduler,
+            affinity: self.affinity,
+            health: self.health.clone(),
+            drain: self.drain,
+            aliases: self.aliases.clone(),
+            published: self.published.iter().take(IN_ENTRY).cloned().collect(),
+            networks: self.networks.clone(),
+            weights: self.weights.clone(),
+        }
+    }
+}
+
+impl Endpoint {
+    /// The endpoint as its own entry has it, with the first [`IN_ENTRY`] published ports.
+    pub fn entry(&self) -> EndpointBody {
+        EndpointBody {
+            name: self.name.clone(),
+            mac: self.mac,
+            addresses: self.addresses.clone(),
+            aliases: self.aliases.clone(),
+            created: self.created.clone(),
+            service: self.service.clone(),
+            default_route: self.default_route,
+            container: self.container.clone(),
+            published: self.published.iter().take(IN_ENTRY).cloned().collect(),
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Names that networks have or had. The host's resolvers are never asked for them. Otherwise, `db.blue`
+//! could lead to a stranger while the host of `db` is down.
+
+use std::sync::Arc;
+
+use super::{Id, Tables};
+use crate::core::names::Known;
+
+/// The most names of one network.
+const MOST: usize = 10_000;
+
+impl Tables {
+    /// Notes the names of an endpoint or a service. Returns whether one is new.
+    pub fn note_names<'a>(
+        &mut self,
+        network: &Id,
+        names: impl IntoIterator<Item = &'a String>,
+    ) -> bool {
+        let known = self.known.entry(*network).or_default();
+        let mut new = false;
+        for name in names {
+            let name = name.to_ascii_lowercase();
+            if known.contains(name.as_str()) {
+                continue;
+            }
+            new = true;
+            let known = Arc::make_mut(known);
+            known.insert(name.into());
+            if known.len() > MOST {
+                known.pop_first();
+            }
+        }
+        new
+    }
+
+    /// The noted names of all networks.
+    pub fn known_names(&self) -> Known {
+        let network = |id| self.networks.get(id).map(|network| network.name.to_ascii_lowercase());
+        let known = self.known.iter();
+        known.filter_map(|(id, names)| Some((network(id)?, names.clone()))).collect()
+    }
+}

@@ -1,0 +1,50 @@
+//! Valid names, and names that containers or their engines use for something else.
+
+use super::Refusal;
+
+/// Names of Docker's own networks, and names by which Docker refers to one.
+const DOCKERS: [&str; 5] = ["host", "none", "bridge", "default", "ingress"];
+
+/// Refuses `localhost` as a name or an alias on a network.
+pub(super) fn check_not_localhost(name: &str) -> Result<(), Refusal> {
+    if !name.eq_ignore_ascii_case("localhost") {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "{name:?} cannot be a name on a network: each container calls itself so; choose another"
+    )))
+}
+
+/// Refuses the names of Docker's own networks.
+pub(super) fn check_not_dockers(network: &str) -> Result<(), Refusal> {
+    if !DOCKERS.contains(&network) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "{network:?} cannot be the name of a network: Docker uses it for a network of its own; choose another"
+    )))
+}
+
+/// Checks the name of a network, endpoint or alias. DNS and URL paths can both carry a valid name.
+pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let first = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric());
+    let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b));
+    if first && rest && name.len() <= 63 {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "{name:?} cannot be the name of {what}: use 1 to 63 letters, digits, \"_\", \".\" and \"-\", beginning with a letter or digit"
+    )))
+}
+
+/// Checks an interface's name by the kernel's rule. Refuses `%` too, which the kernel would
+/// replace.
+pub fn check_ifname(name: &str) -> Result<(), Refusal> {
+    let bytes = name.bytes().all(|b| b.is_ascii_graphic() && !b"/:%".contains(&b));
+    if bytes && (1..=15).contains(&name.len()) && name != "." && name != ".." {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "{name:?} cannot be an interface's name: use 1 to 15 letters, digits, \"_\", \".\" and \"-\""
+    )))
+}

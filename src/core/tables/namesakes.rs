@@ -1,0 +1,45 @@
+//! Names that differ only in case. DNS takes them for one. Commands refuse the second, while version 0.1
+//! has stored both.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Id, Tables};
+
+impl Tables {
+    /// Networks whose names differ only in case, in pairs.
+    pub fn network_namesakes(&self) -> Vec<(&str, &str)> {
+        let names = || self.networks().map(|n| ((), n.name.as_str()));
+        pairs(names).into_iter().map(|((), one, other)| (one, other)).collect()
+    }
+
+    /// Pairs of endpoints whose names differ only in case, after the id of their network.
+    pub fn endpoint_namesakes(&self) -> Vec<(Id, &str, &str)> {
+        pairs(|| self.endpoints().map(|e| (e.network, e.name.as_str())))
+    }
+}
+
+/// Pairs of names that differ only in case, each within its scope.
+pub fn pairs<'a, S: Copy + Ord, I: Iterator<Item = (S, &'a str)>>(
+    names: impl Fn() -> I,
+) -> Vec<(S, &'a str, &'a str)> {
+    // Most clusters have no capital letters, and need no second look.
+    let capitals = names().filter(|(_, name)| name.bytes().any(|b| b.is_ascii_uppercase()));
+    let capitals: BTreeSet<(S, String)> =
+        capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).collect();
+    if capitals.is_empty() {
+        return Vec::new();
+    }
+    let mut first: BTreeMap<(S, String), &str> = BTreeMap::new();
+    let mut pairs = Vec::new();
+    for (scope, name) in names() {
+        let key = (scope, name.to_ascii_lowercase());
+        if !capitals.contains(&key) {
+            continue;
+        }
+        let one = *first.entry(key).or_insert(name);
+        if one != name {
+            pairs.push((scope, one, name));
+        }
+    }
+    pairs
+}

@@ -1,0 +1,54 @@
+//! The ports that a new container of this host cannot have for itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::core::tables::{Protocol, PublishMode, Published, Tables};
+
+type Number = (Protocol, Option<u16>);
+
+/// The published ports of this host, at one moment.
+#[derive(Debug, Default)]
+pub struct PortsHere {
+    /// Ports of services and of this host's containers, each with the name of its holder.
+    held: BTreeMap<Number, Vec<(Published, String)>>,
+    /// Ports that lead to containers of other hosts, unless a container of this host has them.
+    passed_on: BTreeSet<Number>,
+}
+
+impl PortsHere {
+    /// The name of the service or container that has a port.
+    pub fn holder(&self, port: &Published) -> Option<&str> {
+        let mut same = self.held.get(&(port.protocol, port.published))?.iter();
+        same.find(|(held, _)| held.overlaps(port)).map(|(_, holder)| holder.as_str())
+    }
+
+    /// Whether a port is open for a container of another host.
+    pub fn leads_elsewhere(&self, port: &Published) -> bool {
+        self.passed_on.contains(&(port.protocol, port.published))
+    }
+
+    /// Notes that a port has a holder.
+    pub fn add(&mut self, port: &Published, holder: &str) {
+        let same = self.held.entry((port.protocol, port.published)).or_default();
+        same.push((port.clone(), holder.to_owned()));
+    }
+}
+
+impl Tables {
+    /// The published ports of this host.
+    pub fn ports_here(&self) -> PortsHere {
+        let mut here = PortsHere::default();
+        for owner in self.publishers() {
+            let name = owner.name();
+            let is_here = |port: &&Published| port.mode == PublishMode::Ingress || owner.is_here();
+            for port in owner.published().iter().filter(is_here) {
+                if owner.is_elsewhere() {
+                    here.passed_on.insert((port.protocol, port.published));
+                } else {
+                    here.add(port, &name);
+                }
+            }
+        }
+        here
+    }
+}

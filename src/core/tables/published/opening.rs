@@ -1,0 +1,126 @@
+//! The sockets of one published port on this host.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::core::plan::Entrance;
+use crate::core::tables::{Bind, Id, Network, Protocol, PublishMode, Published};
+use crate::wire::frame::protocol;
+
+/// A socket at which this host listens for a published port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Binding {
+    /// The address and port; an unspecified address stands for all addresses of its family.
+    pub at: SocketAddr,
+    /// UDP rather than TCP.
+    pub udp: bool,
+}
+
+impl Binding {
+    /// The socket at this address, as the plan has it.
+    pub(super) fn called_at(&self, ip: IpAddr) -> (SocketAddr, u8) {
+        let protocol = if self.udp { protocol::UDP } else { protocol::TCP };
+        (SocketAddr::new(ip, self.at.port()), protocol)
+    }
+}
+
+/// A published port as this host has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Opening {
+    /// The service or endpoint that publishes it.
+    pub owner: Id,
+    /// As the user wrote it.
+    pub port: Published,
+    /// The sockets to open on this host, each with its destination; or the reason why there are
+    /// none.
+    pub bindings: Result<Vec<(Binding, Entrance)>, Closed>,
+}
+
+/// Why a published port is closed on this host.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Closed {
+    /// The edge carries TCP and UDP only.
+    #[error("ports of {} are not opened on hosts", .0.to_string().to_uppercase())]
+    Protocol(Protocol),
+    /// Internal networks have no clients outside.
+    #[error("its networks are internal")]
+    Internal,
+    /// Clients are refused at once.
+    #[error("no container is ready")]
+    Idle,
+    /// The same for a port with `mode=host`.
+    #[error("no container on this host is ready")]
+    IdleHere,
+    /// The port belongs to an address or interface of other hosts.
+    #[error("this host has no address {0}")]
+    Elsewhere(Bind),
+    /// Another service or endpoint published the port earlier, on a host that was out of reach.
+    #[error("{0} has it")]
+    Taken(String),
+    /// Containers of several hosts publish the port, and this host leads to another one.
+    #[error("on this host, the port leads to {0}")]
+    Shared(String),
+}
+
+/// An interface's name, and an address of the interface.
+pub type OwnAddress = (String, IpAddr);
+
+/// The sockets of a port on this host. `targets` are the addresses to which clients are forwarded.
+pub(super) fn bindings(
+    port: &Published,
+    network: Option<&Network>,
+    targets: &[IpAddr],
+    own: &[OwnAddress],
+) -> Result<Vec<(Binding, Entrance)>, Closed> {
+    if !port.protocol.opens_on_hosts() {
+        return Err(Closed::Protocol(port.protocol));
+    }
+    let network = network.ok_or(Closed::Internal)?;
+    if targets.is_empty() {
+        let here = port.mode == PublishMode::Host;
+        return Err(if here { Closed::IdleHere } else { Closed::Idle });
+    }
+    let places = places(port.bind.as_ref(), own);
+    if let Some(bind) = port.bind.as_ref().filter(|_| places.is_empty()) {
+        return Err(Closed::Elsewhere(bind.clone()));
+    }
+    Ok(lead(network, port, &places, targets))
+}
+
+/// The sockets for a port at these addresses of a host, each with its destination.
+pub(super) fn lead(
+    network: &Network,
+    port: &Published,
+    places: &[IpAddr],
+    targets: &[IpAddr],
+) -> Vec<(Binding, Entrance)> {
+    let number = port.published.unwrap_or_default();
+    let udp = port.protocol == Protocol::Udp;
+    let binding = |place: &IpAddr| {
+        // Clients of both families reach a network that has only one.
+        let ip = targets.iter().max_by_key(|ip| ip.is_ipv6() == place.is_ipv6())?;
+        let to = SocketAddr::new(*ip, port.target);
+        let binding = Binding { at: SocketAddr::new(*place, number), udp };
+        Some((binding, Entrance { vni: network.vni, to, udp }))
+    };
+    places.iter().filter_map(binding).collect()
+}
+
+/// The addresses at which this host opens a port.
+pub(super) fn places(bind: Option<&Bind>, own: &[OwnAddress]) -> Vec<IpAddr> {
+    match bind {
+        None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        Some(Bind::Address(ip)) if ip.is_loopback() => vec![*ip],
+        Some(Bind::Address(ip)) => {
+            own.iter().map(|(_, own)| *own).filter(|own| own == ip).collect()
+        }
+        Some(Bind::Interface(name)) => {
+            let on_it = own.iter().filter(|(interface, _)| interface == name);
+            on_it.map(|(_, ip)| *ip).filter(|ip| !is_link_local(*ip)).collect()
+        }
+    }
+}
+
+/// Whether an address is link-local. Clients outside do not know the scope of such an address.
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}

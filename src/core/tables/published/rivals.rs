@@ -1,0 +1,148 @@
+//! Decides who has a port that several services or containers want.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::opening::{Binding, Closed, Opening};
+use super::owner::Owner;
+use crate::core::tables::{CHOSEN, Id, MOST_PORTS, Protocol, Published, Refusal, Tables};
+
+/// Sockets of this host that have an owner, by protocol, port and address.
+#[derive(Default)]
+struct Taken<'a>(BTreeMap<(bool, u16, IpAddr), Owner<'a>>);
+
+impl<'a> Taken<'a> {
+    fn add(&mut self, owner: Owner<'a>, opening: &Opening) {
+        let bindings = opening.bindings.iter().flatten();
+        let keys = bindings.map(|(Binding { at, udp }, _)| (*udp, at.port(), at.ip()));
+        self.0.extend(keys.map(|key| (key, owner)));
+    }
+
+    /// The owner of a socket that cannot be open beside those of `opening`.
+    fn rival(&self, opening: &Opening) -> Option<Owner<'a>> {
+        let mut bindings = opening.bindings.iter().flatten();
+        bindings.find_map(|(binding, _)| self.beside(binding))
+    }
+
+    fn beside(&self, Binding { at, udp }: &Binding) -> Option<Owner<'a>> {
+        let (ip, first, last) = (at.ip(), IpAddr::from([0; 4]), IpAddr::from([0xff; 16]));
+        let mut same_port = self.0.range((*udp, at.port(), first)..=(*udp, at.port(), last));
+        let clashes = |other: IpAddr| {
+            let any = other.is_unspecified() || ip.is_unspecified();
+            other.is_ipv4() == ip.is_ipv4() && (any || other == ip)
+        };
+        same_port.find(|((.., other), _)| clashes(*other)).map(|(_, owner)| *owner)
+    }
+}
+
+/// Closes the ports that lead to others on this host. The openings come with their owners, the oldest first.
+///
+/// Containers of several hosts may publish one port. Each host leads it to its own container, or else to the oldest.
+/// Two parts of a split cluster may also have published a port of a service twice. Then the older owner has it.
+pub(super) fn decide(openings: &mut [(Owner<'_>, Opening)]) {
+    let mut near = Taken::default();
+    openings.iter().filter(|(o, _)| o.is_here()).for_each(|(o, opening)| near.add(*o, opening));
+    let mut taken = Taken::default();
+    for (owner, opening) in openings {
+        let near = near.rival(opening).filter(|_| owner.is_elsewhere());
+        if let Some(rival) = near.or_else(|| taken.rival(opening)) {
+            let planned = owner.is_elsewhere() && rival.is_endpoint();
+            let closed = if planned { Closed::Shared } else { Closed::Taken };
+            opening.bindings = Err(closed(rival.name()));
+        }
+        taken.add(*owner, opening);
+    }
+}
+
+/// Published ports with their owners, by protocol and number: only ports with the same ones can clash.
+type Numbered<'a> = BTreeMap<(Protocol, Option<u16>), Vec<(Option<Owner<'a>>, &'a Published)>>;
+
+fn by_number<'a>(owners: impl Iterator<Item = Owner<'a>>) -> Numbered<'a> {
+    let mut all = Numbered::new();
+    for owner in owners {
+        for port in owner.published() {
+            all.entry((port.protocol, port.published)).or_default().push((Some(owner), port));
+        }
+    }
+    all
+}
+
+impl Tables {
+    /// The first of these ports that a container of another host publishes, too.
+    pub fn published_elsewhere<'a>(&self, ports: &'a [Published]) -> Option<&'a Published> {
+        let others = by_number(self.publishers().filter(|owner| owner.is_elsewhere()));
+        ports.iter().find(|port| {
+            let same = others.get(&(port.protocol, port.published)).into_iter().flatten();
+            same.into_iter().any(|(_, other)| other.clashes_with(port))
+        })
+    }
+
+    /// Chooses missing port numbers of a service, and checks that hosts can open all its ports.
+    pub fn settle_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
+        self.settle(ports, |other| other.id() != service)
+    }
+
+    /// The same for a new container of this host. Containers of other hosts may have the same ports.
+    pub fn settle_ports_here(&self, ports: &mut [Published]) -> Result<(), Refusal> {
+        self.settle(ports, |other| !other.is_elsewhere())
+    }
+
+    fn settle(
+        &self,
+        ports: &mut [Published],
+        is_rival: impl Fn(&Owner<'_>) -> bool,
+    ) -> Result<(), Refusal> {
+        if ports.len() > MOST_PORTS {
+            return Err(Refusal::Invalid(format!(
+                "{} ports would be published: {MOST_PORTS} is the most for one service or container",
+                ports.len()
+            )));
+        }
+        ports.iter().try_for_each(Published::check)?;
+        self.choose_ports(ports)?;
+        let mut taken = by_number(self.publishers().filter(is_rival));
+        for port in ports.iter() {
+            let same = taken.entry((port.protocol, port.published)).or_default();
+            match same.iter().find(|(_, other)| other.clashes_with(port)) {
+                None => same.push((None, port)),
+                Some((None, _)) => {
+                    return Err(Refusal::Invalid(format!(
+                        "port {port} is published twice: publish it once, or take it off first"
+                    )));
+                }
+                Some((Some(other), _)) => {
+                    return Err(Refusal::Conflict(format!(
+                        "port {}/{} is published by {} already: choose another",
+                        port.published.unwrap_or_default(),
+                        port.protocol,
+                        other.name()
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses the lowest free numbers for ports that have none.
+    fn choose_ports(&self, ports: &mut [Published]) -> Result<(), Refusal> {
+        if ports.iter().all(|port| port.published.is_some()) {
+            return Ok(());
+        }
+        let all = self.publishers().flat_map(|owner| owner.published()).chain(ports.iter());
+        let mut taken: BTreeSet<(Protocol, u16)> =
+            all.filter_map(|port| Some((port.protocol, port.published?))).collect();
+        let mut numbers = BTreeMap::new();
+        for port in ports.iter_mut().filter(|port| port.published.is_none()) {
+            let numbers = numbers.entry(port.protocol).or_insert(CHOSEN);
+            let free = numbers.find(|number| taken.insert((port.protocol, *number)));
+            port.published = Some(free.ok_or_else(|| {
+                Refusal::Conflict(format!(
+                    "all ports from {} to {} are published: name another port",
+                    CHOSEN.start(),
+                    CHOSEN.end()
+                ))
+            })?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! The state of the tables, and its look-ups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::built::{Built, Lasting};
+use super::index::EndpointIndex;
+use super::{Endpoint, Holder, Id, Network, Service, Underlay};
+use crate::core::ledger::Reading;
+use crate::core::plan::{self, PortId};
+use crate::core::traffic::Traffic;
+
+/// All networks, endpoints and services that this host knows.
+#[derive(Debug)]
+pub struct Tables {
+    pub(super) seed: u64,
+    pub(super) underlay: Underlay,
+    pub(super) networks: BTreeMap<Id, Network>,
+    pub(super) endpoints: EndpointIndex,
+    /// Foreign VTEPs by network.
+    pub(super) foreign: BTreeMap<Id, BTreeSet<IpAddr>>,
+    /// Local endpoints that have a TAP.
+    pub(super) ports: BTreeMap<Id, PortId>,
+    /// Local endpoints that are virtual machines.
+    pub(super) machines: BTreeSet<Id>,
+    /// The measured path MTU to each VTEP, in bytes of underlay packet.
+    pub(super) paths: BTreeMap<IpAddr, u16>,
+    /// The counters of each network that was ever in a plan.
+    pub(super) lasting: BTreeMap<Id, Lasting>,
+    pub(super) built: Built,
+    /// The names that each network has or had.
+    pub(super) known: BTreeMap<Id, Arc<BTreeSet<Arc<str>>>>,
+    pub(super) services: BTreeMap<Id, Service>,
+    /// Virtual IPs by network and service.
+    pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
+    /// The exit of networks that are not internal.
+    pub(super) exit: Option<Arc<plan::Exit>>,
+}
+
+impl Tables {
+    /// Empty tables. `seed` keys the look-ups of the plans.
+    pub fn new(seed: u64, underlay: Underlay) -> Tables {
+        Tables {
+            seed,
+            underlay,
+            networks: BTreeMap::new(),
+            endpoints: EndpointIndex::default(),
+            foreign: BTreeMap::new(),
+            ports: BTreeMap::new(),
+            machines: BTreeSet::new(),
+            paths: BTreeMap::new(),
+            lasting: BTreeMap::new(),
+            built: Built::default(),
+            known: BTreeMap::new(),
+            services: BTreeMap::new(),
+            vips: BTreeMap::new(),
+            exit: None,
+        }
+    }
+
+    /// The network with exactly this id.
+    pub fn get_network(&self, id: &Id) -> Option<&Network> {
+        self.networks.get(id)
+    }
+
+    /// The traffic counters of an encrypted network; `None` if there is no such network.
+    pub fn ledger(&self, network: &Id) -> Option<Reading> {
+        let encrypted = self.networks.get(network).is_some_and(Network::encrypted);
+        encrypted.then(|| self.lasting.get(network).map(|l| l.ledger.read()).unwrap_or_default())
+    }
+
+    /// The traffic of this host's containers on a network.
+    pub fn traffic(&self, network: &Id) -> Traffic {
+        self.lasting.get(network).map(|l| l.meter.read()).unwrap_or_default()
+    }
+
+    /// This host's underlay.
+    pub fn underlay(&self) -> Underlay {
+        self.underlay
+    }
+
+    /// All networks, by id.
+    pub fn networks(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values()
+    }
+
+    /// All endpoints, local and remote, by id, without those of silent hosts.
+    pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.values().filter(|e| !e.silent)
+    }
+
+    /// All endpoints of one network, without silent hosts' endpoints.
+    pub fn endpoints_of<'a>(&'a self, network: &'a Id) -> impl Iterator<Item = &'a Endpoint> {
+        self.endpoints().filter(move |e| e.network == *network)
+    }
+
+    /// The endpoints of one network for the data plane: first those of hosts that answer, then
+    /// those of silent hosts. The plan prefers the first where two claim one MAC.
+    pub(super) fn carried_on(&self, network: &Id) -> Vec<&Endpoint> {
+        let of_network = self.endpoints.values().filter(|e| e.network == *network);
+        let mut carried: Vec<&Endpoint> = of_network.collect();
+        carried.sort_by_key(|e| e.silent);
+        carried
+    }
+
+    /// The network of an endpoint.
+    pub fn network_of(&self, endpoint: &Endpoint) -> Option<&Network> {
+        self.networks.get(&endpoint.network)
+    }
+
+    /// The endpoint with exactly this id, also of a silent host.
+    pub fn get_endpoint(&self, id: &Id) -> Option<&Endpoint> {
+        self.endpoints.get(id)
+    }
+
+    /// The foreign VTEPs of a network, in order.
+    pub fn foreign(&self, network: &Id) -> BTreeSet<IpAddr> {
+        self.foreign.get(network).cloned().unwrap_or_default()
+    }
+
+    /// The foreign VTEPs of all networks.
+    pub fn all_foreign(&self) -> impl Iterator<Item = IpAddr> {
+        self.foreign.values().flatten().copied()
+    }
+
+    /// All services, by id.
+    pub fn services(&self) -> impl Iterator<Item = &Service> {
+        self.services.values()
+    }
+
+    /// The services that users see. A container engine's service may have left all networks, and
+    /// keeps its record for a return.
+    pub fn shown_services(&self) -> impl Iterator<Item = &Service> {
+        self.services().filter(|service| !service.networks.is_empty())
+    }
+
+    /// The service with exactly this id.
+    pub fn get_service(&self, id: &Id) -> Option<&Service> {
+        self.services.get(id)
+    }
+
+    /// The endpoints of a service on all networks, by id, without those of silent hosts.
+    pub fn backends_of(&self, service: &Id) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints.behind(service).filter(|e| !e.silent)
+    }
+
+    /// A service's virtual IPs on a network. The service keeps them when it leaves the network.
+    pub fn vips(&self, service: &Id, network: &Id) -> impl Iterator<Item = &IpAddr> {
+        self.vips.get(&(*network, *service)).into_iter().flatten()
+    }
+
+    /// Whether an endpoint's interface exists. An endpoint that is still being attached takes no
+    /// traffic.
+    pub fn is_made(&self, endpoint: &Endpoint) -> bool {
+        endpoint.holder != Holder::Here || self.ports.contains_key(&endpoint.id)
+    }
+
+    /// The lowest free number for a local endpoint's TAP.
+    pub fn free_port(&self) -> PortId {
+        // There is one number more than ports, so at least one number is free.
+        let mut used = vec![false; self.ports.len() + 1];
+        for port in self.ports.values() {
+            if let Some(used) = used.get_mut((port.0 - PortId::FIRST.0) as usize) {
+                *used = true;
+            }
+        }
+        let free = used.iter().position(|used| !used).unwrap_or_default();
+        PortId(PortId::FIRST.0 + free as u32)
+    }
+
+    /// The number of a local endpoint's TAP.
+    pub fn port(&self, endpoint: &Id) -> Option<PortId> {
+        self.ports.get(endpoint).copied()
+    }
+
+    /// The local endpoint whose TAP has this number.
+    pub fn port_owner(&self, port: PortId) -> Option<&Id> {
+        self.ports.iter().find(|(_, p)| **p == port).map(|(id, _)| id)
+    }
+
+    /// The name of a network for a sentence, or the short id of an unknown network.
+    pub(super) fn network_name(&self, id: &Id) -> String {
+        self.networks.get(id).map_or_else(|| id.short(), |n| n.name.clone())
+    }
+
+    /// The services of a network, the oldest first.
+    pub(super) fn services_on(&self, network: &Id) -> Vec<&Service> {
+        let mut services: Vec<&Service> = self.services().filter(|s| s.is_on(network)).collect();
+        services.sort_by_key(|s| (&s.created, &s.id));
+        services
+    }
+}

@@ -1,0 +1,90 @@
+//! This host's underlay, and the MTUs and VTEPs that it allows.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use super::network::{MTU_OPTION, parse_mtu, smallest_mtu};
+use super::{Allocator, Network, NewNetwork, Refusal};
+use crate::wire::{frame, sealed, vxlan};
+
+/// This host's underlay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Underlay {
+    /// This host's VTEP.
+    pub vtep: IpAddr,
+    /// The MTU of the VTEP's interface, in bytes.
+    pub mtu: u16,
+}
+
+impl Underlay {
+    /// The largest IP packet inside the tunnel, on a network that is encrypted or not. IPv6 always
+    /// has its minimum, because its datagrams may leave in fragments.
+    pub fn largest_mtu(&self, encrypted: bool, ipv6: bool) -> u16 {
+        let fits = self.inside(self.mtu, encrypted);
+        if ipv6 { fits.max(frame::SMALLEST_MTU_V6) } else { fits }
+    }
+
+    /// The largest inner IP packet that fits an underlay packet of this many bytes.
+    pub(super) fn inside(&self, packet: u16, encrypted: bool) -> u16 {
+        let tunnel = match self.vtep {
+            IpAddr::V4(_) => vxlan::OVERHEAD_V4,
+            IpAddr::V6(_) => vxlan::OVERHEAD_V6,
+        };
+        let seal = if encrypted { sealed::OVERHEAD } else { 0 };
+        packet.saturating_sub(tunnel + seal)
+    }
+
+    /// The MTU without the limits of paths. Earlier containers may still send packets of this size.
+    pub(super) fn widest_mtu(&self, network: &Network) -> u16 {
+        network.mtu.unwrap_or_else(|| self.largest_mtu(network.encrypted(), network.has_ipv6()))
+    }
+
+    /// Checks the MTU of a new network. `None` stands for the largest that fits.
+    pub(super) fn requested_mtu(&self, new: &NewNetwork) -> Result<Option<u16>, Refusal> {
+        let ipv6 = new.subnets.iter().any(|s| s.addr().is_ipv6());
+        let option = new.options.get(MTU_OPTION).map(|text| parse_mtu(text)).transpose()?;
+        if let (Some(a), Some(b)) = (new.mtu, option)
+            && a != b
+        {
+            return Err(Refusal::Invalid(format!(
+                "the MTU is given twice, as {a} and as {MTU_OPTION}={b}: leave one out"
+            )));
+        }
+        let mtu = new.mtu.or(option);
+        let largest = self.largest_mtu(new.encrypted(), ipv6);
+        let taker = if new.encrypted() { "the encrypted tunnel" } else { "the tunnel" };
+        // The engine has told its user already that the network exists.
+        let mtu = mtu.filter(|mtu| *mtu <= largest || new.allocator != Allocator::Engine);
+        let (smallest, family) = (smallest_mtu(ipv6), if ipv6 { "IPv6" } else { "IPv4" });
+        match mtu {
+            Some(mtu) if mtu < smallest => Err(Refusal::Invalid(format!(
+                "MTU {mtu} is too small: {family} needs at least {smallest}"
+            ))),
+            Some(mtu) if mtu > largest => Err(Refusal::Invalid(format!(
+                "MTU {mtu} does not fit the underlay: the largest possible is {largest}, because {} has an MTU of {} and {taker} takes {}",
+                self.vtep,
+                self.mtu,
+                self.mtu.saturating_sub(largest)
+            ))),
+            None if largest < smallest => Err(Refusal::Conflict(format!(
+                "the underlay's MTU of {} leaves {largest} bytes, and {family} needs at least {smallest}: raise the underlay's MTU",
+                self.mtu
+            ))),
+            mtu => Ok(mtu),
+        }
+    }
+
+    /// Checks that a VTEP belongs to another host, and that this host's socket can send to it.
+    pub(super) fn check_vtep(&self, vtep: IpAddr) -> Result<(), Refusal> {
+        let own = self.vtep;
+        let problem = if vtep == own {
+            "this host's own VTEP; name the other host's".to_owned()
+        } else if vtep.is_multicast() || vtep.is_unspecified() || vtep == Ipv4Addr::BROADCAST {
+            "no address of a single host; name the other host's underlay address".to_owned()
+        } else if vtep.is_ipv4() != own.is_ipv4() {
+            format!("not of the same family as this host's VTEP {own}; one tunnel has one family")
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::Invalid(format!("VTEP {vtep} is {problem}")))
+    }
+}

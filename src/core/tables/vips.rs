@@ -1,0 +1,130 @@
+//! A network's services, as the data plane balances them and as DNS names them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Endpoint, Id, Mode, Network, Service, Tables};
+use crate::core::balance::{Backend, Standing, Vip, VipSpec};
+use crate::core::names;
+
+impl Tables {
+    /// The services of a network, the oldest first.
+    pub(super) fn named_services<'a>(&'a self, network: &'a Network) -> Vec<names::Service<'a>> {
+        let services = self.services_on(&network.id);
+        if services.is_empty() {
+            return Vec::new();
+        }
+        let taken: BTreeSet<IpAddr> =
+            self.carried_on(&network.id).iter().flat_map(|e| e.addresses.iter().copied()).collect();
+        let holders = self.vip_holders(&network.id);
+        // As in the plan, an endpoint's address is not a service's.
+        let has = |s: &Service, ip: &IpAddr| {
+            !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id)
+        };
+        services.into_iter().map(|s| self.named(network, s, |ip| has(s, ip))).collect()
+    }
+
+    fn named<'a>(
+        &'a self,
+        network: &Network,
+        service: &'a Service,
+        has: impl Fn(&IpAddr) -> bool,
+    ) -> names::Service<'a> {
+        let vips = sound(network, self.vips(&service.id, &network.id)).filter(has);
+        names::Service {
+            name: &service.name,
+            aliases: &service.aliases,
+            vips: (service.mode == Mode::Vip).then(|| vips.collect()),
+            tasks: self.tasks(network, service),
+            ports: service.published.iter().map(|p| (p.target, p.protocol)).collect(),
+        }
+    }
+
+    /// The endpoints that take new flows.
+    fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<names::Task<'a>> {
+        let usable = |e: &&Endpoint| {
+            let usable = e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
+            e.network == network.id && usable && self.is_made(e)
+        };
+        let task = |e: &'a Endpoint| names::Task {
+            name: &e.name,
+            addresses: &e.addresses,
+            weight: e.service.as_ref().map_or(0, |b| service.weight_of(&e.id, b)),
+        };
+        self.backends_of(&service.id).filter(usable).map(task).collect()
+    }
+
+    /// The virtual IPs of a network as the data plane has them, each once.
+    pub(super) fn vips_of(&mut self, network: &Id) -> Vec<Arc<Vip>> {
+        let holders = self.vip_holders(network).into_iter();
+        let holders: BTreeMap<IpAddr, Id> = holders.map(|(ip, s)| (ip, s.id)).collect();
+        let ids: BTreeSet<&Id> = holders.values().collect();
+        let mut vips = Vec::new();
+        for id in ids {
+            if !self.built.vips.contains_key(id) {
+                let built = self.build_vips(id);
+                self.built.vips.insert(*id, built);
+            }
+            let all = self.built.vips.get(id).into_iter().flatten();
+            let own = all.filter(|(of, vip)| of == network && holders.get(&vip.ip) == Some(id));
+            vips.extend(own.map(|(_, vip)| vip.clone()));
+        }
+        vips
+    }
+
+    /// The service that has each virtual IP of a network. After a disk was lost, two services may
+    /// name one address. The younger service then has it, because the older one may have been
+    /// removed. All hosts with the same tables agree.
+    pub fn vip_holders(&self, network: &Id) -> BTreeMap<IpAddr, &Service> {
+        let mut holders = BTreeMap::new();
+        for service in self.services_on(network).into_iter().filter(|s| s.mode == Mode::Vip) {
+            holders.extend(self.vips(&service.id, network).map(|ip| (*ip, service)));
+        }
+        holders
+    }
+
+    fn build_vips(&mut self, id: &Id) -> Vec<(Id, Arc<Vip>)> {
+        let Some(service) = self.services.get(id) else { return Vec::new() };
+        let mut built = Vec::new();
+        for network in service.networks.iter().filter_map(|id| self.networks.get(id)) {
+            let vips = self.vips.get(&(network.id, *id)).into_iter().flatten();
+            for ip in sound(network, vips) {
+                self.built.vip_version += 1;
+                let spec = VipSpec {
+                    ip,
+                    version: self.built.vip_version,
+                    scheduler: service.scheduler,
+                    affinity: service.affinity.map(|s| Duration::from_secs(s.into())),
+                    backends: self.backends_at(service, &network.id, ip.is_ipv4()),
+                };
+                built.push((network.id, Arc::new(Vip::new(spec))));
+            }
+        }
+        built
+    }
+
+    /// A service's endpoints on a network that have an address of one family.
+    fn backends_at(&self, service: &Service, network: &Id, ipv4: bool) -> Vec<Backend> {
+        let here = |e: &&Endpoint| e.network == *network && self.is_made(e);
+        let backend = |e: &Endpoint| {
+            let backing = e.service.as_ref()?;
+            let ip = *e.addresses.iter().find(|ip| ip.is_ipv4() == ipv4)?;
+            let weight = service.weight_of(&e.id, backing);
+            let standing = if e.silent { Standing::Silent } else { backing.standing };
+            Some(Backend { ip, weight, standing })
+        };
+        self.endpoints.behind(&service.id).filter(here).filter_map(backend).collect()
+    }
+}
+
+/// Keeps only addresses that can be virtual IPs of a network. Other hosts never choose the
+/// gateway's address or one outside the subnets, but a hostile member might.
+fn sound<'a>(
+    network: &Network,
+    vips: impl Iterator<Item = &'a IpAddr>,
+) -> impl Iterator<Item = IpAddr> {
+    let fits = |ip: &IpAddr| network.pool_of(*ip).is_some_and(|p| p.reserved(*ip).is_none());
+    vips.copied().filter(fits)
+}

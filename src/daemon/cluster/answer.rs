@@ -1,0 +1,73 @@
+//! Answers requests of other hosts.
+
+use std::sync::Arc;
+
+use super::routes;
+use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::rpc::{Request, Response};
+use crate::daemon::Control;
+use crate::daemon::ask::tells_nothing;
+use crate::host::stream;
+
+impl Control {
+    /// Answers a member, after the effects of its request are stored. If the member leaves, the
+    /// answer waits until its removal is decided.
+    pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, request: Request) -> Response {
+        use Request::{Detach, Drain, Events, Routes, Share};
+        let leaves = matches!(request, Request::Leave(_));
+        let at_once = tells_nothing(&request);
+        // The machine takes the request. These requests leave work for the daemon.
+        let has_work =
+            matches!(request, Share { .. } | Events { .. } | Routes | Drain { .. } | Detach { .. });
+        let work = has_work.then(|| request.clone());
+        let (response, removal) = self.take_in(|state| {
+            let response = state.host.machine.request(self.now(), peer, request);
+            let begun = leaves && response == Response::Done;
+            (response, begun.then(|| state.cluster.await_removal()))
+        });
+        if let Some(Share { resource, .. }) = work {
+            self.log_share(&peer, resource, &response);
+        }
+        let response = match at_once && !matches!(response, Response::Removed(_)) {
+            true => response,
+            false => self.once_stored(response).await,
+        };
+        match (work, removal) {
+            _ if response != Response::Done => response,
+            (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset),
+            (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
+            (Some(Events { after }), _) => self.tell_events(after).await,
+            (Some(Routes), _) => routes::tell().await,
+            (_, Some(removal)) => match tokio::time::timeout(stream::AGREEMENT, removal).await {
+                Ok(Ok(Ok(()))) => Response::Done,
+                Ok(Ok(Err(why))) => Response::Refused(why),
+                _ => Response::Refused("the members did not agree in time".to_owned()),
+            },
+            _ => response,
+        }
+    }
+
+    /// Answers a host that has shown the token.
+    pub(super) async fn admit(&self, exchange: [u8; 32], request: Request) -> Response {
+        if request == Request::Ping {
+            return self.lock().host.machine.greet();
+        }
+        // The handshake has proven the key. The request must name the same key.
+        let Request::Join { exchange: said, entries } = &request else {
+            return Response::Refused("a host that is no member may only ask to join".to_owned());
+        };
+        let author = entries.first().map(|e| e.author);
+        let (true, Some(newcomer)) = (*said == exchange, author) else {
+            return Response::Refused("the request does not say who asks".to_owned());
+        };
+        let response = self.with_machine(|machine, now| machine.admit(now, newcomer, request));
+        self.once_stored(response).await
+    }
+
+    async fn once_stored(&self, response: Response) -> Response {
+        match self.stored().await {
+            Ok(()) => response,
+            Err(e) => Response::Refused(e.to_string()),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Joins a cluster by its token.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+
+use crate::api;
+use crate::core::cluster::entry::{Entry, Resource};
+use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::secret::identity::Identity;
+use crate::core::cluster::secret::token::Token;
+use crate::daemon::Control;
+use crate::daemon::state::{State, StoredIdentity};
+use crate::host::error::Error;
+use crate::host::stream;
+
+impl Control {
+    /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
+    /// host has networks.
+    pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
+        let token =
+            Token::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
+        if request.hosts.is_empty() {
+            return Err(Error::invalid("no member is named to join by: give a HOST"));
+        }
+        let newcomer = {
+            let mut state = self.lock();
+            if is_member_of(&state, &token)? {
+                let machine = &state.host.machine;
+                let is_lost = machine.replica().members().count() > 1 && machine.up().is_empty();
+                drop(state);
+                return if is_lost { self.rejoin(&request.hosts, &token) } else { self.cluster() };
+            }
+            check_alone(&state)?;
+            state.cluster.newcomer()?.clone()
+        };
+        let entries = self.ask_to_join(&request.hosts, &token, &newcomer.identity())?;
+        self.become_member(&token, newcomer, entries)
+    }
+
+    /// Lets members know this host again: they were away when it was admitted, and have changed the token since.
+    fn rejoin(&self, hosts: &[String], token: &Token) -> Result<api::Cluster, Error> {
+        let (identity, question) = {
+            let state = self.lock();
+            (state.cluster.identity.clone(), state.host.machine.join_request())
+        };
+        let entries = self.ask_each_to_join(hosts, token, &identity, &question)?;
+        let me = self.lock().host.machine.me();
+        // Entries are never refused.
+        let _ =
+            self.with_machine(|machine, now| machine.absorb(now, me, Response::Entries(entries)));
+        self.cluster()
+    }
+
+    /// Asks one host after the other to admit a new node. Returns the entries for its start.
+    pub(super) fn ask_to_join(
+        &self,
+        hosts: &[String],
+        token: &Token,
+        identity: &Identity,
+    ) -> Result<Vec<Entry>, Error> {
+        let question = Request::to_join(identity, self.lock().host.machine.own());
+        self.ask_each_to_join(hosts, token, identity, &question)
+    }
+
+    fn ask_each_to_join(
+        &self,
+        hosts: &[String],
+        token: &Token,
+        identity: &Identity,
+        question: &Request,
+    ) -> Result<Vec<Entry>, Error> {
+        let mut problems = Vec::new();
+        for host in hosts {
+            match self.join_by(host, token, identity, question) {
+                Ok(entries) => return Ok(entries),
+                Err(Joining::Refused(why)) => {
+                    return Err(Error::conflict(format!("{host} did not admit this host: {why}")));
+                }
+                Err(Joining::Unreached(why)) => problems.push(format!("{host}: {why}")),
+            }
+        }
+        Err(Error::Failed(format!("no cluster was joined: {}", problems.join("; "))))
+    }
+
+    fn join_by(
+        &self,
+        host: &str,
+        token: &Token,
+        identity: &Identity,
+        question: &Request,
+    ) -> Result<Vec<Entry>, Joining> {
+        let mut last = None;
+        for at in resolve(host, self.options.gossip_port).map_err(Joining::Unreached)? {
+            match self.runtime.block_on(stream::join(identity, token, at, question)) {
+                Ok(Response::Entries(entries)) => return Ok(entries),
+                Ok(Response::Refused(why)) => return Err(Joining::Refused(why)),
+                Ok(Response::Waiting(_)) => {
+                    last = Some(format!(
+                        "{at} belongs to no cluster yet: `vxmesh status` there says what it waits for"
+                    ));
+                }
+                Ok(_) => last = Some("it answered something else".to_owned()),
+                // A member closes the connection without an answer if the token is wrong.
+                Err(e) if is_hang_up(&e) => {
+                    last = Some(format!(
+                        "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints the one that counts"
+                    ));
+                }
+                Err(e) => {
+                    last = Some(format!(
+                        "{at} cannot be reached ({e}): is its daemon running, and is TCP port {} open?",
+                        at.port()
+                    ))
+                }
+            }
+        }
+        Err(Joining::Unreached(last.unwrap_or_else(|| "it has no address".to_owned())))
+    }
+
+    fn become_member(
+        &self,
+        token: &Token,
+        newcomer: StoredIdentity,
+        entries: Vec<Entry>,
+    ) -> Result<api::Cluster, Error> {
+        self.change(|state| {
+            // The daemon may have joined by itself meanwhile.
+            if is_member_of(state, token)? {
+                return Ok(());
+            }
+            check_alone(state)?;
+            let tag = token.tag().0;
+            let stored_identity = StoredIdentity { tag, ..newcomer };
+            self.start_anew(state, stored_identity, entries)
+        })?;
+        let nodes = self.lock().host.machine.replica().members().count();
+        tracing::info!(nodes, "joined a cluster");
+        // The next command may create a network, for which others must give a VNI. A new member learns
+        // their owners from others.
+        let knows = |state: &State| state.host.machine.owned_ranges(Resource::Vni).next().is_some();
+        drop(self.lock_knowing(knows));
+        self.cluster()
+    }
+}
+
+/// Why joining by a host has failed.
+enum Joining {
+    /// The host has refused.
+    Refused(String),
+    /// The host was not reached. Another host may work.
+    Unreached(String),
+}
+
+pub(super) fn is_hang_up(e: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(e.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+/// `HOST[:PORT]`, `IPv6` or `[IPv6]:PORT`. `default` is the port if `host` has none.
+pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, String> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, default)]);
+    }
+    let with_port = match host.rsplit_once(':') {
+        Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
+        _ => format!("{host}:{default}"),
+    };
+    with_port
+        .to_socket_addrs()
+        .map(Iterator::collect)
+        .map_err(|e| format!("it has no address ({e}): give its underlay address"))
+}
+
+/// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed
+/// this host.
+fn is_member_of(state: &State, token: &Token) -> Result<bool, Error> {
+    state.host.check_belongs()?;
+    Ok(state.cluster.tag == token.tag() && !state.host.machine.is_waiting())
+}
+
+/// Fails if this host is in another cluster, or has networks that joining would lose.
+fn check_alone(state: &State) -> Result<(), Error> {
+    state.host.check_belongs()?;
+    let members = state.host.machine.replica().members().count();
+    if members > 1 {
+        return Err(Error::conflict(format!(
+            "this host is a member of a cluster of {members} already: leave it first with `vxmesh cluster leave`"
+        )));
+    }
+    let names: Vec<&str> = state.host.tables.networks().map(|n| n.name.as_str()).collect();
+    match names.len() {
+        0 => Ok(()),
+        n => Err(Error::conflict(format!(
+            "joining would take this host's own {} from it: {}; remove what is not needed with `vxmesh network rm`, and create on the cluster what is",
+            if n == 1 { "network".to_owned() } else { format!("{n} networks") },
+            names[..n.min(5)].join(", ")
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_addresses_with_and_without_ports() {
+        let at = |host: &str| resolve(host, 7946).map(|all| all[0].to_string());
+        assert_eq!(at("192.0.2.1").as_deref(), Ok("192.0.2.1:7946"));
+        assert_eq!(at("192.0.2.1:1234").as_deref(), Ok("192.0.2.1:1234"));
+        assert_eq!(at("fd00::1").as_deref(), Ok("[fd00::1]:7946"));
+        assert_eq!(at("[fd00::1]:99").as_deref(), Ok("[fd00::1]:99"));
+        assert!(at("no.such.host.invalid").is_err());
+    }
+}

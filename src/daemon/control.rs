@@ -1,0 +1,57 @@
+//! Joins the parts of the daemon.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex};
+
+use super::drain::Drains;
+use super::edge::Edge;
+use super::followed::Followed;
+use super::names::Names;
+use super::state::Shared;
+use crate::host::ciphers::Ability;
+use crate::host::error::Error;
+
+/// The daemon as the API sees it. Commands call the parts, and no part calls a command.
+#[derive(Debug)]
+pub struct Control {
+    pub(super) shared: Arc<Shared>,
+    pub(super) edge: Edge,
+    pub(super) names: Names,
+    pub(super) followed: Followed,
+    pub(super) drains: Drains,
+    /// The ciphers that this host can use.
+    pub(super) ability: Ability,
+    /// Held while `network verify` runs, because two runs would receive each other's frames.
+    pub(super) verifying: Mutex<()>,
+}
+
+impl Control {
+    /// Builds the daemon from its parts, and loads the stored records into the tables.
+    pub(super) fn new(shared: Arc<Shared>, ability: Ability) -> Result<Control, Error> {
+        let control = Control {
+            edge: Edge::new(shared.clone()),
+            names: Names::new(shared.clone()),
+            followed: Followed::open(shared.clone())?,
+            drains: Drains::new(shared.clone()),
+            shared,
+            ability,
+            verifying: Mutex::default(),
+        };
+        control.change(|state| {
+            state.journal.write_anew();
+            state.host.follow_all(control.now());
+            state.host.release_incomplete();
+            Ok(())
+        })?;
+        Ok(control)
+    }
+}
+
+/// Nearly every command reads or changes the shared state.
+impl Deref for Control {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.shared
+    }
+}

@@ -1,0 +1,106 @@
+//! Finds and ends edge processes, so that there is only one.
+
+use std::fs;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use socket2::Socket;
+
+use super::line::order;
+use crate::core::edge::message::Order;
+use crate::host::error::Error;
+use crate::host::netns::{self, Namespace};
+use crate::host::socket_file;
+
+/// How long an edge process may take to end.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Whether the process at the other end of a connection has ended.
+pub(super) fn has_ended(line: &Socket) -> bool {
+    is_closed(line, PollTimeout::ZERO)
+}
+
+/// Waits until the edge process has closed the connection.
+pub(super) fn wait_end(line: &Socket) {
+    is_closed(line, PollTimeout::try_from(PATIENCE).unwrap_or(PollTimeout::MAX));
+}
+
+fn is_closed(line: &Socket, patience: PollTimeout) -> bool {
+    // The kernel always tells of a closed connection.
+    let mut lines = [PollFd::new(line.as_fd(), PollFlags::empty())];
+    poll(&mut lines, patience).is_ok_and(|closed| closed > 0)
+}
+
+/// Ends the process that listens at `path`, by a signal if it does not obey.
+pub(super) fn end(path: &Path, line: &Socket) -> Result<(), Error> {
+    order(line, &Order::Stop, None);
+    wait_end(line);
+    end_all_but(None, path)?;
+    // The process may not do this itself, for lack of privileges.
+    socket_file::remove(path);
+    Ok(())
+}
+
+/// Kills the edge processes of this daemon, except one. A process whose socket is gone would keep
+/// the published ports.
+pub(super) fn end_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let others = find(path)?;
+        let Some(other) = others.into_iter().find(|pid| Some(*pid) != kept) else { return Ok(()) };
+        match kill(other, Signal::SIGKILL) {
+            Ok(()) | Err(Errno::ESRCH) if Instant::now() < until => {
+                // Old kernels have no pidfd to wait on, and this is no child.
+                thread::sleep(Duration::from_millis(5));
+            }
+            _ => {
+                let what =
+                    format!("an old edge process cannot be ended: run \"kill -9 {other}\" as root");
+                return Err(Error::Failed(what));
+            }
+        }
+    }
+}
+
+/// The edge processes of this host that were started for the socket at `path`. Daemons in containers
+/// may use the same path.
+fn find(path: &Path) -> Result<Vec<Pid>, Error> {
+    let own = Namespace::own()?.id();
+    let here = netns::of_processes().into_iter().flatten().filter(|(id, _)| *id == own);
+    let pids = here.filter_map(|(_, file)| {
+        let process = file.ancestors().nth(2)?;
+        // A process that has ended has no command line.
+        let line = fs::read(process.join("cmdline")).ok()?;
+        let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+        let is_edge = words.get(1) == Some(&b"edge".as_slice());
+        let is_ours = words.contains(&path.as_os_str().as_encoded_bytes());
+        let pid = process.file_name()?.to_str()?.parse().ok()?;
+        (is_edge && is_ours).then_some(Pid::from_raw(pid))
+    });
+    Ok(pids.collect())
+}
+
+/// Whether an edge process of this daemon exists, and is not stopped by a signal.
+pub(super) fn is_running(path: &Path) -> Result<bool, Error> {
+    Ok(find(path)?.into_iter().any(|pid| !is_stopped(pid)))
+}
+
+fn is_stopped(pid: Pid) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The name before the state is in parentheses, and may contain some.
+    stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('T'))
+}
+
+/// Says that somebody has stopped the process by a signal.
+pub(super) fn stopped(pid: Option<i32>) -> Option<String> {
+    let pid = pid.filter(|pid| is_stopped(Pid::from_raw(*pid)))?;
+    Some(format!(
+        "connections between containers and the outside stand still, because the edge process is stopped: \"kill -CONT {pid}\" lets it go on"
+    ))
+}

@@ -1,0 +1,69 @@
+//! Tells the data plane how containers reach the outside, and where published ports lead.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use crate::core::plan::{Entrance, Exit, PortId, Rules};
+use crate::core::tables::{Opening, OwnAddress};
+use crate::daemon::state::{Shared, State};
+use crate::wire::mac::Mac;
+
+/// The MAC of the interface in the edge's namespace.
+pub(super) const MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 1]);
+
+/// The port of other hosts' metrics if this host serves none, as in the documentation.
+const METRICS_PORT: u16 = 9105;
+
+/// The largest IPv4 packets from outside that reach containers on all hosts, and the largest IPv6
+/// packets.
+pub(super) fn outside_mtus(shared: &Shared) -> [u16; 2] {
+    let underlay = shared.lock().host.tables.underlay();
+    [false, true].map(|ipv6| underlay.largest_mtu(true, ipv6))
+}
+
+/// Opens the exit. `host` is the port of the host's interface, `entrances` are by listener.
+pub(super) fn open(
+    shared: &Shared,
+    host: Option<PortId>,
+    entrances: BTreeMap<u32, Entrance>,
+    (openings, own): (&[Opening], &[OwnAddress]),
+) {
+    let bindings = shared.lock().host.tables.called(openings, own);
+    let mut state = shared.lock();
+    let rules = rules(shared, &state, own.iter().map(|(_, ip)| *ip).collect());
+    let replica = state.host.machine.replica();
+    let members = replica.members().filter_map(|id| replica.node(&id));
+    let hosts = members.map(|node| node.vtep).collect();
+    let exit = Exit { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts };
+    if state.host.tables.set_exit(Some(Arc::new(exit))) {
+        shared.publish(&mut state);
+    }
+}
+
+/// Closes the exit, if it is open.
+pub(super) fn close(shared: &Shared) {
+    let mut state = shared.lock();
+    if state.host.tables.set_exit(None) {
+        shared.publish(&mut state);
+    }
+}
+
+fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> Rules {
+    let machine = &state.host.machine;
+    let members: Vec<_> =
+        machine.replica().members().filter_map(|id| machine.replica().node(&id)).collect();
+    let metrics = shared.options.metrics.map_or(METRICS_PORT, |at| at.port());
+    let metrics = members.iter().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
+    let data = |ip| SocketAddr::new(ip, shared.options.data_port);
+    let mut underlay: Vec<_> =
+        members.iter().flat_map(|node| [node.control, data(node.vtep)]).collect();
+    underlay.extend(state.host.tables.all_foreign().map(data));
+    Rules {
+        subnets: state.host.tables.subnets().to_vec(),
+        underlay,
+        own,
+        metrics,
+        allowed: shared.options.allow_egress.clone(),
+    }
+}

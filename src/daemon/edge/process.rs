@@ -1,0 +1,247 @@
+//! Starts the edge process, finds the one that runs already, and renews it after an upgrade.
+
+use std::fmt;
+use std::fs;
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::linux::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::kill;
+use nix::unistd::Pid;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::ending::{end_all_but, is_running, wait_end};
+use super::line::order;
+use crate::core::edge::message::{self, Order, Report};
+use crate::host::config::LogFormat;
+use crate::host::error::{Error, failed};
+use crate::host::netns::Namespace;
+use crate::host::socket_file;
+
+/// How long an edge process may take until it listens, and for each answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The program that an edge process runs.
+#[derive(Clone, Debug)]
+pub(super) struct Program {
+    /// `None` for version 0.1, which does not say it.
+    pub(super) version: Option<String>,
+    /// The process's id.
+    pub(super) pid: Option<i32>,
+    /// Whether the daemon runs the same program.
+    pub(super) is_own: bool,
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.version.as_deref().unwrap_or("0.1"))
+    }
+}
+
+/// An edge process, and the new connection to it.
+pub(super) struct Process {
+    pub(super) line: Socket,
+    pub(super) namespace: Namespace,
+    /// The listeners and flows that the process had before. Reports of new clients may follow them.
+    pub(super) before: Vec<Report>,
+    pub(super) program: Program,
+}
+
+/// Connects to the edge process behind the socket at `path`, or starts one. After an upgrade, a new
+/// process replaces the old one, unless connections would end.
+pub(super) fn open(path: &Path, log: LogFormat) -> Result<Process, Error> {
+    let process = match connect(path).map(Process::greet) {
+        Ok(Ok(process)) => process.renewed(path, log)?,
+        // On a busy machine an answer can take longer. A process that is stopped never answers.
+        Ok(Err(e)) if is_running(path)? => return Err(e),
+        _ => start(path, log)?,
+    };
+    if let Some(pid) = process.program.pid
+        && let Err(e) = end_all_but(Some(Pid::from_raw(pid)), path)
+    {
+        tracing::warn!("{e}");
+    }
+    Ok(process)
+}
+
+fn start(path: &Path, log: LogFormat) -> Result<Process, Error> {
+    end_all_but(None, path)?;
+    // A killed process leaves its socket.
+    socket_file::remove(path);
+    let pid = spawn(path, log, None)?;
+    Process::greet(connect_patiently(path, pid)?)
+}
+
+impl Process {
+    /// Hears what a process says to a new daemon.
+    fn greet(line: Socket) -> Result<Process, Error> {
+        let (namespace, program) = hear_hello(&line)?;
+        let before = hear_before(&line)?;
+        Ok(Process { line, namespace, before, program })
+    }
+
+    /// Replaces a process of another version. Returns the old process if it cannot hand over its
+    /// connections.
+    fn renewed(self, path: &Path, log: LogFormat) -> Result<Process, Error> {
+        let process = if self.program.is_own { self } else { self.handed_over(path, log)? };
+        if process.program.is_own || process.has_flows() {
+            return Ok(process);
+        }
+        process.stop();
+        start(path, log)
+    }
+
+    fn has_flows(&self) -> bool {
+        self.before.iter().any(|report| matches!(report, Report::Known { .. }))
+    }
+
+    /// Ends the process, and waits for that.
+    fn stop(self) {
+        tracing::info!("the edge process of version {} ends, and a new one starts", self.program);
+        // Published ports must be free before the connection to the process closes.
+        for report in &self.before {
+            if let Report::Listening { listener, .. } = report {
+                order(&self.line, &Order::Unlisten { listener: *listener }, None);
+            }
+        }
+        order(&self.line, &Order::Stop, None);
+        wait_end(&self.line);
+    }
+
+    /// Lets a new process take over everything. Returns the old process if that fails.
+    fn handed_over(self, path: &Path, log: LogFormat) -> Result<Process, Error> {
+        // Version 0.1 cannot hand its connections over.
+        if self.program.version.is_none() {
+            return Ok(self);
+        }
+        let pair = Socket::pair(Domain::UNIX, Type::SEQPACKET, None);
+        let (given, taken) = pair.map_err(failed("no socket for the edge process"))?;
+        let pid = spawn(path, log, Some(taken.into()))?;
+        if is_ready(&given) && order(&self.line, &Order::HandOver, Some(&given)) {
+            drop(given);
+            wait_end(&self.line);
+        }
+        let process = Process::greet(connect_patiently(path, pid)?)?;
+        if process.program.pid != Some(pid.as_raw()) {
+            tracing::warn!("the edge process of version {} stays for now", process.program);
+        }
+        Ok(process)
+    }
+}
+
+fn connect(path: &Path) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+    // The kernel then tells the process's id with the first message.
+    socket.set_passcred(true)?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    // A process that stands still lets only some callers in.
+    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.connect(&SockAddr::unix(path)?)?;
+    Ok(socket)
+}
+
+/// Connects when a process listens. `pid`: the process that has just been started.
+fn connect_patiently(path: &Path, pid: Pid) -> Result<Socket, Error> {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let is_over = Instant::now() > until || kill(pid, None).is_err();
+        match connect(path) {
+            Ok(socket) => return Ok(socket),
+            Err(e) if is_over => {
+                return Err(failed("the edge process does not listen: see the log above")(e));
+            }
+            Err(_) => thread::sleep(Duration::from_millis(5)),
+        }
+    }
+}
+
+/// Starts an edge process outside the daemon's process group, so that it can stay. `old` is a socket
+/// to the process that hands over.
+fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("vxmesh").args(["edge", "--socket"]).arg(path).args(["--log-format", log.name()]);
+    match old {
+        Some(old) => command.arg("--take-over").stdin(old),
+        None => command.stdin(Stdio::null()),
+    };
+    let child = command.stdout(Stdio::null()).process_group(0).spawn();
+    let mut child = child.map_err(failed("cannot start the edge process"))?;
+    let pid = Pid::from_raw(child.id().cast_signed());
+    // The kernel keeps a process that has ended until its parent has asked for its status.
+    let waiter = thread::Builder::new().name("edge-end".into()).spawn(move || child.wait());
+    waiter.map_err(failed("no thread for the edge process"))?;
+    Ok(pid)
+}
+
+/// Waits until the new process is ready. The old process reads the same message later.
+fn is_ready(given: &Socket) -> bool {
+    let heard = given
+        .set_read_timeout(Some(PATIENCE))
+        .and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
+    heard.is_ok_and(|length| length > 0)
+}
+
+/// The listeners and flows that the edge had before this daemon.
+fn hear_before(line: &Socket) -> Result<Vec<Report>, Error> {
+    let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX]);
+    while !reports.contains(&Report::Complete) {
+        let len = io::Read::read(&mut &*line, &mut buffer)
+            .map_err(failed("the edge process does not say what it has"))?;
+        if len == 0 {
+            return Err(Error::Failed("the edge process has ended".to_owned()));
+        }
+        reports.extend(message::decode(&buffer[..len]));
+    }
+    Ok(reports)
+}
+
+/// The first message, which has the edge's namespace with it.
+fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
+    let mut buffer = [0; 64];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    let slices = &mut [IoSliceMut::new(&mut buffer)];
+    let len = recvmsg(line, slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC)
+        .map_err(failed("the edge process does not answer"))?
+        .bytes;
+    let (mut namespace, mut pid) = (None, None);
+    for message in ancillary.drain() {
+        match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => namespace = fds.next(),
+            RecvAncillaryMessage::ScmCredentials(sender) => pid = Some(sender.pid.as_raw_pid()),
+            _ => {}
+        }
+    }
+    let mut reports = message::decode::<Report>(&buffer[..len]);
+    let (Some(Report::Hello), Some(fd)) = (reports.next(), namespace) else {
+        return Err(Error::Failed("the edge process does not greet as one of vxmesh".to_owned()));
+    };
+    let version = reports.find_map(|report| match report {
+        Report::Program { version } => Some(version),
+        _ => None,
+    });
+    let is_own = is_own(pid, version.as_deref());
+    let namespace = Namespace::open(Path::new(&format!("/proc/self/fd/{}", fd.as_raw_fd())))?;
+    Ok((namespace, Program { version, pid, is_own }))
+}
+
+/// Whether a process runs the same program file as the daemon. Two packages of one version can have
+/// different files.
+fn is_own(pid: Option<i32>, version: Option<&str>) -> bool {
+    let file = |process: &str| {
+        let file = fs::metadata(format!("/proc/{process}/exe")).ok()?;
+        Some((file.st_dev(), file.st_ino()))
+    };
+    match (pid.and_then(|pid| file(&pid.to_string())), file("self")) {
+        (Some(theirs), Some(own)) => theirs == own,
+        // The daemon may lack the privilege to look.
+        _ => version == Some(env!("CARGO_PKG_VERSION")),
+    }
+}

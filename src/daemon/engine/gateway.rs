@@ -1,0 +1,91 @@
+//! The endpoint by which an engine leads a container out. This endpoint has the container's default
+//! route and its published ports, because answers to clients leave by that route.
+
+use std::ops::RangeInclusive;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::core::tables::{Id, PortsHere, Published};
+use crate::daemon::Control;
+use crate::host::bindings;
+use crate::host::error::Error;
+
+/// How long a port may stay open after its container has given it up: the edge process closes it.
+const CLOSING: Duration = Duration::from_secs(2);
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// A port that this host is to open for a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WantedPort {
+    /// The port, without its number on the host.
+    pub port: Published,
+    /// The port gets the first of these numbers that is free.
+    pub numbers: RangeInclusive<u16>,
+}
+
+impl Control {
+    /// Notes that an endpoint has its container's default route, and opens the container's ports.
+    /// Fails if a port is taken.
+    pub fn open_gateway(&self, id: &Id, wanted: &[WantedPort]) -> Result<(), Error> {
+        // IPv4 and IPv6 may leave by two networks.
+        let wanted = if self.lock().host.container_publishes(id) { &[] } else { wanted };
+        let until = Instant::now() + CLOSING;
+        loop {
+            let opened = self.number_ports(wanted).and_then(|ports| {
+                self.change(|state| Ok(state.host.open_gateway(self.now(), id, ports)?))
+            });
+            match opened {
+                Err(Error::Refused(_)) if Instant::now() < until => thread::sleep(PAUSE),
+                opened => return opened.map(|()| self.edge.tend()),
+            }
+        }
+    }
+
+    /// Notes that an endpoint loses its container's default route, and closes its ports.
+    pub fn close_gateway(&self, id: &Id) -> Result<(), Error> {
+        self.change(|state| {
+            state.host.close_gateway(self.now(), id);
+            Ok(())
+        })?;
+        self.edge.tend();
+        Ok(())
+    }
+
+    fn number_ports(&self, wanted: &[WantedPort]) -> Result<Vec<Published>, Error> {
+        let mut here = self.lock().host.tables.ports_here();
+        wanted.iter().map(|wanted| wanted.take_from(&mut here)).collect()
+    }
+}
+
+impl WantedPort {
+    fn take_from(&self, here: &mut PortsHere) -> Result<Published, Error> {
+        let (first, last) = (*self.numbers.start(), *self.numbers.end());
+        let mut why = String::new();
+        for number in first..=last {
+            let port = Published { published: Some(number), ..self.port.clone() };
+            let tried = match here.holder(&port) {
+                Some(holder) => Err(format!("{holder} has it")),
+                None if first == last && here.leads_elsewhere(&port) => Ok(()),
+                None => bindings::try_out(&port, number == last),
+            };
+            match tried {
+                Ok(()) => {
+                    here.add(&port, "the same container");
+                    return Ok(port);
+                }
+                Err(reason) => why = reason,
+            }
+        }
+        let protocol = self.port.protocol;
+        Err(Error::conflict(match first == last {
+            // Scripts look for Docker's own words.
+            true => format!(
+                "port is already allocated, or cannot be opened: {first}/{protocol}: {why}; publish another port"
+            ),
+            false => format!(
+                "no port of {first}-{last}/{protocol} is free ({last}: {why}): publish a wider range"
+            ),
+        }))
+    }
+}

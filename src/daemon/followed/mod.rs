@@ -1,0 +1,136 @@
+//! Endpoints that come back when their container starts again (`attach --follow`).
+//!
+//! When a container ends, its endpoint is released like any other. This module keeps the request, and the sweep repeats it when
+//! the container is back. Until then, this host gives the addresses to nobody else.
+
+mod record;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use self::record::Container;
+use super::state::{Fault, Shared, State};
+use crate::api;
+use crate::core::Now;
+use crate::core::tables::{Endpoint, Id};
+use crate::host::error::Error;
+use crate::host::home;
+use crate::host::store;
+
+/// All containers that are followed.
+#[derive(Debug)]
+pub(super) struct Followed {
+    shared: Arc<Shared>,
+    /// The containers by their last endpoints.
+    all: Mutex<BTreeMap<Id, Container>>,
+}
+
+impl Followed {
+    pub(super) fn open(shared: Arc<Shared>) -> Result<Followed, Error> {
+        let all = shared.store.all(store::FOLLOWED)?.into_iter().map(|(_, record)| record);
+        Ok(Followed { all: Mutex::new(all.collect()), shared })
+    }
+
+    fn all(&self) -> MutexGuard<'_, BTreeMap<Id, Container>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that an endpoint follows its container.
+    pub(super) fn add(
+        &self,
+        endpoint: &Endpoint,
+        request: api::Attach,
+        cgroup: Option<PathBuf>,
+    ) -> Result<(), Error> {
+        let request = api::Attach {
+            network: endpoint.network.to_string(),
+            name: Some(endpoint.name.clone()),
+            ips: endpoint.addresses.clone(),
+            mac: Some(endpoint.mac),
+            descriptor: None,
+            ..request
+        };
+        let followed = Container { request, cgroup, refused: None };
+        let record = (endpoint.id, &followed);
+        self.shared
+            .store
+            .commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
+        self.all().insert(endpoint.id, followed);
+        Ok(())
+    }
+
+    /// Forgets a container, if it was followed.
+    pub(super) fn forget(&self, id: &Id) -> Result<(), Error> {
+        if !self.all().contains_key(id) {
+            return Ok(());
+        }
+        self.shared.store.commit(|changes| changes.delete(store::FOLLOWED, &id.to_string()))?;
+        let followed = self.all().remove(id);
+        if let Some(followed) = followed {
+            self.set_reserved(&followed, false);
+        }
+        Ok(())
+    }
+
+    /// The last endpoint of a followed container that does not run, by the endpoint's name or id.
+    pub(super) fn awaited(&self, reference: &str) -> Option<Id> {
+        let all = self.all();
+        let is_meant = |(id, followed): &(&Id, &Container)| {
+            followed.request.name.as_deref() == Some(reference) || id.begins_with(reference)
+        };
+        all.iter().find(is_meant).map(|(id, _)| *id)
+    }
+
+    /// A sentence for each container that is back without its endpoint.
+    pub(super) fn problems(&self) -> Vec<Fault> {
+        let all = self.all();
+        let refused = all.values().filter_map(|followed| {
+            let name = followed.request.name.as_deref().unwrap_or_default();
+            let why = followed.refused.as_ref()?;
+            let what = format!("endpoint {name} cannot come back to its container: {why}");
+            Some(Fault::of("endpoint", name, what))
+        });
+        refused.collect()
+    }
+
+    /// The containers that have no endpoint at present.
+    pub(super) fn away(&self) -> Vec<(Id, Container)> {
+        let (state, all) = (self.shared.lock(), self.all());
+        let is_away = |(id, _): &(&Id, &Container)| state.host.tables.get_endpoint(id).is_none();
+        all.iter().filter(is_away).map(|(id, followed)| (*id, followed.clone())).collect()
+    }
+
+    /// Notes why a container is back without its endpoint, if it is.
+    pub(super) fn set_refused(&self, id: &Id, why: Option<Error>) {
+        if let Some(followed) = self.all().get_mut(id) {
+            followed.refused = why.map(|why| why.to_string());
+        }
+    }
+
+    /// The request that attaches a container, if it is back. Forgets a container whose network is gone.
+    pub(super) fn find(&self, id: &Id, followed: &Container) -> Result<Option<api::Attach>, Error> {
+        if self.shared.lock().host.tables.network(&followed.request.network).is_err() {
+            return self.forget(id).map(|()| None);
+        }
+        self.set_reserved(followed, true);
+        let cgroup = followed.cgroup.as_deref();
+        let found = home::find(&followed.request.sandbox, cgroup, self.shared.own.id());
+        let Some(sandbox) = found else { return Ok(None) };
+        self.set_reserved(followed, false);
+        Ok(Some(api::Attach { sandbox, ..followed.request.clone() }))
+    }
+
+    /// Keeps the addresses for the container, or gives them free.
+    fn set_reserved(&self, followed: &Container, yes: bool) {
+        let state: &mut State = &mut self.shared.lock();
+        let network = state.host.tables.network(&followed.request.network).map(|n| n.id);
+        let Ok(network) = network else { return };
+        for ip in &followed.request.ips {
+            match yes {
+                true => state.host.machine.reserve(network, *ip, Now::MAX),
+                false => state.host.machine.release(network, *ip),
+            }
+        }
+    }
+}

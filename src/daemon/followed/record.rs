@@ -1,0 +1,159 @@
+//! A followed container, in memory and on disk.
+//!
+//! [`Stored`] and [`Request`] are what all versions have on disk. Version 0.1 refuses a request with a
+//! field that it does not know, and ignores unknown fields beside it. A new field therefore belongs into
+//! [`Stored`], with a default.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{self, GuestAddress, Published, Sandbox};
+use crate::wire::mac::Mac;
+
+/// One followed container.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
+pub(in crate::daemon) struct Container {
+    /// Attaches the container as it was attached first, with the same name and addresses.
+    pub(super) request: api::Attach,
+    /// Where the container's processes are. `None` if its namespace has a path.
+    pub(super) cgroup: Option<PathBuf>,
+    /// Why the container is back without its endpoint.
+    pub(super) refused: Option<String>,
+}
+
+/// A followed container on disk.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    request: Request,
+    cgroup: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    allowed: Vec<IpNet>,
+}
+
+/// The request of version 0.1 that attached a container.
+#[derive(Serialize, Deserialize)]
+struct Request {
+    network: String,
+    sandbox: Sandbox,
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    default_name: Option<String>,
+    #[serde(default)]
+    ifname: Option<String>,
+    #[serde(default)]
+    ips: Vec<IpAddr>,
+    #[serde(default)]
+    mac: Option<Mac>,
+    #[serde(default)]
+    aliases: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    service: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    weight: Option<u16>,
+    #[serde(default)]
+    resolv_conf: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    container: Option<String>,
+    #[serde(default)]
+    published: Vec<Published>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    guest: Option<GuestAddress>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    follow: bool,
+}
+
+impl From<Stored> for Container {
+    fn from(Stored { request, cgroup, allowed }: Stored) -> Container {
+        // The descriptor was one of the caller's, and only machines' TAPs have owners.
+        let request = api::Attach {
+            network: request.network,
+            sandbox: request.sandbox,
+            name: request.name,
+            default_name: request.default_name,
+            ifname: request.ifname,
+            ips: request.ips,
+            mac: request.mac,
+            aliases: request.aliases,
+            service: request.service,
+            weight: request.weight,
+            resolv_conf: request.resolv_conf,
+            container: request.container,
+            published: request.published,
+            guest: request.guest,
+            follow: request.follow,
+            allowed,
+            ..Default::default()
+        };
+        Container { request, cgroup, refused: None }
+    }
+}
+
+impl From<Container> for Stored {
+    fn from(Container { request, cgroup, refused: _ }: Container) -> Stored {
+        let api::Attach {
+            network,
+            sandbox,
+            name,
+            default_name,
+            ifname,
+            ips,
+            mac,
+            aliases,
+            service,
+            weight,
+            resolv_conf,
+            container,
+            published,
+            guest,
+            follow,
+            allowed,
+            descriptor: _,
+            owner: _,
+            multi_queue: _,
+            origin: _,
+            backing: _,
+        } = request;
+        Stored {
+            request: Request {
+                network,
+                sandbox,
+                name,
+                default_name,
+                ifname,
+                ips,
+                mac,
+                aliases,
+                service,
+                weight,
+                resolv_conf,
+                container,
+                published,
+                guest,
+                follow,
+            },
+            cgroup,
+            allowed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_0_1_reads_what_this_one_writes_and_the_other_way_round() {
+        let text = r#"{"request":{"network":"77b8583d","sandbox":{"netns":"job"},"name":"job","ifname":null,"ips":["10.0.0.2"],"mac":"02:42:0a:00:00:02","aliases":[],"resolv_conf":null,"published":[],"follow":true},"cgroup":null}"#;
+        let followed: Container = serde_json::from_str(text).unwrap();
+        assert_eq!(followed.request.name.as_deref(), Some("job"));
+        assert!(followed.request.follow);
+        assert_eq!(serde_json::to_string(&followed).unwrap(), text);
+        let later = text.replace(r#""follow":true"#, r#""follow":true,"speed":9"#);
+        assert_eq!(serde_json::from_str::<Container>(&later).unwrap().request, followed.request);
+    }
+}

@@ -1,0 +1,177 @@
+//! Opens the interfaces of this host's endpoints again: after a start, and after faults.
+//!
+//! An endpoint is released only if its interface is gone for certain. After any other failure, `status` names the
+//! endpoint, and the next sweep tries again.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::thread;
+
+use super::Control;
+use super::attach::bind;
+use super::state::{Fault, State};
+use crate::core::node::TapKind;
+use crate::core::plan::PortId;
+use crate::core::tables::{Endpoint, Holder, Id};
+use crate::dataplane::tap::Tap;
+use crate::host::held::Handover;
+use crate::host::interface::{Made, adjust, reopen};
+
+/// The most threads that open interfaces.
+const THREADS: usize = 16;
+/// Interfaces that are opened before their frames flow.
+const BATCH: usize = 128;
+/// Endpoints without interface that have a sentence each; one more sentence counts the others.
+const NAMED: usize = 10;
+
+impl Control {
+    /// Starts the process that holds the interfaces while this host has no daemon.
+    pub(super) fn start_handover(&self) -> Option<Handover> {
+        if self.lock().host.attachments.is_empty() {
+            return None;
+        }
+        let handover = Handover::start(&self.options.data_dir);
+        handover.inspect_err(|e| tracing::debug!("the next start opens all interfaces: {e}")).ok()
+    }
+
+    /// Gives all interfaces to the process.
+    pub(super) fn leave_open(&self, handover: Handover, taps: Vec<(PortId, Tap)>) {
+        let interfaces: Vec<_> = {
+            let state = self.lock();
+            let owner = |port| state.host.tables.port_owner(port).copied();
+            let able = taps.iter().filter(|(_, tap)| tap.kind() != TapKind::Plain);
+            able.filter_map(|(port, tap)| Some((owner(*port)?, tap.as_fd()))).collect()
+        };
+        if let Err(e) = handover.give(&interfaces) {
+            tracing::debug!("the next start opens all interfaces: {e}");
+        }
+        // The process waits from when this one ends.
+        std::mem::forget(handover);
+    }
+
+    /// Takes up the interfaces of all stored endpoints: first those that have stayed open.
+    pub(super) fn restore(&self, held: Vec<(Id, OwnedFd)>) {
+        {
+            let state = &mut *self.lock();
+            let tables = &state.host.tables;
+            let closed = |e: &&Endpoint| e.holder == Holder::Here && tables.port(&e.id).is_none();
+            state.unopened.extend(tables.endpoints().filter(closed).map(|e| (e.id, None)));
+        }
+        let resumed: Vec<Id> = held.into_iter().filter_map(|held| self.go_on(held)).collect();
+        if !resumed.is_empty() {
+            self.publish(&mut self.lock());
+        }
+        self.open_interfaces();
+        in_threads(&resumed, |id| self.adjust_interface(id));
+        self.names.serve();
+    }
+
+    /// Goes on with an interface that has stayed open. The caller must publish the plan.
+    fn go_on(&self, (id, held): (Id, OwnedFd)) -> Option<Id> {
+        let (endpoint, attachment, _) = self.lock().attached(&id)?;
+        let tap = Tap::resume(held, attachment.kind)?;
+        let made = Made { tap, index: None, reason: None };
+        self.take_up(&endpoint, made.for_guest(&attachment, &endpoint));
+        Some(id)
+    }
+
+    /// Corrects the MTU of an interface that has stayed open. The underlay may have another one now.
+    fn adjust_interface(&self, id: &Id) {
+        let Some((endpoint, attachment, mtu)) = self.lock().attached(id) else { return };
+        if let Err(e) = adjust(&attachment, &endpoint, mtu) {
+            tracing::warn!(endpoint = endpoint.name, "its interface stays as it is: {e}");
+        }
+    }
+
+    /// Opens all interfaces that are still to be opened.
+    pub(super) fn open_interfaces(&self) {
+        let unopened: Vec<Id> = self.lock().unopened.keys().copied().collect();
+        if unopened.is_empty() {
+            return;
+        }
+        // The first containers need not wait for the last one.
+        for batch in unopened.chunks(BATCH) {
+            in_threads(batch, |id| self.open_interface(id));
+            self.publish(&mut self.lock());
+        }
+    }
+
+    /// Opens an endpoint's interface and gives it to the data plane. The caller must publish the plan.
+    fn open_interface(&self, id: &Id) {
+        let Some((endpoint, attachment, mtu)) = self.lock().attached(id) else {
+            self.lock().unopened.remove(id);
+            return;
+        };
+        match reopen(&attachment, &endpoint, mtu) {
+            Ok(Some(made)) => self.take_up(&endpoint, made),
+            Ok(None) => {
+                let was_unopened = self.lock().unopened.remove(id).is_some();
+                if was_unopened {
+                    tracing::info!(endpoint = endpoint.name, "released: its interface is gone");
+                    self.forget(&endpoint);
+                    self.lock().released += 1;
+                }
+            }
+            Err(why) => {
+                if let Some(reason) = self.lock().unopened.get_mut(id) {
+                    *reason = Some(why.to_string());
+                }
+            }
+        }
+    }
+
+    /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
+    pub(super) fn take_up(&self, endpoint: &Endpoint, Made { tap, reason, .. }: Made) {
+        let mut state = self.lock();
+        if state.unopened.remove(&endpoint.id).is_none() {
+            drop(state); // Closing the TAP may take seconds.
+            return;
+        }
+        if let Some(attachment) = state.host.attachments.get_mut(&endpoint.id) {
+            attachment.reason = reason.or(attachment.reason.take());
+        }
+        let port = bind(&mut state, &endpoint.id, &tap);
+        self.dataplane.add_port(port, tap);
+        drop(state);
+        tracing::info!(endpoint = endpoint.name, "taken up again");
+    }
+
+    /// Handles a TAP that the data plane no longer reads. The next sweep opens the interface again, or releases the
+    /// endpoint. An interface that fails at once therefore costs little.
+    pub(super) fn port_gone(&self, port: PortId) {
+        let (endpoint, tap) = {
+            let mut state = self.lock();
+            let Some((endpoint, ..)) = state.attached_at(port) else { return };
+            state.unopened.insert(endpoint.id, None);
+            let Some(tap) = self.unplug(&mut state, &endpoint.id) else { return };
+            (endpoint, tap)
+        };
+        // The event may be an old one, of an earlier endpoint with this number.
+        if let Some(tap) = tap.wait() {
+            self.take_up(&endpoint, Made { tap, index: None, reason: None });
+            self.publish(&mut self.lock());
+        }
+    }
+}
+
+fn in_threads(ids: &[Id], work: impl Fn(&Id) + Sync) {
+    thread::scope(|scope| {
+        for part in ids.chunks(ids.len().div_ceil(THREADS).max(1)) {
+            scope.spawn(|| part.iter().for_each(&work));
+        }
+    });
+}
+
+/// Sentences about endpoints whose interfaces cannot be opened.
+pub(super) fn unopened(state: &State) -> Vec<Fault> {
+    let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
+    let failed: Vec<_> = failed.collect();
+    let sentence = |(id, why): &(&Id, &String)| {
+        let name = state.host.tables.get_endpoint(id).map(|e| e.name.as_str()).unwrap_or_default();
+        let what =
+            format!("endpoint {name} has no network until its interface can be opened: {why}");
+        Fault::of("endpoint", name, what)
+    };
+    let others = failed.len().saturating_sub(NAMED);
+    let others = (others > 0).then(|| format!("{others} more endpoints have no network either"));
+    failed.iter().take(NAMED).map(sentence).chain(Fault::about("endpoint", others)).collect()
+}

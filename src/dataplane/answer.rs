@@ -1,0 +1,67 @@
+//! Answers of the worker.
+//!
+//! The worker may need long for one, because containers can keep it busy. A waiting thread must therefore hold no lock
+//! that others need. In builds for tests, [`NoWaiting`] in such a lock's guard checks this rule.
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+use crossbeam::channel::Receiver;
+
+thread_local! {
+    /// How many [`NoWaiting`] the thread has.
+    static FORBIDDEN: Cell<usize> = const { Cell::new(0) };
+}
+
+/// An answer that may still be on its way.
+#[derive(Debug)]
+#[must_use = "wait for it where no lock is held"]
+pub struct Answer<T>(pub(super) Receiver<T>);
+
+impl<T: Default> Answer<T> {
+    /// Waits for the answer. The answer of a worker that has ended is the default.
+    pub fn wait(self) -> T {
+        debug_assert_eq!(FORBIDDEN.get(), 0, "this thread waits for the worker, and holds a lock");
+        self.0.recv().unwrap_or_default()
+    }
+}
+
+/// While a thread has this value, it must not wait for the worker. A test build panics if it does.
+#[derive(Debug)]
+pub struct NoWaiting(PhantomData<*const ()>);
+
+impl NoWaiting {
+    /// Forbids the calling thread to wait.
+    pub fn begin() -> NoWaiting {
+        FORBIDDEN.set(FORBIDDEN.get() + 1);
+        NoWaiting(PhantomData)
+    }
+}
+
+impl Drop for NoWaiting {
+    fn drop(&mut self) {
+        FORBIDDEN.set(FORBIDDEN.get() - 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "holds a lock")]
+    fn nobody_waits_with_a_lock() {
+        let (tell, told) = crossbeam::channel::bounded(1);
+        tell.send(7).unwrap();
+        let _lock = NoWaiting::begin();
+        Answer::<u8>(told).wait();
+    }
+
+    #[test]
+    fn waiting_is_allowed_again_without_the_lock() {
+        drop((NoWaiting::begin(), NoWaiting::begin()));
+        let (tell, told) = crossbeam::channel::bounded(1);
+        drop(tell);
+        assert_eq!(Answer::<u8>(told).wait(), 0);
+    }
+}

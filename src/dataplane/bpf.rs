@@ -1,0 +1,119 @@
+//! bpf(2): small programs that the kernel runs, and their maps.
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::ptr;
+
+/// One instruction, as in linux/bpf.h.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Instruction {
+    code: u8,
+    /// Destination in the low, source in the high four bits.
+    registers: u8,
+    offset: i16,
+    value: i32,
+}
+
+pub(crate) const fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instruction {
+    // On big-endian machines the two halves of the byte are swapped.
+    let registers = if cfg!(target_endian = "big") { to << 4 | from } else { from << 4 | to };
+    Instruction { code, registers, offset, value }
+}
+
+/// The part of `union bpf_attr` that makes a map.
+#[repr(C)]
+pub(crate) struct NewMap {
+    /// A number of `enum bpf_map_type`.
+    pub(crate) kind: u32,
+    /// Bytes of a key.
+    pub(crate) key_size: u32,
+    /// Bytes of a value.
+    pub(crate) value_size: u32,
+    /// The most values.
+    pub(crate) entries: u32,
+    /// `BPF_F_…`.
+    pub(crate) flags: u32,
+}
+
+/// Makes a map.
+pub(crate) fn make_map(map: &NewMap) -> io::Result<OwnedFd> {
+    const MAP_CREATE: libc::c_int = 0;
+    new_descriptor(MAP_CREATE, map)
+}
+
+/// Puts a socket into a map of sockets.
+pub(crate) fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io::Result<()> {
+    const MAP_UPDATE_ELEM: libc::c_int = 2;
+    #[repr(C)]
+    struct Update {
+        map: u32,
+        padding: u32,
+        key: u64,
+        value: u64,
+        flags: u64,
+    }
+    let value = socket.as_raw_fd();
+    let (key, value) = (ptr::from_ref(&key) as u64, ptr::from_ref(&value) as u64);
+    let map = map.as_raw_fd() as u32;
+    call(MAP_UPDATE_ELEM, &Update { map, padding: 0, key, value, flags: 0 }).map(drop)
+}
+
+/// A kind of program: `enum bpf_prog_type`, and the `enum bpf_attach_type` that it is made for.
+#[derive(Clone, Copy)]
+pub(crate) struct Kind(pub(crate) u32, pub(crate) u32);
+
+/// Loads a program.
+pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Result<OwnedFd> {
+    const PROG_LOAD: libc::c_int = 5;
+    /// The part of `union bpf_attr` that loads a program.
+    #[repr(C)]
+    struct NewProgram {
+        kind: u32,
+        count: u32,
+        instructions: u64,
+        license: u64,
+        /// The log, the kernel's version, flags, a name and an interface.
+        unused: [u32; 11],
+        place: u32,
+    }
+    new_descriptor(
+        PROG_LOAD,
+        &NewProgram {
+            kind,
+            count: program.len() as u32,
+            instructions: program.as_ptr() as u64,
+            license: c"Dual MIT/GPL".as_ptr() as u64,
+            unused: [0; 11],
+            place,
+        },
+    )
+}
+
+/// Attaches a program to a network namespace, until the returned descriptor is closed.
+pub(crate) fn attach(
+    Kind(_, place): Kind,
+    program: &OwnedFd,
+    namespace: BorrowedFd<'_>,
+) -> io::Result<OwnedFd> {
+    const LINK_CREATE: libc::c_int = 28;
+    new_descriptor(
+        LINK_CREATE,
+        &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0],
+    )
+}
+
+/// Calls bpf(2) with a command that returns a descriptor.
+fn new_descriptor<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
+    let fd = call(command, attributes)?;
+    // SAFETY: a new descriptor that nobody else has. The kernel sets close-on-exec.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn call<T>(command: libc::c_int, attributes: &T) -> io::Result<RawFd> {
+    // SAFETY: the kernel reads the attributes, and what they point to, within the call, and
+    // takes what lies beyond their length for zero.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
+}

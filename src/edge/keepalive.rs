@@ -1,0 +1,150 @@
+//! Signs of life on silent connections.
+//!
+//! Firewalls and the NATs of clouds forget a silent connection after some minutes. Programs therefore
+//! let their kernel send keepalives, but those of a container end at the edge's socket. The socket
+//! outside therefore sends keepalives too: every two minutes, or as often as the container.
+
+use std::mem::offset_of;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt;
+
+/// No common NAT forgets a TCP connection within four minutes.
+pub(super) const EVERY: Duration = Duration::from_secs(120);
+/// How long a peer may be silent, if the number of keepalives allows it: as by Linux's default.
+const PATIENCE: Duration = Duration::from_secs(7875);
+/// Linux sends no more keepalives than this without an answer.
+const MOST: u32 = 127;
+/// The first and the longest time in which a container's keepalives are counted.
+const WINDOWS: [Duration; 2] = [Duration::from_secs(1), EVERY];
+
+/// Lets the kernel send keepalives. The socket must have SO_KEEPALIVE.
+pub(super) fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
+    let count = (PATIENCE.as_secs() / every.as_secs().max(1)).clamp(1, MOST.into());
+    sockopt::set_tcp_keepidle(socket, every)?;
+    sockopt::set_tcp_keepintvl(socket, every)?;
+    sockopt::set_tcp_keepcnt(socket, count as u32)
+}
+
+/// Finds out how often a container keeps a connection alive: segments without data arrive regularly.
+#[derive(Debug)]
+pub(super) struct Pulse {
+    /// Whether data may have passed since the last look.
+    busy: bool,
+    /// The segments from the container, at the last look.
+    segments: u32,
+    /// Whether some had arrived then.
+    heard: bool,
+    window: Duration,
+    /// The time of the next look.
+    next: Instant,
+    /// How often the socket outside sends keepalives.
+    every: Duration,
+}
+
+impl Pulse {
+    pub(super) fn new(now: Instant) -> Pulse {
+        let [window, _] = WINDOWS;
+        let next = now + window;
+        Pulse { busy: true, segments: 0, heard: false, window, next, every: EVERY }
+    }
+
+    /// Notes that data may have passed.
+    pub(super) fn has_data(&mut self) {
+        self.busy = true;
+    }
+
+    /// Lets the socket outside follow the container's.
+    pub(super) fn follow(&mut self, inner: &OwnedFd, outer: &OwnedFd, now: Instant) {
+        if now < self.next {
+            return;
+        }
+        if let Some(every) = segments(inner).and_then(|segments| self.count(segments)) {
+            // This fails only for a socket that is closed already.
+            let _ = keep_alive(outer, every);
+        }
+        self.next = now + self.window;
+    }
+
+    /// Takes the number of segments from the container. Returns how often the connection must be kept
+    /// alive from now on, if that is news.
+    fn count(&mut self, segments: u32) -> Option<Duration> {
+        let arrived = segments.wrapping_sub(std::mem::replace(&mut self.segments, segments));
+        let [first, longest] = WINDOWS;
+        if std::mem::take(&mut self.busy) {
+            (self.window, self.heard) = (first, false);
+            return None;
+        }
+        // A single segment may be a late acknowledgement.
+        let again = std::mem::replace(&mut self.heard, arrived > 0);
+        if arrived == 0 {
+            self.window = (2 * self.window).min(longest);
+        }
+        // There is one pause more than segments, if none came at the window's ends.
+        let pause = (self.window / (arrived + 1)).max(first);
+        if arrived == 0 || !again || pause >= self.every {
+            return None;
+        }
+        self.every = pause;
+        Some(pause)
+    }
+}
+
+/// The number of segments that have arrived at a socket. `None` before Linux 4.2.
+fn segments(socket: &OwnedFd) -> Option<u32> {
+    // SAFETY: tcp_info is integers, for which 0 is a value.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: the kernel writes at most `length` bytes to `info`, which is that long.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        )
+    };
+    let is_there = length as usize > offset_of!(libc::tcp_info, tcpi_segs_in);
+    (result == 0 && is_there).then_some(info.tcpi_segs_in)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Looks often enough at a container that sends a keepalive every so many seconds.
+    fn learned(pause: u64) -> Duration {
+        let start = Instant::now();
+        let mut pulse = Pulse::new(start);
+        for second in 1..3000 {
+            if start + Duration::from_secs(second) >= pulse.next {
+                pulse.count((second / pause) as u32);
+                pulse.next = start + Duration::from_secs(second) + pulse.window;
+            }
+        }
+        pulse.every
+    }
+
+    #[test]
+    fn a_connection_is_kept_alive_as_often_as_the_container_does_it() {
+        for pause in [1, 2, 7, 15, 30, 60, 75, 110] {
+            let every = learned(pause).as_secs();
+            assert!(every <= pause && every >= pause / 4, "{every} for {pause}");
+        }
+        assert_eq!(learned(7200), EVERY);
+    }
+
+    #[test]
+    fn single_segments_are_no_keepalives() {
+        let mut pulse = Pulse::new(Instant::now());
+        let heard = [5, 6, 6, 7, 7, 7].map(|segments| pulse.count(segments));
+        assert_eq!(heard, [None; 6]);
+        // Segments with data are no keepalives either.
+        for segments in 8..20 {
+            pulse.has_data();
+            assert_eq!(pulse.count(segments), None);
+        }
+    }
+}

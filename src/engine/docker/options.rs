@@ -1,0 +1,51 @@
+//! The options of `docker network create`, and what vxmesh makes of them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::core::tables::{Refusal, check_options};
+use crate::wire::vxlan::Vni;
+
+/// The VNIs of Docker's overlay driver, one for each subnet.
+const VNIS: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// Why the cluster has not taken a network. Swarm prints no errors of drivers, but gives their
+/// options to all hosts.
+pub(super) const REFUSED: &str = "vxmesh.refused";
+
+/// Leaves the options that networks of vxmesh have, and returns the VNI that the user prefers.
+pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option<Vni>, Refusal> {
+    options.remove(REFUSED);
+    let list = options.remove(VNIS);
+    check_options(options)?;
+    let Some(list) = list else { return Ok(None) };
+    let first = list.split(',').next().and_then(|first| Vni::new(first.trim().parse().ok()?));
+    first.map(Some).ok_or_else(|| {
+        Refusal::Invalid(format!("{VNIS}={list} is no VNI: give a number up to {}", Vni::MAX))
+    })
+}
+
+/// Refuses an `--aux-address` that a container could get. Containers get addresses of `range`.
+pub(super) fn check_auxiliary(name: &str, ip: IpAddr, range: IpNet) -> Result<(), Refusal> {
+    if !range.contains(&ip) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "a container could get the --aux-address {name}={ip}: give an --ip-range without this address"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_vni_counts_and_unknown_options_are_refused() {
+        let with = |key: &str, value: &str| translate(&mut [(key.into(), value.into())].into());
+        assert_eq!(with(VNIS, "4097,4098"), Ok(Vni::new(4097)));
+        assert_eq!(with(REFUSED, "an earlier leader's reason"), Ok(None));
+        assert!(with(VNIS, "16777216").is_err() && with(VNIS, "").is_err());
+        assert!(with("encrypt", "").is_err());
+    }
+}

@@ -1,0 +1,182 @@
+//! A network for the published ports of services that have no network of vxmesh.
+//!
+//! Docker puts each service with published ports on its network `ingress`, and does not show that
+//! with the service. The proxy does the same with a network of vxmesh, unless another network of
+//! vxmesh leads to the service already.
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use super::dockerd::Dockerd;
+use super::fields::{at, object};
+use super::networks::{self, DRIVER};
+use super::refusal::Refusal;
+
+/// The network's name.
+const NAME: &str = "vxmesh-ingress";
+/// The network that stands in for an encrypted `ingress`.
+const ENCRYPTED: &str = "vxmesh-ingress-encrypted";
+
+/// The label of a service that the proxy has put on the network. Its value is the network's id.
+const JOINED: &str = "vxmesh.ingress";
+
+/// How clients from outside reach a service.
+#[derive(Debug, PartialEq, Eq)]
+enum Way {
+    /// Through a network of vxmesh.
+    Open,
+    /// Not at all: the service has no network, or only some that no client can come through.
+    Missing,
+    /// Answers leave through a network that each host has for itself, such as `bridge`. Only
+    /// Docker's own ports work with it.
+    OfDocker,
+}
+
+/// Puts a service on the network, if clients from outside cannot reach the service otherwise.
+/// Returns whether vxmesh can open the service's ports.
+pub(super) async fn join(
+    dockerd: &Dockerd,
+    version: &str,
+    spec: &mut Value,
+) -> Result<bool, Refusal> {
+    let known = dockerd.read(version, "/networks").await?;
+    let known = known.as_array().map_or(&[][..], Vec::as_slice);
+    match way(spec, known) {
+        Way::Open => return Ok(true),
+        Way::OfDocker => return Ok(false),
+        Way::Missing => {}
+    }
+    let wanted = stand_in(known);
+    let id = match known.iter().find(|network| network["Name"] == wanted["Name"]) {
+        Some(network) => network["Id"].clone(),
+        None => create(dockerd, version, wanted).await?,
+    };
+    add(spec, &id);
+    Ok(true)
+}
+
+/// The network that stands in for Docker's `ingress`. It is encrypted if Docker's is.
+fn stand_in(known: &[Value]) -> Value {
+    // Docker does not look at the option's value.
+    let encrypts = |n: &Value| n["Ingress"] == true && n["Options"].get("encrypted").is_some();
+    let (name, options) = match known.iter().any(encrypts) {
+        true => (ENCRYPTED, json!({ "encrypted": "" })),
+        false => (NAME, json!({})),
+    };
+    json!({ "Name": name, "Driver": "overlay", "CheckDuplicate": true, "Options": options })
+}
+
+async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<Value, Refusal> {
+    networks::create(&mut network);
+    match dockerd.post(version, "/networks/create", &network).await {
+        // Another manager was faster.
+        Err(Refusal(StatusCode::CONFLICT, _)) => {
+            let name = network["Name"].as_str().unwrap_or_default();
+            Ok(dockerd.read(version, &format!("/networks/{name}")).await?["Id"].take())
+        }
+        made => Ok(made?["Id"].take()),
+    }
+}
+
+fn way(spec: &Value, known: &[Value]) -> Way {
+    let attachments = spec.pointer(list(spec)).and_then(Value::as_array).into_iter().flatten();
+    // Docker takes a name, an id, or the beginning of an id.
+    let is = |network: &Value, target: &str| {
+        network["Name"] == target || network["Id"].as_str().is_some_and(|id| id.starts_with(target))
+    };
+    let find = |target: &str| known.iter().find(|network| is(network, target));
+    let networks: Vec<Option<&Value>> =
+        attachments.map(|attachment| find(attachment["Target"].as_str()?)).collect();
+    if networks.iter().flatten().any(|n| n["Driver"] == DRIVER && n["Internal"] != true) {
+        return Way::Open;
+    }
+    // Swarm has ids of its own for the hosts' networks, which no list has.
+    let is_of_swarm = |network: &Option<&Value>| network.is_some_and(|n| n["Scope"] == "swarm");
+    if networks.iter().all(is_of_swarm) { Way::Missing } else { Way::OfDocker }
+}
+
+/// Where a specification has its networks. Older clients write them beside the template.
+fn list(spec: &Value) -> &'static str {
+    let has = |path| spec.pointer(path).and_then(Value::as_array).is_some_and(|l| !l.is_empty());
+    if has("/Networks") && !has("/TaskTemplate/Networks") {
+        "/Networks"
+    } else {
+        "/TaskTemplate/Networks"
+    }
+}
+
+fn add(spec: &mut Value, id: &Value) {
+    let path: Vec<&str> = list(spec).split('/').skip(1).collect();
+    match at(spec, &path) {
+        Some(Value::Array(networks)) => networks.push(json!({ "Target": id })),
+        Some(networks @ Value::Null) => *networks = json!([{ "Target": id }]),
+        _ => return,
+    }
+    if let Some(labels) = at(spec, &["Labels"]).and_then(object) {
+        labels.insert(JOINED.to_owned(), id.clone());
+    }
+}
+
+/// Takes the network out of a specification that is shown.
+pub(super) fn hide(spec: &mut Value) {
+    let labels = spec.get_mut("Labels").and_then(Value::as_object_mut);
+    let Some(id) = labels.and_then(|labels| labels.remove(JOINED)) else { return };
+    for place in ["", "/TaskTemplate"] {
+        let Some(Value::Object(fields)) = spec.pointer_mut(place) else { continue };
+        let Some(Value::Array(networks)) = fields.get_mut("Networks") else { continue };
+        networks.retain(|attachment| attachment["Target"] != id);
+        if networks.is_empty() {
+            fields.remove("Networks");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_come_through_networks_of_vxmesh_that_are_not_internal() {
+        let network = |name: &str, id: &str, driver: &str, internal: bool, scope: &str| json!({"Name": name, "Id": id, "Driver": driver, "Internal": internal, "Scope": scope});
+        let known = [
+            network("my-net", "abc123", DRIVER, false, "swarm"),
+            network("inner", "def456", DRIVER, true, "swarm"),
+            network("stock", "ghi789", "overlay", false, "swarm"),
+            network("bridge", "0123", "bridge", false, "local"),
+        ];
+        for (targets, expected) in [
+            (&["my-net"][..], Way::Open),
+            (&["inner", "abc123"], Way::Open),
+            (&["abc"], Way::Open),
+            (&[], Way::Missing),
+            (&["inner"], Way::Missing),
+            (&["stock", "def456"], Way::Missing),
+            (&["bridge"], Way::OfDocker),
+            (&["inner", "id-of-the-host"], Way::OfDocker),
+        ] {
+            let networks: Vec<Value> = targets.iter().map(|t| json!({ "Target": t })).collect();
+            let spec = json!({"TaskTemplate": {"Networks": networks.clone()}});
+            assert_eq!(way(&spec, &known), expected, "{targets:?}");
+            let old = json!({"Networks": networks, "TaskTemplate": {"Networks": null}});
+            assert_eq!(way(&old, &known), expected, "{targets:?} of an older client");
+        }
+        assert_eq!(way(&json!({"Name": "web"}), &known), Way::Missing);
+    }
+
+    #[test]
+    fn the_client_does_not_see_the_network() {
+        let inner = json!([{"Target": "def456"}]);
+        for spec in [
+            json!({"Name": "web", "Labels": {}, "TaskTemplate": {"ForceUpdate": 1}}),
+            json!({"Labels": {"a": "b"}, "TaskTemplate": {"Networks": inner.clone()}}),
+            json!({"Labels": {}, "Networks": inner, "TaskTemplate": {}}),
+        ] {
+            let mut changed = spec.clone();
+            add(&mut changed, &json!("id"));
+            assert_eq!(changed["Labels"][JOINED], "id");
+            assert!(changed.to_string().contains(r#"{"Target":"id"}"#), "{changed}");
+            hide(&mut changed);
+            assert_eq!(changed, spec);
+        }
+    }
+}

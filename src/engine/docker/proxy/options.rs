@@ -1,0 +1,31 @@
+//! Refuses networks that the cluster would not take. Swarm asks the driver only after its answer
+//! to the client.
+
+use hyper::StatusCode;
+use serde_json::Value;
+
+use super::networks::DRIVER;
+use super::refusal::Refusal;
+use crate::core::tables;
+use crate::engine::docker::options::{check_auxiliary, translate};
+
+/// Checks a network that is about to be created.
+pub(super) fn check(network: &Value) -> Result<(), Refusal> {
+    if network["Driver"] != DRIVER {
+        return Ok(());
+    }
+    let mut options = serde_json::from_value(network["Options"].clone()).unwrap_or_default();
+    let mut subnets = network["IPAM"]["Config"].as_array().into_iter().flatten();
+    translate(&mut options)
+        .and_then(|_| subnets.try_for_each(check_subnet))
+        .map_err(|why| Refusal(StatusCode::BAD_REQUEST, why.to_string()))
+}
+
+/// Swarm forgets auxiliary addresses, with every driver.
+fn check_subnet(subnet: &Value) -> Result<(), tables::Refusal> {
+    let prefix = |field: &str| subnet[field].as_str()?.parse().ok();
+    let Some(range) = prefix("IPRange").or_else(|| prefix("Subnet")) else { return Ok(()) };
+    let named = subnet["AuxiliaryAddresses"].as_object().into_iter().flatten();
+    let mut addresses = named.filter_map(|(name, ip)| Some((name, ip.as_str()?.parse().ok()?)));
+    addresses.try_for_each(|(name, ip)| check_auxiliary(name, ip, range))
+}

@@ -1,0 +1,172 @@
+//! Says what is wrong in a configuration file, and what to write instead.
+
+use std::ops::Range;
+
+use super::Settings;
+
+/// The commented file that the packages install. Each of its keys stands there as `#KEY = VALUE`.
+const EXAMPLE: &str = include_str!("../../../dist/vxmesh.toml");
+/// The least likeness of a suggested key, as in clap's suggestions.
+const LIKENESS: f64 = 0.7;
+
+/// A sentence about the first mistake in `text`. `error` is what the parser says.
+pub(super) fn explain(text: &str, error: &toml::de::Error) -> String {
+    let at = error.span().unwrap_or(Range { start: 0, end: 0 }).start;
+    let before = text.get(..at).unwrap_or_default();
+    let number = 1 + before.matches('\n').count();
+    let lines: Vec<&str> = text.lines().take(number).collect();
+    let line = lines.last().map_or("", |line| line.trim());
+    format!("line {number}: {}", sentence(line, &lines, error.message().trim_end()))
+}
+
+fn sentence(line: &str, lines: &[&str], message: &str) -> String {
+    if let Some(strange) = line.chars().find(|c| is_invisible(*c)) {
+        let code = u32::from(strange);
+        return format!("{line:?} has an invisible character (U+{code:04X}): type the line again");
+    }
+    if line.starts_with('[') && line.ends_with(']') && !line.contains(['"', ',']) {
+        return format!("there are no sections here: remove {line}, and write its keys without it");
+    }
+    // A list may have several lines. Its key stands in the first one.
+    let first = lines.iter().rposition(|line| split(line).is_some()).unwrap_or_default();
+    let setting = lines[first..].join(" ");
+    let Some((key, value)) = split(&setting) else { return message.to_owned() };
+    let Some(example) = example(key) else {
+        return match similar(key) {
+            Some(known) => format!("there is no key {key:?}: did you mean `{known}`?"),
+            None => format!("there is no key {key:?}: the keys are {}", keys().join(", ")),
+        };
+    };
+    let form = own_value(key, value).unwrap_or(example);
+    if toml::from_str::<toml::Table>(&lines.join("\n")).is_err() && !is_right(line) {
+        return format!("{line} cannot be read: write {form}");
+    }
+    match message.contains(": write ") || is_right(line) {
+        true => format!("{key}: {message}"),
+        false => format!("{key}: {message}: write {form}"),
+    }
+}
+
+/// Whether a character looks like a blank, or like nothing, and is none for TOML.
+fn is_invisible(c: char) -> bool {
+    (c.is_whitespace() && !c.is_ascii())
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+}
+
+/// The key of a line, and what follows, also in other formats than TOML: `KEY: VALUE`, `KEY VALUE`.
+fn split(line: &str) -> Option<(&str, &str)> {
+    let line = line.trim();
+    let end = line.find([' ', '\t', '=', ':']).unwrap_or(line.len());
+    let (key, value) = line.split_at(end);
+    let value = value.trim_start_matches([' ', '\t', '=', ':']);
+    let is_key = key.chars().all(|c| c.is_alphanumeric() || "-_‐‑–.".contains(c));
+    (is_key && !key.is_empty() && !value.is_empty()).then_some((key, value))
+}
+
+/// The line with the user's own value, if the value has only lost its quotes or has too many.
+fn own_value(key: &str, value: &str) -> Option<String> {
+    let outside = |c: char| c.is_whitespace() || "[]\"'“”„‟‘’‚«»`,;".contains(c);
+    let value = value.split(" #").next().unwrap_or_default().trim_matches(outside);
+    if value.is_empty() {
+        return None;
+    }
+    let items = value.split([',', ' ']).map(|item| item.trim_matches(outside));
+    let items: Vec<String> =
+        items.filter(|item| !item.is_empty()).map(|item| format!("{item:?}")).collect();
+    let forms = [format!("{value:?}"), value.to_owned(), format!("[{}]", items.join(", "))];
+    forms.map(|form| format!("{key} = {form}")).into_iter().find(|line| is_right(line))
+}
+
+/// Whether a line stands for a setting that the daemon takes.
+fn is_right(line: &str) -> bool {
+    let settings = toml::from_str::<Settings>(line);
+    // Both keys are needed, and a line has one.
+    let alone = |settings| Settings { join: None, token_file: None, ..settings };
+    settings
+        .is_ok_and(|settings| settings != Settings::default() && alone(settings).resolve().is_ok())
+}
+
+fn examples() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = EXAMPLE.lines().filter_map(|line| line.strip_prefix('#'));
+    lines
+        .filter_map(|line| Some((line.split_once(" = ")?.0, line)))
+        .filter(|(key, _)| !key.contains(' '))
+}
+
+fn example(key: &str) -> Option<String> {
+    examples().find(|(known, _)| *known == key).map(|(_, line)| line.to_owned())
+}
+
+fn keys() -> Vec<&'static str> {
+    examples().map(|(key, _)| key).collect()
+}
+
+fn similar(key: &str) -> Option<&'static str> {
+    let key = key.to_lowercase().replace(['_', '.', '‐', '‑', '–'], "-");
+    let likeness = |known: &&str| strsim::jaro(&key, known);
+    let best = keys().into_iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
+    best.filter(|known| likeness(known) > LIKENESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mistake(text: &str) -> String {
+        explain(text, &toml::from_str::<Settings>(text).unwrap_err())
+    }
+
+    #[test]
+    fn each_key_has_an_example_that_is_right() {
+        for (key, line) in examples() {
+            assert!(is_right(line), "{line}");
+            assert_eq!(split(line).unwrap().0, key);
+        }
+        let all = toml::from_str::<Settings>("no-key = 1").unwrap_err().to_string();
+        let known = all.rsplit("expected one of ").next().unwrap().matches(", ").count() + 1;
+        assert_eq!(keys().len(), known, "{all}");
+    }
+
+    #[test]
+    fn the_right_line_is_told_with_the_own_value() {
+        for (wrong, right) in [
+            ("advertise = 192.0.2.7", "write advertise = \"192.0.2.7\""),
+            ("advertise = eth1 # the fast one", "write advertise = \"eth1\""),
+            ("name = “host-a”", "write name = \"host-a\""),
+            ("name: host-a", "write name = \"host-a\""),
+            ("name host-a", "write name = \"host-a\""),
+            ("name = 7", "write name = \"7\""),
+            ("data-port = \"8472\"", "write data-port = 8472"),
+            ("data-port = 84720", "write data-port = 4789"),
+            ("join = host-a, host-b", "write join = [\"host-a\", \"host-b\"]"),
+            ("join = [host-a, host-b]", "write join = [\"host-a\", \"host-b\"]"),
+            ("join = \"host-a\"", "write join = [\"host-a\"]"),
+            ("dns = [\n  192.0.2.53\n]", "write dns = [\"192.0.2.53\"]"),
+            ("offload = on", "write offload = \"auto\""),
+            ("metrics = 9105", "write metrics = \"192.0.2.1:9105\""),
+        ] {
+            let said = mistake(&format!("# first\n{wrong}\n"));
+            assert!(said.starts_with("line ") && said.contains(right), "{wrong}: {said}");
+        }
+        assert!(mistake("offload = \"on\"").contains("expected `auto` or `off`"));
+        assert_eq!(mistake("name = \"a\"\nname = \"b\"\n"), "line 2: name: duplicate key");
+        assert!(mistake("name\u{a0}= \"a\"").contains("U+00A0"));
+        assert!(mistake("[daemon]\nname = \"a\"").contains("remove [daemon]"));
+    }
+
+    #[test]
+    fn similar_keys_are_suggested() {
+        for (wrong, right) in [
+            ("data_port", "data-port"),
+            ("dataport", "data-port"),
+            ("Advertise", "advertise"),
+            ("advertize", "advertise"),
+            ("gossip", "gossip-port"),
+            ("token", "token-file"),
+        ] {
+            let said = mistake(&format!("{wrong} = 1"));
+            assert!(said.ends_with(&format!("did you mean `{right}`?")), "{said}");
+        }
+        assert!(mistake("colour = \"red\"").contains("the keys are name, advertise, "));
+    }
+}

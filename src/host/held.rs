@@ -1,0 +1,202 @@
+//! Interfaces stay open while the daemon restarts.
+//!
+//! The kernel takes a second to close and to open a thousand TAPs, and containers hear nothing meanwhile. A daemon that
+//! ends therefore gives its TAPs to another process. This process holds them until the next daemon takes them, or for a
+//! moment.
+//!
+//! Both daemons connect to the same socket in the data directory. Later versions read its messages, so they stay as they
+//! are: the endpoints' ids, 32 bytes each, with a descriptor for each id.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::io::retry_on_intr;
+use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, accept, recvmsg, sendmsg,
+};
+use rustix::process::getuid;
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::socket_file;
+use crate::core::tables::Id;
+
+/// The socket in the data directory.
+const NAME: &str = "interfaces.sock";
+/// How long the next daemon may take to come. Version 0.1 deletes interfaces that are open elsewhere for a second.
+const ABSENCE: Duration = Duration::from_millis(500);
+/// How long each side waits for the other.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Descriptors in a message. The kernel takes 253.
+const MOST: usize = 200;
+const ID: usize = size_of::<Id>();
+
+/// A connection to the process that holds the interfaces. The process waits for the next daemon from when the connection
+/// is closed.
+#[derive(Debug)]
+pub(crate) struct Handover(Socket);
+
+impl Handover {
+    /// Starts the process.
+    pub(crate) fn start(dir: &Path) -> io::Result<Handover> {
+        let path = dir.join(NAME);
+        // A killed process leaves its socket.
+        socket_file::remove(&path);
+        let address = SockAddr::unix(&path)?;
+        let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+        listener.bind(&address)?;
+        listener.listen(2)?;
+        let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+        line.set_write_timeout(Some(PATIENCE))?;
+        line.connect(&address)?;
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
+        command.stdout(Stdio::null()).process_group(0).spawn()?;
+        Ok(Handover(line))
+    }
+
+    /// Gives interfaces to the process. The caller can close its own descriptors afterwards.
+    pub(crate) fn give(&self, interfaces: &[(Id, BorrowedFd<'_>)]) -> io::Result<()> {
+        interfaces.chunks(MOST).try_for_each(|part| {
+            let ids: Vec<u8> = part.iter().flat_map(|(id, _)| id.0).collect();
+            let descriptors: Vec<_> = part.iter().map(|(_, descriptor)| *descriptor).collect();
+            send(&self.0, &ids, &descriptors)
+        })
+    }
+}
+
+/// The interfaces that the daemon before has left open. Those that are missing must be opened anew.
+pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
+    let path = dir.join(NAME);
+    let mut taken = Vec::new();
+    let received = connect(&path).and_then(|line| {
+        while let Some((ids, descriptors)) = receive(&line)? {
+            let ids = ids.chunks_exact(ID).filter_map(|id| id.try_into().ok().map(Id));
+            taken.extend(ids.zip(descriptors));
+        }
+        Ok(())
+    });
+    match received {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) => tracing::debug!("interfaces are opened anew: {e}"),
+        Ok(()) => tracing::debug!(interfaces = taken.len(), "interfaces have stayed open"),
+    }
+    socket_file::remove(&path);
+    taken
+}
+
+/// The process's whole life. `listener` is the socket to which both daemons connect.
+pub(crate) fn hold(listener: impl AsFd) -> io::Result<()> {
+    let before = accept_own(&listener)?;
+    let mut held = Vec::new();
+    while let Some(message) = receive(&before)? {
+        held.push(message);
+    }
+    set_socket_timeout(&listener, Timeout::Recv, Some(ABSENCE))?;
+    let next = match accept_own(&listener) {
+        Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+        next => next?,
+    };
+    set_socket_timeout(&next, Timeout::Send, Some(PATIENCE))?;
+    held.iter().try_for_each(|(ids, descriptors)| {
+        let descriptors: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
+        send(&next, ids, &descriptors)
+    })
+}
+
+/// Accepts a daemon, which has this process's user.
+fn accept_own(listener: impl AsFd) -> io::Result<OwnedFd> {
+    let daemon = retry_on_intr(|| accept(&listener))?;
+    match socket_peercred(&daemon)?.uid == getuid() {
+        true => Ok(daemon),
+        false => Err(io::Error::other("another user wants this host's interfaces")),
+    }
+}
+
+fn connect(path: &Path) -> io::Result<Socket> {
+    let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+    line.set_read_timeout(Some(PATIENCE))?;
+    line.connect(&SockAddr::unix(path)?)?;
+    Ok(line)
+}
+
+fn send(line: impl AsFd, ids: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(descriptors));
+    let pieces = [IoSlice::new(ids)];
+    retry_on_intr(|| sendmsg(&line, &pieces, &mut control, SendFlags::NOSIGNAL))?;
+    Ok(())
+}
+
+/// The next message, or `None` after the last one.
+fn receive(line: impl AsFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut ids = vec![0; MOST * ID];
+    let mut pieces = [IoSliceMut::new(&mut ids)];
+    let flags = RecvFlags::CMSG_CLOEXEC;
+    let length = retry_on_intr(|| recvmsg(&line, &mut pieces, &mut control, flags))?.bytes;
+    let descriptors = control.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
+        _ => None,
+    });
+    let descriptors = descriptors.flatten().collect();
+    ids.truncate(length);
+    Ok((length > 0).then_some((ids, descriptors)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::MetadataExt;
+    use std::thread;
+
+    use super::*;
+
+    /// As [`Handover::start`], with a thread for the process.
+    fn holder(dir: &Path) -> (Handover, thread::JoinHandle<io::Result<()>>) {
+        let address = SockAddr::unix(dir.join(NAME)).unwrap();
+        let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
+        listener.bind(&address).unwrap();
+        listener.listen(2).unwrap();
+        let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
+        line.connect(&address).unwrap();
+        (Handover(line), thread::spawn(move || hold(listener)))
+    }
+
+    #[test]
+    fn the_next_daemon_gets_each_descriptor_with_its_id() {
+        let dir = tempfile::tempdir().unwrap();
+        let files: Vec<_> =
+            (0..2 * MOST + 1).map(|_| tempfile::tempfile_in(dir.path()).unwrap()).collect();
+        let id = |n: usize| Id([n as u8; ID]);
+        let inode = |file: &File| file.metadata().unwrap().ino();
+        let inodes: Vec<_> = files.iter().map(inode).collect();
+        let (before, process) = holder(dir.path());
+        let given: Vec<_> = files.iter().enumerate().map(|(n, f)| (id(n), f.as_fd())).collect();
+        before.give(&given).unwrap();
+        drop((before, files));
+        let taken = take(dir.path());
+        process.join().unwrap().unwrap();
+        let taken: Vec<_> = taken.into_iter().map(|(id, fd)| (id, inode(&fd.into()))).collect();
+        let all: Vec<_> = inodes.into_iter().enumerate().map(|(n, i)| (id(n), i)).collect();
+        assert_eq!(taken, all);
+        assert!(!dir.path().join(NAME).exists());
+    }
+
+    #[test]
+    fn interfaces_are_let_go_if_no_daemon_comes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (before, process) = holder(dir.path());
+        drop(before);
+        process.join().unwrap().unwrap();
+        assert!(take(dir.path()).is_empty());
+    }
+}

@@ -1,0 +1,58 @@
+//! The rule in a sandbox whose engine uses iptables. Call these functions on a thread in the sandbox's namespace.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use super::{ADDRESS, PORT};
+use crate::host::error::{Error, failed};
+
+/// The chain of Docker's rules.
+const CHAIN: &str = "DOCKER_OUTPUT";
+
+/// Leads the sandbox's questions to a port.
+pub(super) fn lead_to(port: u16) -> Result<(), Error> {
+    let target = format!("--to-destination {ADDRESS}:{port}");
+    // Do this first: the container's program may ask already.
+    iptables(&format!("-I OUTPUT -d {ADDRESS}/32 -p udp --dport {PORT} -j DNAT {target}"))?;
+    // The daemon before this one has left a rule.
+    delete(|rule| !rule.ends_with(&target))
+}
+
+/// Leaves the questions to the engine.
+pub(super) fn withdraw() -> Result<(), Error> {
+    delete(|_| true)
+}
+
+/// Deletes the chosen ones of vxmesh's rules.
+fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
+    let own =
+        format!("-d {ADDRESS}/32 -p udp -m udp --dport {PORT} -j DNAT --to-destination {ADDRESS}:");
+    let rules = iptables("-S OUTPUT")?;
+    let mut chosen = rules.lines().filter(|rule| rule.contains(&own) && is_chosen(rule));
+    chosen.try_for_each(|rule| iptables(&rule.replacen("-A", "-D", 1)).map(drop))
+}
+
+/// The address to which the engine's rules lead questions.
+pub(super) fn resolver_of_engine() -> Result<SocketAddr, Error> {
+    let rules = iptables(&format!("-S {CHAIN}"))?;
+    let of_datagrams = rules.lines().filter(|rule| rule.contains("-p udp"));
+    let mut ports = of_datagrams
+        .filter_map(|rule| rule.split("--to-destination ").nth(1)?.split_whitespace().next());
+    ports.find_map(|address| address.parse().ok()).ok_or_else(|| {
+        Error::Failed("the container engine has no resolver in the container".to_owned())
+    })
+}
+
+/// Runs iptables in this thread's namespace.
+fn iptables(arguments: &str) -> Result<String, Error> {
+    let mut command = Command::new("iptables");
+    command.args(["--wait", "--table", "nat"]).args(arguments.split(' '));
+    // The usual place may be read-only for a service.
+    command.env("XTABLES_LOCKFILE", "/run/vxmesh/xtables.lock");
+    let output = command.output().map_err(failed("cannot run iptables"))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let why = String::from_utf8_lossy(&output.stderr);
+    Err(Error::Failed(format!("iptables {arguments}: {}", why.trim())))
+}

@@ -1,0 +1,169 @@
+//! The rule in a sandbox whose engine uses nftables, as Docker 29 can. The host may lack the programs nft and iptables,
+//! so this module speaks netlink (linux/netfilter/nf_tables.h). In the words of nft, the module makes:
+//!
+//! ```text
+//! table ip vxmesh {
+//!     chain names {
+//!         type nat hook output priority -101
+//!         ip saddr != 127.0.0.11 ip daddr 127.0.0.11 udp dport 53 dnat to 127.0.0.11:PORT
+//!     }
+//! }
+//! ```
+//!
+//! Programs ask from 127.0.0.1. The daemon asks from 127.0.0.11, so the engine's rule gets the daemon's questions.
+
+use std::io::{self, Read};
+
+use libc::c_int;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::{ADDRESS, PORT};
+use crate::host::error::{Error, failed};
+use crate::wire::frame::protocol;
+
+/// The table of Docker's rules.
+const OF_ENGINE: &str = "docker-dns";
+const TABLE: &str = "vxmesh";
+const CHAIN: &str = "names";
+/// Just before Docker's chain.
+const PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
+/// Bytes of a netlink message's header.
+const HEADER: usize = 16;
+
+/// A connection to the nftables of one namespace.
+pub(super) struct Nftables(Socket);
+
+impl Nftables {
+    /// Connects in the calling thread's namespace. `None` if the engine has no table there, or the kernel no nftables.
+    pub(super) fn of_engine() -> Option<Nftables> {
+        let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
+        let socket =
+            Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
+        let nftables = Nftables(socket.ok()?);
+        nftables.send(&table(libc::NFT_MSG_GETTABLE, OF_ENGINE)).ok()?;
+        Some(nftables)
+    }
+
+    /// Leads the sandbox's questions to a port. Replaces the rule of an earlier daemon in the same transaction.
+    pub(super) fn lead_to(&self, port: u16) -> Result<(), Error> {
+        self.commit(&[deletion(), table(libc::NFT_MSG_NEWTABLE, TABLE), chain(), rule(port)])
+    }
+
+    /// Leaves the questions to the engine.
+    pub(super) fn withdraw(&self) -> Result<(), Error> {
+        self.commit(&[deletion()])
+    }
+
+    fn commit(&self, requests: &[Vec<u8>]) -> Result<(), Error> {
+        let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
+            .map(|kind| message(kind, 0, &[]));
+        let sent = self.send(&[begin, requests.concat(), end].concat());
+        sent.map_err(failed("cannot change the rule for names in the container's nftables"))
+    }
+
+    /// Sends requests, and returns the first error. The kernel answers before the call to send returns.
+    fn send(&self, requests: &[u8]) -> io::Result<()> {
+        self.0.send(requests)?;
+        // The kernel drops the rest of each answer.
+        let mut answer = [0; HEADER + 4];
+        loop {
+            match (&self.0).read_exact(&mut answer) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                read => read?,
+            }
+            if c_int::from(u16::from_ne_bytes([answer[4], answer[5]])) == libc::NLMSG_ERROR {
+                let [.., a, b, c, d] = answer;
+                return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes([a, b, c, d])));
+            }
+        }
+    }
+}
+
+/// Deletes our table. The kernel refuses to delete a missing table, so the first request makes it.
+fn deletion() -> Vec<u8> {
+    [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(|kind| table(kind, TABLE)).concat()
+}
+
+fn table(kind: c_int, name: &str) -> Vec<u8> {
+    request(kind, 0, &[text(1, name)])
+}
+
+fn chain() -> Vec<u8> {
+    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, PRIORITY)]);
+    let attributes = [text(1, TABLE), text(3, CHAIN), hook, text(7, "nat")];
+    request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
+}
+
+fn rule(port: u16) -> Vec<u8> {
+    let (ip, udp) = (libc::NFT_PAYLOAD_NETWORK_HEADER, libc::NFT_PAYLOAD_TRANSPORT_HEADER);
+    let expressions = [
+        compare((ip, 12), libc::NFT_CMP_NEQ, &ADDRESS.octets()),
+        compare((ip, 16), libc::NFT_CMP_EQ, &ADDRESS.octets()),
+        compare((ip, 9), libc::NFT_CMP_EQ, &[protocol::UDP]),
+        compare((udp, 2), libc::NFT_CMP_EQ, &PORT.to_be_bytes()),
+        translate(port),
+    ];
+    let attributes = [text(1, TABLE), text(2, CHAIN), nested(4, &expressions)];
+    request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
+}
+
+/// Compares the bytes at an offset in one of the packet's headers.
+fn compare((header, offset): (c_int, c_int), operator: c_int, bytes: &[u8]) -> Vec<u8> {
+    let register = || number(1, libc::NFT_REG_1);
+    let load = [register(), number(2, header), number(3, offset), number(4, bytes.len() as c_int)];
+    let test = [register(), number(2, operator), value(3, bytes)];
+    [expression("payload", &load), expression("cmp", &test)].concat()
+}
+
+/// Translates the packet's destination.
+fn translate(port: u16) -> Vec<u8> {
+    let load =
+        |register, bytes: &[u8]| expression("immediate", &[number(1, register), value(2, bytes)]);
+    let (of_address, of_port) = (libc::NFT_REG_1, libc::NFT_REG_2);
+    let (kind, family) = (number(1, libc::NFT_NAT_DNAT), number(2, libc::NFPROTO_IPV4));
+    let nat = expression("nat", &[kind, family, number(3, of_address), number(5, of_port)]);
+    [load(of_address, &ADDRESS.octets()), load(of_port, &port.to_be_bytes()), nat].concat()
+}
+
+fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
+    nested(1, &[text(1, name), nested(2, attributes)])
+}
+
+fn request(kind: c_int, flags: c_int, attributes: &[Vec<u8>]) -> Vec<u8> {
+    message((libc::NFNL_SUBSYS_NFTABLES << 8) | kind, flags, &attributes.concat())
+}
+
+/// A `struct nlmsghdr`, a `struct nfgenmsg`, and the attributes.
+fn message(kind: c_int, flags: c_int, attributes: &[u8]) -> Vec<u8> {
+    let mut message = ((HEADER + 4 + attributes.len()) as u32).to_ne_bytes().to_vec();
+    message.extend((kind as u16).to_ne_bytes());
+    message.extend(((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes());
+    message.resize(HEADER, 0);
+    message.extend([libc::NFPROTO_IPV4 as u8, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]);
+    message.extend(attributes);
+    message
+}
+
+/// `key` is one of the numbers `NFTA_…`, which count from 1 for each kind of object.
+fn attribute(key: u16, bytes: &[u8]) -> Vec<u8> {
+    let mut attribute = [4 + bytes.len() as u16, key].map(u16::to_ne_bytes).concat();
+    attribute.extend(bytes);
+    attribute.resize(attribute.len().next_multiple_of(4), 0);
+    attribute
+}
+
+fn nested(key: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    attribute(key | libc::NLA_F_NESTED as u16, &attributes.concat())
+}
+
+fn value(key: u16, bytes: &[u8]) -> Vec<u8> {
+    nested(key, &[attribute(1, bytes)])
+}
+
+fn number(key: u16, number: c_int) -> Vec<u8> {
+    attribute(key, &number.to_be_bytes())
+}
+
+fn text(key: u16, text: &str) -> Vec<u8> {
+    attribute(key, &[text.as_bytes(), &[0]].concat())
+}

@@ -1,0 +1,97 @@
+//! Leads questions for 127.0.0.11, port 53, to sockets with other ports. Port 53 stays free, so that
+//! a DNS server in the container can listen at 0.0.0.0:53.
+//!
+//! The kernel runs a BPF program when it looks for the socket of a packet (sk_lookup, since Linux
+//! 5.9). A connection then has port 53 by itself. Datagrams would leave from the socket's own port,
+//! so a raw socket sends them.
+
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::{ADDRESS, PORT};
+use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::dataplane::bpf::{self, Instruction, Kind, NewMap, op};
+use crate::wire::frame::{View, protocol};
+use crate::wire::mac::Mac;
+
+/// A program that chooses sockets.
+const SK_LOOKUP: Kind = Kind(30, 36);
+
+/// The redirection in one namespace, until this value is dropped.
+#[derive(Debug)]
+pub(super) struct Redirect {
+    _program: OwnedFd,
+    sender: Socket,
+}
+
+impl Redirect {
+    /// Leads questions to these sockets. Call this on a thread in the sandbox's namespace.
+    ///
+    /// # Errors
+    /// The kernel's error, if it has no such programs or refuses them to this process.
+    pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<Redirect> {
+        let sockets = make_map()?;
+        bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
+        bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
+        let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd()))?;
+        // The protocol says that the messages have their IP headers.
+        let sender = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
+        sender.set_nonblocking(true)?;
+        let namespace = File::open("/proc/thread-self/ns/net")?;
+        Ok(Redirect { _program: bpf::attach(SK_LOOKUP, &program, namespace.as_fd())?, sender })
+    }
+
+    /// Sends an answer from port 53.
+    pub(super) fn send(&self, answer: &[u8], client: SocketAddr) -> io::Result<usize> {
+        let nobody = Mac([0; 6]);
+        let (from, to) = ((nobody, ADDRESS.into()), (nobody, client.ip()));
+        let mut frame = Vec::new();
+        let envelope = Envelope { from, to, hop_limit: HOP_LIMIT };
+        envelope.write_datagram(&mut frame, (PORT, client.port()), answer);
+        self.sender.send_to(frame.get(View::L3..).unwrap_or_default(), &client.into())
+    }
+}
+
+/// Makes a map of sockets. Each has the number of its protocol as the key.
+fn make_map() -> io::Result<OwnedFd> {
+    const SOCKMAP: u32 = 15;
+    let entries = u32::from(protocol::UDP) + 1;
+    bpf::make_map(&NewMap { kind: SOCKMAP, key_size: 4, value_size: 4, entries, flags: 0 })
+}
+
+/// The program gets a `struct bpf_sk_lookup`, and chooses a socket for packets to our address.
+fn program(map: RawFd) -> [Instruction; 22] {
+    const LOAD_MAP: u8 = 1;
+    const MAP_LOOKUP_ELEM: i32 = 1;
+    const SK_RELEASE: i32 = 86;
+    const SK_ASSIGN: i32 = 124;
+    let address = i32::from_ne_bytes(ADDRESS.octets());
+    [
+        op(0xbf, 6, 1, 0, 0),            // r6 = r1, the structure
+        op(0x61, 2, 1, 40, 0),           // r2 = local_ip4
+        op(0x55, 2, 0, 17, address),     // if r2 != address: skip to the end
+        op(0x61, 2, 1, 60, 0),           // r2 = local_port
+        op(0x55, 2, 0, 15, PORT.into()), // if r2 != port: skip to the end
+        op(0x61, 2, 1, 12, 0),           // r2 = protocol
+        op(0x63, 10, 2, -4, 0),          // the key, on the stack
+        op(0x18, 1, LOAD_MAP, 0, map),   // r1 = the map, in two instructions
+        op(0x00, 0, 0, 0, 0),
+        op(0xbf, 2, 10, 0, 0), // r2 = the key's place
+        op(0x07, 2, 0, 0, -4),
+        op(0x85, 0, 0, 0, MAP_LOOKUP_ELEM),
+        op(0x15, 0, 0, 7, 0), // if r0 == 0: skip to the end
+        op(0xbf, 7, 0, 0, 0), // r7 = r0, the socket
+        op(0xbf, 1, 6, 0, 0), // choose the socket, without flags
+        op(0xbf, 2, 7, 0, 0),
+        op(0xb7, 3, 0, 0, 0),
+        op(0x85, 0, 0, 0, SK_ASSIGN),
+        op(0xbf, 1, 7, 0, 0), // the map has lent it
+        op(0x85, 0, 0, 0, SK_RELEASE),
+        op(0xb7, 0, 0, 0, 1), // the end: let the packet pass
+        op(0x95, 0, 0, 0, 0),
+    ]
+}

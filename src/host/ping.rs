@@ -1,0 +1,105 @@
+//! Echo requests over IPv4 and IPv6 (RFC 792, RFC 4443).
+
+use std::io::{self, Read};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::error::nothing_came;
+use crate::wire::echo::{self, HEADER};
+
+/// Most echo requests. The first answer ends the ping.
+const TRIES: u16 = 3;
+/// How long an answer may take.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Bytes after the ICMP header, as many as ping(8) sends.
+const PAYLOAD: usize = 56;
+
+/// The round trip to an address; `None` without an answer.
+pub fn ping(to: IpAddr) -> io::Result<Option<Duration>> {
+    let mut echo = Echo::open(to)?;
+    for sequence in 0..TRIES {
+        let start = Instant::now();
+        match echo.one(sequence, PATIENCE) {
+            Ok(Outcome::Answered(time)) => return Ok(Some(time)),
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Err(e),
+            // The route to a new network may still be missing.
+            _ => std::thread::sleep(PATIENCE.saturating_sub(start.elapsed())),
+        }
+    }
+    Ok(None)
+}
+
+/// What has come of one request.
+pub(crate) enum Outcome {
+    Answered(Duration),
+    Refused,
+    Silence,
+}
+
+/// A raw socket for requests to one address.
+pub(crate) struct Echo {
+    socket: Socket,
+    to: IpAddr,
+    id: u16,
+}
+
+impl Echo {
+    /// Opens the socket in the calling thread's namespace.
+    pub(crate) fn open(to: IpAddr) -> io::Result<Echo> {
+        let socket = match to {
+            IpAddr::V4(_) => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)),
+            IpAddr::V6(_) => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)),
+        }?;
+        // The socket also gets the answers to other programs.
+        let id = getrandom::u32().map_err(|e| io::Error::other(e.to_string()))? as u16;
+        Ok(Echo { socket, to, id })
+    }
+
+    /// Sends a request, and waits for its answer.
+    pub(crate) fn one(&mut self, sequence: u16, timeout: Duration) -> io::Result<Outcome> {
+        let request = self.request(sequence);
+        let start = Instant::now();
+        match self.socket.send_to(&request, &SocketAddr::new(self.to, 0).into()) {
+            Err(e) if is_unreachable(&e) => return Ok(Outcome::Refused),
+            sent => sent?,
+        };
+        let mut buffer = [0; 1500];
+        loop {
+            let left = timeout.saturating_sub(start.elapsed());
+            if left.is_zero() {
+                return Ok(Outcome::Silence);
+            }
+            self.socket.set_read_timeout(Some(left))?;
+            let length = match self.socket.read(&mut buffer) {
+                Err(e) if nothing_came(&e) => continue,
+                read => read?,
+            };
+            let v6 = self.to.is_ipv6();
+            let Some(message) = echo::message(v6, &buffer[..length]) else { continue };
+            if echo::answers(v6, message, &request) {
+                return Ok(Outcome::Answered(start.elapsed()));
+            }
+            if self.is_refusal(message, &request) {
+                return Ok(Outcome::Refused);
+            }
+        }
+    }
+
+    fn request(&self, sequence: u16) -> Vec<u8> {
+        let payload: [u8; PAYLOAD] = std::array::from_fn(|i| i as u8);
+        echo::request(self.to.is_ipv6(), self.id, sequence, &payload)
+    }
+
+    /// "Destination unreachable" about our request, which it quotes.
+    fn is_refusal(&self, message: &[u8], request: &[u8]) -> bool {
+        let (kind, ip_header) = if self.to.is_ipv4() { (3, 20) } else { (1, 40) };
+        let quoted = message.get(HEADER + ip_header..HEADER + ip_header + HEADER);
+        message.first() == Some(&kind) && quoted.is_some_and(|q| q[4..] == request[4..HEADER])
+    }
+}
+
+fn is_unreachable(e: &io::Error) -> bool {
+    matches!(e.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::HostUnreachable)
+}

@@ -1,0 +1,86 @@
+//! Files of unix sockets. A killed process leaves its socket's file, so the next process must remove it. Other files,
+//! and sockets that a process has open, stay.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::{UnixDatagram, UnixListener};
+use std::path::{Path, PathBuf};
+
+use nix::sys::stat::{Mode, fchmod};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+/// The file of a listener. Dropping this value removes the file, unless another file has taken its place.
+#[derive(Debug)]
+pub(crate) struct SocketFile {
+    path: PathBuf,
+    inode: Option<(u64, u64)>,
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if inode(&self.path) == self.inode {
+            remove(&self.path);
+        }
+    }
+}
+
+/// Listens at a path, and replaces only a socket that no process has open. Without `mode`, the umask decides who may
+/// connect. The listener blocks.
+///
+/// # Errors
+/// `AddrInUse` if a process has a socket there, and `AlreadyExists` if another kind of file is there.
+pub(crate) fn listen(path: &Path, mode: Option<u32>) -> io::Result<(UnixListener, SocketFile)> {
+    make_room(path)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // The mode is set before the socket has a name, so that the file is never open to more users.
+    if let Some(mode) = mode {
+        fchmod(&socket, Mode::from_bits_truncate(mode))?;
+    }
+    socket.bind(&SockAddr::unix(path)?)?;
+    let file = SocketFile { path: path.to_owned(), inode: inode(path) };
+    // The umask has taken permissions away.
+    if let Some(mode) = mode {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    socket.listen(1024)?;
+    Ok((socket.into(), file))
+}
+
+/// Removes a file if it is a socket, also one that is open. Use this only for names in the data directory.
+pub(crate) fn remove(path: &Path) {
+    if inode(path).is_some() {
+        // The next `bind` reports a file that stays.
+        let _ = fs::remove_file(path);
+    }
+}
+
+/// Whether a file is a socket that no process has open.
+pub(crate) fn is_dead(path: &Path) -> bool {
+    inode(path).is_some() && probe(path).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// A listener does not notice a datagram socket, and cannot keep it waiting: the kernel answers EPROTOTYPE.
+fn probe(path: &Path) -> io::Result<()> {
+    UnixDatagram::unbound()?.connect(path)
+}
+
+fn make_room(path: &Path) -> io::Result<()> {
+    // `bind` reports what is wrong with the path.
+    let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
+    if !file.file_type().is_socket() {
+        return Err(io::Error::new(ErrorKind::AlreadyExists, "a file is there that is no socket"));
+    }
+    match probe(path) {
+        Err(e) if e.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
+        Err(e) if e.raw_os_error() != Some(libc::EPROTOTYPE) => Err(e),
+        _ => Err(io::Error::new(ErrorKind::AddrInUse, "another process listens there")),
+    }
+}
+
+/// The device and the inode of a socket's file. `None` for other files.
+fn inode(path: &Path) -> Option<(u64, u64)> {
+    let file = fs::symlink_metadata(path).ok()?;
+    file.file_type().is_socket().then(|| (file.dev(), file.ino()))
+}

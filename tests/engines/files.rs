@@ -1,0 +1,76 @@
+//! vxmesh removes and replaces only files that it has made.
+
+use crate::lab::{self, Host, Underlay, wait_until};
+use crate::{ability, podman};
+
+fn put(host: &Host, file: &str) {
+    host.run(&format!("mkdir -p $(dirname {file}); rm -f {file}; echo mine >{file}"));
+}
+
+fn assert_kept(host: &Host, file: &str) {
+    assert_eq!(host.run(&format!("cat {file}")), "mine", "{file}");
+}
+
+#[test]
+fn installations_leave_the_files_of_others() {
+    if let Err(why) = podman::can_run() {
+        return ability::skip(&why);
+    }
+    let host = Host::without_engine(&Underlay::new(), 1);
+    // Other tests have plug-ins there, which must stay.
+    host.run("mkdir -p /usr/local/libexec; mount -t tmpfs none /usr/local/libexec");
+    let others = "/usr/lib*/netavark /usr/local/lib/netavark /usr/libexec/cni";
+    host.run(&format!("for d in {others}; do [ ! -d $d ] || mount -t tmpfs none $d; done"));
+    host.start_daemon("");
+    podman::prepare(&host);
+    let (link, list) = ("/opt/cni/bin/vxmesh-cni", "/etc/cni/net.d/10-vxmesh-web.conflist");
+    let settings = "/etc/containers/containers.conf.d/vxmesh.conf";
+    for file in [link, list, settings] {
+        host.run(&format!("mkdir -p $(dirname {file}); echo '# mine' >{file}"));
+        host.refuses("vxmesh install podman web", &format!("has not made {file}"));
+        host.run(&format!("vxmesh uninstall podman; grep mine {file}; rm {file}"));
+    }
+    // The program has moved since the last installation.
+    host.run(&format!("ln -s /gone/vxmesh {link}; vxmesh install podman web; test -x {link}"));
+    put(&host, "/usr/local/libexec/netavark/vxmesh");
+    host.run(&format!("cp {list} {list}.saved; vxmesh uninstall podman; test -e {list}.saved"));
+    assert_kept(&host, "/usr/local/libexec/netavark/vxmesh");
+    assert_eq!(host.run(&format!("ls {link} {list} {settings} || true")), "");
+}
+
+#[test]
+fn files_in_the_place_of_sockets_stay() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    let host = Host::without_engine(&Underlay::new(), 1);
+    let files = ["/run/file", "/var/lib/vxmesh/edge.sock", "/var/lib/vxmesh/interfaces.sock"];
+    files.iter().for_each(|file| put(&host, file));
+    host.refuses("vxmesh daemon --socket /run/file", "no socket");
+    host.start_daemon("");
+    host.run("vxmesh network create web; vxmesh attach web --tap vm0");
+    let (api, machine) = ("/run/vxmesh/vxmesh.sock", "/run/vm0.sock");
+    host.refuses("vxmesh tap-socket vm0 /run/file", "no socket");
+    host.refuses(&format!("vxmesh tap-socket vm0 {api}"), "another process");
+
+    // Files take the place of sockets that are open.
+    let server = host.run(&format!("vxmesh tap-socket vm0 {machine} >/run/said 2>&1 & echo $!"));
+    wait_until("the socket is there", || host.try_run("grep 'is at' /run/said").status.success());
+    put(&host, machine);
+    host.run(&format!("vxmesh detach vm0; tail --pid={server} -s .02 -f /dev/null"));
+    put(&host, api);
+    host.run("pid=$(cat /run/vxmesh.pid); kill $pid; tail --pid=$pid -s .02 -f /dev/null");
+    files.iter().chain(&[api, machine]).for_each(|file| assert_kept(&host, file));
+}
+
+#[test]
+fn a_file_that_could_not_be_put_back_is_no_resolv_conf() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    let host = Host::without_engine(&Underlay::new(), 1);
+    host.start_daemon("");
+    host.run("vxmesh network create web; ip netns add box; seq 20000 >/run/long");
+    host.refuses("vxmesh attach web --netns box --resolv-conf /run/long", "too long");
+    host.run("seq 20000 | cmp - /run/long");
+}

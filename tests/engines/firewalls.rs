@@ -1,0 +1,78 @@
+//! Names in Docker's containers, with both of Docker's firewall backends.
+
+use std::fs;
+
+use crate::ability;
+use crate::lab::{self, Host, Underlay, wait_until};
+
+/// Stands in for iptables, so that an earlier dockerd lays its resolver's rules as Docker 29 does with
+/// `"firewall-backend": "nftables"`.
+const AS_DOCKER_29: &str = r#"#!/bin/sh
+add() {
+    nft "add table ip docker-dns
+        add chain ip docker-dns $1 { type nat hook $2; }
+        add rule ip docker-dns $1 $3"
+}
+case "$*" in
+*127.0.0.11*NAT*)
+    while [ "$1" != -p ]; do shift; done
+    case $6 in
+    DNAT) add dns-dnat 'output priority -100' "ip daddr 127.0.0.11 $2 dport $4 counter dnat to $8" ;;
+    SNAT) add dns-snat 'postrouting priority 100' "ip saddr 127.0.0.11 $2 sport $4 counter snat to $8" ;;
+    esac ;;
+*DOCKER_OUTPUT* | *DOCKER_POSTROUTING*) ;;
+*) PATH=${PATH#/run/bin:} exec iptables "$@" ;;
+esac
+"#;
+
+/// Runs vxmesh where it finds no programs.
+const WITHOUT_PROGRAMS: &str =
+    concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
+
+#[test]
+fn names_are_found_beside_rules_of_iptables() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    exercise(&[]);
+}
+
+#[test]
+fn names_are_found_beside_rules_of_nftables_without_any_program() {
+    if let Err(why) = lab::can_run().and_then(|()| ability::tool("nft")) {
+        return ability::skip(&why);
+    }
+    exercise(&[("iptables", AS_DOCKER_29), ("vxmesh", WITHOUT_PROGRAMS)]);
+}
+
+/// Only vxmesh knows the name `far`, and only Docker knows `near`. Docker's host gets scripts in place of programs.
+fn exercise(scripts: &[(&str, &str)]) {
+    let underlay = Underlay::new();
+    let [a, b] = [1, 2].map(|number| Host::without_engine(&underlay, number));
+    for (name, text) in scripts {
+        // The kernel does not run a file that a child of another test has inherited open.
+        fs::write(a.file("/run/script"), text).unwrap();
+        a.run(&format!("install /run/script /run/bin/{name}"));
+    }
+    a.start_docker();
+    a.run("tar -c -C /run/image . | docker import - busybox");
+    a.start_vxmesh();
+    b.start_vxmesh();
+    let token = a.run("vxmesh cluster token --quiet");
+    b.run(&format!("vxmesh cluster join --token {token} {}:7947", a.address()));
+    b.run("vxmesh network create blue; ip netns add far; vxmesh attach blue --netns far");
+    let eventually = |script: &str| wait_until(script, || a.try_run(script).status.success());
+    let finds = |name| eventually(&format!("docker exec box ping -c 1 -w 5 {name}"));
+    eventually("docker network inspect blue");
+    a.run("docker run --detach --name box --network blue busybox sleep 1000");
+    finds("far");
+    a.run("docker network create own; docker network connect --alias near own box");
+    finds("near");
+    a.kill_vxmesh();
+    a.start_vxmesh();
+    finds("far");
+    finds("near");
+    a.run("docker network disconnect blue box");
+    wait_until("the container has left", || !a.run("vxmesh endpoint ls").contains("box"));
+    finds("near");
+}

@@ -1,0 +1,133 @@
+//! The edge process dies or stands still, with the daemon or without.
+
+use std::io::{ErrorKind, Read};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::common::fabric::Fabric;
+use crate::common::host::Host;
+use crate::common::{SOON, holds_within, root, wait_until};
+use crate::edges::{Lab, Mirror, OUTSIDE, PORT, call_in, see, talk};
+
+/// The host's edge process, or `None` if there is not exactly one.
+fn edge_of(host: &Host) -> Option<Pid> {
+    let mut others = host.ns.processes();
+    others.retain(|pid| *pid != host.pid() && comm(*pid) == "vxmesh-edge");
+    others.pop().filter(|_| others.is_empty())
+}
+
+fn comm(pid: Pid) -> String {
+    let comm = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    comm.trim_end().to_owned()
+}
+
+/// Sends a signal to the host's edge process, as soon as there is one.
+fn strike(host: &Host, signal: Signal) -> Pid {
+    let mut edge = None;
+    wait_until("there is one edge process", || {
+        edge = edge_of(host).filter(|pid| kill(*pid, signal).is_ok());
+        edge.is_some()
+    });
+    edge.unwrap()
+}
+
+#[test]
+fn one_edge_process_is_left_whatever_dies() {
+    need!(root());
+    let mut lab = Lab::<1>::new();
+    lab.network("");
+    let container = lab.container(0, "--publish 8080:80");
+    let _mirrors = [Mirror::start(&container), Mirror::start(&lab.outside)];
+    type Fault = fn(&mut Host);
+    let faults: [(&str, Fault); 6] = [
+        ("it is killed twice", |host| {
+            let first = strike(host, Signal::SIGKILL);
+            wait_until("the next one starts", || edge_of(host).is_some_and(|pid| pid != first));
+            strike(host, Signal::SIGKILL);
+        }),
+        ("it is killed, then the daemon", |host| {
+            strike(host, Signal::SIGKILL);
+            host.kill_9();
+            host.restart();
+        }),
+        ("the daemon is killed, then it", |host| {
+            let edge = edge_of(host).unwrap();
+            host.kill_9();
+            kill(edge, Signal::SIGKILL).unwrap();
+            host.restart();
+        }),
+        ("it is killed while the next daemon starts", |host| {
+            let edge = edge_of(host).unwrap();
+            host.kill_9();
+            host.start_again();
+            kill(edge, Signal::SIGKILL).unwrap();
+            host.wait_ready();
+        }),
+        ("its socket is lost", |host| {
+            host.kill_9();
+            std::fs::remove_file(host.data_dir().join("edge.sock")).unwrap();
+            host.restart();
+        }),
+        ("it stands still", |host| {
+            let edge = strike(host, Signal::SIGSTOP);
+            wait_until("status says so", || {
+                let named = format!("kill -CONT {edge}");
+                host.status().problems.iter().any(|problem| problem.what.contains(&named))
+            });
+            host.kill_9();
+            host.restart();
+        }),
+    ];
+    let is_open = |from, to| see(from, SocketAddr::new(to, PORT)).is_ok();
+    for (what, fault) in faults {
+        let host = &mut lab.hosts[0];
+        wait_until("there is one edge process", || edge_of(host).is_some());
+        fault(host);
+        let host = &lab.hosts[0];
+        let published = SocketAddr::new(Fabric::vtep(1), 8080);
+        let works = || {
+            edge_of(host).is_some()
+                && see(&lab.outside, published).is_ok()
+                && is_open(&container, Fabric::vtep(OUTSIDE))
+        };
+        let problems = || host.status().problems;
+        assert!(holds_within(SOON, works), "{what}: {:?}", problems());
+        let healed = holds_within(SOON, || problems().is_empty());
+        assert!(healed, "{what}: {:?}", problems());
+        assert_eq!(host.ns.processes().len(), 2, "{what}");
+    }
+}
+
+#[test]
+fn connections_are_reset_when_the_edge_process_dies() {
+    need!(root());
+    let lab = Lab::<2>::new();
+    lab.network("");
+    lab.hosts[0].ok("service create sink --network red --publish 9000:9000");
+    let container = lab.container(0, "--service sink");
+    let server = lab.outside.enter(|| TcpListener::bind(("0.0.0.0", PORT)).unwrap());
+    for host in [0, 1] {
+        let to = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
+        let inside = container.enter(|| TcpStream::connect_timeout(&to, SOON).unwrap());
+        let mut pairs = vec![(inside, server.accept().unwrap().0)];
+        pairs.extend([1, 2].map(|host| call_in(&lab, &container, host)));
+        pairs.iter_mut().for_each(talk);
+        strike(&lab.hosts[host], Signal::SIGKILL);
+        // The way out is by the container's host, and each client has called one host.
+        let lost = [host == 0, host == 0, host == 1];
+        for (i, (mut pair, lost)) in pairs.into_iter().zip(lost).enumerate() {
+            if !lost {
+                talk(&mut pair);
+                continue;
+            }
+            for end in [&mut pair.0, &mut pair.1] {
+                let heard = end.read(&mut [0; 9]);
+                let is_reset =
+                    heard.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionReset);
+                assert!(is_reset, "connection {i} by host {host}: {heard:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Networks that change while containers use them.
+
+use std::net::Ipv4Addr;
+
+use crate::common::lab::{Family, Pair};
+use crate::common::netns::Netns;
+use crate::common::{dns, wait_until};
+
+#[test]
+fn a_network_gets_a_subnet_while_containers_run() {
+    need!(dns::can());
+    let hosts = Pair::start(Family::V4, &[], &[]);
+    hosts.create("red", 4400, "--subnet 10.1.0.0/24 --label owner=me");
+    let (old, new) = (Netns::new("old"), Netns::new("new"));
+    let before = hosts.on_a("red", &old, "");
+    let update = "network update red --subnet 10.2.0.0/24 --subnet fd02::/64 --label team=shop --label-rm owner";
+    assert_eq!(hosts.b.ok(update), "red\n");
+    wait_until("the other host knows the subnet", || hosts.a.networks()[0].ipam.config.len() == 3);
+    let network = hosts.a.networks().remove(0);
+    assert_eq!(network.labels, [("team".to_owned(), "shop".to_owned())].into());
+
+    let there = hosts.on_b("red", &new, "--ip 10.2.0.9");
+    assert_eq!(there.addresses.len(), 2, "one of each family: {:?}", there.addresses);
+    old.ping(Ipv4Addr::new(10, 2, 0, 1));
+    old.ping(Ipv4Addr::new(10, 2, 0, 9));
+    new.ping(before.addresses[0].addr());
+    assert_eq!(hosts.a.endpoint(&before.name).addresses, before.addresses);
+    // A program of the other host.
+    hosts.a.ns.ping(Ipv4Addr::new(10, 2, 0, 9));
+    dns::wait_name(&old, &there.name, "10.2.0.9");
+
+    for (refused, says) in [
+        ("--subnet 10.1.0.128/25", "overlaps 10.1.0.0/24 of network red"),
+        ("--subnet 10.3.0.0/24 --gateway 10.4.0.1", "outside the network's subnets"),
+        ("--label-rm owner", "has no label"),
+    ] {
+        let output = hosts.a.try_line(&format!("network update red {refused}"));
+        assert!(!output.ok() && output.err.contains(says), "{refused}: {}", output.err);
+    }
+    let after = hosts.a.networks().remove(0);
+    assert_eq!((after.ipam, after.labels), (network.ipam, network.labels));
+}

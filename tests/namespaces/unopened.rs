@@ -1,0 +1,96 @@
+//! Interfaces that a daemon cannot open at present: their containers wait, and lose nothing.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+
+use crate::common::host::{Host, VXMESH};
+use crate::common::lab::one_host;
+use crate::common::netns::Netns;
+use crate::common::problems::{wait_named, wait_over};
+use crate::common::{root, wait_until};
+
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
+
+fn host_with_container() -> (Host, Netns) {
+    let host = one_host();
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let container = Netns::new("box");
+    host.attach("red", &container, "");
+    (host, container)
+}
+
+#[test]
+fn an_interface_that_another_program_has_open_is_taken_up_later() {
+    need!(root());
+    let (mut host, container) = host_with_container();
+    let before = host.endpoints();
+    host.kill_9();
+    let open = || tun_tap::Iface::without_packet_info("eth0", tun_tap::Mode::Tap).unwrap();
+    let other = container.enter(open);
+    host.restart();
+    wait_named(&host, "has no network until its interface can be opened");
+    assert_eq!(host.endpoints(), before);
+    drop(other);
+    wait_over(&host, "has no network until its interface can be opened");
+    container.ping(GATEWAY);
+}
+
+/// Restarts the daemon with few file descriptors. `ulimit` has the option of ulimit(1) that sets the limit.
+fn restart_within(host: &mut Host, ulimit: &str) {
+    host.terminate();
+    let narrow = host.socket().with_file_name("narrow");
+    let run = format!("exec setpriv --bounding-set=-sys_resource {VXMESH} \"$@\"");
+    fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} 48\n{run}\n")).unwrap();
+    fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
+    host.program = narrow;
+    host.restart();
+}
+
+#[test]
+fn a_container_waits_for_a_daemon_that_may_open_more_files() {
+    need!(root());
+    let (mut host, container) = host_with_container();
+    restart_within(&mut host, "-n");
+    wait_named(&host, "raise LimitNOFILE");
+    assert_eq!(host.endpoints().len(), 1);
+    // The daemon raises a soft limit itself.
+    restart_within(&mut host, "-S -n");
+    container.ping(GATEWAY);
+    assert!(host.ok("status").starts_with("ok\n"));
+}
+
+#[test]
+fn an_endpoint_that_waits_for_its_interface_can_be_detached() {
+    need!(root());
+    let (mut host, container) = host_with_container();
+    host.kill_9();
+    let open = || tun_tap::Iface::without_packet_info("eth0", tun_tap::Mode::Tap).unwrap();
+    let other = container.enter(open);
+    host.restart();
+    host.ok(&format!("detach {}", container.name()));
+    assert_eq!(host.endpoints(), []);
+    assert!(!container.has_interface("eth0"));
+    drop(other);
+}
+
+/// Somebody sets the interface down by hand, or by a script of the machine's monitor.
+#[test]
+fn a_machines_interface_that_is_down_is_a_problem() {
+    need!(root());
+    let mut host = one_host();
+    host.ok("network create red --subnet 10.1.0.0/24");
+    host.ok("attach red --tap vm0");
+    for restarts in [false, true] {
+        host.ns.ip("link set vm0 down");
+        if restarts {
+            host.kill_9();
+            host.restart();
+        }
+        wait_named(&host, "interface vm0 is down: set it up with `ip link set vm0 up`");
+        host.ns.ip("link set vm0 up");
+        wait_over(&host, "interface vm0 is down");
+    }
+    host.ns.ip("link del vm0");
+    wait_until("the endpoint is released", || host.endpoints().is_empty());
+}

@@ -1,0 +1,62 @@
+# shellcheck shell=bash
+# A daemon that cannot start says why, and is started again only if that may help.
+config=/etc/vxmesh/vxmesh.toml
+install -D /usr/local/share/doc/vxmesh/vxmesh.toml $config
+systemctl daemon-reload
+
+starts() { systemctl show --value --property NRestarts vxmesh; }
+# refuses SENTENCE: the first start is the last.
+refuses() {
+    not systemctl start vxmesh
+    systemctl is-failed vxmesh
+    test "$(starts)" = 0
+    # systemctl ends with a status of its own for a failed service.
+    { systemctl status vxmesh || true; } | grep "Status: .*$1"
+    grep "vxmesh: .*$1" /run/vxmesh.log
+}
+
+echo 'colour = "blue"' >>$config
+refuses 'line .*: there is no key .colour'
+sed -i '/colour/d' $config
+
+systemctl start vxmesh
+systemctl stop vxmesh
+cp /var/lib/vxmesh/state.redb /run/backup
+echo nonsense >/var/lib/vxmesh/state.redb
+refuses 'state.redb cannot be read .*: put a copy from a backup in its place'
+cp /run/backup /var/lib/vxmesh/state.redb
+
+# Another program ends some time, so the daemon is started until then, but not all the time.
+python3 -c '
+import signal, socket
+server = socket.create_server(("192.0.2.1", 7946))
+signal.pause()' &
+holder=$!
+eventually grep :1F0A /proc/net/tcp
+systemctl start --no-block vxmesh
+was-started() { test "$(starts)" -ge "$1"; }
+eventually was-started 1
+before=$(date +%s%N)
+eventually was-started 2
+test $(($(date +%s%N) - before)) -gt 1500000000
+grep 'vxmesh: cannot hear control traffic at 192.0.2.1:7946' /run/vxmesh.log
+kill $holder
+eventually systemctl is-active vxmesh
+vxmesh status
+
+# Without a place for the sockets that only Docker needs, everything else works.
+echo 'docker = "unix:///run/docker.sock"' >>$config
+mkdir /run/vxmesh/docker.sock
+systemctl restart vxmesh
+names-problem() { vxmesh status | grep "$1"; }
+eventually names-problem "Docker's context vxmesh does not work: .* /run/vxmesh/docker.sock"
+rmdir /run/vxmesh/docker.sock
+eventually test -S /run/vxmesh/docker.sock
+
+# The unit of version 0.1 lacks a capability. Only root can use the socket then.
+make_dockers_socket
+printf '[Service]\nCapabilityBoundingSet=~CAP_CHOWN\n' >/run/systemd/system/vxmesh.service.d/less.conf
+systemctl daemon-reload
+systemctl restart vxmesh
+eventually names-problem "only root can use Docker's context vxmesh: .* needs CAP_CHOWN"
+belongs-to /run/vxmesh/docker.sock 'root:root 660'

@@ -1,0 +1,105 @@
+//! What the daemon and the edge process tell each other. After an upgrade, one of the two is older.
+
+use std::time::Duration;
+
+use vxmesh::core::edge::Flow;
+use vxmesh::core::edge::handover::{self, Connection, Item, Owner, Rest, Stage, Way};
+use vxmesh::core::edge::message::{
+    Container, Failure, Full, Order, Origin, Placement, Report, Sharer,
+};
+
+use super::{Sample, at, each, v4, v6};
+
+pub(super) fn samples() -> Vec<Sample> {
+    let (flow, from, to) = (Flow(300), Container { vni: 4096, at: at(9, 5000) }, at(200, 443));
+    let placement = Placement { client: to, service: from, backend: v4(7) };
+    let mut all = each!(Order {
+        Connect: Order::Connect { flow, from, to },
+        Relay: Order::Relay { flow, from, to },
+        Ping: Order::Ping { flow, to: v6(9), ttl: 64, sequence: 500, payload: vec![1, 2] },
+        End: Order::End { flow },
+        Listen: Order::Listen { listener: 3, udp: true, v6: false },
+        Unlisten: Order::Unlisten { listener: 3 },
+        Placed: Order::Placed { flow, at: placement },
+        Stop: Order::Stop,
+        HandOver: Order::HandOver,
+    });
+    let failure = Failure::Refused;
+    all.extend(each!(Report {
+        Hello: Report::Hello,
+        Connected: Report::Connected { flow },
+        Failed: Report::Failed { flow, failure },
+        Incoming: Report::Incoming { flow, listener: 3, client: to, called: v4(1) },
+        Error: Report::Error { flow, from: v4(254), failure },
+        Echoed: Report::Echoed { flow, sequence: 500, payload: vec![1, 2] },
+        Ended: Report::Ended { flow },
+        Listening: Report::Listening { listener: 3, udp: true, at: at(1, 8080) },
+        Known: Report::Known { flow, origin: Origin::Container { from, to, udp: false } },
+        Complete: Report::Complete,
+        Program: Report::Program { version: "0.2.0".to_owned() },
+        Room: Report::Room { flows: 70_000 },
+        Full: Report::Full(Full { by: Sharer::Listener(3), most: 70_000, udp: true }),
+    }));
+    all.extend(each!(Sharer {
+        Container: Sharer::Container(v4(9)),
+        Listener: Sharer::Listener(3),
+    }));
+    let placed = Some(placement);
+    all.extend(each!(Origin {
+        Container: Origin::Container { from, to, udp: true },
+        Client: Origin::Client { client: to, listener: 3, placed, udp: false },
+    }));
+    all.extend(each!(Failure {
+        Refused: Failure::Refused,
+        NoNetwork: Failure::NoNetwork,
+        NoHost: Failure::NoHost,
+        Prohibited: Failure::Prohibited,
+        TooBig: Failure::TooBig(1400),
+        HopLimit: Failure::HopLimit,
+        Silence: Failure::Silence,
+    }));
+    all.extend(handed_over(from));
+    all
+}
+
+/// The messages from an old edge process to a new one.
+fn handed_over(from: Container) -> Vec<Sample> {
+    let (flow, to, second) = (Flow(300), at(200, 443), Duration::from_secs(1));
+    let origin = Origin::Container { from, to, udp: true };
+    let datagrams = handover::Datagrams {
+        flow,
+        origin,
+        port: 5,
+        to,
+        source: Some(v4(1)),
+        idle: second,
+        answered: true,
+    };
+    let connection = Connection {
+        flow,
+        origin,
+        stage: Stage::Open,
+        age: second,
+        inner: true,
+        ways: [
+            Way { over: false, rest: Rest::Bytes(vec![1, 2]) },
+            Way { over: true, rest: Rest::Pipe(500) },
+        ],
+    };
+    let mut all = each!(Item {
+        Process: Item::Process { next: 500 },
+        Listener: Item::Listener { listener: 3, v6: true },
+        Port: Item::Port { port: 5, owner: Owner::Listener(3), v6: true },
+        Datagrams: Item::Datagrams(vec![datagrams]),
+        Connection: Item::Connection(Box::new(connection)),
+        End: Item::End,
+    });
+    all.extend(each!(Owner { Container: Owner::Container(from), Listener: Owner::Listener(3) }));
+    all.extend(each!(Stage {
+        Reaching: Stage::Reaching,
+        Awaiting: Stage::Awaiting,
+        Calling: Stage::Calling,
+        Open: Stage::Open,
+    }));
+    all
+}

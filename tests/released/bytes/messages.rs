@@ -1,0 +1,134 @@
+//! What members send each other: datagrams, requests and answers.
+
+use foca::{Header, Member, Message, State};
+use vxmesh::core::cluster::entry::{Key, Realm, Resource, Signature, Version};
+use vxmesh::core::cluster::machine::Packet;
+use vxmesh::core::cluster::membership::{self, Peer};
+use vxmesh::core::cluster::owned::{Range, RangeRequest};
+use vxmesh::core::cluster::rpc::{Request, Response, Started, Summaries};
+
+use super::entries::{ballot, change, record, signed};
+use super::{Sample, at, each, id, node, v6};
+
+pub(super) fn samples() -> Vec<Sample> {
+    let mut all = each!(Packet {
+        Swim: Packet::Swim(vec![1, 2, 3]),
+        News: Packet::News(vec![signed()]),
+        Probe: Packet::Probe { nonce: 300, back: true, padding: vec![0; 3] },
+        ProbeSeen: Packet::ProbeSeen { nonce: 300, unanswered: true },
+    });
+    all.extend(requests());
+    all.extend(responses());
+    let range = Range { first: 4096, last: 5000 };
+    all.extend(each!(RangeRequest {
+        Exactly: RangeRequest::Exactly(range),
+        Within: RangeRequest::Within(range, 3),
+    }));
+    all.extend(liveness());
+    all
+}
+
+fn requests() -> Vec<Sample> {
+    let entries = || vec![signed()];
+    each!(Request {
+        Ping: Request::Ping,
+        Start: Request::Start(started()),
+        Digests: Request::Digests {
+            realms: vec![(Realm::Cluster, 7), (Realm::Network(id(2)), u64::MAX)],
+            behind: Some(Box::new(Key::Token)),
+        },
+        Exchange: Request::Exchange { entries: entries(), want: vec![Key::Pools] },
+        Share: Request::Share {
+            resource: Resource::Ipv4,
+            want: RangeRequest::Exactly(Range { first: 1, last: 2 }),
+            entries: entries(),
+        },
+        Leave: Request::Leave(entries()),
+        Promise: Request::Promise { number: 4, ballot: ballot() },
+        Vote: Request::Vote {
+            number: 4,
+            ballot: ballot(),
+            change: Box::new(change()),
+            entries: entries(),
+        },
+        Ranges: Request::Ranges(4),
+        Join: Request::Join { exchange: [5; 32], entries: entries() },
+        Drain: Request::Drain { entries: entries(), endpoint: id(4), reset: true },
+        Detach: Request::Detach { endpoint: id(4), drain: Some(30) },
+        Events: Request::Events { after: Some(9) },
+        Routes: Request::Routes,
+    })
+}
+
+fn responses() -> Vec<Sample> {
+    let have = vec![(Key::Token, Version(3), 1 << 50)];
+    each!(Response {
+        Done: Response::Done,
+        Starts: Response::Starts(vec![started()]),
+        Summaries: Response::Summaries(Summaries {
+            realms: vec![Realm::Cluster],
+            have,
+            end: Some(Key::Pools),
+        }),
+        Entries: Response::Entries(vec![signed()]),
+        Refused: Response::Refused("no".to_owned()),
+        Removed: Response::Removed(vec![signed()]),
+        Promise: Response::Promise(record()),
+        Vote: Response::Vote(Signature { r: [7; 32], s: [8; 32] }),
+        Ranges: Response::Ranges(1 << 60),
+        Flows: Response::Flows(12),
+        Events: Response::Events("[]".to_owned()),
+        Waiting: Response::Waiting(node(1)),
+        Routes: Response::Routes(vec!["192.168.1.0/24".parse().unwrap()]),
+    })
+}
+
+fn started() -> Started {
+    Started { number: 1 << 40, control: at(1, 7946), settled: true }
+}
+
+/// The failure detector's messages: foca's types in this project's frame.
+fn liveness() -> Vec<Sample> {
+    let peer = |n| Peer { id: node(n), control: at(n, 7946), generation: 300 };
+    let far = Peer { control: (v6(3), 7946).into(), ..peer(3) };
+    let (origin, target, probe_number) = (far, far, 9);
+    // Custom broadcasts are not in use.
+    let name = |message: &Message<Peer>| match message {
+        Message::Ping(_) => "Ping",
+        Message::Ack(_) => "Ack",
+        Message::PingReq { .. } => "PingReq",
+        Message::IndirectPing { .. } => "IndirectPing",
+        Message::IndirectAck { .. } => "IndirectAck",
+        Message::ForwardedAck { .. } => "ForwardedAck",
+        Message::Announce => "Announce",
+        Message::Feed => "Feed",
+        Message::Gossip => "Gossip",
+        Message::Broadcast => "Broadcast",
+        Message::TurnUndead => "TurnUndead",
+    };
+    let messages = [
+        Message::Ping(probe_number),
+        Message::Ack(probe_number),
+        Message::PingReq { target, probe_number },
+        Message::IndirectPing { origin, probe_number },
+        Message::IndirectAck { target, probe_number },
+        Message::ForwardedAck { origin, probe_number },
+        Message::Announce,
+        Message::Feed,
+        Message::Gossip,
+        Message::TurnUndead,
+    ];
+    let news = [(State::Alive, 1), (State::Suspect, 2), (State::Down, 300)];
+    let news = news.map(|(state, incarnation)| Member::new(far, incarnation, state));
+    let sample = |message: Message<Peer>| {
+        let name = format!("Swim::{}", name(&message));
+        let bare = matches!(message, Message::Announce | Message::TurnUndead);
+        let header = Header { src: peer(1), src_incarnation: 2, dst: peer(2), message };
+        let news = if bare { Vec::new() } else { news.to_vec() };
+        let packet = membership::Packet { header, news };
+        Sample::new(&name, packet.encode(), move |bytes| {
+            membership::Packet::decode(bytes).as_ref() == Some(&packet)
+        })
+    };
+    messages.into_iter().map(sample).collect()
+}

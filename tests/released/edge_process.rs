@@ -1,0 +1,129 @@
+//! The edge process of the earlier version outlives the upgrade of its daemon.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use nix::unistd::Pid;
+
+use crate::common::fabric::Fabric;
+use crate::common::host::{Host, VXMESH};
+use crate::common::netns::Netns;
+use crate::common::{SOON, root, wait_until};
+use crate::{host_of, released};
+
+/// A host whose only container has the published ports 9000 and 9001, and a namespace outside.
+struct Lab {
+    host: Host,
+    container: Netns,
+    outside: Netns,
+    _fabric: Fabric,
+}
+
+const OUTSIDE: u8 = 99;
+
+/// Both ends of a connection.
+type Pair = (TcpStream, TcpStream);
+
+impl Lab {
+    fn new(program: &Path) -> Lab {
+        let fabric = Fabric::new();
+        let host = host_of(program, &fabric, 1);
+        host.ok("network create red --subnet 10.1.0.0/24");
+        host.ok("service create web --network red --publish 9000:9000");
+        let container = Netns::new("box");
+        host.attach("red", &container, "--service web");
+        Lab { host, container, outside: fabric.plug(OUTSIDE), _fabric: fabric }
+    }
+
+    fn upgrade(&mut self, program: &Path) {
+        self.host.terminate();
+        program.clone_into(&mut self.host.program);
+        self.host.restart();
+    }
+
+    /// Connects from outside to a published port, or from the container to the outside.
+    fn connect(&self, port: u16) -> Pair {
+        let from_outside = (&self.outside, Fabric::vtep(1), &self.container);
+        let to_outside = (&self.container, Fabric::vtep(OUTSIDE), &self.outside);
+        let (from, to, server) = if port == 80 { to_outside } else { from_outside };
+        let listener = server.enter(|| TcpListener::bind(("0.0.0.0", port)).unwrap());
+        let mut client = None;
+        wait_until("the port is open", || {
+            client = from.enter(|| connect(to, port));
+            client.is_some()
+        });
+        (client.unwrap(), listener.accept().unwrap().0)
+    }
+
+    /// The processes on the host that do not run this program.
+    fn others(&self, program: &str) -> Vec<Pid> {
+        let file = |path: &str| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+        let own = file(program);
+        let mut all = self.host.ns.processes();
+        all.retain(|pid| file(&format!("/proc/{pid}/exe")) != own);
+        all
+    }
+
+    fn problem(&self) -> Option<String> {
+        let problems = self.host.status().problems.into_iter().map(|problem| problem.what);
+        problems.into_iter().find(|what| what.contains("the edge process still runs"))
+    }
+}
+
+fn connect(to: IpAddr, port: u16) -> Option<TcpStream> {
+    TcpStream::connect_timeout(&SocketAddr::new(to, port), SOON).ok()
+}
+
+fn talk((client, server): &mut Pair) {
+    for (from, to) in [(&*client, &*server), (&*server, &*client)] {
+        to.set_read_timeout(Some(SOON)).unwrap();
+        (&mut &*from).write_all(b"still there?").unwrap();
+        (&mut &*to).read_exact(&mut [0; 12]).unwrap();
+    }
+}
+
+#[test]
+fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
+    need!(root());
+    let mut lab = Lab::new(&released!());
+    let mut pairs = vec![lab.connect(80), lab.connect(9000)];
+    pairs.iter_mut().for_each(talk);
+    lab.upgrade(VXMESH.as_ref());
+    pairs.iter_mut().for_each(talk);
+    let [old] = lab.others(VXMESH)[..] else { panic!("{:?}", lab.others(VXMESH)) };
+
+    // The process of before serves new connections and ports too.
+    lab.host.ok("service update web --publish-add 9001:9001");
+    pairs.extend([lab.connect(80), lab.connect(9001)]);
+    pairs.iter_mut().for_each(talk);
+    wait_until("status names the connections", || {
+        let problem = lab.problem().unwrap_or_default();
+        problem.contains("vxmesh 0.1") && problem.contains("its 4 connections")
+    });
+    assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
+
+    drop(pairs);
+    wait_until("the edge process is renewed", || lab.others(VXMESH).is_empty());
+    wait_until("status is content", || lab.problem().is_none());
+    [80, 9000, 9001].map(|port| lab.connect(port)).iter_mut().for_each(talk);
+}
+
+#[test]
+fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too() {
+    need!(root());
+    let released = released!();
+    let mut lab = Lab::new(&released);
+    talk(&mut lab.connect(9000));
+    lab.upgrade(VXMESH.as_ref());
+    wait_until("the edge process is renewed", || lab.others(VXMESH).is_empty());
+    let mut pairs = [80, 9000].map(|port| lab.connect(port));
+
+    // The way back.
+    lab.upgrade(&released);
+    pairs.iter_mut().for_each(talk);
+    [80, 9000].map(|port| lab.connect(port)).iter_mut().for_each(talk);
+    assert_eq!(lab.others(released.to_str().unwrap()).len(), 1);
+}

@@ -1,0 +1,193 @@
+//! Routes, fields and metrics, as two daemons with a little of everything show them.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::{lost, record};
+use crate::common::fabric::Fabric;
+use crate::common::host::Host;
+use crate::common::lab::wait_network;
+use crate::common::netns::Netns;
+use crate::common::{LONG, holds_within, root, wait_until};
+
+/// Maps whose keys are no names of fields.
+const ANY_KEY: &[&str] =
+    &["Containers", "Labels", "Options", "labels", "options", "events ->[].fields"];
+
+/// Adds a line for each field. Lists have one element `[]`, and maps one key `{}`.
+fn fields(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
+    let kind = match value {
+        // An optional field that has no value.
+        Value::Null => return,
+        Value::Bool(_) => "bool",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            return items.iter().for_each(|item| fields(&format!("{path}[]"), item, lines));
+        }
+        // Reasons of dropped frames, if there are any.
+        Value::Object(_) if path.ends_with("seal.drops") => return,
+        Value::Object(map) => {
+            let any_key = ANY_KEY.iter().any(|end| path.ends_with(end));
+            for (key, value) in map.iter().filter(|(_, value)| !value.is_null()) {
+                let key = if any_key { "{}" } else { key };
+                fields(&format!("{path}.{key}"), value, lines);
+            }
+            return;
+        }
+    };
+    lines.insert(format!("{path} {kind}"));
+}
+
+/// Calls a route, and adds its fields. `route` has braces around what is replaced by `names`.
+fn call(host: &Host, route: &str, names: &[&str], body: &Value, lines: &mut BTreeSet<String>) {
+    let (method, pattern) = route.split_once(' ').unwrap();
+    let mut names = names.iter();
+    let path = pattern.split('/').map(|part| match part.find('{') {
+        Some(at) => format!("{}{}", &part[..at], names.next().unwrap()),
+        None => part.to_owned(),
+    });
+    let path = path.collect::<Vec<_>>().join("/");
+    let answer = host.api(method, &path, body);
+    assert!((200..300).contains(&answer.status), "{method} {path} {body}: {answer:?}");
+    lines.insert(format!("{route} {}", answer.status));
+    fields(&format!("{route} <-"), body, lines);
+    // What is known of other nodes depends on the moment. The routes for reading are called until all is there.
+    let mut shown = answer.body;
+    if let Some(map) = shown.as_object_mut().filter(|_| method != "GET") {
+        map.remove("nodes");
+    }
+    fields(&format!("{route} ->"), &shown, lines);
+}
+
+/// Creates a little of everything, with all fields of the requests.
+fn create(hosts: &[Host; 2], sandboxes: &[Netns; 2], lines: &mut BTreeSet<String>) {
+    let network = json!({
+        "name": "red", "subnets": ["10.1.0.0/24", "fd01::/64"], "gateways": ["10.1.0.254"],
+        "ip_range": "10.1.0.64/26", "vni": 7000, "mtu": 1400, "internal": false,
+        "options": { "encrypted": "" }, "labels": { "team": "shop" },
+    });
+    call(&hosts[0], "POST /v1/networks", &[], &network, lines);
+    wait_network("red", &[&hosts[1]]);
+    let health =
+        json!({ "probe": { "tcp": 80 }, "interval_ms": 1000, "timeout_ms": 500, "retries": 2 });
+    let port = |published: u16| {
+        let protocol = "tcp";
+        json!({ "published": published, "target": 80, "protocol": protocol, "mode": "ingress", "bind": "10.99.0.1" })
+    };
+    let service = json!({
+        "name": "shop", "networks": ["red"], "mode": "vip", "scheduler": "rr", "affinity": 60,
+        "health": health, "drain": 1, "aliases": ["store"], "published": [port(8080)],
+    });
+    call(&hosts[0], "POST /v1/services", &[], &service, lines);
+    let update = json!({ "scheduler": "maglev", "drain": 0 });
+    call(&hosts[0], "POST /v1/services/{service}/update", &["shop"], &update, lines);
+    wait_until("the service is known", || hosts[1].try_line("service inspect shop").ok());
+    for (i, (host, sandbox)) in hosts.iter().zip(sandboxes).enumerate() {
+        let attach = json!({
+            "network": "red", "sandbox": { "netns": sandbox.name() }, "name": format!("box{i}"),
+            "ifname": "net0", "ips": [format!("10.1.0.{}", 100 + i)], "mac": format!("02:42:00:00:00:0{i}"),
+            "aliases": ["www"], "service": "shop", "weight": 2, "resolv_conf": null,
+            "container": "0123abcd", "published": [port(8090 + i as u16)], "follow": true,
+        });
+        call(host, "POST /v1/endpoints", &[], &attach, lines);
+    }
+    call(&hosts[0], "POST /v1/networks", &[], &json!({ "name": "plain" }), lines);
+    let vtep = ["plain", "10.99.0.77"];
+    call(&hosts[0], "PUT /v1/networks/{network}/vteps/{ip}", &vtep, &Value::Null, lines);
+}
+
+/// Reads everything from the first host.
+fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
+    let mut get = |route: &str, names: &[&str]| call(host, route, names, &Value::Null, lines);
+    for route in [
+        "status",
+        "events",
+        "networks",
+        "endpoints",
+        "services",
+        "cluster",
+        "cluster/token",
+        "nodes",
+    ] {
+        get(&format!("GET /v1/{route}"), &[]);
+    }
+    get("GET /v1/networks/{network}", &["red"]);
+    get("GET /v1/networks/{network}/vteps", &["plain"]);
+    get("GET /v1/endpoints/{endpoint}", &["box0"]);
+    get("GET /v1/endpoints?network={network}", &["red"]);
+    get("GET /v1/endpoints?here={bool}", &["true"]);
+    get("GET /v1/services/{service}", &["shop"]);
+    get("GET /v1/nodes/{node}", &[other]);
+    get("GET /v1/nodes/{node}/ping", &[other]);
+    get("GET /v1/nodes/{node}/events", &[other]);
+    fields("error", &host.api("GET", "/v1/networks/none", &Value::Null).body, lines);
+}
+
+/// Removes everything again.
+fn remove(hosts: &[Host; 2], lines: &mut BTreeSet<String>) {
+    let host = &hosts[0];
+    let mut call =
+        |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
+    call("POST /v1/networks/{network}/verify", &["red"], json!({ "node": hosts[1].ns.name() }));
+    call("DELETE /v1/networks/{network}/vteps/{ip}", &["plain", "10.99.0.77"], Value::Null);
+    call("DELETE /v1/endpoints/{endpoint}", &["box0"], Value::Null);
+    call("DELETE /v1/endpoints/{endpoint}?drain={seconds}", &["box1", "0"], Value::Null);
+    call("DELETE /v1/services/{service}", &["shop"], Value::Null);
+    wait_until("the network is not in use", || {
+        hosts[1].endpoints().is_empty() && host.endpoints().is_empty()
+    });
+    call("DELETE /v1/networks/{network}", &["red"], Value::Null);
+    call("POST /v1/networks/prune", &[], Value::Null);
+    call("POST /v1/cluster/token/rotate", &[], Value::Null);
+    call("POST /v1/cluster/key/rotate", &[], Value::Null);
+}
+
+/// Returns each metric on the page, with the names of its labels.
+fn metrics(page: &str) -> BTreeSet<String> {
+    let series = page.lines().filter(|line| !line.starts_with('#'));
+    let line = |series: &str| {
+        let (name, rest) = series.split_once(['{', ' ']).unwrap();
+        let labels = rest.split_once('}').map_or("", |(labels, _)| labels);
+        let keys = labels
+            .split("\",")
+            .filter_map(|label| Some(label.split_once('=')?.0.trim().to_owned()));
+        std::iter::once(name.to_owned()).chain(keys).collect::<Vec<_>>().join(" ")
+    };
+    series.map(line).collect()
+}
+
+#[test]
+fn routes_fields_and_metrics_of_released_versions_are_still_there() {
+    need!(root());
+    let fabric = Fabric::new();
+    let hosts = [1, 2].map(|number| fabric.host(number));
+    let mut lines = BTreeSet::new();
+    let pools =
+        json!({ "default_addr_pool": ["10.32.0.0/12"], "default_addr_pool_mask_length": 26 });
+    call(&hosts[0], "POST /v1/cluster/init", &[], &pools, &mut lines);
+    let join = json!({ "token": hosts[0].token(), "hosts": ["10.99.0.1"] });
+    call(&hosts[1], "POST /v1/cluster/join", &[], &join, &mut lines);
+    let sandboxes = [0, 1].map(|_| Netns::new("box"));
+    create(&hosts, &sandboxes, &mut lines);
+    sandboxes[0].ping([10, 1, 0, 101]);
+
+    // Some fields, such as the time of a round trip, come later than others.
+    let other = hosts[1].ns.name();
+    let is_new = std::env::var_os(super::RECORD).is_some();
+    let mut series = BTreeSet::new();
+    holds_within(if is_new { LONG / 4 } else { LONG }, || {
+        read(&hosts[0], other, &mut lines);
+        series.extend(metrics(&hosts[0].metrics()));
+        let is_read = |list, today| lost(list, today).iter().all(|line| !line.contains("GET "));
+        !is_new && is_read("api", &lines) && lost("metrics", &series).is_empty()
+    });
+    remove(&hosts, &mut lines);
+    call(&hosts[1], "POST /v1/cluster/leave", &[], &json!({ "force": true }), &mut lines);
+    for (list, today) in [("api", &lines), ("metrics", &series)] {
+        record(list, &today.iter().cloned().collect::<Vec<_>>());
+        let lost = lost(list, today);
+        assert!(lost.is_empty(), "{list}: {lost:#?}");
+    }
+}

@@ -1,0 +1,76 @@
+//! Keys of `vxmesh.toml`.
+
+use std::path::Path;
+
+use vxmesh::host::config::Settings;
+
+use super::{record, recorded};
+
+/// Every key, and all choices.
+const KEYS: &[&str] = &[
+    "data-dir = \"/var/lib/vxmesh\"",
+    "socket = \"/run/vxmesh/vxmesh.sock\"",
+    "name = \"host-a\"",
+    "advertise = \"eth1\"",
+    "data-port = 4790",
+    "gossip-port = 7947",
+    "offload = \"auto\"",
+    "offload = \"off\"",
+    "udp-gso = \"auto\"",
+    "udp-gso = \"off\"",
+    "dns = [\"192.0.2.53\", \"2001:db8::53\"]",
+    "cipher = \"auto\"",
+    "cipher = \"aes-256-gcm\"",
+    "cipher = \"chacha20-poly1305\"",
+    "allow-egress = [\"169.254.169.254/32\"]",
+    "docker = \"unix:///var/run/docker.sock\"",
+    "log-format = \"text\"",
+    "log-format = \"json\"",
+    "metrics = \"192.0.2.1:9105\"",
+    "join = [\"host-a\", \"host-b:7946\"]",
+    "token-file = \"/etc/vxmesh/token\"",
+    "forget-after = \"24h\"",
+];
+
+fn load(dir: &Path, line: &str) -> Result<Settings, String> {
+    let file = dir.join("vxmesh.toml");
+    std::fs::write(&file, line).unwrap();
+    Settings::load(&file).map_err(|e| e.to_string())
+}
+
+#[test]
+fn configurations_of_released_versions_are_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let all = KEYS.iter().map(|line| load(dir.path(), line).unwrap());
+    let all = all.fold(Settings::default(), |all, key| all.over(key));
+    // A new key fails to compile here until it is in the list above.
+    let Settings {
+        data_dir: Some(_),
+        socket: Some(_),
+        name: Some(_),
+        advertise: Some(_),
+        data_port: Some(_),
+        gossip_port: Some(_),
+        offload: Some(_),
+        udp_gso: Some(_),
+        dns: Some(_),
+        cipher: Some(_),
+        allow_egress: Some(_),
+        docker: Some(_),
+        log_format: Some(_),
+        metrics: Some(_),
+        join: Some(_),
+        token_file: Some(_),
+        forget_after: Some(_),
+    } = all
+    else {
+        panic!("a key is missing above: {all:?}")
+    };
+    record("configuration", &KEYS.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let recorded = recorded("configuration");
+    assert!(!recorded.is_empty());
+    for (version, line) in recorded {
+        let read = load(dir.path(), &line);
+        assert!(read.is_ok_and(|read| read != Settings::default()), "{version}: {line}");
+    }
+}

@@ -1,0 +1,76 @@
+//! Holds the promises of released versions: their states open, their bytes are read, their command line and API go
+//! on working, and their hosts form one cluster with today's.
+//!
+//! | file | what it has |
+//! | --- | --- |
+//! | `program` | prints the path of a released program, and builds it if necessary |
+//! | `record` | records the state of a small cluster, once for each release |
+//! | `VERSION/` | what was recorded of a release |
+//! | [`bytes`] | everything on disk and network is read and written as before |
+//! | [`lists`] | command line, API, metrics and configuration only grow |
+//! | [`states`] | today's daemons start on recorded states |
+//! | [`mixed`] | hosts of two versions in one cluster |
+//! | [`verbs`] | each version's command line at the other's daemon |
+//! | [`upgrade`] | one host after the other is upgraded, under connections |
+//! | [`edge_process`] | the edge process of before the upgrade, and the way back |
+//! | [`plugins`] | today's plug-ins at an earlier daemon |
+
+#![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
+
+#[macro_use]
+#[path = "../namespaces/common/mod.rs"]
+#[expect(dead_code, reason = "the tests in namespaces use the rest")]
+mod common;
+
+mod bytes;
+mod edge_process;
+mod lists;
+mod mixed;
+mod plugins;
+mod states;
+mod tables;
+mod upgrade;
+mod verbs;
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use common::fabric::Fabric;
+use common::host::Host;
+use common::netns::Output;
+
+/// All released versions, each a directory beside this file.
+const RELEASED: &[&str] = &["0.1"];
+
+/// Returns a file that was recorded of a release.
+fn recorded(version: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(version).join(name)
+}
+
+/// Returns the path of the newest released program, or why there is none.
+fn newest_released() -> Result<PathBuf, String> {
+    common::root()?;
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/program");
+    let output = Output::of(Command::new(script).args(RELEASED.last()));
+    match output.code {
+        Some(0) => Ok(output.out.trim().into()),
+        Some(77) => Err(output.err.trim().to_owned()),
+        _ => panic!("{}", output.err),
+    }
+}
+
+/// Starts a host that runs this version of the program.
+fn host_of(program: &Path, fabric: &Fabric, number: u8) -> Host {
+    Host::start_program(program, fabric.plug(number), Fabric::vtep(number), &[], None)
+}
+
+/// Returns the newest released program, or skips the test.
+macro_rules! released {
+    () => {
+        match $crate::newest_released() {
+            Ok(program) => program,
+            Err(why) => return $crate::common::skip(&why),
+        }
+    };
+}
+use released;

@@ -1,0 +1,155 @@
+//! One host after the other is upgraded, while connections are open and others begin.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::common::cluster::container;
+use crate::common::fabric::Fabric;
+use crate::common::host::{Host, VXMESH};
+use crate::common::lab::{wait_members, wait_network};
+use crate::common::netns::Netns;
+use crate::common::pages::{Call, Load, Page, Server};
+use crate::common::problems::wait_named;
+use crate::common::wait_until;
+use crate::{RELEASED, host_of, released};
+
+/// Replaces the program, as a package does.
+fn change(host: &mut Host, program: &Path) {
+    assert!(host.terminate().success(), "{}", host.log());
+    host.program = program.to_owned();
+    host.restart();
+}
+
+/// Connections of every kind, each with its description.
+struct Open(Vec<(String, Call)>);
+
+impl Open {
+    /// Changes a host's program while each connection has a question on its way.
+    fn outlive(&mut self, host: &mut Host, program: &Path) {
+        let name = host.ns.name().to_owned();
+        let mut each = |what: &str, does: fn(&mut Call) -> std::io::Result<()>| {
+            for (kind, call) in &mut self.0 {
+                does(call).unwrap_or_else(|e| panic!("{what} {kind}, {name} changed: {e}"));
+            }
+        };
+        each("before", Call::echo);
+        each("before", Call::say);
+        change(host, program);
+        each("after", Call::wait);
+        each("after", Call::echo);
+    }
+}
+
+#[test]
+fn an_upgrade_host_by_host_loses_no_connection_and_no_request() {
+    let released = released!();
+    let fabric = Fabric::new();
+    let mut hosts = [1, 2, 3].map(|number| host_of(&released, &fabric, number));
+    hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+    wait_members(&hosts.each_ref());
+    hosts[0].ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &hosts.each_ref());
+    hosts[0].ok("service create shop --network red --publish 80:80");
+    wait_until("the service is known", || {
+        hosts.iter().all(|host| host.try_line("service inspect shop").ok())
+    });
+    let pages = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
+    let clients = hosts.each_ref().map(|host| container(host, "red", ""));
+    let outside = fabric.plug(99);
+    let _server = Server::start(&outside);
+    let shown = hosts[0].api("GET", "/v1/services/shop", &Value::Null).body;
+    let vip = shown["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap();
+
+    let mut open = Open(Vec::new());
+    for i in 0..20 {
+        let (client, next) = (&clients[i % 3].ns, (i + 1) % 3);
+        let (kind, from, to) = match i % 4 {
+            0 => ("between containers", client, pages[next].ip()),
+            1 => ("through a virtual IP", client, vip),
+            2 => ("through a published port", &outside, Fabric::vtep(next as u8 + 1)),
+            _ => ("to the outside", client, Fabric::vtep(99)),
+        };
+        let mut call = None;
+        wait_until(kind, || {
+            call = Call::new(from, to).ok();
+            call.is_some()
+        });
+        open.0.push((format!("{kind}, {i}"), call.expect("it was waited for")));
+    }
+    let today: &Path = VXMESH.as_ref();
+    // A client that also calls the service could use one port for both, which clashes.
+    let other = container(&hosts[0], "red", "");
+    let direct = Load::start(&other.ns, pages[1].ip());
+    wait_until("requests are answered", || direct.made() > 50);
+    open.outlive(&mut hosts[0], today);
+    wait_level(&hosts);
+    // A daemon of 0.1 forgets connections to services that begin in its last moments, so these begin now.
+    let balanced = Load::start(&clients[0].ns, vip);
+    // The second host goes back once, while the third still runs the release.
+    for (i, program) in [(1, today), (1, &released), (1, today), (2, today), (0, today)] {
+        open.outlive(&mut hosts[i], program);
+        let mark = balanced.made();
+        wait_until("requests go on", || balanced.made() > mark + 50);
+        wait_level(&hosts);
+    }
+    wait_members(&hosts.each_ref());
+    for (load, servers) in [(direct, 1), (balanced, pages.len())] {
+        let answers = load.stop();
+        assert!(answers.failures.is_empty(), "{answers:?}");
+        assert_eq!(answers.by.len(), servers, "{answers:?}");
+    }
+
+    let late = host_of(&released, &fabric, 4);
+    let line = format!("cluster join --token {} {}", hosts[0].token(), hosts[0].vtep);
+    let refused = late.try_line(&line);
+    assert!(
+        !refused.ok() && refused.err.contains(&format!("install {} here", release())),
+        "{refused:?}"
+    );
+}
+
+/// Returns today's version without its last number.
+fn release() -> &'static str {
+    let version = env!("CARGO_PKG_VERSION");
+    version.rsplit_once('.').map_or(version, |(release, _)| release)
+}
+
+/// Waits until the first host, which runs today's version, names exactly the hosts that are not upgraded, and the
+/// level that follows.
+fn wait_level(hosts: &[Host; 3]) {
+    let older: Vec<&str> = hosts
+        .iter()
+        .filter(|host| host.program != Path::new(VXMESH))
+        .map(|host| host.ns.name())
+        .collect();
+    let level = if older.is_empty() { release() } else { RELEASED[RELEASED.len() - 1] };
+    wait_until(&format!("the level is {level}"), || {
+        let cluster: Value = serde_json::from_str(&hosts[0].ok("cluster inspect")).unwrap();
+        cluster["level"] == level
+    });
+    wait_until(&format!("status names {older:?}"), || {
+        let text = hosts[0].ok("status");
+        let line = text.lines().find(|line| line.trim_start().starts_with("level")).unwrap();
+        let named = hosts.iter().map(|host| host.ns.name()).filter(|name| line.contains(name));
+        named.eq(older.iter().copied())
+    });
+}
+
+#[test]
+fn names_that_differ_only_in_case_stay_and_are_a_problem() {
+    let released = released!();
+    let fabric = Fabric::new();
+    let mut host = host_of(&released, &fabric, 1);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let _containers = ["cap", "CAP"].map(|name| {
+        let container = Netns::new("box");
+        host.ok(&format!("attach red --netns {} --name {name}", container.name()));
+        container
+    });
+    host.terminate();
+    host.program = VXMESH.into();
+    host.restart();
+    wait_named(&host, "of network red have the same name in DNS");
+    assert_eq!(host.endpoints().len(), 2);
+}
