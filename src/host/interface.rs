@@ -116,16 +116,22 @@ fn at_interface<T: Send>(
     })
 }
 
-/// Opens a TAP. A daemon that was just killed may hold its descriptors for a moment.
+/// Opens a TAP that an earlier daemon has made.
 fn reopen_tap(ifname: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> {
-    let until = Instant::now() + Duration::from_secs(1);
+    let is_busy = |e: &io::Error| e.kind() == ErrorKind::ResourceBusy;
+    once_let_go(|| Tap::open(ifname, kind), |opened| opened.as_ref().is_err_and(is_busy))
+}
+
+/// Repeats an attempt while its interface is held. A daemon that was just killed has its descriptors for a moment, and
+/// one that has ended leaves them to [another process](super::held).
+fn once_let_go<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
+    let until = Instant::now() + Duration::from_secs(2);
     loop {
-        match Tap::open(ifname, kind) {
-            Err(e) if e.kind() == ErrorKind::ResourceBusy && Instant::now() < until => {
-                thread::sleep(Duration::from_millis(5));
-            }
-            opened => return opened,
+        let result = attempt();
+        if !is_held(&result) || Instant::now() >= until {
+            return result;
         }
+        thread::sleep(Duration::from_millis(5));
     }
 }
 
@@ -191,17 +197,20 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
     if !link.is_ours() {
         return Err(interface_exists(ifname).into());
     }
-    let (tap, _) = Tap::open(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
+    let (tap, _) =
+        reopen_tap(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
     tap.persist(false).map_err(failed(format!("cannot delete the earlier interface {ifname}")))
 }
 
 /// Whether a program receives at an interface of the calling thread's namespace, as the daemon of a virtual machine
 /// does.
 fn is_heard(link: &Link) -> Result<bool, Error> {
-    let sockets = fs::read_to_string("/proc/thread-self/net/packet")
-        .map_err(failed("cannot look for programs at an interface"))?;
     let index = link.index.to_string();
-    Ok(sockets.lines().any(|line| line.split_whitespace().nth(4) == Some(&index)))
+    let is_there = |line: &str| line.split_whitespace().nth(4) == Some(&index);
+    let look =
+        || fs::read_to_string("/proc/thread-self/net/packet").map(|s| s.lines().any(is_there));
+    once_let_go(look, |heard| matches!(heard, Ok(true)))
+        .map_err(failed("cannot look for programs at an interface"))
 }
 
 /// Makes a TAP for a virtual machine's monitor, and opens its interface. Takes over a TAP that an earlier daemon has left
