@@ -199,9 +199,16 @@ fn virtio_headers_that_lie() {
     let socket = PacketSocket::with_vnet_hdr(&lab.evil, "eth0");
     let good = good_frame();
     let lie = |header: Vec<u8>| [&header[..], &good].concat();
-    lab.counts("bad-offload", "a checksum inside the IP header", || {
-        socket.send(&lie(vnet(1, 0, 0, 0, 24, 0)));
+    lab.counts("bad-offload", "a checksum in the place of the source port", || {
+        socket.send(&lie(vnet(1, 0, 0, 0, 34, 0)));
     });
+    let before = lab.host.drops("bad-offload");
+    match socket.try_send(&lie(vnet(1, 0, 0, 0, 24, 0))) {
+        Ok(_) => lab.host.wait_drop("bad-offload", before, "a checksum inside the IP header"),
+        // Linux 7.3 refuses this lie itself.
+        Err(error) => assert_eq!(error, nix::Error::EINVAL),
+    }
+    assert!(!lab.ears[0].has_heard(MARK), "a checksum inside the IP header has passed");
     // Tries all other combinations. The kernel refuses most of them itself. The rest must do no
     // harm, and correct frames may arrive.
     for flags in [0, 1, 2, 4, 0xff] {
