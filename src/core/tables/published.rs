@@ -143,7 +143,8 @@ impl Tables {
 
     /// The network through which outside clients reach a service or an endpoint. Containers on
     /// several networks answer through their default route, so a service gets the network with most
-    /// default routes.
+    /// default routes. Ready containers count first: one that stops leaves its networks in turn, and
+    /// its default route moves meanwhile.
     fn entrance_of(&self, owner: Owner<'_>) -> Option<&Network> {
         match owner {
             Owner::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
@@ -151,7 +152,11 @@ impl Tables {
                 let on = service.networks.iter().filter_map(|id| self.networks.get(id));
                 let answers = |network: &Network| {
                     let on = self.backends_of(&service.id).filter(|e| e.network == network.id);
-                    on.filter(|endpoint| endpoint.default_route).count()
+                    on.filter(|endpoint| endpoint.default_route).fold((0, 0), |(ready, all), e| {
+                        let is_ready =
+                            e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
+                        (ready + usize::from(is_ready), all + 1)
+                    })
                 };
                 on.filter(|network| !network.internal).min_by_key(|n| Reverse(answers(n)))
             }

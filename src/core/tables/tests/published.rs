@@ -201,3 +201,25 @@ fn a_port_of_one_address_and_one_of_all_cannot_be_open_together() {
     let taken = tables.settle_ports(&id(2), &mut [Published::tcp(80, 1)]);
     refused(taken, "port 80/tcp is published by endpoint");
 }
+
+#[test]
+fn containers_that_stop_do_not_move_a_port_to_another_network() {
+    let mut tables = web();
+    create(&mut tables, 3, named("back", &["10.2.0.0/24"])).unwrap();
+    let (networks, published) = (vec![id(3), id(1)], vec![Published::tcp(80, 8080)]);
+    put(&mut tables, Service { networks, published, ..service(2, "shop") }, &["10.1.0.100"]);
+    let stopping = Backing { standing: crate::core::balance::Standing::Draining, ..of_shop() };
+    for (network, n, address, backing) in [
+        (1, 10, "10.1.0.10", &of_shop()),
+        (3, 11, "10.2.0.11", &stopping),
+        (3, 12, "10.2.0.12", &stopping),
+    ] {
+        let there = remote(network, n, &format!("c{n}"), &[address], "192.0.2.2");
+        tables.put_endpoint(Endpoint {
+            service: Some(backing.clone()),
+            default_route: true,
+            ..there
+        });
+    }
+    assert_eq!(Vec::from_iter(tables.entrances()), [&id(1)]);
+}
