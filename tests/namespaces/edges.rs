@@ -199,7 +199,7 @@ fn only_a_tftp_server_may_answer_from_another_port() {
     let lab = Lab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
-    let bind = |ns: &Netns, port| ns.enter(|| UdpSocket::bind(("::", port)).unwrap());
+    let bind = |ns: &Netns, port| ns.bind(|| UdpSocket::bind(("::", port)));
     let hear = |socket: &UdpSocket| {
         socket.set_read_timeout(Some(SOON)).unwrap();
         canonical(resumed(|| socket.recv_from(&mut [0; 9])).unwrap().1)
@@ -324,7 +324,7 @@ impl<const N: usize> Lab<N> {
 
 /// Opens a connection through a published port. Returns the client's end and the container's.
 pub(crate) fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) {
-    let listener = container.enter(|| TcpListener::bind(("0.0.0.0", 9000)).unwrap());
+    let listener = container.bind(|| TcpListener::bind(("0.0.0.0", 9000)));
     let to = SocketAddr::new(Fabric::vtep(host), 9000);
     let mut client = None;
     wait_until("the port is open", || {

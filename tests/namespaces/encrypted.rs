@@ -59,7 +59,7 @@ impl Lab {
     /// Sends the mark between the containers, and waits until it arrives.
     fn pass_mark(&self) {
         let at = SocketAddr::new(self.to_ip, PORT);
-        let receiver = self.to.enter(|| UdpSocket::bind(at).unwrap());
+        let receiver = self.to.bind(|| UdpSocket::bind(at));
         receiver.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let sender = self.from.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
         let pass = |what: &[u8]| {

@@ -160,7 +160,7 @@ fn inner_addresses_are_checked() {
 fn unusual_but_right_datagrams_arrive() {
     need!(root());
     let lab = lab();
-    let socket = lab.ours.enter(|| UdpSocket::bind((OURS, PORT)).unwrap());
+    let socket = lab.ours.bind(|| UdpSocket::bind((OURS, PORT)));
     socket.set_nonblocking(true).unwrap();
     let arrives = |what: &str, payload: &[u8], send: &dyn Fn()| {
         wait_until(what, || {

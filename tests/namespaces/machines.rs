@@ -194,7 +194,7 @@ impl Lab {
         self.pair.a.kill_9();
         self.pair.a.restart();
         machine.run("ping -c 3 10.1.0.9");
-        let listener = self.container.enter(|| TcpListener::bind((Lab::CONTAINER, 80)).unwrap());
+        let listener = self.container.bind(|| TcpListener::bind((Lab::CONTAINER, 80)));
         let moved = std::thread::scope(|scope| {
             let other = scope.spawn(|| {
                 let received = copy(&mut listener.accept().unwrap().0, &mut sink()).unwrap();

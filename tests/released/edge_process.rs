@@ -49,7 +49,7 @@ impl Lab {
         let from_outside = (&self.outside, Fabric::vtep(1), &self.container);
         let to_outside = (&self.container, Fabric::vtep(OUTSIDE), &self.outside);
         let (from, to, server) = if port == 80 { to_outside } else { from_outside };
-        let listener = server.enter(|| TcpListener::bind(("0.0.0.0", port)).unwrap());
+        let listener = server.bind(|| TcpListener::bind(("0.0.0.0", port)));
         let mut client = None;
         wait_until("the port is open", || {
             client = from.enter(|| connect(to, port));

@@ -137,6 +137,16 @@ impl Netns {
         self.run(&format!("ping -c 3 -i 0.2 -W 5 {to}"));
     }
 
+    /// Binds a socket here. A process that another test is just starting may still have a copy of the port's last socket.
+    pub(crate) fn bind<T: Send>(&self, bind: impl Fn() -> std::io::Result<T> + Sync) -> T {
+        let mut bound = None;
+        wait_until("the port is free", || {
+            let tried = bound.insert(self.enter(&bind));
+            !tried.as_ref().is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+        });
+        bound.unwrap().unwrap()
+    }
+
     /// Sends one ping, with more arguments for `ping`, and returns all output. An answer or an ICMP
     /// error ends the command at once. If neither is expected, give a shorter `-W`.
     pub(crate) fn ping_says(&self, to: impl Into<IpAddr>, arguments: &str) -> String {
