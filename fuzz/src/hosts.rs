@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::core::cluster::entry::{NodeId, Secret};
+use crate::core::group::Group;
 use crate::core::seal::cipher::{Backend, Suite};
 use crate::core::seal::{Config, Offer, Peer, Seal};
 use crate::wire::sealed::{DATA, HEADROOM, TAG};
@@ -86,7 +87,7 @@ impl Hosts {
         let number = (self.sent[0].len() + self.sent[1].len()) as u64;
         let mut bytes = [&[0; HEADROOM][..], &number.to_be_bytes(), &[0; TAG]].concat();
         let vni = Vni::new(4_096).expect("fits");
-        self.seals[from].seal(self.now, vtep(1 - from), vni, &mut bytes).ok()?;
+        self.seals[from].seal(self.now, (vtep(1 - from), Group::COMMON), vni, &mut bytes).ok()?;
         self.sent[from].insert(number);
         self.throw(Packet { from, bytes });
         Some(number)
@@ -171,7 +172,7 @@ fn seal(which: usize, start: u64) -> Seal {
     let mut seed = [which as u8 + 1; 32];
     seed[8..16].copy_from_slice(&start.to_be_bytes());
     let offer = Offer { suites, backend: Backend::Portable };
-    Seal::new(Duration::from_secs(1_000), which as u8, offer, start, seed)
+    Seal::new(Duration::from_secs(1_000), false, offer, start, seed)
 }
 
 fn private(which: usize) -> [u8; 32] {

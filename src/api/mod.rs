@@ -223,6 +223,9 @@ pub struct Status {
     pub underlay: Underlay,
     /// The fast paths, and the reasons why they are not in use.
     pub offload: Vec<OffloadState>,
+    /// The threads that carry frames.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<Worker>,
     /// The cluster from this host's point of view.
     pub cluster: ClusterState,
     /// Encrypted networks, and the sessions with other hosts.
@@ -241,6 +244,17 @@ pub struct Status {
     pub drops: Vec<Drop>,
     /// Problems that need attention.
     pub problems: Vec<Problem>,
+}
+
+/// A thread that carries frames.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Worker {
+    /// A number from 1 on. With several workers, `common` has the outside, the gateways and handshakes.
+    pub name: String,
+    /// The share of the last second in which the thread has worked.
+    pub busy_percent: u8,
+    /// The number of endpoints that the thread serves.
+    pub endpoints: usize,
 }
 
 /// A problem that needs attention.

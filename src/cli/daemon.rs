@@ -11,7 +11,9 @@ use super::{log, output, parse};
 use crate::daemon::{life, manager};
 use crate::engine;
 use crate::host::Error;
-use crate::host::config::{Cipher, DEFAULT_DOCKER, LogFormat, Mode, Settings, destination};
+use crate::host::config::{
+    Cipher, DEFAULT_DOCKER, LogFormat, Mode, Settings, Workers, destination,
+};
 
 /// Run the daemon of this host
 ///
@@ -49,6 +51,10 @@ pub(super) struct Daemon {
     /// UDP segmentation offload on the underlay [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     udp_gso: Option<Mode>,
+    /// Threads that carry frames, 1 to 15; auto is 1 up to 3 cores, then a quarter of the cores,
+    /// from 2 to 8 [default: auto]
+    #[arg(long, value_name = "N|auto", env = "VXMESH_WORKERS", hide_env_values = true)]
+    workers: Option<Workers>,
     /// A resolver for names outside the cluster; repeat for more [default: the host's]
     #[arg(long, value_name = "IP", value_parser = parse::address)]
     dns: Vec<IpAddr>,
@@ -114,6 +120,7 @@ impl Daemon {
             gossip_port: self.gossip_port,
             offload: self.offload,
             udp_gso: self.udp_gso,
+            workers: self.workers,
             dns: Some(self.dns).filter(|dns| !dns.is_empty()),
             cipher: self.cipher,
             allow_egress: Some(self.allow_egress).filter(|nets| !nets.is_empty()),

@@ -48,6 +48,9 @@ type Rows = Vec<Vec<String>>;
 fn page(s: &api::Status, all: bool) -> String {
     let mut sections = vec![("Node", node(s)), ("Cluster", cluster(&s.cluster))];
     sections.push(("Underlay", underlay(s)));
+    if all || s.workers.len() > 1 {
+        sections.push(("Workers", workers(s)));
+    }
     if all {
         sections.extend(details(s));
     }
@@ -211,6 +214,18 @@ fn underlay(s: &api::Status) -> Rows {
         row(["interface", &u.interface]),
         row(["MTU", &u.mtu.to_string()]),
     ]
+}
+
+fn workers(s: &api::Status) -> Rows {
+    let of = |worker: &api::Worker| {
+        let work = match (worker.name.as_str(), worker.endpoints) {
+            ("common", _) => "the outside, gateways, handshakes".to_owned(),
+            (_, 1) => "1 endpoint".to_owned(),
+            (_, count) => format!("{count} endpoints"),
+        };
+        row([&worker.name, &format!("{:3} % busy", worker.busy_percent), &work])
+    };
+    s.workers.iter().map(of).collect()
 }
 
 fn fast_paths(s: &api::Status) -> Rows {

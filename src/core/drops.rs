@@ -154,6 +154,8 @@ reasons! {
     UnderlayFull = "underlay-full",
     /// The underlay refused the destination (no route, or the link is down).
     UnderlayUnreachable = "underlay-unreachable",
+    /// Too many frames of this sender wait for another worker.
+    WorkerBusy = "worker-busy",
     /// The kernel refused a write to a TAP (the interface is down or gone).
     TapRefused = "tap-refused",
 }

@@ -2,13 +2,20 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Counters of one encrypted network. The worker writes them, anyone reads.
+use super::group::{ByGroup, Group};
+
+/// Counters of one encrypted network. Each group writes its own, and readers get the sums.
 ///
 /// Datagrams are counted just before the kernel gets them, and frames just before a TAP gets them.
 /// `clear_sent` and `clear_accepted` therefore show whether the earlier checks have failed. Both
 /// must be 0.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct Ledger(ByGroup<Page>);
+
+/// The counters of one group, in a cache line of their own.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Page {
     sealed: AtomicU64,
     opened: AtomicU64,
     clear_refused: AtomicU64,
@@ -21,14 +28,15 @@ macro_rules! lines {
     ($($(#[doc = $doc:literal])+ $count:ident => $name:ident,)+) => {
         impl Ledger {
             $($(#[doc = $doc])+
-            pub fn $count(&self, n: u64) {
+            pub fn $count(&self, by: Group, n: u64) {
                 // One writer: a load and a store without a locked instruction.
-                self.$name.store(self.$name.load(Relaxed).wrapping_add(n), Relaxed);
+                let own = &self.0[by.index()].$name;
+                own.store(own.load(Relaxed).wrapping_add(n), Relaxed);
             })+
 
             /// The current numbers.
             pub fn read(&self) -> Reading {
-                Reading { $($name: self.$name.load(Relaxed),)+ }
+                Reading { $($name: self.0.iter().map(|page| page.$name.load(Relaxed)).sum(),)+ }
             }
         }
 
@@ -60,14 +68,14 @@ mod tests {
     #[test]
     fn each_line_has_its_number() {
         let ledger = Ledger::default();
-        ledger.count_sealed(3);
-        ledger.count_sealed(4);
-        ledger.count_opened(1);
-        ledger.count_clear_refused(2);
+        ledger.count_sealed(Group::numbered(3), 3);
+        ledger.count_sealed(Group::numbered(4), 4);
+        ledger.count_opened(Group::numbered(1), 1);
+        ledger.count_clear_refused(Group::numbered(2), 2);
         let expected = Reading { sealed: 7, opened: 1, clear_refused: 2, ..Reading::default() };
         assert_eq!(ledger.read(), expected);
-        ledger.count_clear_sent(5);
-        ledger.count_clear_accepted(6);
+        ledger.count_clear_sent(Group::numbered(5), 5);
+        ledger.count_clear_accepted(Group::numbered(6), 6);
         assert_eq!(ledger.read(), Reading { clear_sent: 5, clear_accepted: 6, ..expected });
     }
 }

@@ -3,6 +3,8 @@
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use super::group::{ByGroup, Group};
+
 /// A number of packets, and the bytes in them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
@@ -35,9 +37,21 @@ pub struct Traffic {
     pub received: Volume,
 }
 
-/// Counts the traffic of local containers on a network. The worker writes, anyone reads.
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, more: Traffic) {
+        self.sent += more.sent;
+        self.received += more.received;
+    }
+}
+
+/// Counts the traffic of local containers on a network. Each group writes its own counters, and readers get the sums.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub struct Meter(ByGroup<Counts>);
+
+/// The counters of one group, in a cache line of their own.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Counts {
     sent: Count,
     received: Count,
 }
@@ -49,19 +63,23 @@ struct Count {
 }
 
 impl Meter {
-    /// Only ever called by the worker.
-    pub fn count_sent(&self, volume: Volume) {
-        self.sent.add(volume);
+    /// Only the worker that serves `by` may call this.
+    pub fn count_sent(&self, by: Group, volume: Volume) {
+        self.0[by.index()].sent.add(volume);
     }
 
-    /// Only ever called by the worker.
-    pub fn count_received(&self, volume: Volume) {
-        self.received.add(volume);
+    /// Only the worker that serves `by` may call this.
+    pub fn count_received(&self, by: Group, volume: Volume) {
+        self.0[by.index()].received.add(volume);
     }
 
     /// The present numbers.
     pub fn read(&self) -> Traffic {
-        Traffic { sent: self.sent.read(), received: self.received.read() }
+        let mut sum = Traffic::default();
+        for Counts { sent, received } in &self.0 {
+            sum += Traffic { sent: sent.read(), received: received.read() };
+        }
+        sum
     }
 }
 
@@ -86,9 +104,9 @@ mod tests {
     #[test]
     fn each_direction_has_its_sum() {
         let meter = Meter::default();
-        meter.count_sent(Volume::new(2, 300));
-        meter.count_sent(Volume::new(1, 60));
-        meter.count_received(Volume::new(5, 7000));
+        meter.count_sent(Group::numbered(2), Volume::new(2, 300));
+        meter.count_sent(Group::numbered(1), Volume::new(1, 60));
+        meter.count_received(Group::numbered(5), Volume::new(5, 7000));
         let traffic = Traffic { sent: Volume::new(3, 360), received: Volume::new(5, 7000) };
         assert_eq!(meter.read(), traffic);
     }

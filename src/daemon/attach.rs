@@ -12,6 +12,7 @@ use super::Control;
 use super::state::{State, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID;
+use crate::core::group::Group;
 use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
 use crate::core::tables::{Endpoint, Id, NewEndpoint, check_ifname};
@@ -223,18 +224,18 @@ impl Control {
             self.forget(endpoint);
             return Err(failed(format!("cannot keep the TAP of {}", endpoint.name))(e));
         }
-        self.plug(&endpoint.id, tap);
+        self.plug(endpoint, tap);
         tracing::info!(endpoint = endpoint.name, addresses = ?endpoint.addresses, "attached");
         Ok(())
     }
 
     /// Gives an endpoint's TAP to the data plane.
-    fn plug(&self, id: &Id, tap: Tap) {
+    fn plug(&self, endpoint: &Endpoint, tap: Tap) {
         let mut state = self.lock();
-        let port = bind(&mut state, id, &tap);
+        let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
-        self.dataplane.add_port(port, tap);
+        self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
     }
 
     /// Takes an endpoint's TAP from the data plane. `None` if it has no port. Wait for the TAP without the lock.

@@ -164,11 +164,23 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         offer: ability.offer(),
         generation: state::generation(),
         secret,
-        flows: flows::take(&options.data_dir),
+        workers: descriptors::affordable_workers(options.workers),
     };
     let (dataplane, events) =
         Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
-    match dataplane.restored_flows() {
+    let held = held::take(&options.data_dir);
+    let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
+    let control = Control::new(Arc::new(shared), ability)?;
+    restore_flows(&control);
+    control.restore(held);
+    Ok((control, events))
+}
+
+/// Gives the flows of the daemon before to the groups of their clients.
+fn restore_flows(shared: &Shared) {
+    let clients = shared.lock().host.tables.clients();
+    let saved = flows::take(&shared.options.data_dir);
+    match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.group_of(vni, ip)) {
         (flows, false) => tracing::warn!(
             flows,
             "some connections to services begin anew: what the daemon before left of them cannot be read"
@@ -176,11 +188,6 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         (0, true) => {}
         (flows, true) => tracing::info!(flows, "connections to services go on"),
     }
-    let held = held::take(&options.data_dir);
-    let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
-    let control = Control::new(Arc::new(shared), ability)?;
-    control.restore(held);
-    Ok((control, events))
 }
 
 /// Updates the edge after each change of the tables.

@@ -2,6 +2,7 @@
 //! does not wait.
 
 use super::Control;
+use crate::core::group::Group;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::tables::Endpoint;
@@ -33,7 +34,7 @@ impl Control {
         let state = self.lock();
         // After a detach meanwhile, the port may belong to another endpoint.
         if state.host.tables.port(&endpoint.id) == Some(port) {
-            self.dataplane.add_port(port, made.tap);
+            self.dataplane.add_port(port, Group::of(endpoint.mac), made.tap);
             let reason = made.reason.unwrap_or_default();
             let endpoint = &endpoint.name;
             tracing::info!(endpoint, reason, "receives slowly: in a thread from now on");

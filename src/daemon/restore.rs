@@ -9,6 +9,7 @@ use std::thread;
 use super::Control;
 use super::attach::bind;
 use super::state::{Fault, State};
+use crate::core::group::Group;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::tables::{Endpoint, Holder, Id};
@@ -130,7 +131,7 @@ impl Control {
             attachment.reason = reason.or(attachment.reason.take());
         }
         let port = bind(&mut state, &endpoint.id, &tap);
-        self.dataplane.add_port(port, tap);
+        self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
         drop(state);
         tracing::info!(endpoint = endpoint.name, "taken up again");
     }

@@ -11,6 +11,7 @@ use crate::core::drops::Reason;
 use crate::core::node::TapKind;
 use crate::core::seal::SessionReport;
 use crate::core::tables::Holder;
+use crate::dataplane::WorkerState;
 use crate::host::config::Mode;
 
 impl Control {
@@ -46,6 +47,7 @@ fn status(control: &Control, state: &State, sessions: &[SessionReport]) -> api::
             port: control.options.data_port,
         },
         offload: offload(control, state),
+        workers: control.dataplane.workers().into_iter().map(worker).collect(),
         cluster: cluster::view::state(state, control.now()),
         encrypted: seal::view::encrypted(&control.ability, state, sessions),
         networks: state.host.tables.networks().count(),
@@ -61,6 +63,14 @@ fn status(control: &Control, state: &State, sessions: &[SessionReport]) -> api::
             })
             .collect(),
         problems: problems::present(control, state),
+    }
+}
+
+fn worker(WorkerState { number, busy, containers }: WorkerState) -> api::Worker {
+    api::Worker {
+        name: number.map_or("common".to_owned(), |number| number.to_string()),
+        busy_percent: (busy.as_millis() / 10).min(100) as u8,
+        endpoints: containers,
     }
 }
 

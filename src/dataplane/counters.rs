@@ -1,6 +1,6 @@
 //! Counters of traffic and of dropped frames.
 //!
-//! The worker is the only writer, so counting needs no locked instruction. Any thread may read at
+//! Each group has its own counters, so counting needs no locked instruction. Any thread may sum them at
 //! any time. Bytes divided by calls show whether the fast paths are taken: tens of KiB where
 //! super-frames pass, one frame's length where they do not.
 
@@ -13,12 +13,12 @@ use crate::core::drops::Reason;
 pub(super) struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only ever called by the worker.
+    /// Only the group's worker may call this.
     pub(super) fn add(&self, n: usize) {
         self.0.store(self.0.load(Relaxed).wrapping_add(n as u64), Relaxed);
     }
 
-    /// Only ever called by the worker.
+    /// Only the group's worker may call this.
     pub(super) fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }
@@ -44,7 +44,7 @@ const SOCKET_OVERFLOW: &str = "socket_overflow";
 /// Declares the counters, their explanations and their names in one place.
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// Written by the worker.
+        /// The counters of one group.
         #[derive(Debug, Default)]
         pub(super) struct Counters {
             $($(#[doc = $doc])+ pub(super) $name: Counter,)+
@@ -88,6 +88,12 @@ counters! {
     local_frames,
     /// Bytes of frames that went from one TAP of this host to another.
     local_bytes,
+    /// Frames that one group of containers has handed to another, on a host with several workers.
+    handed_frames,
+    /// Bytes of frames that one group of containers has handed to another.
+    handed_bytes,
+    /// Moves of a group of containers to another worker.
+    groups_moved,
     /// Messages sent to the underlay, segmented or not.
     udp_sends,
     /// Bytes of messages sent to the underlay.
@@ -166,6 +172,14 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Adds the numbers of another group.
+    pub(super) fn plus(mut self, other: Snapshot) -> Snapshot {
+        let own = self.traffic.iter_mut().map(|(_, n)| n).chain(&mut self.drops);
+        let more = other.traffic.iter().map(|(_, n)| n).chain(&other.drops);
+        own.zip(more).for_each(|(sum, n)| *sum = sum.wrapping_add(*n));
+        self
+    }
+
     /// Every traffic counter with its name, in a fixed order. The last one,
     /// `socket_overflow`, counts datagrams that the kernel dropped because the
     /// receive socket was full.

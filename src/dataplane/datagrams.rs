@@ -6,9 +6,11 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
+use super::sessions::Sessions;
 use crate::core::Now;
 use crate::core::drops::Reason;
-use crate::core::seal::{Route, Seal};
+use crate::core::group::Group;
+use crate::core::seal::Route;
 use crate::core::switch::Encap;
 use crate::wire::gso::Split;
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -21,8 +23,8 @@ const FULL: usize = 5 << 18;
 /// The sessions, and the datagrams of one batch.
 pub(super) struct Datagrams {
     /// The sessions with other hosts.
-    pub(super) seal: Seal,
-    memory: Vec<u8>,
+    pub(super) sessions: Sessions,
+    pub(super) memory: Vec<u8>,
     /// Where the next datagram is written.
     at: usize,
 }
@@ -34,6 +36,8 @@ pub(super) struct Tunnel {
     pub(super) encap: Encap,
     /// The other host's VTEP.
     pub(super) vtep: IpAddr,
+    /// The group that takes the frame, if the receiver has several workers.
+    pub(super) group: Group,
 }
 
 /// Datagrams that have been written.
@@ -47,8 +51,8 @@ pub(super) struct Written {
 }
 
 impl Datagrams {
-    pub(super) fn new(seal: Seal) -> Datagrams {
-        Datagrams { seal, memory: Vec::new(), at: 0 }
+    pub(super) fn new(sessions: Sessions) -> Datagrams {
+        Datagrams { sessions, memory: Vec::new(), at: 0 }
     }
 
     /// Forgets all datagrams.
@@ -78,7 +82,7 @@ impl Datagrams {
         let range = self.room(size);
         let datagram = &mut self.memory[range.clone()];
         datagram[head..head + frame.len()].copy_from_slice(frame);
-        let route = finish(&mut self.seal, now, tunnel, datagram)?;
+        let route = finish(&mut self.sessions, now, tunnel, datagram)?;
         self.at = range.end;
         Ok(Written { range, size, route })
     }
@@ -98,7 +102,7 @@ impl Datagrams {
         for (i, room) in self.memory[room.clone()].chunks_exact_mut(size).enumerate() {
             let len = split.write(i, &mut room[head..]);
             let datagram = &mut room[..head + len + tail];
-            last = Ok(finish(&mut self.seal, now, tunnel, datagram)?);
+            last = Ok(finish(&mut self.sessions, now, tunnel, datagram)?);
             end += datagram.len();
         }
         self.at = end;
@@ -125,7 +129,7 @@ fn margins(encap: Encap) -> (usize, usize) {
 
 /// Writes the VXLAN header, or seals the datagram.
 fn finish(
-    seal: &mut Seal,
+    sessions: &mut Sessions,
     now: Now,
     tunnel: Tunnel,
     datagram: &mut [u8],
@@ -135,6 +139,8 @@ fn finish(
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));
             Ok(None)
         }
-        Encap::Sealed => seal.seal(now, tunnel.vtep, tunnel.vni, datagram).map(Some),
+        Encap::Sealed => {
+            sessions.seal(now, (tunnel.vtep, tunnel.group), tunnel.vni, datagram).map(Some)
+        }
     }
 }

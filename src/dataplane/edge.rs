@@ -1,4 +1,4 @@
-//! The worker's socket to the edge process.
+//! The socket to the edge process, which belongs to the common group.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};

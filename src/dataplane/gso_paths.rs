@@ -17,7 +17,7 @@ const MOST: usize = 1024;
 /// The last refusal of UDP_SEGMENT, as a sentence for people.
 pub(super) type GsoTrouble = Arc<Mutex<Option<String>>>;
 
-/// The worker's knowledge of its destinations.
+/// A group's knowledge of its destinations.
 #[derive(Debug)]
 pub(super) struct GsoPaths {
     /// UDP_SEGMENT is never used.

@@ -263,8 +263,8 @@ mod tests {
 
     fn pair(ip: &str) -> (Underlay, SocketAddr) {
         let vtep = ip.parse().unwrap();
-        let underlay = Underlay::bind(vtep, 0, 5).unwrap();
-        let to = underlay.receiver.local_addr().unwrap().as_socket().unwrap();
+        let underlay = Underlay::bind(vtep, 0, 5, false).unwrap();
+        let to = underlay.receivers[0].local_addr().unwrap().as_socket().unwrap();
         (underlay, to)
     }
 
@@ -303,8 +303,8 @@ mod tests {
         let mut inbox = Inbox::new();
         let (mut bytes, mut marks) = (Vec::new(), Vec::new());
         while bytes.len() < 262 {
-            wait(&underlay.receiver);
-            inbox.receive(&underlay.receiver).unwrap();
+            wait(&underlay.receivers[0]);
+            inbox.receive(&underlay.receivers[0]).unwrap();
             for arrival in inbox.arrivals() {
                 assert_eq!(arrival.source, from);
                 let data = &inbox.memory[arrival.range.clone()];
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(bytes, [&batch[..], &single].concat());
         assert_eq!(marks.first(), Some(&Ecn::Ect0));
         assert_eq!(marks.last(), Some(&Ecn::NotEct));
-        let nothing = inbox.receive(&underlay.receiver).unwrap_err();
+        let nothing = inbox.receive(&underlay.receivers[0]).unwrap_err();
         assert_eq!(nothing.kind(), io::ErrorKind::WouldBlock);
     }
 

@@ -1,8 +1,9 @@
-//! Hot I/O: one worker thread carries batches of frames between TAPs and UDP sockets.
+//! Hot I/O: worker threads carry batches of frames between TAPs and UDP sockets.
 //! [`crate::core::switch`] decides where each frame goes.
 //!
-//! The daemon starts the worker ([`Dataplane::start`]), publishes plans in the shared
-//! [`ArcSwap`], sends commands and receives events.
+//! The daemon starts the workers ([`Dataplane::start`]), publishes plans in the shared
+//! [`ArcSwap`], sends commands and receives events. All state belongs to a [`Group`]. With one worker, the common group
+//! has everything. Otherwise it has a thread of its own, and the workers share the groups of containers.
 //!
 //! | file | what is in it |
 //! | --- | --- |
@@ -10,15 +11,18 @@
 //! | packet | the interface of a virtual machine's TAP |
 //! | [`monitor`] | a virtual machine's TAP, served at a unix socket |
 //! | budget | how many bytes a container can have waiting in its TAP |
-//! | udp | the underlay's sockets and their options |
+//! | udp, steering | the underlay's sockets, and which one gets a datagram |
 //! | mmsg | recvmmsg with UDP_GRO, sendmmsg with UDP_SEGMENT |
-//! | answer | what the worker answers, and who may wait for that |
-//! | worker, busy_poll | the thread: epoll, turns, commands and events |
+//! | command, answer | what the daemon and a group tell each other, and who may wait for that |
+//! | shard, shared | what a group owns, and what all groups share |
+//! | worker, busy_poll | the threads, and how they wait |
+//! | crew | moves groups between workers |
+//! | post, mailbox | frames from one group to another |
 //! | forwarder | reads a batch, asks the switch, writes the frames |
 //! | layout | how many datagrams the kernel has joined |
 //! | flows | the age of flows that the next daemon takes over |
 //! | outbox | frames for other hosts: memory, queue, messages |
-//! | datagrams | the frames encapsulated, plain or sealed |
+//! | datagrams, sessions | the frames encapsulated, plain or sealed |
 //! | sender, gso_paths | sends messages, and remembers which ones the kernel refused |
 //! | ports, gro | frames for TAPs: coalescing, checksums, fallbacks |
 //! | stalls | which containers take long to receive |
@@ -29,7 +33,9 @@ mod answer;
 pub(crate) mod bpf;
 mod budget;
 mod busy_poll;
+mod command;
 pub mod counters;
+mod crew;
 mod datagrams;
 pub mod edge;
 mod flows;
@@ -37,50 +43,64 @@ mod forwarder;
 mod gro;
 mod gso_paths;
 mod layout;
+mod mailbox;
 mod mmsg;
 pub mod monitor;
 mod outbox;
 mod packet;
 mod peers;
 mod ports;
+mod post;
 mod sender;
+mod sessions;
+mod shard;
+mod shared;
 mod stalls;
+mod steering;
 pub mod tap;
 mod udp;
 mod worker;
 
 pub use answer::{Answer, NoWaiting};
+pub use command::Event;
 pub use udp::never_fragment;
-pub use worker::Event;
 
-use std::io;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
-use std::thread::{self, JoinHandle};
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use crossbeam::channel;
 use crossbeam::utils::CachePadded;
+use mio::Poll;
 use socket2::Socket;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use crate::core::Now;
+use crate::core::balance::{FlowCount, deal_saved, join_saved};
+use crate::core::group::{Group, MOST_WORKERS};
 use crate::core::plan::{Plan, PortId};
-use crate::core::seal::{self, Seal};
+use crate::core::seal::{self, GroupSeal, Seal};
+use crate::core::switch::Switch;
 use crate::core::traffic::Traffic;
+use crate::wire::vxlan::Vni;
+use command::{Command, Left};
 use counters::{Counters, Snapshot};
+use crew::Crew;
 use datagrams::Datagrams;
 use forwarder::Forwarder;
 use gso_paths::{GsoPaths, GsoTrouble};
 use outbox::Outbox;
 use sender::Sender;
+use sessions::Sessions;
+use shard::Shard;
+use shared::Shared;
 use tap::Tap;
 use udp::Underlay;
-use worker::{Command, Worker};
-
-use crate::wire::vxlan::Vni;
 
 /// How to run the data plane.
 #[derive(Clone, Debug)]
@@ -100,9 +120,19 @@ pub struct Config {
     /// The session keys are derived from this secret, which comes from the operating system's
     /// randomness and is never used again.
     pub secret: Zeroizing<[u8; 32]>,
-    /// The flows that the previous daemon saved with [`Dataplane::save_flows`]; empty if there was
-    /// none.
-    pub flows: Vec<u8>,
+    /// The number of workers, from 1 to [`MOST_WORKERS`].
+    pub workers: usize,
+}
+
+/// A thread that carries frames.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerState {
+    /// The worker's number, from 1 on. `None` for the thread of the common group, beside several workers.
+    pub number: Option<usize>,
+    /// For how long the thread has worked in the last second.
+    pub busy: Duration,
+    /// The TAPs of containers that the thread serves.
+    pub containers: usize,
 }
 
 /// An offload of the underlay, and whether it is in use.
@@ -116,9 +146,7 @@ pub struct OffloadState {
     pub reason: String,
 }
 
-/// The lane of the only worker: each worker encrypts with keys of its own lane.
-const LANE: u8 = 0;
-/// Commands in the queue. If the queue is full, the daemon waits.
+/// Commands in a group's queue. If the queue is full, the daemon waits.
 const COMMANDS: usize = 64;
 /// Probes of other hosts in the queue to the daemon. More are lost.
 const PROBES: usize = 256;
@@ -127,26 +155,34 @@ const QUESTIONS: usize = 1024;
 /// Events in the queue to the daemon. More are lost.
 const EVENTS: usize = 4096;
 
-/// The running data plane. Dropping it stops the worker.
-#[derive(Debug)]
+/// The running data plane. Dropping it stops the workers.
 pub struct Dataplane {
-    commands: channel::Sender<Command>,
-    waker: mio::Waker,
-    thread: Option<JoinHandle<()>>,
-    counters: Arc<CachePadded<Counters>>,
+    shared: Arc<Shared>,
+    /// By group.
+    doors: Vec<Door>,
+    /// `None` with one worker.
+    crew: Option<Arc<Crew>>,
+    threads: Vec<JoinHandle<()>>,
+    /// The group that has each TAP.
+    ports: Mutex<BTreeMap<PortId, Group>>,
     /// The VXLAN port. With `seed`, [`Dataplane::rebind`] needs it again.
     port: u16,
     seed: u64,
-    receiver: ArcSwap<Socket>,
     no_gso: Option<String>,
     gso_refused: GsoTrouble,
     no_gro: Option<String>,
-    restored: (usize, bool),
+}
+
+/// What the daemon has of a group.
+struct Door {
+    commands: channel::Sender<Command>,
+    counters: Arc<CachePadded<Counters>>,
+    receiver: ArcSwap<Socket>,
 }
 
 impl Dataplane {
-    /// Binds the underlay sockets and starts the worker. The returned channel delivers events. The
-    /// worker never waits for it: when the channel is full, events are lost.
+    /// Binds the underlay sockets and starts the workers. The returned channel delivers events. No
+    /// worker waits for it: when the channel is full, events are lost.
     ///
     /// # Errors
     /// A sentence, if the port is taken, the address is not this host's, or the
@@ -155,42 +191,62 @@ impl Dataplane {
         config: Config,
         plan: Arc<ArcSwap<Plan>>,
     ) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
-        let Underlay { receiver, senders, no_gro } =
-            Underlay::bind(config.vtep, config.port, config.seed)?;
-        let receiver = Arc::new(receiver);
-        let counters = Arc::new(CachePadded::new(Counters::default()));
-        let gso_refused = GsoTrouble::default();
-        let poll = mio::Poll::new()?;
-        let waker = mio::Waker::new(poll.registry(), worker::COMMANDS)?;
-        let (commands, orders) = channel::bounded(COMMANDS);
-        let (events, heard) = mpsc::channel(EVENTS);
-
-        let paths = GsoPaths::new(config.no_udp_gso.is_some(), gso_refused.clone());
-        let sender = Sender::new(senders, receiver.clone(), config.port, paths, counters.clone());
-        let seal = Seal::new(Now::ZERO, LANE, config.offer, config.generation, *config.secret);
-        let outbox = Outbox::new(sender, Datagrams::new(seal), config.seed);
-        let mut forwarder = Forwarder::new(outbox, counters.clone(), config.seed);
-        let restored = match flows::undated(&config.flows, SystemTime::now()) {
-            Some((flows, elapsed)) => forwarder.switch.restore_flows(flows, elapsed, Now::ZERO),
-            None => (0, config.flows.is_empty()),
-        };
-        let worker = Worker::new(forwarder, receiver.clone(), plan, poll, orders, events)?;
-        let thread =
-            thread::Builder::new().name("vxmesh-worker".into()).spawn(move || worker.run())?;
-        let dataplane = Dataplane {
-            commands,
-            waker,
-            thread: Some(thread),
-            counters,
+        let workers = config.workers.min(MOST_WORKERS);
+        let underlay = Underlay::bind(config.vtep, config.port, config.seed, workers > 1)?;
+        let polls =
+            underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
+        let shared = Arc::new(Shared::new(plan, &polls)?);
+        let mut plane = Dataplane {
+            shared: shared.clone(),
+            doors: Vec::new(),
+            crew: None,
+            threads: Vec::new(),
+            ports: Mutex::default(),
             port: config.port,
             seed: config.seed,
-            receiver: ArcSwap::new(receiver),
-            no_gso: config.no_udp_gso,
-            gso_refused,
-            no_gro,
-            restored,
+            no_gso: config.no_udp_gso.clone(),
+            gso_refused: GsoTrouble::default(),
+            no_gro: underlay.no_gro.clone(),
         };
-        Ok((dataplane, heard))
+        let (flows, (events, heard)) = (FlowCount::default(), mpsc::channel(EVENTS));
+        let shard = |poll| plane.add_group(poll, &config, &underlay, &flows, &events);
+        let mut shards = polls.into_iter().map(shard).collect::<io::Result<Vec<_>>>()?;
+        plane.threads.push(worker::start_common(shards.remove(0))?);
+        if shared.is_grouped() {
+            plane.crew = Some(worker::start_crew(shared, shards, workers, &mut plane.threads)?);
+        }
+        Ok((plane, heard))
+    }
+
+    /// Makes the next group's shard, and the door to it.
+    fn add_group(
+        &mut self,
+        poll: Poll,
+        config: &Config,
+        underlay: &Underlay,
+        flows: &FlowCount,
+        events: &mpsc::Sender<Event>,
+    ) -> io::Result<Shard> {
+        let group = Group::numbered(self.doors.len());
+        let Config { seed, port, generation, ref offer, ref secret, .. } = *config;
+        let (grouped, receiver) = (self.shared.is_grouped(), &underlay.receivers[group.index()]);
+        let counters = Arc::new(CachePadded::new(Counters::default()));
+        let paths = GsoPaths::new(self.no_gso.is_some(), self.gso_refused.clone());
+        let sender =
+            Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
+        let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);
+        let sessions = match group {
+            Group::COMMON => Sessions::Common(Box::new(seal())),
+            _ => Sessions::OfGroup(GroupSeal::new(group, seed)),
+        };
+        let outbox = Outbox::new(sender, Datagrams::new(sessions), grouped.then_some(group), seed);
+        let switch =
+            if grouped { Switch::of_group(seed, group, flows.clone()) } else { Switch::new(seed) };
+        let forwarder =
+            Forwarder::new(group, self.shared.clone(), switch, outbox, counters.clone(), seed);
+        let (commands, orders) = channel::bounded(COMMANDS);
+        self.doors.push(Door { commands, counters, receiver: ArcSwap::new(receiver.clone()) });
+        Shard::new(forwarder, poll, receiver.clone(), orders, events.clone())
     }
 
     /// Sends and receives at another address of this host from now on.
@@ -198,16 +254,24 @@ impl Dataplane {
     /// # Errors
     /// As with [`Dataplane::start`]. After an error, the old address stays in use.
     pub fn rebind(&self, vtep: IpAddr) -> io::Result<()> {
-        let Underlay { receiver, senders, .. } = Underlay::bind(vtep, self.port, self.seed)?;
-        let receiver = Arc::new(receiver);
-        self.receiver.store(receiver.clone());
-        self.command(Command::Rebind(receiver, senders));
+        let underlay = Underlay::bind(vtep, self.port, self.seed, self.shared.is_grouped())?;
+        for (group, receiver) in Group::all().zip(underlay.receivers) {
+            self.doors[group.index()].receiver.store(receiver.clone());
+            self.tell(group, Command::Rebind(receiver, underlay.senders.clone()));
+        }
         Ok(())
     }
 
-    /// Hands a TAP to the worker. [`Event::PortGone`] follows if the worker cannot poll the TAP.
-    pub fn add_port(&self, id: PortId, tap: Tap) {
-        self.command(Command::Add(id, tap));
+    /// Hands a TAP to its worker. `group` is the container's ([`Group::of`]), or the common one for other TAPs.
+    /// [`Event::PortGone`] follows if the TAP cannot be polled.
+    pub fn add_port(&self, id: PortId, group: Group, tap: Tap) {
+        let group = if self.shared.is_grouped() { group } else { Group::COMMON };
+        self.ports().insert(id, group);
+        self.tell(group, Command::Add(id, tap));
+    }
+
+    fn ports(&self) -> MutexGuard<'_, BTreeMap<PortId, Group>> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a TAP back from the worker. Closing the TAP of a slow container may take seconds,
@@ -219,10 +283,11 @@ impl Dataplane {
 
     /// As [`Dataplane::remove_port`], without waiting for the TAP. From now on, another TAP can have the number.
     pub fn begin_removal(&self, id: PortId) -> Answer<Option<Tap>> {
-        self.ask(|done| Command::Remove(id, done))
+        let group = self.ports().remove(&id).unwrap_or(Group::COMMON);
+        self.ask(group, |done| Command::Remove(id, done))
     }
 
-    /// Sets the other hosts. The worker keeps encrypted sessions with those that are wanted.
+    /// Sets the other hosts. This host keeps encrypted sessions with those that are wanted.
     pub fn set_peers(&self, config: seal::Config) {
         self.command(Command::SetPeers(Box::new(config)));
     }
@@ -268,61 +333,105 @@ impl Dataplane {
         self.command(Command::Answer(id, frame));
     }
 
-    /// The state of all sessions with other hosts. Waits for the worker.
+    /// The state of all sessions with other hosts. Waits for the common group. The other groups' numbers may be a
+    /// tenth of a second old.
     pub fn sessions(&self) -> Vec<seal::SessionReport> {
-        self.ask(Command::Sessions).wait()
+        self.ask(Group::COMMON, Command::Sessions).wait()
     }
 
-    /// The datagrams exchanged with each VTEP. Waits for the worker.
-    pub fn peer_traffic(&self) -> Vec<(IpAddr, Traffic)> {
-        self.ask(Command::PeerTraffic).wait()
+    /// The datagrams exchanged with each VTEP. Waits for the workers.
+    pub fn peer_traffic(&self) -> BTreeMap<IpAddr, Traffic> {
+        let mut sums: BTreeMap<IpAddr, Traffic> = BTreeMap::new();
+        for (vtep, traffic) in self.ask_all(Command::PeerTraffic).into_iter().flatten() {
+            *sums.entry(vtep).or_default() += traffic;
+        }
+        sums
     }
 
-    /// The number of open flows through virtual IPs to these backends. Waits for the worker.
+    /// The number of open flows through virtual IPs to these backends. Waits for the workers.
     pub fn flows(&self, vni: Vni, backends: &[IpAddr]) -> u64 {
-        self.ask(|tell| Command::Flows(vni, backends.to_vec(), tell)).wait()
+        self.ask_all(|tell| Command::Flows(vni, backends.to_vec(), tell)).iter().sum()
     }
 
     /// Ends all flows to these backends. Both ends of each TCP connection get a reset. Does not
-    /// wait: the worker needs about a second for a million flows, beside its other work.
+    /// wait: a worker needs about a second for a million flows, beside its other work.
     pub fn reset_flows(&self, vni: Vni, backends: &[IpAddr]) {
-        self.command(Command::ResetFlows(vni, backends.to_vec()));
+        for group in self.shared.groups() {
+            self.tell(group, Command::ResetFlows(vni, backends.to_vec()));
+        }
     }
 
-    /// Serializes all flows through virtual IPs, for [`Config::flows`] of the next daemon. Waits
-    /// for the worker. The flows go on here too.
+    /// Serializes all flows through virtual IPs, for the next daemon. Waits for the workers. The flows go on here too.
     pub fn save_flows(&self) -> Vec<u8> {
-        flows::dated(&self.ask(Command::SaveFlows).wait(), SystemTime::now())
+        flows::dated(&join_saved(self.ask_all(Command::SaveFlows)), SystemTime::now())
     }
 
-    /// Ends the worker. Returns its flows as [`Dataplane::save_flows`] does, and all TAPs. If the worker went on,
+    /// Takes over the flows that the daemon before has saved. Call this before the first TAP is added. `group_of` finds
+    /// a client's group. Returns the number of flows, and whether all could be read.
+    pub fn restore_flows(
+        &self,
+        saved: &[u8],
+        group_of: &dyn Fn(Vni, IpAddr) -> Group,
+    ) -> (usize, bool) {
+        let Some((saved, elapsed)) = flows::undated(saved, SystemTime::now()) else {
+            return (0, saved.is_empty());
+        };
+        let restore =
+            |(group, flows)| self.ask(group, |tell| Command::RestoreFlows(flows, elapsed, tell));
+        if !self.shared.is_grouped() {
+            return restore((Group::COMMON, saved.to_vec())).wait();
+        }
+        let (parts, whole) = deal_saved(saved, group_of);
+        let answers: Vec<_> = Group::all().zip(parts).map(restore).collect();
+        (answers.into_iter().map(|answer| answer.wait().0).sum(), whole)
+    }
+
+    /// Ends all forwarding. Returns the flows as [`Dataplane::save_flows`] does, and all TAPs. If the workers went on,
     /// the next daemon would not know the connections that begin meanwhile.
-    pub fn end(&self) -> worker::Left {
-        let (flows, taps) = self.ask(Command::End).wait();
-        (flows::dated(&flows, SystemTime::now()), taps)
+    pub fn end(&self) -> Left {
+        self.ask_all(Command::Halt);
+        // The common group ends first, because its last frames go to the others.
+        let left = self.shared.groups().map(|group| self.ask(group, Command::End).wait());
+        let (flows, taps): (Vec<_>, Vec<_>) = left.unzip();
+        (flows::dated(&join_saved(flows), SystemTime::now()), taps.into_iter().flatten().collect())
     }
 
-    /// How many flows of [`Config::flows`] were taken over, and whether all could be read.
-    pub fn restored_flows(&self) -> (usize, bool) {
-        self.restored
+    /// Gives a group of containers to a worker, counted from 0. The group moves again if that worker gets too busy.
+    pub fn assign(&self, group: Group, worker: usize) {
+        self.crew.iter().for_each(|crew| crew.change(|roster| roster.assign(group, worker)));
     }
 
-    /// Sets the socket to the edge process; `None` if there is none. The worker forgets the flows
+    /// The threads that carry frames.
+    pub fn workers(&self) -> Vec<WorkerState> {
+        let (loads, ports) = (self.shared.last_loads(), self.ports());
+        let state = |number, groups: &[Group]| WorkerState {
+            number,
+            busy: groups.iter().map(|group| loads[group.index()]).sum(),
+            containers: ports.range(PortId::FIRST..).filter(|(_, g)| groups.contains(g)).count(),
+        };
+        let Some(crew) = &self.crew else { return vec![state(Some(1), &[Group::COMMON])] };
+        let workers = (1..).zip(crew.groups()).map(|(number, groups)| state(Some(number), &groups));
+        workers.chain([state(None, &[Group::COMMON])]).collect()
+    }
+
+    /// Sets the socket to the edge process; `None` if there is none. The switch forgets the flows
     /// of the edge process before.
     pub fn set_edge(&self, link: Option<edge::Link>) {
         self.command(Command::SetEdge(link));
     }
 
-    /// Wakes the worker after a new plan. Without this call, the worker would see the plan only
+    /// Wakes the workers after a new plan. Without this call, a group would see the plan only
     /// with the next frame, and flows whose backends are gone would wait for one.
     pub fn replan(&self) {
-        // Fails only if the worker has ended.
-        let _ = self.waker.wake();
+        self.shared.ring_all();
     }
 
     /// All counters as they are now.
     pub fn counters(&self) -> Snapshot {
-        self.counters.snapshot(udp::overflow(&self.receiver.load()))
+        let of_crew = Counters::default();
+        of_crew.groups_moved.set(self.crew.as_deref().map_or(0, Crew::moves));
+        let of_group = |door: &Door| door.counters.snapshot(udp::overflow(&door.receiver.load()));
+        self.doors.iter().map(of_group).fold(of_crew.snapshot(0), Snapshot::plus)
     }
 
     /// The offloads of the underlay.
@@ -339,26 +448,46 @@ impl Dataplane {
         ]
     }
 
-    fn ask<T>(&self, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
+    fn ask_all<T: Default>(&self, question: impl Fn(channel::Sender<T>) -> Command) -> Vec<T> {
+        let answers: Vec<_> =
+            self.shared.groups().map(|group| self.ask(group, &question)).collect();
+        answers.into_iter().map(Answer::wait).collect()
+    }
+
+    fn ask<T>(
+        &self,
+        group: Group,
+        question: impl FnOnce(channel::Sender<T>) -> Command,
+    ) -> Answer<T> {
         let (tell, told) = channel::bounded(1);
-        self.command(question(tell));
+        self.tell(group, question(tell));
         Answer(told)
     }
 
+    /// Gives the common group a command.
     fn command(&self, command: Command) {
-        // Both fail only if the worker has ended. Then the command has no purpose.
-        let _ = self.commands.send(command);
-        let _ = self.waker.wake();
+        self.tell(Group::COMMON, command);
+    }
+
+    fn tell(&self, group: Group, command: Command) {
+        // Fails only if the group has ended. Then the command has no purpose.
+        let _ = self.doors[group.index()].commands.send(command);
+        self.shared.mailbox(group).ring();
+    }
+}
+
+impl fmt::Debug for Dataplane {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dataplane").field("workers", &self.workers()).finish_non_exhaustive()
     }
 }
 
 impl Drop for Dataplane {
     fn drop(&mut self) {
         self.command(Command::Stop);
-        if let Some(thread) = self.thread.take() {
-            // A panic of the worker has already been reported.
-            let _ = thread.join();
-        }
+        self.crew.iter().for_each(|crew| crew.stop());
+        // A panic of a thread has already been reported.
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
 
@@ -378,6 +507,44 @@ pub fn gso_distrust(release: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_group_that_holds_up_its_worker_holds_up_no_other_group() {
+        use seal::cipher::{Backend, Suite};
+        let vtep = IpAddr::from([127, 0, 0, 1]);
+        let offer =
+            seal::Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
+        let secret = [1; 32].into();
+        let config = Config {
+            vtep,
+            port: 0,
+            no_udp_gso: None,
+            seed: 1,
+            offer,
+            generation: 1,
+            secret,
+            workers: 2,
+        };
+        let plan = Arc::new(ArcSwap::from_pointee(Plan::new(1, vtep, [])));
+        let (plane, _events) = Dataplane::start(config, plan).unwrap();
+        let (slow, patience) = (Group::numbered(1), Duration::from_secs(20));
+        // The worker stays in its turn until the test takes the answer.
+        let (tell, told) = channel::bounded(0);
+        plane.tell(slow, Command::SaveFlows(tell));
+        let mut waiting = channel::Select::new();
+        waiting.recv(&told);
+        waiting.ready_timeout(patience).unwrap();
+        for group in Group::all().filter(|group| *group != slow) {
+            let Answer(answer) = plane.ask(group, Command::SaveFlows);
+            assert!(answer.recv_timeout(patience).is_ok(), "{group:?} waits");
+        }
+        told.recv().unwrap();
+        let start = plane.shared.now();
+        while plane.crew.as_ref().unwrap().groups()[0].len() != 8 {
+            assert!(plane.shared.now() < start + patience, "the groups do not return");
+            std::thread::yield_now();
+        }
+    }
 
     #[test]
     fn known_bad_kernels_are_distrusted() {

@@ -1,4 +1,4 @@
-//! Frames on their way to other VTEPs.
+//! A group's frames on their way to other VTEPs.
 //!
 //! Frames are read straight into the outbox's memory, and copied into datagrams in [`Datagrams`].
 //! All datagrams leave at the end of the batch, because the kernel needs less time for many
@@ -21,9 +21,10 @@ use super::mmsg::Message;
 use super::peers::PeerTraffic;
 use super::sender::Sender;
 use super::tap::Tap;
-use super::udp::{SENDERS, VXLAN_PORT};
+use super::udp::{SENDERS, VXLAN_PORT, WAYS};
 use crate::core::Now;
 use crate::core::drops::Reason;
+use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, PortId};
 use crate::core::seal::Route;
 use crate::core::switch::Encap;
@@ -31,6 +32,7 @@ use crate::core::traffic::Volume;
 use crate::wire::ecn::Ecn;
 use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
 use crate::wire::gso::Split;
+use crate::wire::mac::Mac;
 use crate::wire::sealed;
 use crate::wire::vnet::{self, Gso, Offload};
 use crate::wire::vxlan::{self, Vni};
@@ -50,6 +52,8 @@ const SHARED: usize = 2;
 pub(super) struct OutFrame<'a> {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
+    /// The group that takes the frame at a host with several workers.
+    pub(super) group: Group,
     /// The TAP that the frame was read from. `None` for frames that no container sent.
     pub(super) port: Option<PortId>,
     /// The frame's length in bytes.
@@ -75,6 +79,8 @@ pub(super) struct Outbox {
     /// The encapsulated frames, and the encrypted sessions.
     pub(super) datagrams: Datagrams,
     pub(super) peers: PeerTraffic,
+    /// The outbox's group. `None` on a host with one worker.
+    group: Option<Group>,
     hash: FixedState,
     /// Holds the frames as they were read.
     pub(super) memory: Vec<u8>,
@@ -134,8 +140,14 @@ struct Ready {
 }
 
 impl Outbox {
-    pub(super) fn new(sender: Sender, datagrams: Datagrams, seed: u64) -> Outbox {
+    pub(super) fn new(
+        sender: Sender,
+        datagrams: Datagrams,
+        group: Option<Group>,
+        seed: u64,
+    ) -> Outbox {
         Outbox {
+            group,
             sender,
             datagrams,
             peers: PeerTraffic::new(seed),
@@ -201,7 +213,8 @@ impl Outbox {
         }
         self.keep(len);
         let hash = self.hash.hash_one(view.flow());
-        let (sender, ecn) = (sender_of(hash, view), Ecn::from_tos(view.tos));
+        let (sender, ecn) =
+            (sender_of(hash, view, self.group.and(Some(out.group))), Ecn::from_tos(view.tos));
         for vtep in to.iter().copied() {
             self.queue.push(Queued {
                 hash,
@@ -269,7 +282,8 @@ impl Outbox {
         let mut ready = Vec::with_capacity(self.queue.len());
         for (queued, q) in self.queue.iter().enumerate() {
             let written = self.datagrams.frame(now, q.tunnel, &self.memory[q.frame.clone()]);
-            let checked = written.and_then(|w| check(plan, &self.datagrams, q.tunnel, w, 1));
+            let checked =
+                written.and_then(|w| check(plan, &self.datagrams, self.group, q.tunnel, w, 1));
             match checked {
                 Ok(Written { range, route, .. }) => {
                     let (sender, to) = way(&self.sender, route, q.sender, q.tunnel.vtep);
@@ -319,10 +333,11 @@ impl Outbox {
         let tunnel = out.tunnel(vtep);
         let written = self.datagrams.segments(now, tunnel, &split);
         let Written { range, size, route } = written
-            .and_then(|w| check(plan, &self.datagrams, tunnel, w, segments))
+            .and_then(|w| check(plan, &self.datagrams, self.group, tunnel, w, segments))
             .map_err(|reason| (reason, segments))?;
         let hash = self.hash.hash_one(view.flow());
-        let (sender, to) = way(&self.sender, route, sender_of(hash, view), vtep);
+        let (sender, to) =
+            way(&self.sender, route, sender_of(hash, view, self.group.and(Some(out.group))), vtep);
         let ecn = Ecn::from_tos(view.tos);
         let head = start..start + split.segment_len();
         let (bytes, view, fragments) = (range, *view, needs_fragments(view, head.len()));
@@ -359,13 +374,6 @@ impl Outbox {
         self.datagrams.clear();
     }
 
-    /// Sends the messages of the encrypted sessions.
-    pub(super) fn converse(&mut self, now: Now) {
-        while let Some(datagram) = self.datagrams.seal.output() {
-            self.sender.send_one(now, datagram.to, &datagram.bytes);
-        }
-    }
-
     /// Takes the frames that were too big since the last call.
     pub(super) fn take_too_big(&mut self) -> Vec<TooBig> {
         std::mem::take(&mut self.too_big)
@@ -373,18 +381,20 @@ impl Outbox {
 }
 
 impl<'a> OutFrame<'a> {
+    /// `frame` is as the switch has left it, and may have another destination than `view`.
     pub(super) fn new(
         network: &Network,
         port: Option<PortId>,
-        len: usize,
+        frame: &[u8],
         view: &'a View,
         offload: &'a Offload,
     ) -> OutFrame<'a> {
-        OutFrame { vni: network.vni, encap: network.encap(), port, len, view, offload }
+        let (len, group) = (frame.len(), network.group_for(Mac::read(frame).unwrap_or(view.dst)));
+        OutFrame { vni: network.vni, encap: network.encap(), group, port, len, view, offload }
     }
 
     fn tunnel(&self, vtep: IpAddr) -> Tunnel {
-        Tunnel { vni: self.vni, encap: self.encap, vtep }
+        Tunnel { vni: self.vni, encap: self.encap, vtep, group: self.group }
     }
 }
 
@@ -393,18 +403,19 @@ impl<'a> OutFrame<'a> {
 fn check(
     plan: &Plan,
     datagrams: &Datagrams,
+    group: Option<Group>,
     tunnel: Tunnel,
     written: Written,
     frames: usize,
 ) -> Result<Written, Reason> {
-    let frames = frames as u64;
+    let (group, frames) = (group.unwrap_or(Group::COMMON), frames as u64);
     match tunnel.encap {
-        Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(frames))),
+        Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(group, frames))),
         Encap::Plain => {
             let first = datagrams.bytes(written.range.clone());
             let ledger = vxlan::peek(first).and_then(|vni| plan.ledger(vni));
             if let Some(ledger) = ledger {
-                ledger.count_clear_sent(frames);
+                ledger.count_clear_sent(group, frames);
                 return Err(Reason::ClearLeaving);
             }
         }
@@ -443,9 +454,12 @@ fn needs_fragments(view: &View, len: usize) -> bool {
 /// The sending socket of a flow with this hash. TCP flows spread over all source ports, because
 /// their data comes in super-frames, each of which is a message of its own. Most other frames are
 /// small, and can only leave as one message if they share a source port.
-fn sender_of(hash: u64, view: &View) -> usize {
+///
+/// A host with several workers names the receiving group, `to`, by the source port.
+fn sender_of(hash: u64, view: &View, to: Option<Group>) -> usize {
     let ports = if view.protocol == protocol::TCP { SENDERS } else { SHARED };
-    (hash % ports as u64) as usize
+    let way = (hash % ports as u64) as usize;
+    to.map_or(way, |group| way % WAYS * Group::COUNT + group.index())
 }
 
 /// Sorts the queue by VTEP, source port and size, because equal neighbours can leave as one

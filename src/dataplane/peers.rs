@@ -9,7 +9,7 @@ use crate::core::traffic::{Traffic, Volume};
 /// its address must not fill the memory.
 const MOST: usize = 10_000;
 
-/// The worker's own table.
+/// A group's own table.
 pub(super) struct PeerTraffic(Map<IpAddr, Traffic>);
 
 impl PeerTraffic {

@@ -1,4 +1,4 @@
-//! The TAPs that the worker serves. Writes frames to them.
+//! The TAPs of a group. Only the group's worker writes to them: frames for other groups' TAPs go by [`Post`].
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -9,6 +9,7 @@ use crossbeam::utils::CachePadded;
 
 use super::counters::Counters;
 use super::gso_paths::RETRY;
+use super::post::Post;
 use super::stalls::{Stalls, Stopwatch};
 use super::tap::{self, Tap};
 use crate::core::Now;
@@ -54,17 +55,18 @@ impl Refused {
     }
 }
 
-/// All TAPs, by number.
+/// The TAPs, by number.
 pub(super) struct Ports {
-    ports: Vec<Option<Port>>,
+    ports: Vec<Option<Box<Port>>>,
+    pub(super) post: Post,
     /// How long writes take.
     pub(super) watch: Stopwatch,
     counters: Arc<CachePadded<Counters>>,
 }
 
 impl Ports {
-    pub(super) fn new(counters: Arc<CachePadded<Counters>>) -> Ports {
-        Ports { ports: Vec::new(), watch: Stopwatch::default(), counters }
+    pub(super) fn new(post: Post, counters: Arc<CachePadded<Counters>>) -> Ports {
+        Ports { ports: Vec::new(), post, watch: Stopwatch::default(), counters }
     }
 
     /// Adds a TAP under an unused number.
@@ -74,7 +76,7 @@ impl Ports {
             self.ports.resize_with(slot + 1, || None);
         }
         let stalls = Stalls::new(Instant::now());
-        self.ports[slot] = Some(Port { tap, refused: Refused::default(), stalls });
+        self.ports[slot] = Some(Box::new(Port { tap, refused: Refused::default(), stalls }));
     }
 
     /// Removes a TAP, and returns it.
@@ -94,7 +96,7 @@ impl Ports {
     }
 
     fn get_mut(&mut self, id: PortId) -> Option<&mut Port> {
-        self.ports.get_mut(id.0 as usize)?.as_mut()
+        self.ports.get_mut(id.0 as usize)?.as_deref_mut()
     }
 
     /// Writes a complete frame to a TAP.
@@ -105,13 +107,13 @@ impl Ports {
                 port.write(&self.counters, &[0; vnet::LEN], &[IoSlice::new(frame)]);
                 self.watch.note(id, &mut port.stalls, start);
             }
-            _ => self.counters.dropped(Reason::TapRefused),
+            _ => self.post.deliver(id, &[IoSlice::new(frame)], Offload::NONE),
         }
     }
 
-    /// Whether frames of this kind should be joined for this TAP.
+    /// Whether frames of this kind should be joined for this TAP. Another group cuts them again if it must.
     pub(super) fn takes_super_frames(&mut self, id: PortId, kind: vnet::Kind, now: Now) -> bool {
-        self.get_mut(id).is_some_and(|port| port.takes_super_frames(kind, now))
+        self.get_mut(id).is_none_or(|port| port.takes_super_frames(kind, now))
     }
 
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
@@ -126,7 +128,7 @@ impl Ports {
     ) {
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
-            return counters.dropped(Reason::TapRefused);
+            return self.post.deliver(id, &[IoSlice::new(frame)], *offload);
         };
         if let Some(gso) = offload.gso {
             let whole = [IoSlice::new(frame)];
@@ -156,14 +158,14 @@ impl Ports {
         offload: &Offload,
     ) {
         let (counters, start) = (&self.counters, Instant::now());
-        let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
-            return counters.dropped(Reason::TapRefused);
-        };
         let mut slices = [IoSlice::new(&[]); coalesce::MAX_SEGMENTS];
         for (to, from) in slices.iter_mut().zip(pieces) {
             *to = IoSlice::new(&memory[from.clone()]);
         }
         let slices = &slices[..pieces.len().min(coalesce::MAX_SEGMENTS)];
+        let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
+            return self.post.deliver(id, slices, *offload);
+        };
         if !port.write_super(counters, now, slices, view, offload) {
             let frame = tap::concat(slices);
             if let (Ok(view), Some(gso)) = (View::parse(&frame), offload.gso) {

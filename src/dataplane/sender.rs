@@ -29,10 +29,10 @@ struct Outcome {
     too_big: Vec<usize>,
 }
 
-/// The sending half of the underlay.
+/// A group's sending half of the underlay.
 pub(super) struct Sender {
-    /// One socket for each source port.
-    sockets: Vec<Socket>,
+    /// One socket for each source port. All groups share them.
+    sockets: Arc<[Socket]>,
     /// The socket at the VXLAN port.
     receiver: Arc<Socket>,
     port: u16,
@@ -42,7 +42,7 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(
-        sockets: Vec<Socket>,
+        sockets: Arc<[Socket]>,
         receiver: Arc<Socket>,
         port: u16,
         paths: GsoPaths,
@@ -51,12 +51,12 @@ impl Sender {
         Sender { sockets, receiver, port, paths, counters }
     }
 
-    pub(super) fn rebind(&mut self, receiver: Arc<Socket>, sockets: Vec<Socket>) {
+    pub(super) fn rebind(&mut self, receiver: Arc<Socket>, sockets: Arc<[Socket]>) {
         (self.receiver, self.sockets) = (receiver, sockets);
     }
 
     fn socket(&self, sender: usize) -> &Socket {
-        // `VXLAN_PORT` is the index behind the last sender, and means the receiving socket.
+        // `VXLAN_PORT` is an index behind the last sender, and means the receiving socket.
         self.sockets.get(sender).unwrap_or(&self.receiver)
     }
 
@@ -150,14 +150,18 @@ impl Sender {
     /// Lets the kernel cut a datagram into fragments. `false` if it refuses.
     fn send_in_fragments(&self, message: &Message<'_>) -> bool {
         let (socket, ip) = (self.socket(message.sender), message.to.ip());
-        let sent = udp::fragment(socket, ip, true)
-            .and_then(|()| mmsg::send(socket, std::slice::from_ref(message)));
+        let attempt = || {
+            udp::fragment(socket, ip, true)?;
+            mmsg::send(socket, std::slice::from_ref(message))
+        };
+        // Another worker may set the socket's option back between the two calls.
+        let sent = (0..4).any(|_| attempt().is_ok());
         // The kernel has taken the same options before.
         let _ = udp::fragment(socket, ip, false);
-        if sent.is_ok() {
+        if sent {
             self.count(message);
         }
-        sent.is_ok()
+        sent
     }
 
     /// Sends the datagrams of a refused message one by one. UDP_SEGMENT may fail for a single
@@ -221,9 +225,9 @@ mod tests {
     }
 
     fn lab() -> Lab {
-        let underlay = Underlay::bind([127, 0, 0, 1].into(), 0, 6).unwrap();
+        let underlay = Underlay::bind([127, 0, 0, 1].into(), 0, 6, false).unwrap();
         let (report, counters) = (GsoTrouble::default(), Arc::default());
-        let receiver = Arc::new(underlay.receiver);
+        let receiver = underlay.receivers[0].clone();
         let paths = GsoPaths::new(false, report.clone());
         let senders = underlay.senders;
         let sender = Sender::new(senders, receiver.clone(), 0, paths, Arc::clone(&counters));

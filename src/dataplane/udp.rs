@@ -5,18 +5,27 @@
 //! dynamic range. RFC 7348 section 5 recommends to derive the source port from the inner flow, so
 //! that routers and NICs spread flows. UDP_SEGMENT only works with the socket's own source port, so
 //! each port has a socket.
+//!
+//! With several workers, each group owns a receiving socket ([`steering`](super::steering)). All groups share the sending
+//! ones, so a flow keeps its source port.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// How many source ports one host uses.
+use super::steering;
+use crate::core::group::Group;
+
+/// How many source ports a host with one worker uses.
 pub(super) const SENDERS: usize = 16;
+/// How many source ports a host with several workers uses for each receiving group.
+pub(super) const WAYS: usize = 4;
 /// The sending socket that has the VXLAN port itself.
-pub(super) const VXLAN_PORT: usize = SENDERS;
+pub(super) const VXLAN_PORT: usize = usize::MAX;
 /// RFC 7348 section 5 recommends the dynamic range of RFC 6335.
 const SOURCE_PORTS: std::ops::RangeInclusive<u16> = 49152..=65535;
 /// Room for some hundred joined datagrams of 64 KiB. This is as much as others can send at full
@@ -32,37 +41,60 @@ const UDP_NO_CHECK6_RX: libc::c_int = 102;
 /// All sockets of one VTEP.
 #[derive(Debug)]
 pub(super) struct Underlay {
-    /// Receives VXLAN.
-    pub(super) receiver: Socket,
-    /// Send VXLAN, each from its own source port.
-    pub(super) senders: Vec<Socket>,
+    /// Receive VXLAN, one for each group.
+    pub(super) receivers: Vec<Arc<Socket>>,
+    /// Send VXLAN, each from its own source port. The port and the index have the same lowest four bits.
+    pub(super) senders: Arc<[Socket]>,
     /// Why the kernel does not join received datagrams. `None` if it does.
     pub(super) no_gro: Option<String>,
 }
 
 impl Underlay {
     /// Binds all sockets in the calling thread's network namespace. Fails if another socket has the
-    /// VXLAN port.
-    pub(super) fn bind(vtep: IpAddr, port: u16, seed: u64) -> io::Result<Underlay> {
+    /// VXLAN port. `grouped`: the host has several workers.
+    pub(super) fn bind(vtep: IpAddr, port: u16, seed: u64, grouped: bool) -> io::Result<Underlay> {
         let at = SocketAddr::new(vtep, port);
-        let receiver = socket(at).map_err(|e| explain(at, &e))?;
-        set_buffer(&receiver, libc::SO_RCVBUFFORCE, libc::SO_RCVBUF);
-        set_sending(&receiver, vtep)?;
-        let (level, option) = match vtep {
-            IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_RECVTOS),
-            IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS),
-        };
-        set(&receiver, level, option, 1)?;
-        if vtep.is_ipv6() {
-            // RFC 7348 section 5 tells senders to leave the checksum out. The inner packet has its own.
-            set(&receiver, libc::IPPROTO_UDP, UDP_NO_CHECK6_RX, 1)?;
-        }
-        let no_gro = set(&receiver, libc::SOL_UDP, libc::UDP_GRO, 1)
+        let receivers = bind_receivers(at, grouped).map_err(|e| explain(at, &e))?;
+        receivers.iter().try_for_each(|receiver| set_receiving(receiver, vtep))?;
+        let gro = receivers.iter().try_for_each(|r| set(r, libc::SOL_UDP, libc::UDP_GRO, 1));
+        let no_gro = gro
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
-        let senders = bind_senders(vtep, seed)?;
-        Ok(Underlay { receiver, senders, no_gro })
+        let senders =
+            bind_senders(vtep, seed, if grouped { WAYS * Group::COUNT } else { SENDERS })?;
+        let receivers = receivers.into_iter().map(Arc::new).collect();
+        Ok(Underlay { receivers, senders: senders.into(), no_gro })
     }
+}
+
+fn bind_receivers(at: SocketAddr, grouped: bool) -> io::Result<Vec<Socket>> {
+    // The first socket binds without SO_REUSEPORT, or a second daemon would share the port.
+    let mut receivers = vec![socket(at)?];
+    if grouped {
+        receivers[0].set_reuse_port(true)?;
+        let bound = receivers[0].local_addr()?;
+        for _ in Group::of_containers() {
+            let next = unbound(at)?;
+            next.set_reuse_port(true)?;
+            next.bind(&bound)?;
+            receivers.push(next);
+        }
+        if let Err(e) = steering::attach(&receivers[0], at.ip()) {
+            tracing::warn!("the kernel does not steer datagrams, so workers hand them on: {e}");
+        }
+    }
+    Ok(receivers)
+}
+
+fn set_receiving(receiver: &Socket, vtep: IpAddr) -> io::Result<()> {
+    set_buffer(receiver, libc::SO_RCVBUFFORCE, libc::SO_RCVBUF);
+    set_sending(receiver, vtep)?;
+    if vtep.is_ipv4() {
+        return set(receiver, libc::IPPROTO_IP, libc::IP_RECVTOS, 1);
+    }
+    set(receiver, libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1)?;
+    // RFC 7348 section 5 tells senders to leave the checksum out. The inner packet has its own.
+    set(receiver, libc::IPPROTO_UDP, UDP_NO_CHECK6_RX, 1)
 }
 
 /// Datagrams that the kernel dropped because the receive socket was full.
@@ -119,31 +151,37 @@ pub(super) fn path_mtu(vtep: SocketAddr) -> io::Result<u16> {
 }
 
 fn socket(at: SocketAddr) -> io::Result<Socket> {
+    let socket = unbound(at)?;
+    socket.bind(&at.into())?;
+    Ok(socket)
+}
+
+fn unbound(at: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(at), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_nonblocking(true)?;
     if at.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    socket.bind(&at.into())?;
     Ok(socket)
 }
 
-fn bind_senders(vtep: IpAddr, seed: u64) -> io::Result<Vec<Socket>> {
-    let mut senders = Vec::with_capacity(SENDERS);
+fn bind_senders(vtep: IpAddr, seed: u64, count: usize) -> io::Result<Vec<Socket>> {
+    let mut senders = Vec::with_capacity(count);
     let mut random = seed;
-    for _ in 0..64 * SENDERS {
-        if senders.len() == SENDERS {
+    for _ in 0..64 * count {
+        if senders.len() == count {
             break;
         }
         let span = u64::from(SOURCE_PORTS.end() - SOURCE_PORTS.start()) + 1;
         let port = SOURCE_PORTS.start() + (split_mix(&mut random) % span) as u16;
+        let port = port & !0xf | Group::numbered(senders.len()).index() as u16;
         match socket(SocketAddr::new(vtep, port)) {
             Ok(socket) => senders.push(sender(socket, vtep)?),
             Err(e) if e.kind() == io::ErrorKind::AddrInUse => {}
             Err(e) => return Err(explain(SocketAddr::new(vtep, port), &e)),
         }
     }
-    if senders.len() < SENDERS {
+    if senders.len() < count {
         return Err(io::Error::new(
             io::ErrorKind::AddrInUse,
             format!(
@@ -259,7 +297,7 @@ mod tests {
 
     #[test]
     fn source_ports_are_distinct_and_dynamic() {
-        let underlay = Underlay::bind(HERE, 0, 1).unwrap();
+        let underlay = Underlay::bind(HERE, 0, 1, false).unwrap();
         let mut ports: Vec<u16> = underlay
             .senders
             .iter()
@@ -276,27 +314,54 @@ mod tests {
         /// Sends without a checksum.
         const UDP_NO_CHECK6_TX: libc::c_int = 101;
         let here = IpAddr::V6(std::net::Ipv6Addr::LOCALHOST);
-        let underlay = Underlay::bind(here, 0, 5).unwrap();
+        let underlay = Underlay::bind(here, 0, 5, false).unwrap();
         let sender = socket(SocketAddr::new(here, 0)).unwrap();
         set(&sender, libc::IPPROTO_UDP, UDP_NO_CHECK6_TX, 1).unwrap();
-        sender.send_to(b"frame", &underlay.receiver.local_addr().unwrap()).unwrap();
+        sender.send_to(b"frame", &underlay.receivers[0].local_addr().unwrap()).unwrap();
         // The loopback delivers before `send_to` returns.
         let mut buffer = [std::mem::MaybeUninit::uninit(); 9];
-        assert_eq!(underlay.receiver.recv(&mut buffer).unwrap(), 5);
+        assert_eq!(underlay.receivers[0].recv(&mut buffer).unwrap(), 5);
     }
 
     #[test]
     fn a_taken_port_is_refused_with_a_sentence() {
-        let first = Underlay::bind(HERE, 0, 2).unwrap();
-        let port = first.receiver.local_addr().unwrap().as_socket().unwrap().port();
-        let error = Underlay::bind(HERE, port, 3).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-        assert!(error.to_string().contains("the port is taken"), "{error}");
+        for (ours, theirs) in [(false, false), (false, true), (true, false), (true, true)] {
+            let first = Underlay::bind(HERE, 0, 2, ours).unwrap();
+            let port = first.receivers[0].local_addr().unwrap().as_socket().unwrap().port();
+            let error = Underlay::bind(HERE, port, 3, theirs).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+            assert!(error.to_string().contains("the port is taken"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_kernel_gives_each_datagram_to_its_group() {
+        use crate::wire::sealed::{self, Header};
+        for here in [HERE, std::net::Ipv6Addr::LOCALHOST.into()] {
+            let Underlay { receivers, senders, .. } = Underlay::bind(here, 0, 8, true).unwrap();
+            let arrives = |sender: &Socket, datagram: &[u8], at: Group| {
+                let receiver = &receivers[at.index()];
+                receiver.set_nonblocking(false).unwrap();
+                receiver.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                sender.send_to(datagram, &receiver.local_addr().unwrap()).unwrap();
+                let got = receiver.recv(&mut [std::mem::MaybeUninit::uninit(); 64]);
+                assert_eq!(got.ok(), Some(datagram.len()), "{datagram:?} at {at:?}");
+            };
+            for (n, sender) in senders.iter().enumerate() {
+                arrives(sender, &[8, 0, 0, 0, 0, 0, 1, 0], Group::numbered(n));
+                let header =
+                    Header { lane: (n * 37) as u8, index: 1_000_003 * n as u32, counter: 0 };
+                arrives(sender, &header.bytes(), crate::core::seal::opener(&header));
+                arrives(sender, &[sealed::INITIATION; 9], Group::COMMON);
+                arrives(sender, &[sealed::PROBE; 10], Group::COMMON);
+                arrives(sender, &[], Group::COMMON);
+            }
+        }
     }
 
     #[test]
     fn an_address_of_another_host_is_refused_with_a_sentence() {
-        let error = Underlay::bind([192, 0, 2, 1].into(), 0, 4).unwrap_err();
+        let error = Underlay::bind([192, 0, 2, 1].into(), 0, 4, false).unwrap_err();
         assert!(error.to_string().contains("no interface of this host"), "{error}");
     }
 }

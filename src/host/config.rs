@@ -11,6 +11,7 @@
 //! ```
 
 mod mistake;
+mod workers;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,6 +26,7 @@ use super::text;
 use crate::api::DEFAULT_SOCKET;
 use crate::core::named;
 use crate::wire::vxlan;
+pub use workers::Workers;
 
 /// The default data directory.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
@@ -102,6 +104,8 @@ pub struct Settings {
     pub offload: Option<Mode>,
     /// UDP_SEGMENT on the underlay.
     pub udp_gso: Option<Mode>,
+    /// The threads that carry frames.
+    pub workers: Option<Workers>,
     /// The resolvers for names outside the cluster, in order.
     pub dns: Option<Vec<IpAddr>>,
     /// The allowed ciphers for encrypted networks.
@@ -153,6 +157,8 @@ pub struct Options {
     pub offload: Mode,
     /// UDP_SEGMENT on the underlay.
     pub udp_gso: Mode,
+    /// The number of threads that carry frames of containers.
+    pub workers: usize,
     /// The resolvers for names outside the cluster, in order; the host's if empty.
     pub dns: Vec<IpAddr>,
     /// The allowed ciphers for encrypted networks.
@@ -192,6 +198,7 @@ impl Settings {
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),
             udp_gso: self.udp_gso.or(below.udp_gso),
+            workers: self.workers.or(below.workers),
             dns: self.dns.or(below.dns),
             cipher: self.cipher.or(below.cipher),
             allow_egress: self.allow_egress.or(below.allow_egress),
@@ -240,6 +247,7 @@ impl Settings {
             gossip_port,
             offload: self.offload.unwrap_or_default(),
             udp_gso: self.udp_gso.unwrap_or_default(),
+            workers: self.workers.unwrap_or_default().count(),
             dns: self.dns.unwrap_or_default(),
             cipher: self.cipher.unwrap_or_default(),
             allow_egress: self.allow_egress.unwrap_or_default(),

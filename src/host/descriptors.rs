@@ -11,6 +11,9 @@ const WANTED: u64 = 1 << 20;
 /// Descriptors that containers leave to the API and to other hosts, so that the daemon can say what is wrong.
 const SPARE: u64 = 32;
 
+/// Several workers take some 150 descriptors. Below this limit, containers need them more.
+const FOR_WORKERS: u64 = 512;
+
 /// Raises the limit as far as the kernel lets us.
 pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
@@ -21,6 +24,19 @@ pub fn raise() {
         if let Err(e) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!("the limit of open files stays as it is: {e}");
         }
+    }
+}
+
+/// The wanted number of workers, or 1 if the daemon may open only few files.
+pub fn affordable_workers(wanted: usize) -> usize {
+    match getrlimit(Resource::Nofile).current {
+        Some(limit) if wanted > 1 && limit < FOR_WORKERS => {
+            tracing::warn!(
+                "one worker runs instead of {wanted}, since the daemon may have {limit} files open: raise LimitNOFILE of its unit, or its `ulimit -n`"
+            );
+            1
+        }
+        _ => wanted,
     }
 }
 

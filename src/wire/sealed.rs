@@ -51,7 +51,7 @@ pub fn is_sealed(datagram: &[u8]) -> bool {
 /// The unencrypted header of a sealed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The sender's worker. Each has its own key and counter.
+    /// The receiving and the sending group, with four bits each. Each lane has its own key and counter.
     pub lane: u8,
     /// The receiver's number for the session.
     pub index: u32,

@@ -84,7 +84,7 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
     assert_eq!(got, [1, 2, 4, 4, 6, 8, 10, 12, 14]);
     let counters = lab.planes[1].counters();
     assert_eq!(counters.get("udp_gro_receives"), 1, "it came as one message");
-    assert!(counters.get("tap_super_writes") > 0, "and something was joined");
+    wait_until("something was joined", || lab.count(1, "tap_super_writes") > 0);
     for reason in [
         Reason::TapRefused,
         Reason::UnknownVni,
@@ -93,6 +93,7 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
         Reason::NotHere,
         Reason::InnerMalformed,
     ] {
-        assert_eq!(counters.drops(reason), 1, "{reason:?}");
+        // Another worker may count it.
+        wait_until(reason.name(), || lab.planes[1].counters().drops(reason) == 1);
     }
 }

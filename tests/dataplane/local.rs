@@ -20,7 +20,7 @@ impl Local {
         let plan = plan(vtep, Spec { mtu: 1450, ports, ..Spec::default() });
         let (plane, events) = start(&host, vtep, true, Suite::ChaCha20Poly1305, plan);
         for ((container, kind), id) in containers.iter().zip(kinds).zip(0..) {
-            plane.add_port(PortId(id), container.tap(kind, 1450));
+            plane.add_port(PortId(id), Group::of(container.mac), container.tap(kind, 1450));
         }
         Local { plane, containers, _events: events, _host: host }
     }

@@ -5,9 +5,12 @@
 
 mod gso_batches;
 mod local;
+mod numbered;
 mod sealed;
 mod services;
+mod workers;
 
+use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::io::{IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -24,6 +27,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrIn, sendmsg};
 use tokio::sync::mpsc::Receiver;
 use vxmesh::core::drops::Reason;
+use vxmesh::core::group::Group;
 use vxmesh::core::ledger::Ledger;
 use vxmesh::core::node::TapKind;
 use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet};
@@ -37,6 +41,11 @@ use vxmesh::wire::vxlan::Vni;
 
 const SEED: u64 = 42;
 const BULK: usize = 48 << 20;
+
+thread_local! {
+    /// The workers of the data planes that a test starts.
+    static WORKERS: Cell<usize> = std::env::var("VXMESH_WORKERS").map_or(1, |n| n.parse().unwrap()).into();
+}
 
 /// Whether this process may create namespaces and TAPs. If not, the test is reported as skipped
 /// (`VXMESH_SKIP_FILE`).
@@ -194,8 +203,8 @@ fn start(
     let mut secret = [7; 32];
     secret[..4].copy_from_slice(&STARTS.fetch_add(1, Ordering::Relaxed).to_ne_bytes());
     let (seed, secret) = (SEED, secret.into());
-    let (port, generation, flows) = (4789, 1, Vec::new());
-    let config = Config { vtep, port, no_udp_gso, seed, offer, generation, secret, flows };
+    let (port, generation, workers) = (4789, 1, WORKERS.get());
+    let config = Config { vtep, port, no_udp_gso, seed, offer, generation, secret, workers };
     netns.run(move || Dataplane::start(config, plan).unwrap())
 }
 
@@ -242,7 +251,11 @@ impl Lab {
             let plan = plan(vteps[me], spec);
             let suite = sealed.as_ref().map_or(Suite::ChaCha20Poly1305, |(suite, _)| *suite);
             let (plane, events) = start(&hosts[me], vteps[me], gso, suite, plan.clone());
-            plane.add_port(PortId(7), containers[me].tap(kinds[me], mtu));
+            plane.add_port(
+                PortId(7),
+                Group::of(containers[me].mac),
+                containers[me].tap(kinds[me], mtu),
+            );
             (plane, plan, events)
         };
         let ((a, plan_a, heard_a), (b, plan_b, heard_b)) = (side(0), side(1));
@@ -492,7 +505,7 @@ fn a_removed_port_is_closed_and_its_number_free() {
     // Closing the last descriptor removes the device.
     drop(lab.planes[0].remove_port(PortId(7)));
     a.netns.wait_gone("eth0");
-    lab.planes[0].add_port(PortId(7), a.tap(TapKind::Plain, 1430));
+    lab.planes[0].add_port(PortId(7), Group::of(a.mac), a.tap(TapKind::Plain, 1430));
     a.netns.ping(b.v4);
 }
 

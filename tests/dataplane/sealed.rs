@@ -8,7 +8,7 @@ use vxmesh::core::seal::{self, Peer, SessionReport};
 
 use super::*;
 
-const VTEPS: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
+pub(super) const VTEPS: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 /// The MTU of an encrypted network on an underlay with an MTU of 1500.
 const MTU: u16 = 1424;
 
@@ -18,7 +18,7 @@ struct Sealed {
 }
 
 /// The configuration of a host, with its own keys and the other host.
-fn config(me: usize, primary: u32) -> seal::Config {
+pub(super) fn config(me: usize, primary: u32) -> seal::Config {
     let identity = |n: usize| Identity::from_seed(&[n as u8 + 1; 32]);
     let other = 1 - me;
     let key = |n: u32| (n, Secret([n as u8; 32]));

@@ -35,7 +35,11 @@ impl World {
         let side = |me: usize| {
             let suite = Suite::ChaCha20Poly1305;
             let (plane, events) = start(&hosts[me], vteps[me], true, suite, plans[me].clone());
-            plane.add_port(PortId(7), containers[me].tap(TapKind::Fast, 1450));
+            plane.add_port(
+                PortId(7),
+                Group::of(containers[me].mac),
+                containers[me].tap(TapKind::Fast, 1450),
+            );
             (plane, events)
         };
         let ((first, heard), (second, also)) = (side(0), side(1));

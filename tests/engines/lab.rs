@@ -339,6 +339,7 @@ impl Host {
         command.arg(format!("--pid=/proc/{holder}/ns/pid_for_children")).arg(program);
         command.env_clear().env("PATH", format!("/run/bin:{vxmesh}:{path}:/usr/sbin:/sbin"));
         command.env("HOME", "/run/home").env("CGROUP", &self.cgroup);
+        command.envs(std::env::vars().filter(|(name, _)| name == "VXMESH_WORKERS"));
         command
     }
 }

@@ -26,15 +26,15 @@ const MOST: (Duration, f64) = (Duration::from_millis(250), 0.8);
 static ALONE: Mutex<()> = Mutex::new(());
 
 struct Lab {
-    _pair: Pair,
+    pair: Pair,
     _containers: [Netns; 5],
     victim: Victim,
     tenant: Tenant,
 }
 
 /// Creates a container with an echo server on the other host, and another tenant's containers.
-fn lab() -> Lab {
-    let pair = Pair::start(Family::V4, &[], &[]);
+fn lab(arguments: &[&str], client_options: &str) -> Lab {
+    let pair = Pair::start(Family::V4, arguments, &[]);
     pair.create("quiet", 21, "--subnet 10.1.0.0/24");
     pair.create("loud", 22, "--subnet 10.2.0.0/24 --opt multicast");
     pair.a.ok("service create web --network loud");
@@ -42,17 +42,17 @@ fn lab() -> Lab {
     let vip = service["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap();
     let containers = ["client", "server", "sender", "receiver", "remote"].map(Netns::new);
     let [client, server, sender, receiver, remote] = &containers;
-    pair.on_a("quiet", client, "");
+    pair.on_a("quiet", client, client_options);
     let ip = ipv4(&pair.on_b("quiet", server, "")).into();
     let attacker = |netns, endpoint| Container { namespace: open(netns), ip: ipv4(&endpoint) };
     let tenant = Tenant {
-        sender: attacker(sender, pair.on_a("loud", sender, "")),
-        receiver: attacker(receiver, pair.on_a("loud", receiver, "")),
+        sender: attacker(sender, pair.on_a("loud", sender, "--ip 10.2.0.30")),
+        receiver: attacker(receiver, pair.on_a("loud", receiver, "--ip 10.2.0.32")),
         remote: attacker(remote, pair.on_b("loud", remote, "--service web")),
         vip,
     };
     let victim = Victim::new(&open(client), &open(server), ip).unwrap();
-    Lab { _pair: pair, _containers: containers, victim, tenant }
+    Lab { pair, _containers: containers, victim, tenant }
 }
 
 fn open(netns: &Netns) -> Namespace {
@@ -66,7 +66,7 @@ fn ipv4(endpoint: &Endpoint) -> Ipv4Addr {
 /// Attacks, and checks that most of the victim's packets are answered soon.
 fn endures(attack: Attack) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut lab = lab();
+    let mut lab = lab(&[], "");
     let mut running = attack.start(&lab.tenant).unwrap();
     lab.victim.measure(FILLING).unwrap();
     let seen = lab.victim.measure(MEASURED).unwrap();
@@ -96,4 +96,36 @@ fn a_flooded_socket_with_a_slow_filter() {
 fn syns_to_a_virtual_ip() {
     need!(root());
     endures(Attack::SynFlood);
+}
+
+mod long {
+    use super::*;
+    use crate::common::wait_until;
+
+    /// Prints the silence at the first slow frame, before the kernel receives for the slow container in a thread.
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_first_slow_frame_sends_other_groups_to_another_worker() {
+        need!(root());
+        // The slow container is in group 5, and the victim in group 6 or 7.
+        for (place, workers, ip) in
+            [("one worker", "1", 34), ("the other worker", "2", 34), ("the same worker", "2", 35)]
+        {
+            let Lab { pair, mut victim, tenant, _containers } =
+                lab(&["--workers", workers], &format!("--ip 10.1.0.{ip}"));
+            let moved = || pair.a.status().counters["groups_moved"];
+            let attack = Attack::PacketSockets { sockets: 3000, rate: 1 };
+            let (before, mut silence) = (moved(), Duration::ZERO);
+            std::thread::scope(|scope| {
+                let _running = scope.spawn(|| attack.start(&tenant).unwrap());
+                wait_until("the container counts as slow", || {
+                    let seen = victim.measure(MEASURED).unwrap();
+                    silence = silence.max(seen.silence);
+                    pair.a.log().contains("receives slowly")
+                });
+            });
+            println!("a container on {place} hears nothing for {silence:.0?}");
+            assert_eq!(moved() > before, workers == "2");
+        }
+    }
 }

@@ -147,9 +147,11 @@ fn outer_headers_are_rfc_7348s() {
             assert_eq!(first, number(7), "a flow keeps its source port: {packet:?}");
         }
     }
-    // This many flows surely use at least five of a host's sixteen source ports.
+    // This many flows surely use at least five of a host's sixteen source ports. Several workers have
+    // four ports for each receiver.
+    let least = if lab.host.status().workers.len() > 1 { 3 } else { 5 };
     let flows = outer_port_of_flow.len();
-    assert!(flows > 12 && outer_ports.len() >= 5, "{flows} flows: {outer_ports:?}");
+    assert!(flows > 12 && outer_ports.len() >= least, "{flows} flows: {outer_ports:?}");
 }
 
 /// Opens `count` connections, one after another.

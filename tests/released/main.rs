@@ -13,6 +13,7 @@
 //! | [`verbs`] | each version's command line at the other's daemon |
 //! | [`upgrade`] | one host after the other is upgraded, under connections |
 //! | [`edge_process`] | the edge process of before the upgrade, and the way back |
+//! | [`workers`] | a host with several workers, and one of the release |
 //! | [`plugins`] | today's plug-ins at an earlier daemon |
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
@@ -26,11 +27,14 @@ mod bytes;
 mod edge_process;
 mod lists;
 mod mixed;
+#[path = "../dataplane/numbered.rs"]
+mod numbered;
 mod plugins;
 mod states;
 mod tables;
 mod upgrade;
 mod verbs;
+mod workers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

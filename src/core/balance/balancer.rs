@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::affinity::Affinity;
 use super::attempts::{Attempts, Refusers};
 use super::choose::Service;
-use super::conntrack::{Conntrack, Sender, Stats};
+use super::conntrack::{Conntrack, FlowCount, Sender, Stats};
 use super::flow::{Flow, Phase, Tuple};
 use super::fragments::{Fragments, Key};
 use super::packet::{Packet, Segment};
@@ -21,7 +21,7 @@ use crate::wire::frame::Piece;
 use crate::wire::quote::Quote;
 use crate::wire::vxlan::Vni;
 
-/// Most flows of one worker.
+/// Most flows of one host.
 const FLOWS: usize = 1 << 20;
 
 /// Most new flows of one container. A busy proxy opens some thousand flows a second. A flood of
@@ -95,7 +95,7 @@ enum Treatment {
     In(Ends),
 }
 
-/// The flows of a worker, and the state of the schedulers.
+/// The flows of a group's clients, and the state of the schedulers.
 pub struct Balancer {
     pub(super) flows: Conntrack,
     fragments: Fragments<Treatment>,
@@ -117,13 +117,8 @@ pub struct Balancer {
 impl Balancer {
     /// A balancer without flows. `seed` keys the hash tables.
     pub fn new(seed: u64) -> Balancer {
-        Balancer::with_limit(seed, FLOWS)
-    }
-
-    /// A balancer with at most `limit` flows.
-    pub fn with_limit(seed: u64, limit: usize) -> Balancer {
         Balancer {
-            flows: Conntrack::new(seed, limit),
+            flows: Conntrack::new(seed, FLOWS),
             fragments: Fragments::new(seed),
             affinity: Affinity::new(seed),
             openings: Limiter::new(seed, OPENINGS),
@@ -136,6 +131,11 @@ impl Balancer {
             outside: map::map(seed),
             sweep: Sweep::default(),
         }
+    }
+
+    /// Shares the limit of flows with other groups. Call this before the first flow.
+    pub fn share_limit(&mut self, of_host: FlowCount) {
+        self.flows.of_host = of_host;
     }
 
     /// Whether packets on this network may belong to a flow.

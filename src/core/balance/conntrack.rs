@@ -1,4 +1,4 @@
-//! All flows of a worker. Packets of either direction find their flow. The number of flows is
+//! All flows of a group's clients. Packets of either direction find their flow. The number of flows is
 //! bounded, and the host's containers share it fairly.
 //!
 //! Flows lie in chunks, so adding a flow never moves others. The index has an entry for each
@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
@@ -16,6 +18,7 @@ use super::flow::{Flow, Phase, Tuple};
 use super::packet::Segment;
 use super::slab::{FlowId, Slab};
 use crate::core::Now;
+use crate::core::group::Group;
 use crate::core::map::{self, Map};
 use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
@@ -67,8 +70,13 @@ struct Holder {
     fresh: VecDeque<(FlowId, u32)>,
 }
 
+/// The number of flows of all groups. The limit is the host's, but each group can always have a sixteenth of it.
+#[derive(Clone, Debug, Default)]
+pub struct FlowCount(Arc<AtomicUsize>);
+
 pub(super) struct Conntrack {
     limit: usize,
+    pub(super) of_host: FlowCount,
     hasher: FixedState,
     flows: Slab,
     /// Entries are twice the flow's id, plus 1 for the backend's packets.
@@ -88,6 +96,7 @@ impl Conntrack {
     pub(super) fn new(seed: u64, limit: usize) -> Conntrack {
         Conntrack {
             limit,
+            of_host: FlowCount::default(),
             hasher: FixedState::with_seed(seed),
             flows: Slab::default(),
             index: (0..SHARDS).map(|_| HashTable::new()).collect(),
@@ -182,7 +191,7 @@ impl Conntrack {
     /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is removed.
     pub(super) fn insert(&mut self, mut flow: Flow, now: Now) -> Result<FlowId, Full> {
         self.count = self.count.wrapping_add(1);
-        if self.len() >= self.limit {
+        if self.len() >= self.limit / Group::COUNT && self.of_host.0.load(Relaxed) >= self.limit {
             let victim = self.victim(flow.port(), now).ok_or(Full)?;
             self.evict(victim, now);
         }
@@ -196,6 +205,7 @@ impl Conntrack {
         }
         let half_open = flow.is_half_open();
         let id = self.flows.insert(flow);
+        self.of_host.0.fetch_add(1, Relaxed);
         self.enter(&forward, id << 1);
         self.enter(&reply, id << 1 | 1);
         if let Some(port) = port {
@@ -221,6 +231,7 @@ impl Conntrack {
         self.strike(&forward, id << 1);
         self.strike(&reply, id << 1 | 1);
         let flow = self.flows.remove(id)?;
+        self.of_host.0.fetch_sub(1, Relaxed);
         if flow.phase != Phase::Closed {
             self.leave(flow.load());
         }
@@ -305,7 +316,7 @@ impl Conntrack {
     /// with more than its share cannot replace flows of containers within their share.
     fn victim(&self, port: Option<PortId>, now: Now) -> Option<FlowId> {
         let end = u64::from(self.flows.end());
-        let share = self.limit / self.sharers.max(1);
+        let share = self.len() / self.sharers.max(1);
         let greedy = |port: Option<PortId>| {
             let holder = port.and_then(|port| self.holders.get(port.0 as usize));
             holder.is_some_and(|holder| holder.flows > share)

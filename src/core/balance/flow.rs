@@ -174,6 +174,18 @@ pub(super) struct SavedWithPorts {
     pub(super) inner: (u16, u16),
 }
 
+impl SavedWithPorts {
+    /// Whether version 0.1 knows flows of this kind.
+    pub(super) fn is_plain(&self) -> bool {
+        self.saved.marks & (DIRECT | BY_HOST) == 0 && self.inner == self.saved.ports
+    }
+
+    /// The network and the address of the client, unless the client is outside.
+    pub(super) fn client(&self) -> Option<(Vni, IpAddr)> {
+        (self.saved.marks & OUTSIDE == 0).then_some((self.saved.vni, self.saved.client))
+    }
+}
+
 /// The client's side of a new flow.
 #[derive(Clone, Copy)]
 pub(super) struct Opening {
@@ -411,11 +423,6 @@ impl Flow {
         if segment.rst() || self.marks & BOTH_FINS == BOTH_FINS {
             self.phase = Phase::Closed;
         }
-    }
-
-    /// Whether version 0.1 knows flows of this kind.
-    pub(super) fn is_plain(&self) -> bool {
-        self.marks & (DIRECT | BY_HOST) == 0 && self.inner == self.ports
     }
 
     /// The flow for the next daemon. `edge` is the TAP of clients outside.

@@ -50,10 +50,11 @@ pub mod testing;
 mod tests;
 
 pub use balancer::{Balancer, Called, Context, Ends, Refusal, Route};
-pub use conntrack::Stats;
+pub use conntrack::{FlowCount, Stats};
 pub use fragments::{Fragments, Key};
 pub use packet::{Packet, Segment};
 pub use refused::{Moved, Refused};
+pub use saved::{deal_saved, join_saved};
 pub use sweep::Notice;
 
 pub use super::plan::{Backend, Scheduler, Standing, Vip, VipSpec};

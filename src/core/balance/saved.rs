@@ -12,6 +12,7 @@ use super::balancer::Balancer;
 use super::conntrack::Sender;
 use super::flow::{Flow, Opening, Saved, SavedWithPorts, Tuple};
 use crate::core::Now;
+use crate::core::group::{ByGroup, Group};
 use crate::core::map;
 use crate::core::plan::PortId;
 use crate::wire::frame::protocol;
@@ -61,32 +62,55 @@ fn read_records(mut rest: &[u8]) -> (Vec<SavedWithPorts>, bool) {
     (flows, true)
 }
 
+fn write(flows: &mut dyn Iterator<Item = SavedWithPorts>) -> Vec<u8> {
+    let (mut out, mut later) = (vec![FORMAT], LATER.to_vec());
+    for record in flows {
+        // Writing numbers and addresses to memory cannot fail.
+        let (out, bytes) = match record.is_plain() {
+            true => (&mut out, postcard::to_stdvec(&record.saved)),
+            false => (&mut later, postcard::to_stdvec(&record)),
+        };
+        out.extend(bytes.unwrap_or_default());
+    }
+    if later.len() > LATER.len() {
+        out.append(&mut later);
+    }
+    // Without flows, there is nothing to write.
+    if out.len() > 1 { out } else { Vec::new() }
+}
+
+/// Joins what the balancers of all groups have saved. The next daemon may have other groups.
+pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
+    parts.retain(|part| !part.is_empty());
+    match parts.len() {
+        1 => parts.remove(0),
+        _ => write(&mut parts.iter().flat_map(|part| read(part).0)),
+    }
+}
+
+/// Divides saved flows by the groups of their clients. Also returns whether all could be read.
+pub fn deal_saved(
+    bytes: &[u8],
+    group_of: &dyn Fn(Vni, IpAddr) -> Group,
+) -> (ByGroup<Vec<u8>>, bool) {
+    let (flows, whole) = read(bytes);
+    let mut dealt: ByGroup<Vec<SavedWithPorts>> = Default::default();
+    for flow in flows {
+        let group = flow.client().map_or(Group::COMMON, |(vni, client)| group_of(vni, client));
+        dealt[group.index()].push(flow);
+    }
+    (dealt.map(|flows| write(&mut flows.into_iter())), whole)
+}
+
 impl Balancer {
     /// Saves all flows for the next daemon. `edge` is the TAP of clients outside.
     pub fn save(&self, edge: Option<PortId>, now: Now) -> Vec<u8> {
-        let (mut out, mut later) = (vec![FORMAT], LATER.to_vec());
-        let end = self.flows.end();
-        let mut at = 0;
-        while let Some(id) = self.flows.next_from(at, end) {
+        write(&mut (0..self.flows.end()).filter_map(|id| {
+            let flow = self.flows.get(id).filter(|flow| !flow.is_expired(now))?;
             // The client may have another flow by now, with the ports of one that has ended.
-            let latest = |flow: &&Flow| self.flows.find(&flow.forward()).is_some_and(|f| f.0 == id);
-            let flow = self.flows.get(id).filter(|flow| !flow.is_expired(now));
-            if let Some(flow) = flow.filter(latest) {
-                let record = flow.save(edge, now);
-                // Writing numbers and addresses to memory cannot fail.
-                let (out, bytes) = match flow.is_plain() {
-                    true => (&mut out, postcard::to_stdvec(&record.saved)),
-                    false => (&mut later, postcard::to_stdvec(&record)),
-                };
-                out.extend(bytes.unwrap_or_default());
-            }
-            at = id + 1;
-        }
-        if later.len() > LATER.len() {
-            out.append(&mut later);
-        }
-        // Without flows, there is nothing to write.
-        if out.len() > 1 { out } else { Vec::new() }
+            let (latest, _) = self.flows.find(&flow.forward())?;
+            (latest == id).then(|| flow.save(edge, now))
+        }))
     }
 
     /// Restores the result of [`Balancer::save`], `elapsed` after it was saved. Returns the number

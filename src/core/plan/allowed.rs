@@ -1,7 +1,7 @@
 //! Addresses that containers may use besides their own (`attach --allow-address`).
 //!
 //! If several containers may use an address, one container has the address at a time. ARP and ND tell
-//! the worker which container.
+//! the workers which container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -108,17 +108,17 @@ impl Allowed {
 
     /// Notes that a container has an address.
     pub(super) fn note(&self, ip: IpAddr, by: Neighbor) {
-        let known = self.holders.0.load();
-        if known.get(&ip) == Some(&by) {
+        if self.holders.0.load().get(&ip) == Some(&by) {
             return;
         }
-        let mut holders = BTreeMap::clone(&known);
-        holders.retain(|ip, by| self.may_have(*ip, by));
-        if holders.len() >= MOST && !make_room(&mut holders, by.target) {
-            return;
-        }
-        holders.insert(ip, by);
-        self.holders.0.store(Arc::new(holders));
+        self.holders.0.rcu(|known| {
+            let mut holders = BTreeMap::clone(known);
+            holders.retain(|ip, by| self.may_have(*ip, by));
+            if holders.len() < MOST || make_room(&mut holders, by.target) {
+                holders.insert(ip, by);
+            }
+            holders
+        });
     }
 }
 
@@ -135,7 +135,7 @@ fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> bool
     most != newcomer && holders.remove(&ip).is_some()
 }
 
-/// The container that has each address, as far as several may have it. Only the worker writes. The
+/// The container that has each address, as far as several may have it. Only workers write. The
 /// plans of one network share it.
 #[derive(Debug, Default)]
 pub struct Holders(ArcSwap<BTreeMap<IpAddr, Neighbor>>);

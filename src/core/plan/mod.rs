@@ -1,6 +1,6 @@
 //! The plan: an immutable snapshot of everything that the data plane needs to know.
 //!
-//! The daemon builds and publishes a new [`Plan`] for every change. The worker reads it once
+//! The daemon builds and publishes a new [`Plan`] for every change. Each worker reads it once
 //! per batch. A plan never changes in place, so no lock is needed, and each frame sees either the
 //! old plan or the new one.
 //!
@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::group::Group;
 use super::ledger::Ledger;
 use super::map::{self, Map};
 use super::traffic::Meter;
@@ -408,6 +409,12 @@ impl Network {
     /// The place of the endpoint with this MAC.
     pub fn lookup(&self, mac: Mac) -> Option<Target> {
         self.fdb.get(&mac).copied()
+    }
+
+    /// The group that takes frames to this MAC, on a host with several workers.
+    #[inline]
+    pub fn group_for(&self, mac: Mac) -> Group {
+        if mac.is_multicast() || mac == self.router_mac { Group::COMMON } else { Group::of(mac) }
     }
 
     /// The MAC of the endpoint with this address. `None` for the router's own addresses; see

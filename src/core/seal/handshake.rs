@@ -114,11 +114,12 @@ impl Seal {
         responder: Responder,
     ) -> Result<(), Dropped> {
         let forged = (Reason::HandshakeForged, Some(at));
-        let offered = responder.hello.suites.clone();
+        let (offered, grouped) = (responder.hello.suites.clone(), responder.hello.grouped);
         let suite = choose(&self.offer.suites, &offered);
         let translated = source != self.links[at].home;
-        let reply = Reply { suite, translated, suites: self.offer.suites.clone() };
-        let index = self.number();
+        let suites = self.offer.suites.clone();
+        let reply = Reply { suite, translated, suites, grouped: self.kind.grouped };
+        let index = self.number(at);
         self.exchanges += 1;
         let peer = responder.peer;
         let (mut message, split) = responder.answer(theirs, index, &reply).ok_or(forged)?;
@@ -134,8 +135,9 @@ impl Seal {
             made: now,
             route: source,
             translated: false,
+            grouped,
         };
-        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, &split));
+        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, split));
         let link = &mut self.links[at];
         let Some(session) = session else {
             link.trouble = Some((Trouble::Cipher(offered), now));
@@ -183,10 +185,11 @@ impl Seal {
             made: now,
             route: source,
             translated: reply.translated,
+            grouped: reply.grouped,
         };
         link.pending = None;
         let suite = reply.suite.filter(|suite| self.offer.suites.contains(suite));
-        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, &split));
+        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, split));
         let Some(session) = session else {
             link.trouble = Some((Trouble::Cipher(reply.suites), now));
             self.by_index.remove(&receiver);

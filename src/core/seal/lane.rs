@@ -1,7 +1,7 @@
 //! One direction of a session.
 //!
-//! Each sending worker has its own lane, with its own key, counter and replay window. Workers
-//! therefore share neither locks nor counters. The lane's key is derived from the direction's.
+//! Each pair of a sending and a receiving group has its own lane, with its own key, counter and replay window.
+//! Workers therefore share neither locks nor counters. The lane's key is derived from the direction's.
 
 #[cfg(test)]
 mod tests;
@@ -15,7 +15,7 @@ use crate::core::window;
 use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
-/// Most lanes of a session.
+/// The lanes in a row: one from each sending group. A row belongs to one receiving group.
 pub const LANES: u8 = 16;
 
 /// How late a datagram of a lane may arrive, counted in datagrams. WireGuard allows as many. At 4
@@ -101,8 +101,10 @@ impl Sender {
     }
 }
 
-/// The receiving end of all lanes.
+/// The receiving end of a row of lanes.
 pub struct Receiver {
+    /// The first lane.
+    first: u8,
     secret: Zeroizing<[u8; 32]>,
     maker: Maker,
     suite: Suite,
@@ -121,12 +123,18 @@ impl Receiver {
     pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>) -> Option<Receiver> {
         let maker = backend.maker(suite)?;
         Some(Receiver {
+            first: 0,
             secret: secret.clone(),
             maker,
             suite,
             lanes: Default::default(),
             opened: 0,
         })
+    }
+
+    /// The receiver of another row than the first. `row` is below 16.
+    pub(super) fn of_row(self, row: u8) -> Receiver {
+        Receiver { first: row * LANES, ..self }
     }
 
     /// Opens a datagram in place. `header` must be the datagram's. `None` means a keepalive.
@@ -137,7 +145,8 @@ impl Receiver {
     /// [`WINDOW`], [`Reason::SealedForged`] if the lane's key did not seal the datagram,
     /// [`Reason::SealedExpired`] if the key was used too often ([`Suite::reject_after`]).
     pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
-        let lane = self.lanes.get_mut(usize::from(header.lane)).ok_or(Reason::SealedLane)?;
+        let sender = header.lane.wrapping_sub(self.first);
+        let lane = self.lanes.get_mut(usize::from(sender)).ok_or(Reason::SealedLane)?;
         let lane = lane.get_or_insert_with(|| Lane::new(self.maker, &self.secret, header.lane));
         let (_, text, tag) = parts(datagram).ok_or(Reason::SealedMalformed)?;
         if !lane.window.is_fresh(header.counter) {

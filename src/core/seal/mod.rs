@@ -1,6 +1,7 @@
 //! Encrypted sessions with other hosts, for the frames of encrypted networks.
 //!
-//! A [`Seal`] holds one worker's sessions. Each pair of hosts with a common encrypted network
+//! A [`Seal`] holds a host's sessions, and belongs to the common group.
+//! Each pair of hosts with a common encrypted network
 //! agrees on keys, which seal and open the frames between them. Without a session, no frame is
 //! sent.
 //!
@@ -11,6 +12,8 @@
 //! | noise | the handshake, Noise IKpsk2, message by message |
 //! | gate | refuses handshakes cheaply: MACs, cookies and rates |
 //! | session | the keys and numbers of one session |
+//! | keys | the lanes that one group has of a session |
+//! | keyring | how the other groups seal and open |
 //! | peer | the sessions with one host, and their timers |
 //! | handshake | handles the handshake messages that arrive |
 //! | report, trouble | the state of a session, and its problems in words |
@@ -21,6 +24,8 @@
 pub mod cipher;
 mod gate;
 mod handshake;
+mod keyring;
+mod keys;
 pub mod lane;
 mod noise;
 mod peer;
@@ -40,9 +45,13 @@ use zeroize::Zeroizing;
 
 use self::cipher::{Backend, Suite};
 use self::gate::{Gate, RingKey};
+use self::keyring::Use;
+pub use self::keyring::{GroupSeal, Keyring, Opened, Usage};
+use self::keys::Heard;
+pub use self::keys::{Route, opener};
 use self::noise::{Hello, INITIATION_MAC1, Initiator, MAC, Pair, Stamp};
+pub use self::peer::Peer;
 use self::peer::{Link, Pending};
-pub use self::peer::{Peer, Route};
 pub use self::report::{Established, SessionReport};
 use self::seeds::Seeds;
 use self::session::Kind;
@@ -50,6 +59,7 @@ use self::trouble::Trouble;
 use super::Now;
 use super::cluster::entry::{NodeId, Secret};
 use super::drops::Reason;
+use super::group::Group;
 use super::map::{Map, map};
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
@@ -94,16 +104,7 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
 }
 
-/// The sender and the network of an opened frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Opened {
-    /// The VTEP of the peer whose key opened the datagram. The outer source address may differ.
-    pub vtep: IpAddr,
-    /// The network.
-    pub vni: Vni,
-}
-
-/// One worker's sessions.
+/// A host's sessions.
 pub struct Seal {
     kind: Kind,
     offer: Offer,
@@ -124,6 +125,8 @@ pub struct Seal {
     /// No timer is due before this time.
     wake: Option<Now>,
     exchanges: u64,
+    /// Whether the last keyring is outdated.
+    changed: bool,
 }
 
 /// The keys that this host uses with all peers.
@@ -134,13 +137,13 @@ struct Shared {
 }
 
 impl Seal {
-    /// Starts without peers. `lane` is the worker's number, below [`lane::LANES`]. `generation`
+    /// Starts without peers. `grouped`: the host has several workers. `generation`
     /// rises with each start of the daemon. `seed` is random and never used again.
-    pub fn new(now: Now, lane: u8, mut offer: Offer, generation: u64, seed: [u8; 32]) -> Seal {
+    pub fn new(now: Now, grouped: bool, mut offer: Offer, generation: u64, seed: [u8; 32]) -> Seal {
         let mut seeds = Seeds::new(seed);
         offer.suites.retain(|suite| offer.backend.maker(*suite).is_some());
         Seal {
-            kind: Kind { backend: offer.backend, lane },
+            kind: Kind { backend: offer.backend, grouped },
             offer,
             generation,
             count: 0,
@@ -154,12 +157,13 @@ impl Seal {
             output: VecDeque::new(),
             wake: None,
             exchanges: 0,
+            changed: true,
         }
     }
 
     /// Forgets all peers, sessions and keys, as a restart of the daemon does.
     pub fn renew(&mut self, now: Now, generation: u64, seed: [u8; 32]) {
-        *self = Seal::new(now, self.kind.lane, self.offer.clone(), generation, seed);
+        *self = Seal::new(now, self.kind.grouped, self.offer.clone(), generation, seed);
     }
 
     /// Follows the cluster's tables. If a peer was removed or has another key, its sessions end at
@@ -191,6 +195,7 @@ impl Seal {
         self.links.sort_by_key(|link| link.peer.node);
         self.shared = Some(Shared { pair, keys, primary });
         self.index();
+        self.changed = true;
         self.wake = Some(now);
     }
 
@@ -211,7 +216,7 @@ impl Seal {
         }
     }
 
-    /// Seals `datagram` for a peer: [`HEADROOM`](crate::wire::sealed::HEADROOM) bytes, the
+    /// Seals `datagram` for a peer's group: [`HEADROOM`](crate::wire::sealed::HEADROOM) bytes, the
     /// frame, and [`TAG`](crate::wire::sealed::TAG) bytes. Says where to send it.
     ///
     /// # Errors
@@ -220,13 +225,13 @@ impl Seal {
     pub fn seal(
         &mut self,
         now: Now,
-        vtep: IpAddr,
+        (vtep, to): (IpAddr, Group),
         vni: Vni,
         datagram: &mut [u8],
     ) -> Result<Route, Reason> {
         let at = *self.by_vtep.get(&vtep).ok_or(Reason::NoSession)?;
         let link = &mut self.links[at];
-        let route = link.seal(now, vni, datagram)?;
+        let route = link.seal(now, to, vni, datagram)?;
         self.wake = earliest(self.wake, link.due());
         Ok(route)
     }
@@ -249,19 +254,54 @@ impl Seal {
         let Some(at) = self.by_index.get(&header.index).copied() else {
             return Err(self.refuse(source, None, Reason::SealedUnknownKey));
         };
-        let link = &mut self.links[at];
-        let opened = link.open(now, source, &header, datagram);
-        let vtep = link.peer.vtep;
+        let opened = self.links[at].open(now, &header, datagram);
+        let vni = opened.map_err(|reason| self.refuse(source, Some(at), reason))?;
+        let heard = Heard { datagrams: 1, frames: vni.is_some().into(), last: now, source };
+        self.hear(now, at, header.index, heard);
+        Ok(vni.map(|vni| Opened { vtep: self.links[at].peer.vtep, vni }))
+    }
+
+    fn hear(&mut self, now: Now, at: usize, index: u32, heard: Heard) {
+        let elsewhere = self.links[at].note_heard(now, index, heard);
         self.settle(at);
-        match opened {
-            Ok((vni, elsewhere)) => {
-                if elsewhere.is_some() {
-                    self.begin(now, at, elsewhere);
-                }
-                Ok(vni.map(|vni| Opened { vtep, vni }))
-            }
-            Err(reason) => Err(self.refuse(source, Some(at), reason)),
+        if elsewhere.is_some() {
+            self.begin(now, at, elsewhere);
         }
+    }
+
+    /// Takes note of what another group has sealed, opened and dropped.
+    pub fn note(&mut self, now: Now, usage: Usage) {
+        for Use { vtep, index, spoken, heard } in usage.sessions {
+            let Some(&at) = self.by_vtep.get(&vtep) else { continue };
+            if let Some(spoken) = spoken {
+                self.links[at].note_spoken(now, spoken);
+                self.settle(at);
+            }
+            if let Some(heard) = heard {
+                self.hear(now, at, index, heard);
+            }
+        }
+        for ((vtep, reason), count) in usage.drops {
+            if let Some(&at) = self.by_vtep.get(&vtep) {
+                *self.links[at].drops.entry(reason.name()).or_default() += count;
+            }
+        }
+    }
+
+    /// The keys for the other groups, if they have changed. Publish the keys before sending [`Seal::output`], which
+    /// tells peers to use them.
+    pub fn take_keyring(&mut self) -> Option<Keyring> {
+        if !std::mem::take(&mut self.changed) {
+            return None;
+        }
+        let seed = self.seeds.number();
+        let (mut peers, mut sessions) = (map(seed), map(seed));
+        for link in self.links.iter().filter(|link| !link.contested) {
+            let vtep = link.peer.vtep;
+            peers.insert(vtep, link.current.as_ref().map(|s| (s.terms.index, link.route())));
+            sessions.extend(link.sessions().map(|s| (s.terms.index, (vtep, s.lanes.keys.clone()))));
+        }
+        Some(Keyring { peers, sessions })
     }
 
     /// Runs the timers that are due. Starts only a few handshakes at a time, so that frames do not
@@ -308,7 +348,7 @@ impl Seal {
 
     /// Starts a handshake with a peer, at its known address or at `to`.
     fn begin(&mut self, now: Now, at: usize, to: Option<SocketAddr>) {
-        let (seed, index) = (self.seeds.draw(), self.number());
+        let (seed, index) = (self.seeds.draw(), self.number(at));
         let Some(shared) = &self.shared else { return };
         let link = &mut self.links[at];
         let to = to.unwrap_or_else(|| link.target());
@@ -317,7 +357,8 @@ impl Seal {
             self.count += 1;
             self.exchanges += 1;
             let stamp = Stamp { generation: self.generation, count: self.count };
-            let hello = Hello { stamp, suites: self.offer.suites.clone() };
+            let hello =
+                Hello { stamp, suites: self.offer.suites.clone(), grouped: self.kind.grouped };
             let (pair, peer) = (&shared.pair, &link.peer.public);
             let numbers = (shared.primary, index);
             let made = Initiator::new(pair, peer, &key.psk, &seed, numbers, &hello);
@@ -345,10 +386,13 @@ impl Seal {
         self.settle(at);
     }
 
-    /// Returns an unused number for a session.
-    fn number(&mut self) -> u32 {
+    /// Returns an unused number for a session with a peer. The low bits choose the group of row 0, and must stay the same
+    /// for the peer: otherwise its frames could overtake each other when the keys change.
+    fn number(&mut self, at: usize) -> u32 {
+        let group = 1 + u32::from(self.links[at].peer.public[0]) % (Group::COUNT as u32 - 1);
         loop {
-            let number = self.seeds.number() as u32;
+            let random = self.seeds.number() as u32;
+            let number = if self.kind.grouped { random << 4 | group } else { random };
             if !self.by_index.contains_key(&number) {
                 return number;
             }
@@ -358,6 +402,7 @@ impl Seal {
     /// Forgets the numbers of ended sessions, and updates the next timer.
     fn settle(&mut self, at: usize) {
         let link = &mut self.links[at];
+        self.changed |= std::mem::take(&mut link.changed) || !link.retired.is_empty();
         for index in link.retired.drain(..) {
             self.by_index.remove(&index);
         }

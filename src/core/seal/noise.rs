@@ -26,6 +26,8 @@
 //! sender's VTEP. Generation and count rise with each initiation of a host, so that none is
 //! accepted twice. For the MACs and the cookie see [`gate`](super::gate).
 //!
+//! A host with several workers ends its suites with [`GROUPED`], which version 0.1 takes for an unknown cipher.
+//!
 //! Keys are wiped when they are dropped. The exceptions are copies inside snow: its chaining key
 //! and the pre-shared key. Their memory is freed when the handshake ends.
 
@@ -48,6 +50,8 @@ const KEY: usize = 32;
 const TAG: usize = 16;
 /// Most suites in a message.
 const ROOM: usize = 8;
+/// The sender receives in all rows of [lanes](super::keys).
+const GROUPED: u8 = 0x80;
 const HELLO: usize = 16 + ROOM;
 const REPLY: usize = 2 + ROOM;
 const FIRST: usize = KEY + KEY + TAG + HELLO + TAG;
@@ -131,6 +135,8 @@ pub(super) struct Stamp {
 pub(super) struct Hello {
     pub(super) stamp: Stamp,
     pub(super) suites: Vec<Suite>,
+    /// The sender has several workers.
+    pub(super) grouped: bool,
 }
 
 /// The encrypted content of a response.
@@ -142,6 +148,8 @@ pub(super) struct Reply {
     pub(super) translated: bool,
     /// The responder's ciphers.
     pub(super) suites: Vec<Suite>,
+    /// The sender has several workers.
+    pub(super) grouped: bool,
 }
 
 /// The keys of a session, one for each direction.
@@ -168,7 +176,7 @@ impl Initiator {
         let mut text = [0; HELLO];
         text[..8].copy_from_slice(&hello.stamp.generation.to_be_bytes());
         text[8..16].copy_from_slice(&hello.stamp.count.to_be_bytes());
-        text[16..].copy_from_slice(&numbers(&hello.suites));
+        text[16..].copy_from_slice(&numbers(&hello.suites, hello.grouped));
         let mut message = header(sealed::INITIATION, ring, index, INITIATION);
         state.write_message(&text, &mut message[HEADER..][..FIRST]).ok()?;
         Some((Initiator(state), message))
@@ -180,7 +188,8 @@ impl Initiator {
         self.0.read_message(noise, &mut text).ok()?;
         let [suite, translated, numbers @ ..] = text;
         let suite = Suite::ALL.iter().copied().find(|known| *known as u8 == suite);
-        let reply = Reply { suite, translated: translated != 0, suites: suites(numbers) };
+        let (suites, grouped) = suites(numbers);
+        let reply = Reply { suite, translated: translated != 0, suites, grouped };
         let (sending, receiving) = self.0.dangerously_get_raw_split();
         let (sending, receiving) = (Zeroizing::new(sending), Zeroizing::new(receiving));
         Some((reply, Split { sending, receiving }))
@@ -211,8 +220,9 @@ impl Responder {
         let (generation, rest) = text.split_first_chunk()?;
         let (count, rest) = rest.split_first_chunk()?;
         let (generation, count) = (u64::from_be_bytes(*generation), u64::from_be_bytes(*count));
-        let suites = suites(*rest.first_chunk()?);
-        Some(Responder { state, peer, hello: Hello { stamp: Stamp { generation, count }, suites } })
+        let (suites, grouped) = suites(*rest.first_chunk()?);
+        let hello = Hello { stamp: Stamp { generation, count }, suites, grouped };
+        Some(Responder { state, peer, hello })
     }
 
     /// Writes the response, without its MAC. `None` if the initiation has an invalid key.
@@ -225,7 +235,7 @@ impl Responder {
         let mut text = [0; REPLY];
         text[0] = reply.suite.map_or(0, |suite| suite as u8);
         text[1] = u8::from(reply.translated);
-        text[2..].copy_from_slice(&numbers(&reply.suites));
+        text[2..].copy_from_slice(&numbers(&reply.suites, reply.grouped));
         let mut message = header(sealed::RESPONSE, receiver, index, RESPONSE);
         self.state.write_message(&text, &mut message[HEADER..][..SECOND]).ok()?;
         let (receiving, sending) = self.state.dangerously_get_raw_split();
@@ -264,16 +274,17 @@ fn state(
     Box::new(state.expect("the pattern is given all that it needs, in the right lengths"))
 }
 
-fn numbers(suites: &[Suite]) -> [u8; ROOM] {
+fn numbers(suites: &[Suite], grouped: bool) -> [u8; ROOM] {
     let mut numbers = [0; ROOM];
+    numbers[ROOM - 1] = if grouped { GROUPED } else { 0 };
     numbers.iter_mut().zip(suites).for_each(|(number, suite)| *number = *suite as u8);
     numbers
 }
 
-/// Leaves out suites that this version does not know.
-fn suites(numbers: [u8; ROOM]) -> Vec<Suite> {
+/// Leaves out suites that this version does not know. Also returns whether the sender has several workers.
+fn suites(numbers: [u8; ROOM]) -> (Vec<Suite>, bool) {
     let suite = |number| Suite::ALL.iter().copied().find(|known| *known as u8 == number);
-    numbers.into_iter().filter_map(suite).collect()
+    (numbers.into_iter().filter_map(suite).collect(), numbers.contains(&GROUPED))
 }
 
 /// Chooses the cipher of two hosts. The sum of its positions in both lists must be lowest. If two

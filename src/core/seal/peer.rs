@@ -19,12 +19,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::gate::{COOKIE_TIME, Cookie};
+use super::keys::{Heard, Route, Spoken};
 use super::noise::{Initiator, MAC, Stamp};
 use super::session::Session;
 use super::trouble::Trouble;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::drops::Reason;
+use crate::core::group::Group;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
@@ -64,16 +66,6 @@ pub struct Peer {
     pub vtep: IpAddr,
     /// Whether a session is needed, because both hosts have endpoints on one encrypted network.
     pub wanted: bool,
-}
-
-/// The route of a sealed datagram.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// The address.
-    pub to: SocketAddr,
-    /// The peer is behind NAT, and `to` is not its VTEP. The NAT only lets in datagrams from the
-    /// port that the peer has sent to, so the datagram must leave from the VXLAN port itself.
-    pub translated: bool,
 }
 
 /// An initiation without a response so far.
@@ -121,6 +113,9 @@ pub(super) struct Link {
     repeat_at: Option<Now>,
     deaf_at: Option<Now>,
     alive_at: Option<Now>,
+    /// When the last frame was sealed, and when the last datagram was opened. Groups report both late, in any order.
+    spoken_at: Now,
+    heard_at: Now,
     /// Another address that the peer was heard from. This host has sent an initiation there,
     /// without an answer so far.
     probed: Option<IpAddr>,
@@ -135,6 +130,8 @@ pub(super) struct Link {
     pub(super) drops: BTreeMap<&'static str, u64>,
     /// Numbers of ended sessions.
     pub(super) retired: Vec<u32>,
+    /// Whether a session is new, or has become the current one.
+    pub(super) changed: bool,
 }
 
 impl Link {
@@ -156,6 +153,8 @@ impl Link {
             repeat_at: None,
             deaf_at: None,
             alive_at: None,
+            spoken_at: Now::ZERO,
+            heard_at: Now::ZERO,
             probed: None,
             cookie: None,
             row: None,
@@ -165,6 +164,7 @@ impl Link {
             opened: 0,
             drops: BTreeMap::new(),
             retired: Vec::new(),
+            changed: false,
         }
     }
 
@@ -214,10 +214,16 @@ impl Link {
         }
     }
 
+    /// All sessions that open datagrams.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &Session> {
+        self.current.iter().chain(&self.others)
+    }
+
     /// This host's numbers for all sessions with the peer.
     pub(super) fn indices(&self) -> impl Iterator<Item = u32> {
-        let sessions = self.current.iter().chain(&self.others);
-        sessions.map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
+        self.sessions()
+            .map(|session| session.terms.index)
+            .chain(self.pending.iter().map(|p| p.index))
     }
 
     /// Where to send datagrams for the peer.
@@ -233,8 +239,7 @@ impl Link {
 
     /// When to call [`Link::tick`] next.
     pub(super) fn due(&self) -> Option<Now> {
-        let sessions = self.current.iter().chain(&self.others);
-        let ends = sessions.map(Session::end).min();
+        let ends = self.sessions().map(Session::end).min();
         let lives = [self.keepalive_at, self.repeat_at, self.alive_at];
         lives.into_iter().chain([self.begin_at, self.deaf_at, ends]).flatten().min()
     }
@@ -336,64 +341,64 @@ impl Link {
         self.keep(session);
     }
 
-    /// Seals a datagram.
+    /// Seals a datagram of the common group for a group of the peer.
     pub(super) fn seal(
         &mut self,
         now: Now,
+        to: Group,
         vni: Vni,
         datagram: &mut [u8],
     ) -> Result<Route, Reason> {
+        let route = self.route();
         let session = self.current.as_mut().ok_or(Reason::NoSession)?;
-        if now >= session.end() {
-            return Err(Reason::NoSession);
-        }
-        session.sender.seal(vni, datagram).map_err(|reason| match reason {
-            Reason::SealedExpired => Reason::NoSession,
-            reason => reason,
-        })?;
-        if session.sender.is_worn() {
-            self.hurry(now);
-        }
-        self.sealed += 1;
-        self.keepalive_at = None;
-        self.deaf_at.get_or_insert(now + DEAF);
-        Ok(self.route())
+        let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
+        self.note_spoken(now, Spoken { datagrams: 1, last: now, worn });
+        Ok(route)
     }
 
-    /// Opens a datagram in one of the sessions. Also returns an address if a handshake should go
-    /// there.
+    /// Takes note of sealed frames.
+    pub(super) fn note_spoken(&mut self, now: Now, Spoken { datagrams, last, worn }: Spoken) {
+        if worn {
+            self.hurry(now);
+        }
+        self.sealed += datagrams;
+        self.spoken_at = self.spoken_at.max(last);
+        if last >= self.heard_at {
+            self.keepalive_at = None;
+            self.deaf_at.get_or_insert(last + DEAF);
+        }
+    }
+
+    /// Opens a datagram for the common group in one of the sessions.
     pub(super) fn open(
         &mut self,
         now: Now,
-        source: SocketAddr,
         header: &Header,
         datagram: &mut [u8],
-    ) -> Result<(Option<Vni>, Option<SocketAddr>), Reason> {
-        let session = self
-            .current
-            .iter_mut()
-            .chain(&mut self.others)
-            .find(|session| session.terms.index == header.index)
-            .ok_or(Reason::SealedUnknownKey)?;
-        if now >= session.end() {
-            return Err(Reason::SealedExpired);
+    ) -> Result<Option<Vni>, Reason> {
+        let mut sessions = self.current.iter_mut().chain(&mut self.others);
+        let session = sessions.find(|session| session.terms.index == header.index);
+        session.ok_or(Reason::SealedUnknownKey)?.lanes.open(now, header, datagram)
+    }
+
+    /// Takes note of datagrams that were opened in a session. Returns an address if a handshake should go there.
+    pub(super) fn note_heard(&mut self, now: Now, index: u32, heard: Heard) -> Option<SocketAddr> {
+        let Heard { datagrams, frames, last, source } = heard;
+        self.opened += datagrams;
+        self.heard_at = self.heard_at.max(last);
+        self.deaf_at = (self.spoken_at > self.heard_at).then_some(self.spoken_at + DEAF);
+        if frames > 0 && last >= self.spoken_at {
+            self.keepalive_at.get_or_insert(last + KEEPALIVE);
         }
-        let vni = session.receiver.open(header, datagram)?;
-        self.opened += 1;
-        self.deaf_at = None;
-        if vni.is_some() {
-            self.keepalive_at.get_or_insert(now + KEEPALIVE);
-        }
-        let taken = self.prefer(now, header.index);
-        let current = self.current.as_ref().filter(|session| session.terms.index == header.index);
-        let Some(current) = current else { return Ok((vni, None)) };
+        let taken = self.prefer(now, index);
+        let current = self.current.as_ref().filter(|session| session.terms.index == index)?;
         let young = !current.terms.ours && current.age(now) < KEEPALIVE;
         self.repeat_at = None;
-        if young && (vni.is_none() || taken) {
+        if young && (frames < datagrams || taken) {
             // The peer has started the session, and repeats its keepalive until it gets a datagram.
             self.keepalive_at = Some(now);
         }
-        Ok((vni, self.elsewhere(now, source.ip())))
+        self.elsewhere(now, source.ip())
     }
 
     /// If a datagram came from a new address, the peer may have moved. Returns that address once,
@@ -426,7 +431,7 @@ impl Link {
 
     /// Makes a session the current one.
     fn establish(&mut self, now: Now, session: Session) {
-        self.trouble = None;
+        (self.trouble, self.changed) = (None, true);
         if session.terms.route != self.route {
             (self.route, self.probed) = (session.terms.route, None);
         }
@@ -452,6 +457,7 @@ impl Link {
 
     /// Keeps a session for opening datagrams.
     fn keep(&mut self, session: Session) {
+        self.changed = true;
         self.others.insert(0, session);
         let room = OTHERS.min(self.others.len());
         self.retired.extend(self.others.drain(room..).map(|other| other.terms.index));
@@ -478,7 +484,9 @@ impl Link {
         if self.alive_at.is_some() {
             self.alive_at = Some(now + TRANSLATED);
         }
-        let datagram = self.current.as_mut()?.sender.keepalive().ok()?;
+        let route = self.route();
+        let datagram =
+            self.current.as_mut()?.lanes.sender(Group::COMMON, route)?.keepalive().ok()?;
         self.sealed += 1;
         Some(datagram)
     }

@@ -1,12 +1,14 @@
 //! One session: the result of a handshake.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::cipher::{Backend, Suite};
-use super::lane::{Receiver, Sender};
+use super::keys::{Keys, Lanes};
 use super::noise::Split;
 use crate::core::Now;
+use crate::core::group::Group;
 
 /// The host that started a session replaces it after this time.
 pub(super) const REKEY_AFTER: Now = Duration::from_secs(120);
@@ -18,8 +20,8 @@ pub(super) const REJECT_AFTER: Now = Duration::from_secs(180);
 /// Keys for both directions, agreed on by two hosts.
 pub(super) struct Session {
     pub(super) suite: Suite,
-    pub(super) sender: Sender,
-    pub(super) receiver: Receiver,
+    /// The common group's lanes.
+    pub(super) lanes: Lanes,
     pub(super) terms: Terms,
 }
 
@@ -41,21 +43,24 @@ pub(super) struct Terms {
     pub(super) route: SocketAddr,
     /// The peer sees this host behind NAT.
     pub(super) translated: bool,
+    /// The peer has several workers.
+    pub(super) grouped: bool,
 }
 
-/// The properties of all sessions of a worker.
+/// The properties of all sessions of a host.
 pub(super) struct Kind {
     pub(super) backend: Backend,
-    pub(super) lane: u8,
+    /// This host has several workers.
+    pub(super) grouped: bool,
 }
 
 impl Session {
     /// `None` if the library does not have that cipher.
-    pub(super) fn new(kind: &Kind, suite: Suite, terms: Terms, split: &Split) -> Option<Session> {
-        let Kind { backend, lane } = *kind;
-        let sender = Sender::new(backend, suite, &split.sending, lane, terms.theirs)?;
-        let receiver = Receiver::new(backend, suite, &split.receiving)?;
-        Some(Session { suite, sender, receiver, terms })
+    pub(super) fn new(kind: &Kind, suite: Suite, terms: Terms, split: Split) -> Option<Session> {
+        let (indices, grouped) = ((terms.index, terms.theirs), (kind.grouped, terms.grouped));
+        let (backend, end) = (kind.backend, terms.made + REJECT_AFTER);
+        let keys = Arc::new(Keys { backend, suite, split, indices, grouped, end });
+        Some(Session { suite, lanes: Lanes::new(keys, Group::COMMON)?, terms })
     }
 
     /// Whether each host started one of the two sessions, and the handshakes overlapped.

@@ -27,6 +27,8 @@ pub enum Verdict {
     Tunnel(IpAddr),
     /// Send a copy to each of [`Switch::targets`](super::Switch::targets).
     Flood,
+    /// The switch of the common group must decide. The frame is unchanged.
+    Common,
     /// The frame is the answer to a frame of `network verify`.
     Verified,
     /// The frame is a DNS question to the gateway; see [`crate::core::names::gateway`].

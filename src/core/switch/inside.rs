@@ -14,6 +14,7 @@ use super::waiting::Waiting;
 use crate::core::Now;
 use crate::core::balance::{Balancer, Notice};
 use crate::core::drops::Reason;
+use crate::core::group::Group;
 use crate::core::limit::{Limiter, Rate};
 use crate::core::plan::{Network, PortId, Target};
 use crate::wire::frame::{Net, SMALLEST_MTU_V6};
@@ -26,6 +27,7 @@ const QUESTIONS: Rate = Rate::per_second(5000, 1000);
 
 /// Bridge, router and services of all networks. Knows nothing of the outside.
 pub(super) struct Inside {
+    pub(super) group: Group,
     pub(super) learned: Learned,
     pub(super) replies: Replies,
     pub(super) flood: Flood,
@@ -42,6 +44,7 @@ pub(super) struct Inside {
 impl Inside {
     pub(super) fn new(seed: u64) -> Inside {
         Inside {
+            group: Group::COMMON,
             learned: Learned::new(seed),
             replies: Replies::new(seed),
             flood: Flood::new(seed),
@@ -53,6 +56,12 @@ impl Inside {
             refusals: Refusals::new(seed),
             notices: Vec::new(),
         }
+    }
+
+    /// Whether another switch has the outside, the gateways and the broadcasts.
+    #[inline]
+    pub(super) fn defers(&self) -> bool {
+        self.group != Group::COMMON
     }
 
     /// Finds the place of a MAC: first in the plan, then among the learned ones.

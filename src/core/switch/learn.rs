@@ -1,5 +1,5 @@
 //! Learns from foreign VTEPs: the VTEP of each MAC, and the MAC of each address. The switch learns
-//! nothing else from traffic.
+//! nothing else from traffic. Each group has a copy of all entries.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -25,11 +25,25 @@ const LIMIT: usize = 4096;
 /// stay cheap.
 const SWEEP: Duration = Duration::from_secs(1);
 
+/// An entry that stays the same is told to the other groups no more often than this.
+const RETELL: Duration = Duration::from_secs(10);
+
+/// What a foreign VTEP's frame has shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lesson {
+    pub(super) vni: Vni,
+    vtep: IpAddr,
+    mac: Mac,
+    ip: Option<IpAddr>,
+}
+
 /// All learned entries.
 #[derive(Debug)]
 pub(super) struct Learned {
     seed: u64,
     segments: Map<Vni, Segment>,
+    /// News for the other groups, if there are such.
+    pub(super) lessons: Option<Vec<Lesson>>,
 }
 
 #[derive(Debug)]
@@ -40,7 +54,7 @@ struct Segment {
 
 impl Learned {
     pub(super) fn new(seed: u64) -> Learned {
-        Learned { seed, segments: map::map(seed) }
+        Learned { seed, segments: map::map(seed), lessons: None }
     }
 
     /// The foreign VTEP of a MAC. Ask the plan first.
@@ -70,16 +84,32 @@ impl Learned {
         (vtep, src): (IpAddr, Mac),
         message: Option<&Message>,
     ) {
-        if !self.segments.contains_key(&network.vni) {
-            self.add_segment(plan, network.vni);
-        }
-        let Some(segment) = self.segments.get_mut(&network.vni) else { return };
-        segment.macs.put(network, src, (), vtep, now);
         // Only the router uses learned addresses, and only those in a subnet.
         let sender = message.filter(|m| m.link == Some(src)).map(|m| m.sender);
-        if let Some(ip) = sender.filter(|ip| network.subnet_of(*ip).is_some()) {
-            segment.neighbors.put(network, ip, src, vtep, now);
+        let ip = sender.filter(|ip| network.subnet_of(*ip).is_some());
+        let lesson = Lesson { vni: network.vni, vtep, mac: src, ip };
+        if self.learn(plan, network, now, lesson)
+            && let Some(lessons) = &mut self.lessons
+        {
+            lessons.push(lesson);
         }
+    }
+
+    /// Returns whether the lesson is worth telling.
+    pub(super) fn learn(
+        &mut self,
+        plan: &Plan,
+        network: &Network,
+        now: Now,
+        lesson: Lesson,
+    ) -> bool {
+        let Lesson { vni, vtep, mac, ip } = lesson;
+        if !self.segments.contains_key(&vni) {
+            self.add_segment(plan, vni);
+        }
+        let Some(Segment { macs, neighbors }) = self.segments.get_mut(&vni) else { return false };
+        macs.put(network, mac, (), vtep, now)
+            | ip.is_some_and(|ip| neighbors.put(network, ip, mac, vtep, now))
     }
 
     /// Adds a network, and forgets networks that the plan no longer has.
@@ -103,6 +133,7 @@ struct Entry<V> {
     value: V,
     vtep: IpAddr,
     seen: Now,
+    told: Now,
 }
 
 impl<V> Entry<V> {
@@ -111,7 +142,7 @@ impl<V> Entry<V> {
     }
 }
 
-impl<K: Hash + Eq, V: Copy> Table<K, V> {
+impl<K: Hash + Eq, V: Copy + Eq> Table<K, V> {
     fn new(seed: u64) -> Table<K, V> {
         Table { entries: map::map(seed), held: BTreeMap::new(), swept: None }
     }
@@ -122,11 +153,12 @@ impl<K: Hash + Eq, V: Copy> Table<K, V> {
     }
 
     /// Adds or refreshes an entry. If the entry belonged to another VTEP, it moves to this one.
-    /// Nothing is added if the VTEP has too many entries.
-    fn put(&mut self, network: &Network, key: K, value: V, vtep: IpAddr, now: Now) {
+    /// Nothing is added if the VTEP has too many entries. Returns whether the entry is worth telling.
+    fn put(&mut self, network: &Network, key: K, value: V, vtep: IpAddr, now: Now) -> bool {
         if let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.vtep == vtep) {
-            *entry = Entry { value, vtep, seen: now };
-            return;
+            let news = entry.value != value || now >= entry.told + RETELL;
+            *entry = Entry { value, vtep, seen: now, told: if news { now } else { entry.told } };
+            return news;
         }
         if let Some(held) = self.entries.remove(&key).and_then(|e| self.held.get_mut(&e.vtep)) {
             *held -= 1;
@@ -135,10 +167,12 @@ impl<K: Hash + Eq, V: Copy> Table<K, V> {
             self.sweep(network, now);
         }
         let held = self.held.entry(vtep).or_default();
-        if *held < LIMIT {
+        let room = *held < LIMIT;
+        if room {
             *held += 1;
-            self.entries.insert(key, Entry { value, vtep, seen: now });
+            self.entries.insert(key, Entry { value, vtep, seen: now, told: now });
         }
+        room
     }
 
     /// Removes expired entries, and those of VTEPs that the plan no longer has.

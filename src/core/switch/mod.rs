@@ -1,6 +1,6 @@
 //! Decides where each frame goes.
 //!
-//! The worker asks its [`Switch`] once for each frame. The switch decides from the [`Plan`]. The
+//! The data plane asks a [`Switch`] about each frame. The switch decides from the [`Plan`]. The
 //! switch's own state is what it has learned from foreign VTEPs, its rate limits, and flows.
 //!
 //! # Contracts
@@ -13,6 +13,16 @@
 //!   Read them before the next call that changes the switch.
 //! * Frames, reports, plans and ticks leave [`Switch::notices`] and [`Outside::take_orders`]. Both grow
 //!   until they are taken. Send the orders before the frames.
+//!
+//! # Groups
+//!
+//! With one worker, one switch decides everything. Otherwise each [`Group`] has a switch, with the flows and the limits
+//! of its own containers. Two groups work together as two hosts do:
+//!
+//! * The sender's switch decides where a frame goes. If the receiver belongs to another group, that group's switch must
+//!   see the frame too ([`Switch::from_group`]). Any switch can decide about a frame from a VTEP.
+//! * After [`Verdict::Common`], ask the common group's switch the same question.
+//! * Give [`Switch::take_lessons`] to all other switches.
 //!
 //! # Parts
 //!
@@ -77,10 +87,11 @@ mod waiting;
 use std::net::IpAddr;
 
 use super::Now;
-use super::balance::{Moved, Notice, Refused};
+use super::balance::{FlowCount, Moved, Notice, Refused};
 use super::drops::Reason;
 use super::edge::flows::Ends;
 use super::edge::message::Report;
+use super::group::Group;
 use super::plan::{Plan, PortId, Target};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::vnet::Offload;
@@ -92,6 +103,7 @@ pub use arrival::Verdict;
 use bridge::deliver;
 use icmp::IcmpError;
 use inside::Inside;
+pub use learn::Lesson;
 pub use outside::Outside;
 use outside::Translator;
 pub use refusals::RefusedPacket;
@@ -100,7 +112,7 @@ pub use refusals::RefusedPacket;
 const RST: u8 = 0x04;
 const FLAGS: usize = 13;
 
-/// The forwarding state of one worker.
+/// The forwarding state of one group.
 pub struct Switch {
     inside: Inside,
     /// The state of connections between containers and the outside.
@@ -113,13 +125,23 @@ impl Switch {
         Switch { inside: Inside::new(seed), outside: Outside::new(seed) }
     }
 
+    /// The switch of one among several groups. All of them count their flows in `flows`.
+    pub fn of_group(seed: u64, group: Group, flows: FlowCount) -> Switch {
+        // With one seed, all groups would begin with the same backend.
+        let mut switch = Switch::new(seed ^ group.index() as u64);
+        switch.inside.group = group;
+        switch.inside.balancer.share_limit(flows);
+        switch.inside.learned.lessons = Some(Vec::new());
+        switch
+    }
+
     /// Takes note of a new plan. [`Switch::notices`] may then have frames to send.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
-        let Inside { balancer, waiting, heard, notices, .. } = &mut self.inside;
+        let Inside { balancer, waiting, heard, notices, group, .. } = &mut self.inside;
         balancer.replan(plan);
         self.outside.replan(plan, now);
         notices.extend(waiting.answer(plan, now, heard));
-        heard.correct(plan, notices);
+        heard.correct(plan, *group, notices);
     }
 
     /// Takes the frames that the switch sends on its own, or as late answers.
@@ -164,10 +186,48 @@ impl Switch {
             None if view.dst.is_multicast() => {
                 let leased = self.inside.lease(arrival, port, frame);
                 let leased = leased.or_else(|| self.inside.lease_v6(arrival, port, frame));
-                leased.unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame))
+                match leased
+                    .unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame))
+                {
+                    // The common group knows the rate of the whole network.
+                    Verdict::Flood if self.inside.defers() => Verdict::Common,
+                    verdict => verdict,
+                }
             }
             None if view.dst == network.router_mac => self.route(arrival, frame),
             None => self.inside.bridge(arrival, frame),
+        }
+    }
+
+    /// Handles a frame that another group's switch has sent to `port`. Returns whether to deliver the frame.
+    pub fn from_group(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        port: PortId,
+        frame: &mut [u8],
+        view: &View,
+        offload: &Offload,
+    ) -> bool {
+        let Some((network, _)) = plan.port(port) else { return false };
+        // The checksum's state is in `offload`, as for all frames from ports.
+        let arrival = Arrival { plan, network, now, from: Target::Port(port), view, offload };
+        let passes = self.heed_refusal(arrival, frame).is_none();
+        if passes {
+            self.inside.restore(arrival, frame);
+        }
+        passes
+    }
+
+    /// Takes what this switch has learned from foreign VTEPs since the last call.
+    pub fn take_lessons(&mut self) -> Vec<Lesson> {
+        self.inside.learned.lessons.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Learns what another group's switch has learned.
+    pub fn learn(&mut self, plan: &Plan, now: Now, lesson: Lesson) {
+        if let Some(network) = plan.network(lesson.vni) {
+            self.inside.learned.learn(plan, network, now, lesson);
         }
     }
 
@@ -208,11 +268,15 @@ impl Switch {
         let Admission { network, vtep, foreign, mtu } = admission;
         let from = Target::Vtep(vtep);
         let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
+        if self.inside.defers() && network.group_for(view.dst) == Group::COMMON {
+            return Verdict::Common;
+        }
         if let Some(verdict) = self.inside.verify(arrival, frame) {
             return verdict;
         }
         let message = match guard::vtep(admission, frame, view) {
             Ok(message) => message,
+            Err(Reason::SpoofedIp) if self.inside.defers() => return Verdict::Common,
             Err(Reason::SpoofedIp) => match self.translator(plan, now).visits(arrival, frame) {
                 Ok(()) => None,
                 Err(verdict) => return verdict,
@@ -258,6 +322,9 @@ impl Switch {
             return Verdict::Drop(arrival.malformed());
         }
         if network.is_gateway(destination) {
+            if self.inside.defers() {
+                return Verdict::Common;
+            }
             let answer = self.translator(plan, now).answer(arrival, frame);
             return answer.unwrap_or_else(|| self.inside.at_router(arrival, frame));
         }

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use super::guard;
 use super::neighbor::{self, owner};
 use crate::core::balance::Notice;
+use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, Target};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -33,24 +34,32 @@ impl Heard {
     }
 
     /// Corrects what containers have heard, if the plan differs.
-    pub(super) fn correct(&mut self, plan: &Plan, notices: &mut Vec<Notice>) {
+    pub(super) fn correct(&mut self, plan: &Plan, group: Group, notices: &mut Vec<Notice>) {
         let roomy = self.macs.len() < MOST / 2;
         self.macs.retain(|(vni, ip), mac| {
             let Some(network) = plan.network(*vni) else { return false };
             let Some((new, router)) = owner(network, *ip) else { return roomy };
             if mem::replace(mac, new) != new {
-                tell(notices, network, *ip, new, router);
+                tell(notices, network, group, *ip, new, router);
             }
             true
         });
     }
 }
 
-/// Sends an address's MAC to the network's containers here. Foreign VTEPs hear it from the host of
+/// Sends an address's MAC to the group's containers in the network. Foreign VTEPs hear it from the host of
 /// the endpoint.
-fn tell(notices: &mut Vec<Notice>, network: &Network, ip: IpAddr, mac: Mac, router: bool) {
+fn tell(
+    notices: &mut Vec<Notice>,
+    network: &Network,
+    group: Group,
+    ip: IpAddr,
+    mac: Mac,
+    router: bool,
+) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
+    let others = others.filter(|port| group == Group::COMMON || Group::of(port.mac) == group);
     let others = others.map(|port| Target::Port(port.id));
     let is_here = matches!(network.lookup(mac), Some(Target::Port(_)));
     let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| Target::Vtep(*vtep));

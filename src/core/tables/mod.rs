@@ -34,6 +34,7 @@
 mod built;
 mod change;
 mod check;
+mod clients;
 mod endpoint;
 mod frozen;
 mod id;
@@ -56,6 +57,7 @@ mod underlay;
 mod vips;
 
 pub use crate::wire::protocol::Protocol;
+pub use clients::Clients;
 pub(in crate::core) use endpoint::MOST_ALLOWED;
 pub use endpoint::{Endpoint, Holder, NewEndpoint, Origin, Sandbox};
 pub use frozen::{EndpointBody, NetworkBody, ServiceBody};

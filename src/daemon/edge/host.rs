@@ -7,6 +7,7 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::exit::outside_mtus;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
+use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::daemon::state::Shared;
 use crate::host::error::{Error, failed};
@@ -46,7 +47,7 @@ impl HostPort {
             }
             Ok(made)
         })?;
-        shared.dataplane.add_port(PortId::HOST, made.tap);
+        shared.dataplane.add_port(PortId::HOST, Group::COMMON, made.tap);
         Ok(HostPort { left_out: BTreeSet::new() })
     }
 

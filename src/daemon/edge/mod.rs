@@ -17,6 +17,7 @@ use crate::api;
 use crate::core::drops::Reason;
 use crate::core::edge::message::{Full, Report, Sharer};
 use crate::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
+use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Binding, Id};
@@ -260,7 +261,7 @@ impl Edge {
         let next = bindings.values().max().map_or(0, |last| last + 1);
         let link = line.try_clone().and_then(|line| Link::new(line, before));
         let link = link.map_err(failed("no line to the edge"))?;
-        self.shared.dataplane.add_port(PortId::EDGE, made.tap);
+        self.shared.dataplane.add_port(PortId::EDGE, Group::COMMON, made.tap);
         Ok(Running { line, link: Some(link), program, bindings, next })
     }
 

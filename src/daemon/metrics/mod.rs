@@ -84,8 +84,7 @@ impl Control {
     }
 
     fn peers(&self) -> Vec<PeerMetrics> {
-        let traffic: BTreeMap<IpAddr, Traffic> =
-            self.dataplane.peer_traffic().into_iter().collect();
+        let traffic: BTreeMap<IpAddr, Traffic> = self.dataplane.peer_traffic();
         let traffic_with = |vtep| traffic.get(&vtep).copied().unwrap_or_default();
         let reports = self.dataplane.sessions();
         let state = self.lock();

@@ -13,6 +13,7 @@ use crate::core::seal::{Offer, Seal};
 use crate::dataplane::counters::Counters;
 use crate::dataplane::gso_paths::GsoPaths;
 use crate::dataplane::mmsg::Inbox;
+use crate::dataplane::sessions::Sessions;
 use crate::dataplane::udp::Underlay;
 use crate::wire::testing::{Packet, Sum};
 
@@ -29,16 +30,16 @@ struct Lab {
 }
 
 fn lab() -> Lab {
-    let underlay = Underlay::bind(HERE, 0, 7).unwrap();
-    let socket = Arc::new(underlay.receiver);
+    let underlay = Underlay::bind(HERE, 0, 7, false).unwrap();
+    let socket = underlay.receivers[0].clone();
     let port = socket.local_addr().unwrap().as_socket().unwrap().port();
     let paths = GsoPaths::new(false, Default::default());
     let counters = Arc::default();
     let senders = underlay.senders;
     let sender = Sender::new(senders, socket.clone(), port, paths, Arc::clone(&counters));
     let offer = Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
-    let seal = Seal::new(Now::ZERO, 0, offer, 1, [1; 32]);
-    let outbox = Outbox::new(sender, Datagrams::new(seal), 7);
+    let seal = Sessions::Common(Box::new(Seal::new(Now::ZERO, false, offer, 1, [1; 32])));
+    let outbox = Outbox::new(sender, Datagrams::new(seal), None, 7);
     Lab { outbox, socket, inbox: Inbox::new(), plan: Plan::new(7, HERE, []), counters }
 }
 
@@ -57,7 +58,15 @@ impl Lab {
         let (vni, encap) = (Vni::new(5).unwrap(), Encap::Plain);
         let offload = Offload { gso, ..Offload::NONE };
         let len = frame.len();
-        let out = OutFrame { vni, encap, port: None, len, view: &view, offload: &offload };
+        let out = OutFrame {
+            vni,
+            encap,
+            group: Group::COMMON,
+            port: None,
+            len,
+            view: &view,
+            offload: &offload,
+        };
         self.outbox.send(&self.plan, Now::ZERO, &out, to);
     }
 
@@ -188,7 +197,8 @@ fn what_was_refused_in_between_does_not_leave() {
 
 /// A queued frame of `len` bytes. The offset `at` shows the order of arrival.
 fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> Queued {
-    let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE };
+    let tunnel =
+        Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: Group::COMMON };
     let frame = at..at + len;
     Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
 }
@@ -257,7 +267,7 @@ fn datagrams_of_several_flows_share_messages() {
 fn streams_spread_over_all_sockets_and_datagrams_over_few() {
     let sockets = |packet: Packet| -> BTreeSet<usize> {
         let view = View::parse(&packet.build(Sum::Complete)).unwrap();
-        (0..1000).map(|hash| sender_of(hash, &view)).collect()
+        (0..1000).map(|hash| sender_of(hash, &view, None)).collect()
     };
     assert_eq!(sockets(Packet::tcp(b"x")), (0..SENDERS).collect());
     assert_eq!(sockets(Packet::udp(b"x")), (0..SHARED).collect());

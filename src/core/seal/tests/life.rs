@@ -72,6 +72,9 @@ fn ten_rekeys_lose_nothing() {
     }
 }
 
+const DIRECT: Route =
+    Route { to: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT), translated: false };
+
 #[test]
 fn a_worn_key_is_replaced() {
     for backend in BACKENDS {
@@ -82,7 +85,7 @@ fn a_worn_key_is_replaced() {
             let link = &mut world.host(worn).seal.links[0];
             let session = link.current.as_mut().unwrap();
             let limit = session.suite.rekey_after();
-            session.sender.skip_to(limit - 2);
+            session.lanes.sender(Group::COMMON, DIRECT).unwrap().skip_to(limit - 2);
             for _ in 0..5 {
                 world.send(worn, other, b"much").unwrap();
             }
@@ -103,7 +106,7 @@ fn a_used_up_key_seals_nothing_any_more() {
         world.weather.lost = 100;
         let session = world.host(1).seal.links[0].current.as_mut().unwrap();
         let limit = session.suite.reject_after();
-        session.sender.skip_to(limit);
+        session.lanes.sender(Group::COMMON, DIRECT).unwrap().skip_to(limit);
         assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
     }
 }

@@ -2,6 +2,7 @@
 
 mod changes;
 mod flood;
+mod groups;
 mod hostile;
 mod life;
 mod loss;
@@ -20,6 +21,7 @@ use super::{Config, Offer, Opened, Peer, Route, Seal, SessionReport};
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Secret};
 use crate::core::drops::Reason;
+use crate::core::group::Group;
 use crate::wire::sealed::{HEADROOM, TAG};
 use crate::wire::vxlan::Vni;
 
@@ -84,7 +86,7 @@ fn seal(now: Now, n: u8, offer: Offer, generation: u64) -> Seal {
     let mut seed = [n; 32];
     seed[1..9].copy_from_slice(&generation.to_be_bytes());
     seed[9..17].copy_from_slice(&(now.as_nanos() as u64).to_be_bytes());
-    Seal::new(now, n % 3, offer, generation, seed)
+    Seal::new(now, false, offer, generation, seed)
 }
 
 /// A datagram with a frame and room around it.
@@ -224,7 +226,8 @@ impl World {
         let mut bytes = datagram(text);
         let now = self.now;
         let host = self.host(from);
-        let Route { to, translated } = host.seal.seal(now, address(to).ip(), vni(), &mut bytes)?;
+        let Route { to, translated } =
+            host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
         let port = if translated { host.outside.port() } else { POOL };
         let from = SocketAddr::new(host.outside.ip(), port);
         self.drain();

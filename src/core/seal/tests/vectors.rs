@@ -56,12 +56,16 @@ impl Vector {
 
     fn hello(&self) -> Hello {
         let stamp = Stamp { generation: self.generation, count: self.count };
-        Hello { stamp, suites: self.suites[0].iter().filter_map(|n| suite(*n)).collect() }
+        Hello {
+            stamp,
+            suites: self.suites[0].iter().filter_map(|n| suite(*n)).collect(),
+            grouped: false,
+        }
     }
 
     fn reply(&self) -> Reply {
         let suites = self.suites[1].iter().filter_map(|n| suite(*n)).collect();
-        Reply { suite: suite(self.suite), translated: self.translated, suites }
+        Reply { suite: suite(self.suite), translated: self.translated, suites, grouped: false }
     }
 }
 

@@ -37,6 +37,7 @@ impl Translator<'_> {
         }
         match view.protocol {
             protocol::TCP | protocol::UDP => self.leave_by_port(arrival, frame, exit),
+            protocol::ICMP | protocol::ICMPV6 if self.inside.defers() => Verdict::Common,
             protocol::ICMP | protocol::ICMPV6 => self.leave_by_icmp(arrival, frame, exit),
             _ => self.inside.replies.error(arrival, frame, IcmpError::Prohibited),
         }
@@ -58,8 +59,13 @@ impl Translator<'_> {
         let packet = &Outgoing { arrival, exit, ends, segment };
         let binding = exit.binding(ends.outside, ends.protocol);
         let same_family = |to: &Entrance| to.to.is_ipv4() == ends.outside.is_ipv4();
-        if let Some(entrance) = binding.filter(same_family) {
+        // Answers from the same network go straight to the client, so the client's group keeps such flows.
+        let is_ours = |to: &Entrance| to.vni == network.vni || !self.inside.defers();
+        if let Some(entrance) = binding.filter(same_family).filter(is_ours) {
             return self.call_host(arrival, frame, entrance);
+        }
+        if self.inside.defers() {
+            return Verdict::Common;
         }
         if segment.is_some_and(|segment| self.outside.handshakes.is_strange(&ends, &segment)) {
             self.retry_from_another_port(packet, frame);

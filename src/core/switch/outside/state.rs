@@ -1,4 +1,4 @@
-//! The state of all translations, and what the worker asks about it.
+//! The state of all translations, and what the data plane asks about it. Only the common group has flows here.
 
 use std::net::{IpAddr, SocketAddr};
 

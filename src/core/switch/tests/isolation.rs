@@ -21,6 +21,7 @@ fn assert_contained(lab: &Lab, n: u32, from: Target, verdict: Verdict) {
             return;
         }
         Verdict::Drop(_) | Verdict::Consumed | Verdict::Verified | Verdict::Question => return,
+        Verdict::Common => panic!("this switch has all groups"),
     };
     let mut once = targets.clone();
     once.sort();

@@ -1,6 +1,7 @@
 //! Encrypted networks.
 
 use super::*;
+use crate::core::group::Group;
 use crate::core::ledger::Reading;
 
 fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
@@ -91,17 +92,17 @@ fn a_ledger_is_kept_for_as_long_as_its_network() {
     assert_eq!(tables.ledger(&red.id), Some(Reading::default()), "before there is a plan");
     assert_eq!((tables.ledger(&plain.id), tables.ledger(&id(9))), (None, None));
     let plan = tables.plan();
-    plan.ledger(red.vni).unwrap().count_sealed(3);
+    plan.ledger(red.vni).unwrap().count_sealed(Group::numbered(3), 3);
     assert!(plan.ledger(plain.vni).is_none());
     // The network is built again, updated, and leaves this host for a while.
     attach(&mut tables, &red, 12);
-    tables.plan().ledger(red.vni).unwrap().count_sealed(4);
+    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(4), 4);
     tables.put_network(Network { name: "redder".into(), ..red.clone() });
-    tables.plan().ledger(red.vni).unwrap().count_sealed(5);
+    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(5), 5);
     let ports = [10, 12].map(|n| (n, tables.unbind(&id(n)).unwrap()));
     assert!(tables.plan().ledger(red.vni).is_none());
     ports.into_iter().for_each(|(n, port)| tables.bind(&id(n), port));
-    tables.plan().ledger(red.vni).unwrap().count_sealed(6);
+    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(6), 6);
     assert_eq!(tables.ledger(&red.id), Some(Reading { sealed: 18, ..Reading::default() }));
 
     tables.remove_network(&red.id);

@@ -1,0 +1,177 @@
+//! Groups of containers, by which a host divides its frames among workers.
+//!
+//! A container's group follows from its MAC, so other hosts know the group too. They name it in the source port of a
+//! plain datagram, and in the lane of a sealed one. The kernel then gives the datagram to the group's socket. If a sender
+//! names another group, the frame only takes a longer way.
+
+use std::time::Duration;
+
+use crate::wire::mac::Mac;
+
+/// One of 15 groups of containers, or the common group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Group(u8);
+
+/// A value for each group.
+pub type ByGroup<T> = [T; Group::COUNT];
+
+/// More workers would have no group.
+pub const MOST_WORKERS: usize = Group::COUNT - 1;
+
+impl Group {
+    /// Has the outside, the gateways, broadcasts and handshakes. With one worker, this group has everything.
+    pub const COMMON: Group = Group(0);
+    /// The number of groups, with the common one.
+    pub const COUNT: usize = 16;
+
+    /// The group of a container. Neighbours in a subnet differ, and so do the first containers of neighbouring subnets.
+    #[inline]
+    pub fn of(Mac([.., a, b, c]): Mac) -> Group {
+        let sum = usize::from(a) + usize::from(b) + usize::from(c);
+        Group::numbered(1 + sum % (Group::COUNT - 1))
+    }
+
+    /// The group that the lowest four bits name.
+    #[inline]
+    pub const fn numbered(number: usize) -> Group {
+        Group((number % Group::COUNT) as u8)
+    }
+
+    /// The group's number, below [`Group::COUNT`].
+    #[inline]
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    /// All groups, the common one first.
+    pub fn all() -> impl Iterator<Item = Group> {
+        (0..Group::COUNT).map(Group::numbered)
+    }
+
+    /// The groups of containers.
+    pub fn of_containers() -> impl Iterator<Item = Group> {
+        Group::all().skip(1)
+    }
+}
+
+/// The default number of workers. Most cores stay for the containers.
+pub fn workers_for(cores: usize) -> usize {
+    match cores {
+        0..=3 => 1,
+        _ => (cores / 4).clamp(2, 8),
+    }
+}
+
+/// A worker that is busy for longer in a second gives a group away.
+const BUSY: Duration = Duration::from_millis(900);
+/// A worker that is busy for less in a second takes a group.
+const IDLE: Duration = Duration::from_millis(500);
+/// The least relief that is worth a move.
+const WORTH: Duration = Duration::from_millis(50);
+
+/// Which worker serves which group of containers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Roster {
+    workers: usize,
+    homes: ByGroup<usize>,
+}
+
+impl Roster {
+    /// Deals the groups out in turn. `workers` must not be 0.
+    pub fn new(workers: usize) -> Roster {
+        Roster { workers, homes: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
+    }
+
+    /// Gives a group to a worker.
+    pub fn assign(&mut self, group: Group, worker: usize) {
+        self.homes[group.index()] = worker % self.workers;
+    }
+
+    /// The worker of a group. `stuck` has, for each worker, the group that holds it up. Free workers serve its other
+    /// groups meanwhile.
+    pub fn worker(&self, group: Group, stuck: &[Option<Group>]) -> usize {
+        let home = self.homes[group.index()];
+        let holder = stuck.iter().position(|held| *held == Some(group));
+        let free: Vec<usize> = (0..self.workers).filter(|w| stuck[*w].is_none()).collect();
+        match holder {
+            Some(holder) => holder,
+            None if stuck[home].is_none() || free.is_empty() => home,
+            None => free[group.index() % free.len()],
+        }
+    }
+
+    /// Moves at most one group from a busy worker to an idle one. `loads` are the times that the groups have taken in the
+    /// last second.
+    pub fn relieve(&mut self, loads: &ByGroup<Duration>) {
+        let homes = self.homes;
+        let groups = |worker| Group::of_containers().filter(move |g| homes[g.index()] == worker);
+        let load = |worker| groups(worker).map(|group| loads[group.index()]).sum::<Duration>();
+        let idlest = (0..self.workers).map(|worker| (load(worker), worker)).min();
+        let Some((low, idle)) = idlest.filter(|(low, _)| *low < IDLE) else { return };
+        let reliefs = Group::of_containers().filter_map(|group| {
+            let (high, own) = (load(self.homes[group.index()]), loads[group.index()]);
+            let relief = high.checked_sub((high - own).max(low + own))?;
+            (high > BUSY && relief >= WORTH).then_some((relief, group))
+        });
+        if let Some((_, group)) = reliefs.max() {
+            self.assign(group, idle);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn neighbours_fill_all_groups_of_containers() {
+        let group = |ip: [u8; 4]| Group::of(Mac::for_ip(ip.into()));
+        let all: BTreeSet<Group> = Group::of_containers().collect();
+        assert_eq!(all, (2..17).map(|n| group([10, 1, 0, n])).collect());
+        assert_eq!(all, (0..15).map(|n| group([10, 0, n, 2])).collect());
+        assert_eq!(group([10, 1, 0, 2]).index(), 4, "other hosts count on this rule");
+    }
+
+    #[test]
+    fn workers_follow_the_cores() {
+        assert_eq!([1, 3, 4, 7, 8, 12, 16, 32, 256].map(workers_for), [1, 1, 2, 2, 2, 3, 4, 8, 8]);
+    }
+
+    /// The groups that move under these loads in milliseconds, which begin with group 1.
+    fn moved(workers: usize, millis: &[u64]) -> Vec<(usize, usize)> {
+        let mut loads = [Duration::ZERO; Group::COUNT];
+        loads[1..].iter_mut().zip(millis).for_each(|(to, n)| *to = Duration::from_millis(*n));
+        let (before, mut after) = (Roster::new(workers), Roster::new(workers));
+        after.relieve(&loads);
+        after.homes.into_iter().enumerate().filter(|(g, home)| before.homes[*g] != *home).collect()
+    }
+
+    #[test]
+    fn a_busy_worker_gives_away_the_group_that_evens_best() {
+        assert_eq!(moved(2, &[100, 200, 350, 0, 500]), [(3, 1)]);
+        assert_eq!(
+            moved(3, &[1000, 600, 100, 0, 350]),
+            [(5, 2)],
+            "beside one that nobody can help"
+        );
+    }
+
+    #[test]
+    fn no_group_moves_in_vain() {
+        assert_eq!(moved(2, &[990, 0, 5]), [], "one group fills any worker");
+        assert_eq!(moved(2, &[400, 0, 400]), [], "the worker keeps up");
+        assert_eq!(moved(2, &[800, 600, 150]), [], "no worker is idle");
+    }
+
+    #[test]
+    fn others_stand_in_for_a_worker_that_is_held_up() {
+        let (roster, [one, two, three]) = (Roster::new(2), [1, 2, 3].map(Group::numbered));
+        let workers = |stuck: [_; 2]| [one, two, three].map(|group| roster.worker(group, &stuck));
+        assert_eq!(workers([None, None]), [0, 1, 0]);
+        assert_eq!(workers([Some(one), None]), [0, 1, 1]);
+        assert_eq!(workers([None, Some(three)]), [0, 0, 1]);
+        assert_eq!(workers([Some(one), Some(two)]), [0, 1, 0]);
+    }
+}

@@ -1,0 +1,182 @@
+//! Sealing and opening in a group of containers.
+//!
+//! The common group has the handshakes and the timers, and publishes a [`Keyring`]. Each other group owns its counters
+//! and replay windows, and reports its [`Usage`], because the timers follow the traffic.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::keys::{Heard, Keys, Lanes, Route, Spoken};
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::group::Group;
+use crate::core::map::{Map, map};
+use crate::wire::sealed::Header;
+use crate::wire::vxlan::Vni;
+
+/// How long a report may wait, unless a handshake waits for it.
+const DELAY: Duration = Duration::from_millis(100);
+
+/// The sender and the network of an opened frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Opened {
+    /// The VTEP of the peer whose key opened the datagram. The outer source address may differ.
+    pub vtep: IpAddr,
+    /// The network.
+    pub vni: Vni,
+}
+
+/// All sessions at one moment.
+#[derive(Default)]
+pub struct Keyring {
+    /// By the peer's VTEP: the number of the session to seal with, and its route.
+    pub(super) peers: Map<IpAddr, Option<(u32, Route)>>,
+    /// By this host's number: the peer's VTEP, and the keys.
+    pub(super) sessions: Map<u32, (IpAddr, Arc<Keys>)>,
+}
+
+/// What a group has sealed, opened and dropped since its last report.
+#[derive(Debug, Default)]
+pub struct Usage {
+    pub(super) sessions: Vec<Use>,
+    pub(super) drops: Vec<((IpAddr, Reason), u64)>,
+}
+
+/// The use of one session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Use {
+    pub(super) vtep: IpAddr,
+    pub(super) index: u32,
+    pub(super) spoken: Option<Spoken>,
+    pub(super) heard: Option<Heard>,
+}
+
+impl Use {
+    /// Takes what is not reported yet.
+    fn take(&mut self) -> Option<Use> {
+        let (spoken, heard) = (self.spoken.take(), self.heard.take());
+        (spoken.is_some() || heard.is_some()).then_some(Use { spoken, heard, ..*self })
+    }
+}
+
+/// A session that the group has used.
+struct Held {
+    lanes: Lanes,
+    unreported: Use,
+    /// Whether the group has opened a datagram. The first one may confirm the session.
+    confirmed: bool,
+}
+
+/// A group's part of all sessions.
+pub struct GroupSeal {
+    group: Group,
+    keyring: Arc<Keyring>,
+    held: Map<u32, Held>,
+    /// The unreported use of sessions that have ended.
+    ended: Vec<Use>,
+    drops: Map<(IpAddr, Reason), u64>,
+    due: Option<Now>,
+}
+
+impl GroupSeal {
+    /// Starts without sessions. A host must have one value only for each group of containers.
+    pub fn new(group: Group, seed: u64) -> GroupSeal {
+        assert_ne!(group, Group::COMMON, "the common group has its lanes already");
+        let (held, drops) = (map(seed), map(seed));
+        GroupSeal { group, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
+    }
+
+    /// Uses the latest keyring, and wipes the keys that it lacks. Never go back to an earlier one.
+    pub fn follow(&mut self, keyring: &Arc<Keyring>) {
+        if Arc::ptr_eq(keyring, &self.keyring) {
+            return;
+        }
+        self.keyring = keyring.clone();
+        self.held.retain(|index, held| match keyring.sessions.get(index) {
+            Some((vtep, keys)) if Arc::ptr_eq(keys, &held.lanes.keys) => {
+                held.unreported.vtep = *vtep;
+                true
+            }
+            _ => {
+                self.ended.extend(held.unreported.take());
+                false
+            }
+        });
+    }
+
+    /// As [`Seal::seal`](super::Seal::seal).
+    pub fn seal(
+        &mut self,
+        now: Now,
+        (vtep, to): (IpAddr, Group),
+        vni: Vni,
+        datagram: &mut [u8],
+    ) -> Result<Route, Reason> {
+        let current = self.keyring.peers.get(&vtep).copied().flatten();
+        let (index, route) = current.ok_or(Reason::NoSession)?;
+        let Held { lanes, unreported, .. } = self.session(index).ok_or(Reason::NoSession)?;
+        let worn = lanes.seal(now, (to, route), vni, datagram)?;
+        let so_far = unreported.spoken.get_or_insert(Spoken { datagrams: 0, last: now, worn });
+        *so_far = Spoken { datagrams: so_far.datagrams + 1, last: now, worn: so_far.worn || worn };
+        self.due.get_or_insert(now + DELAY);
+        Ok(route)
+    }
+
+    /// As [`Seal::open`](super::Seal::open). `header` must be the datagram's.
+    pub fn open(
+        &mut self,
+        now: Now,
+        source: SocketAddr,
+        header: &Header,
+        datagram: &mut [u8],
+    ) -> Result<Option<Opened>, Reason> {
+        self.due.get_or_insert(now + DELAY);
+        let Some(Held { lanes, unreported, confirmed }) = self.session(header.index) else {
+            return Err(self.refuse(source.ip(), Reason::SealedUnknownKey));
+        };
+        let vtep = unreported.vtep;
+        let vni = match lanes.open(now, header, datagram) {
+            Ok(vni) => vni,
+            Err(reason) => return Err(self.refuse(vtep, reason)),
+        };
+        let (datagrams, frames) = unreported.heard.map_or((0, 0), |h| (h.datagrams, h.frames));
+        let (datagrams, frames) = (datagrams + 1, frames + u64::from(vni.is_some()));
+        unreported.heard = Some(Heard { datagrams, frames, last: now, source });
+        if !std::mem::replace(confirmed, true) {
+            self.due = Some(now);
+        }
+        Ok(vni.map(|vni| Opened { vtep, vni }))
+    }
+
+    /// When to call [`GroupSeal::take_usage`] next.
+    pub fn due(&self) -> Option<Now> {
+        self.due
+    }
+
+    /// Takes the report for [`Seal::note`](super::Seal::note).
+    pub fn take_usage(&mut self) -> Usage {
+        self.due = None;
+        let mut sessions = std::mem::take(&mut self.ended);
+        sessions.extend(self.held.values_mut().filter_map(|held| held.unreported.take()));
+        Usage { sessions, drops: self.drops.drain().collect() }
+    }
+
+    fn session(&mut self, index: u32) -> Option<&mut Held> {
+        if !self.held.contains_key(&index) {
+            let (vtep, keys) = self.keyring.sessions.get(&index)?.clone();
+            let unreported = Use { vtep, index, spoken: None, heard: None };
+            let lanes = Lanes::new(keys, self.group)?;
+            self.held.insert(index, Held { lanes, unreported, confirmed: false });
+        }
+        self.held.get_mut(&index)
+    }
+
+    /// Counts a dropped datagram, if it is a peer's.
+    fn refuse(&mut self, vtep: IpAddr, reason: Reason) -> Reason {
+        if self.keyring.peers.contains_key(&vtep) {
+            *self.drops.entry((vtep, reason)).or_default() += 1;
+        }
+        reason
+    }
+}

@@ -1,0 +1,48 @@
+//! The groups of this host's containers by their addresses, for flows that the daemon before has saved.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::{Holder, Tables};
+use crate::core::group::Group;
+use crate::wire::vxlan::Vni;
+
+/// The group that has the flows of each client.
+#[derive(Debug, Default)]
+pub struct Clients {
+    own: BTreeMap<(Vni, IpAddr), Group>,
+    allowed: Vec<(Vni, IpNet, Group)>,
+}
+
+impl Clients {
+    /// Programs of the host and containers of other networks count as outside, and get the common group.
+    pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
+        let allowed = || {
+            let fitting =
+                self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
+            fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, group)| group)
+        };
+        self.own.get(&(vni, client)).or_else(allowed).copied().unwrap_or(Group::COMMON)
+    }
+}
+
+impl Tables {
+    /// The addresses of this host's containers, also of those whose TAP is not open yet.
+    pub fn clients(&self) -> Clients {
+        let mut clients = Clients::default();
+        for endpoint in self.endpoints().filter(|endpoint| endpoint.holder == Holder::Here) {
+            let Some(network) = self.network_of(endpoint) else { continue };
+            let (vni, group) = (network.vni, Group::of(endpoint.mac));
+            clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), group)));
+            clients
+                .own
+                .extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
+            // A router may send from all addresses, and has none of them.
+            let allowed = endpoint.allowed.iter().filter(|net| net.prefix_len() > 0);
+            clients.allowed.extend(allowed.map(|net| (vni, *net, group)));
+        }
+        clients
+    }
+}

@@ -1,0 +1,83 @@
+//! What the daemon and a group tell each other. Each group has a queue of commands, and all share one of events.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam::channel;
+use socket2::Socket;
+use tokio::sync::mpsc;
+use zeroize::Zeroizing;
+
+use super::edge::Link;
+use super::tap::Tap;
+use crate::core::edge::message::Full;
+use crate::core::plan::PortId;
+use crate::core::seal;
+use crate::core::switch::RefusedPacket;
+use crate::core::traffic::Traffic;
+use crate::wire::vxlan::Vni;
+
+/// The serialized flows and the TAPs that are left at the end.
+pub(super) type Left = (Vec<u8>, Vec<(PortId, Tap)>);
+
+/// News for the daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The port's interface is gone: somebody deleted it or its namespace. No worker
+    /// reads it any more.
+    PortGone(PortId),
+    /// The container at this port receives slowly, and delays the others.
+    PortSlow(PortId),
+    /// The edge process has ended.
+    EdgeGone,
+    /// The edge process refuses flows, or ends old ones early.
+    EdgeFull(Full),
+    /// A container's packets to the outside are dropped. At most one event for each container and
+    /// reason every ten seconds.
+    Refused(RefusedPacket),
+}
+
+/// Orders from the daemon.
+pub(super) enum Command {
+    /// Serve this TAP.
+    Add(PortId, Tap),
+    /// Give the TAP back, if there is one.
+    Remove(PortId, channel::Sender<Option<Tap>>),
+    /// Make sessions with these hosts.
+    SetPeers(Box<seal::Config>),
+    /// Receive with this socket, and send with the others.
+    Rebind(Arc<Socket>, Arc<[Socket]>),
+    /// Forget all sessions and keys.
+    RenewKeys(u64, Zeroizing<[u8; 32]>),
+    /// Send a frame of a network to a VTEP.
+    Send(IpAddr, Vni, Vec<u8>),
+    /// Send returned frames of `network verify` to this channel.
+    Hear(channel::Sender<Vec<u8>>),
+    /// Send DNS questions to this channel.
+    Questions(mpsc::Sender<(PortId, Vec<u8>)>),
+    /// Send other hosts' probes to this channel.
+    Probes(mpsc::Sender<Vec<u8>>),
+    /// Write a frame to a TAP.
+    Answer(PortId, Vec<u8>),
+    /// Report the state of all sessions.
+    Sessions(channel::Sender<Vec<seal::SessionReport>>),
+    /// Report the traffic with each VTEP.
+    PeerTraffic(channel::Sender<Vec<(IpAddr, Traffic)>>),
+    /// Count the open flows to these backends.
+    Flows(Vni, Vec<IpAddr>, channel::Sender<u64>),
+    /// Reset all flows to these backends.
+    ResetFlows(Vni, Vec<IpAddr>),
+    /// Serialize all flows for the next daemon.
+    SaveFlows(channel::Sender<Vec<u8>>),
+    /// Take over flows that were saved this long ago. Report their number, and whether all could be read.
+    RestoreFlows(Vec<u8>, Duration, channel::Sender<(usize, bool)>),
+    /// Use this socket to the edge process, or none.
+    SetEdge(Option<Link>),
+    /// Read neither TAPs nor sockets any more. Frames of other groups still pass.
+    Halt(channel::Sender<()>),
+    /// Forward the last frames of other groups, serialize all flows, give all TAPs back, and end.
+    End(channel::Sender<Left>),
+    /// End.
+    Stop,
+}

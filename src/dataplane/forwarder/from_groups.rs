@@ -1,0 +1,107 @@
+//! Frames from the group's mailbox.
+
+use bytes::Buf;
+
+use super::from_underlay::Inner;
+use super::{Forwarder, TURN_FRAMES};
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::plan::Plan;
+use crate::core::switch::Admission;
+use crate::dataplane::mailbox::Label;
+use crate::dataplane::mmsg::Arrival;
+use crate::wire::ecn::Ecn;
+use crate::wire::frame::View;
+
+/// A batch ends after this many bytes. With one more frame, they fit into the inbox and into the outbox.
+const BYTES: usize = 384 << 10;
+
+impl Forwarder {
+    /// Takes the next parcels. Call [`Forwarder::refresh`] afterwards: their senders may have had a later plan.
+    pub(crate) fn collect(&mut self) {
+        let mailbox = self.shared.mailbox(self.group);
+        if self.parcels.is_empty() && mailbox.is_filled() {
+            mailbox.take(&mut self.parcels);
+        }
+    }
+
+    /// Whether frames of other groups wait.
+    pub(crate) fn has_mail(&self) -> bool {
+        !self.parcels.is_empty() || self.shared.mailbox(self.group).is_filled()
+    }
+
+    /// Forwards one batch from the collected parcels.
+    pub(crate) fn unpack(&mut self, plan: &Plan) {
+        let Some(mut parcel) = self.parcels.pop_front() else { return };
+        let (now, mut admitted) = (self.shared.now(), None);
+        let (mut frames, mut bytes) = (0, 0);
+        self.ports.watch.start_turn();
+        while frames < TURN_FRAMES
+            && bytes < BYTES
+            && !self.ports.watch.is_over()
+            && self.outbox.slot().is_some()
+        {
+            let Some((label, len)) = parcel.labels.pop_front() else {
+                let Some(next) = self.parcels.pop_front() else { break };
+                parcel = next;
+                continue;
+            };
+            let frame = &mut parcel.bytes[..len];
+            if let Err(reason) = self.take_labelled(plan, now, (label, frame), bytes, &mut admitted)
+            {
+                self.counters.dropped(reason);
+            }
+            parcel.bytes.advance(len);
+            (frames, bytes) = (frames + 1, bytes + len);
+        }
+        if !parcel.labels.is_empty() {
+            self.parcels.push_front(parcel);
+        }
+        self.local_gro.flush(now, &mut self.ports, &mut self.outbox.memory);
+        self.gro.flush(now, &mut self.ports, &mut self.inbox.memory);
+        self.flush(plan, now);
+    }
+
+    /// Does what the label says. The inbox's memory is free from `at` on.
+    fn take_labelled<'a>(
+        &mut self,
+        plan: &'a Plan,
+        now: Now,
+        (label, frame): (Label, &mut [u8]),
+        at: usize,
+        admitted: &mut Option<Admission<'a>>,
+    ) -> Result<(), Reason> {
+        let range = at..at + frame.len();
+        match label {
+            Label::ToPort(to, mut offload) => {
+                let port = to.check(plan).ok_or(Reason::TapRefused)?;
+                let view = View::parse(frame).map_err(|_| Reason::Malformed)?;
+                if self.switch.from_group(plan, now, port, frame, &view, &offload) {
+                    self.ports.deliver(now, port, frame, &view, &mut offload);
+                }
+            }
+            Label::FromPort(from, offload) => {
+                let port = from.check(plan).ok_or(Reason::NoEndpoint)?;
+                let view = View::parse(frame).map_err(|_| Reason::Malformed)?;
+                if self.outbox.fill(plan, now, frame) {
+                    self.forward(plan, now, port, frame.len(), &view, offload);
+                }
+            }
+            Label::FromVtep(tunnel, hint) => {
+                self.inbox.memory[range.clone()].copy_from_slice(frame);
+                // The frame has got the outer header's congestion mark already.
+                let inner = Inner { tunnel, range, ecn: Ecn::NotEct, hint };
+                self.take_frame(plan, now, inner, admitted)?;
+            }
+            Label::Sealed(source, ecn) => {
+                self.inbox.memory[range.clone()].copy_from_slice(frame);
+                let arrival = Arrival { range, source, ecn, gro_size: None };
+                self.take_message(plan, now, &arrival, frame.len(), None);
+                // The next frame must not be joined to this one without a verdict of its own.
+                *admitted = None;
+            }
+            Label::Lesson(lesson) => self.switch.learn(plan, now, lesson),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! Frames from the group's TAPs.
+
+use std::io::{self, IoSlice};
+
+use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES};
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::group::Group;
+use crate::core::plan::{Plan, PortId, Target};
+use crate::core::switch::Verdict;
+use crate::core::traffic::Volume;
+use crate::dataplane::mailbox::{Address, Label, Source};
+use crate::dataplane::outbox::OutFrame;
+use crate::wire::frame::{self, View};
+use crate::wire::vnet::{Header, Offload};
+
+impl Forwarder {
+    /// Reads and forwards one batch from a TAP.
+    pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> Batch {
+        let (mut frames, mut bytes) = (0, 0);
+        let of_edge = plan.is_edge(id);
+        self.ports.post.source = Source::port(id);
+        self.ports.watch.start_turn();
+        let end = loop {
+            if frames == TURN_FRAMES || bytes >= TURN_BYTES || self.ports.watch.is_over() {
+                break Batch::More;
+            }
+            let Some(tap) = self.ports.tap(id) else { break Batch::Dry };
+            let Some(slot) = self.outbox.slot() else { break Batch::More };
+            match tap.read(slot) {
+                Ok(len) => {
+                    frames += 1;
+                    bytes += len;
+                    if of_edge {
+                        self.hear_of_client(plan, now, len);
+                    }
+                    self.check_and_forward(plan, now, id, len);
+                }
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => break Batch::Dry,
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+                    frames += 1;
+                    match tap.cut_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
+                        Ok(true) => {}
+                        Ok(false) => self.counters.dropped(Reason::BadOffload),
+                        Err(_) => break Batch::Gone,
+                    }
+                }
+                Err(_) => break Batch::Gone,
+            }
+        };
+        self.ports.tap(id).inspect(|tap| tap.note_read(frames, bytes, end == Batch::Dry));
+        self.counters.tap_reads.add(frames);
+        self.counters.tap_read_bytes.add(bytes);
+        let sent = std::mem::take(&mut self.sent);
+        if let Some((network, _)) = plan.port(id) {
+            network.meter.count_sent(self.group, sent);
+        }
+        self.local_gro.flush(now, &mut self.ports, &mut self.outbox.memory);
+        self.flush(plan, now);
+        end
+    }
+
+    /// Checks and counts the frame of `len` bytes that has just been read, and forwards it.
+    fn check_and_forward(&mut self, plan: &Plan, now: Now, id: PortId, len: usize) {
+        let (header, frame) = self.outbox.read(len);
+        let view = match View::parse(frame) {
+            Ok(view) => view,
+            Err(frame::Error::Malformed) => return self.counters.dropped(Reason::Malformed),
+            Err(frame::Error::NotEthernetII) => return self.counters.dropped(Reason::EtherType),
+        };
+        let Ok(offload) = Header::from_bytes(header).check(&view) else {
+            return self.counters.dropped(Reason::BadOffload);
+        };
+        self.sent += volume(len, &view, &offload);
+        if offload.gso.is_some() {
+            self.counters.tap_super_reads.add(1);
+            self.counters.tap_super_read_bytes.add(len);
+        }
+        self.forward(plan, now, id, len, &view, offload);
+    }
+
+    /// Forwards the frame of `len` bytes in the outbox's slot.
+    #[inline]
+    pub(super) fn forward(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        id: PortId,
+        len: usize,
+        view: &View,
+        offload: Offload,
+    ) {
+        let (_, frame) = self.outbox.read(len);
+        match self.switch.from_port(plan, now, id, frame, view, &offload) {
+            Verdict::Drop(reason) => self.counters.dropped(reason),
+            // `Verified` is only for frames from other hosts.
+            Verdict::Consumed | Verdict::Verified => {}
+            Verdict::Question => self.questions.push((id, frame.to_vec())),
+            Verdict::To(Target::Port(to)) => {
+                self.tell_edge();
+                self.counters.local_frames.add(1);
+                self.counters.local_bytes.add(len);
+                count_local(plan, self.group, to, volume(len, view, &offload));
+                let (range, memory) = (self.outbox.range(len), &mut self.outbox.memory);
+                self.local_gro.push(now, &mut self.ports, memory, to, range, view, offload);
+                // `push` has already written a super-frame, so the next frame may overwrite it.
+                if offload.gso.is_none() {
+                    self.outbox.keep(len);
+                }
+            }
+            Verdict::To(Target::Vtep(to)) => {
+                let Some((network, _)) = plan.port(id) else { return };
+                let out = OutFrame::new(network, Some(id), frame, view, &offload);
+                self.outbox.send(plan, now, &out, &[to]);
+            }
+            Verdict::Tunnel(to) => {
+                let network = self.switch.outside.entered().and_then(|vni| plan.network(vni));
+                let Some(network) = network else { return };
+                let out = OutFrame::new(network, None, frame, view, &offload);
+                // The receiver's common group must remember the way back.
+                let out = OutFrame { group: Group::COMMON, ..out };
+                self.outbox.send(plan, now, &out, &[to]);
+            }
+            Verdict::Common => {
+                let Some(from) = Address::of(plan, id) else { return };
+                self.ports.post.put(
+                    Group::COMMON,
+                    Label::FromPort(from, offload),
+                    &[IoSlice::new(frame)],
+                );
+            }
+            Verdict::Flood => self.flood(plan, now, id, len, view, offload),
+            Verdict::Reply(reason) => {
+                reason.into_iter().for_each(|reason| self.counters.dropped(reason));
+                self.ports.answer(id, self.switch.reply());
+            }
+        }
+    }
+
+    fn flood(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        id: PortId,
+        len: usize,
+        view: &View,
+        mut offload: Offload,
+    ) {
+        let mut vteps = Vec::new();
+        let (_, frame) = self.outbox.read(len);
+        for target in self.switch.targets() {
+            match *target {
+                Target::Port(to) => {
+                    count_local(plan, self.group, to, volume(len, view, &offload));
+                    self.ports.deliver(now, to, frame, view, &mut offload);
+                }
+                Target::Vtep(to) => vteps.push(to),
+            }
+        }
+        if let Some((network, _)) = plan.port(id)
+            && !vteps.is_empty()
+        {
+            let out = OutFrame::new(network, Some(id), frame, view, &offload);
+            self.outbox.send(plan, now, &out, &vteps);
+        }
+    }
+
+    /// The edge process reports a new client before it sends the client's first packet. Both can
+    /// arrive while the worker reads a batch. If the packet of `len` bytes belongs to no known
+    /// flow, the worker therefore reads the reports first.
+    fn hear_of_client(&mut self, plan: &Plan, now: Now, len: usize) {
+        let (_, frame) = self.outbox.read(len);
+        if View::parse(frame).is_ok_and(|view| !self.switch.outside.knows_flow(&view)) {
+            // If the edge process is gone, epoll reports it.
+            let _ = self.take_reports(plan, now);
+        }
+    }
+}
+
+/// Counts a frame that goes from this host to a local container.
+fn count_local(plan: &Plan, by: Group, to: PortId, volume: Volume) {
+    if let Some((network, _)) = plan.port(to) {
+        network.meter.count_received(by, volume);
+    }
+}
+
+/// The packets and bytes of a frame of `len` bytes. Each segment of a super-frame counts as a
+/// packet.
+fn volume(len: usize, view: &View, offload: &Offload) -> Volume {
+    let segments = offload.gso.map(|gso| (view.end - view.payload).div_ceil(usize::from(gso.size)));
+    Volume::new(segments.unwrap_or(1), len)
+}

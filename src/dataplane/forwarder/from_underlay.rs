@@ -1,0 +1,251 @@
+//! Datagrams from the group's socket.
+
+use std::io::IoSlice;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use socket2::Socket;
+
+use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES, send_own};
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::group::Group;
+use crate::core::plan::{Network, Plan, Target};
+use crate::core::seal::{Opened, opener};
+use crate::core::switch::{Admission, Encap, Switch, Verdict};
+use crate::core::traffic::Volume;
+use crate::dataplane::datagrams::Tunnel;
+use crate::dataplane::gro::is_rewritten;
+use crate::dataplane::layout::layout;
+use crate::dataplane::mailbox::Label;
+use crate::dataplane::mmsg::{Arrival, RECEIVE_BATCH};
+use crate::dataplane::udp;
+use crate::wire::ecn::{self, Ecn};
+use crate::wire::frame::View;
+use crate::wire::partial::adopt;
+use crate::wire::{sealed, vxlan};
+
+/// Only a receive queue that has not been empty for this long is asked how old its packets are:
+/// after the first such question, the kernel reads the clock for each packet.
+const BURST: Duration = Duration::from_millis(50);
+
+/// The frame in a datagram.
+pub(super) struct Inner {
+    /// The VTEP is the outer source address of a plain datagram, or the peer whose key opened a sealed one.
+    pub(super) tunnel: Tunnel,
+    /// The frame's place in the inbox's memory.
+    pub(super) range: Range<usize>,
+    pub(super) ecn: Ecn,
+    /// The segment size of a kernel VTEP's UDP super-frame.
+    pub(super) hint: Option<u16>,
+}
+
+impl Forwarder {
+    /// Reads and forwards batches from the underlay, for one turn.
+    pub(crate) fn receive(&mut self, plan: &Plan, now: Now, socket: &Socket) -> Batch {
+        let (mut datagrams, mut bytes) = (0, 0);
+        self.ports.watch.start_turn();
+        while datagrams < TURN_FRAMES && bytes < TURN_BYTES && !self.ports.watch.is_over() {
+            let received = self.inbox.receive(socket).unwrap_or(0);
+            // The common group may just have made the session of these datagrams.
+            self.follow_keys();
+            self.take_in(plan, now, received, (&mut datagrams, &mut bytes));
+            if received < RECEIVE_BATCH {
+                self.dry_at = now;
+                self.fair.note(now, Duration::ZERO);
+                return Batch::Dry;
+            }
+        }
+        if now.saturating_sub(self.dry_at) > BURST {
+            self.fair.note(now, udp::waited(socket));
+        }
+        Batch::More
+    }
+
+    /// Forwards the messages that the inbox has just received.
+    fn take_in(&mut self, plan: &Plan, now: Now, received: usize, total: (&mut usize, &mut usize)) {
+        for i in 0..received {
+            let arrival = self.inbox.arrivals()[i].clone();
+            let (size, hint) = layout(&self.inbox.memory[arrival.range.clone()], arrival.gro_size);
+            self.count_arrival(&arrival, size);
+            *total.0 += arrival.range.len().div_ceil(size);
+            *total.1 += arrival.range.len();
+            if arrival.range.is_empty() {
+                self.counters.dropped(Reason::VxlanTruncated);
+            }
+            self.take_message(plan, now, &arrival, size, hint);
+        }
+        self.gro.flush(now, &mut self.ports, &mut self.inbox.memory);
+        self.flush(plan, now);
+    }
+
+    /// Forwards the datagrams of a message, which have `size` bytes each.
+    pub(super) fn take_message(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        arrival: &Arrival,
+        size: usize,
+        hint: Option<u16>,
+    ) {
+        let Arrival { ref range, source, ecn, .. } = *arrival;
+        // All datagrams of a message come from one VTEP, and nearly always belong to one VNI.
+        let mut admitted = None;
+        for start in range.clone().step_by(size) {
+            let end = match self.decapsulate(now, (source, ecn), start..range.end.min(start + size))
+            {
+                Ok(Some((tunnel, range))) => {
+                    self.take_frame(plan, now, Inner { tunnel, range, ecn, hint }, &mut admitted)
+                }
+                no_frame => no_frame.map(drop),
+            };
+            if let Err(reason) = end {
+                self.counters.dropped(reason);
+            }
+        }
+        if let Some(admission) = admitted {
+            let volume = Volume::new(range.len().div_ceil(size), range.len());
+            self.outbox.peers.count_received(admission.vtep(), volume);
+        }
+    }
+
+    fn count_arrival(&self, arrival: &Arrival, size: usize) {
+        let len = arrival.range.len();
+        self.counters.udp_receives.add(1);
+        self.counters.udp_receive_bytes.add(len);
+        self.counters.udp_datagrams_in.add(len.div_ceil(size));
+        if arrival.gro_size.is_some() {
+            self.counters.udp_gro_receives.add(1);
+            self.counters.udp_gro_receive_bytes.add(len);
+        }
+    }
+
+    /// Forwards one frame, or a super-frame of a kernel VTEP.
+    #[inline(always)] // a call would copy all of `Inner` for each datagram
+    pub(super) fn take_frame<'a>(
+        &mut self,
+        plan: &'a Plan,
+        now: Now,
+        Inner { tunnel, range, ecn, hint }: Inner,
+        admitted: &mut Option<Admission<'a>>,
+    ) -> Result<(), Reason> {
+        let Tunnel { vtep, vni, encap, .. } = tunnel;
+        let admission = match admitted.filter(|before| before.covers(vtep, vni, encap)) {
+            Some(before) => before,
+            None => {
+                self.gro.forget_last();
+                *admitted.insert(admit(plan, tunnel)?)
+            }
+        };
+        let memory = &mut self.inbox.memory;
+        if admission.network().encap() == encap
+            && !self.fair.is_limiting()
+            && self.gro.push_unparsed(now, &mut self.ports, memory, range.clone())
+        {
+            return count_delivery(admission.network(), tunnel, range.len());
+        }
+        let frame = &mut self.inbox.memory[range.clone()];
+        let view = View::parse(frame).map_err(|_| Reason::InnerMalformed)?;
+        if !self.fair.admit(|| (vni, view.source)) {
+            return Err(Reason::Overload);
+        }
+        ecn::decapsulate(ecn, frame, &view).map_err(|_| Reason::Congestion)?;
+        let verdict = self.switch.from_vtep(plan, now, admission, frame, &view);
+        let network = admission.network();
+        match verdict {
+            Verdict::Drop(reason) => return Err(reason),
+            // `Question` is only for frames from containers of this host.
+            Verdict::Consumed | Verdict::Question => {}
+            Verdict::Verified => self.verified.push(frame.to_vec()),
+            Verdict::To(Target::Port(id)) => {
+                count_delivery(network, tunnel, range.len())?;
+                let offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
+                let rewritten = is_rewritten(frame, &view);
+                let memory = &mut self.inbox.memory;
+                self.gro.push(now, &mut self.ports, memory, id, range, &view, offload);
+                if rewritten {
+                    self.gro.forget_last();
+                }
+            }
+            Verdict::Common => {
+                let label = Label::FromVtep(Tunnel { group: Group::COMMON, ..tunnel }, hint);
+                self.ports.post.put(Group::COMMON, label, &[IoSlice::new(frame)]);
+            }
+            // Split horizon: no frame goes from one tunnel into another.
+            Verdict::To(Target::Vtep(_)) | Verdict::Tunnel(..) => return Err(Reason::NotHere),
+            Verdict::Flood => {
+                count_delivery(network, tunnel, range.len())?;
+                let mut offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
+                for target in self.switch.targets() {
+                    if let Target::Port(id) = *target {
+                        self.ports.deliver(now, id, frame, &view, &mut offload);
+                    }
+                }
+            }
+            Verdict::Reply(reason) => {
+                send_own(&mut self.outbox, plan, now, vtep, network, self.switch.reply());
+                return reason.map_or(Ok(()), Err);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the outer headers, and returns the frame's place. `None` if the datagram was a handshake or a probe, or if
+    /// another group must open it.
+    fn decapsulate(
+        &mut self,
+        now: Now,
+        (source, ecn): (SocketAddr, Ecn),
+        range: Range<usize>,
+    ) -> Result<Option<(Tunnel, Range<usize>)>, Reason> {
+        let (datagram, group) = (&mut self.inbox.memory[range.clone()], self.group);
+        if !sealed::is_sealed(datagram) {
+            let (vni, _) = vxlan::parse(datagram).map_err(|e| match e {
+                vxlan::Error::Truncated => Reason::VxlanTruncated,
+                vxlan::Error::NoVni => Reason::VxlanFlags,
+            })?;
+            let tunnel = Tunnel { vtep: source.ip(), vni, encap: Encap::Plain, group };
+            return Ok(Some((tunnel, range.start + vxlan::LEN..range.end)));
+        }
+        if self.shared.is_grouped()
+            && let owner = sealed::Header::parse(datagram).as_ref().map_or(Group::COMMON, opener)
+            && owner != group
+        {
+            self.ports.post.put(owner, Label::Sealed(source, ecn), &[IoSlice::new(datagram)]);
+            return Ok(None);
+        }
+        if let [sealed::PROBE, probe @ ..] = &*datagram {
+            self.probes.push(probe.to_vec());
+            return Ok(None);
+        }
+        let opened = self.outbox.datagrams.sessions.open(now, source, datagram)?;
+        let range = range.start + sealed::HEADROOM..range.end.saturating_sub(sealed::TAG);
+        Ok(opened
+            .map(|Opened { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
+    }
+}
+
+fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<Admission<'_>, Reason> {
+    Switch::admit(plan, vtep, vni, encap).inspect_err(|reason| {
+        if *reason == Reason::ClearOnEncrypted {
+            plan.ledger(vni).inspect(|ledger| ledger.count_clear_refused(group, 1));
+        }
+    })
+}
+
+/// Counts a frame of `len` bytes that is about to reach a container. Refuses a plain frame of an
+/// encrypted network.
+fn count_delivery(network: &Network, tunnel: Tunnel, len: usize) -> Result<(), Reason> {
+    let Tunnel { encap, group, .. } = tunnel;
+    match (&network.encrypted, encap) {
+        (Some(ledger), Encap::Plain) => {
+            ledger.count_clear_accepted(group, 1);
+            return Err(Reason::ClearOnEncrypted);
+        }
+        (Some(ledger), Encap::Sealed) => ledger.count_opened(group, 1),
+        (None, _) => {}
+    }
+    network.meter.count_received(group, Volume::new(1, len));
+    Ok(())
+}

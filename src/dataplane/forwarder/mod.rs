@@ -1,0 +1,342 @@
+//! Forwards batches of frames: reads a frame, parses it once, asks the switch for a verdict, and
+//! writes the frame.
+//!
+//! | from | to a TAP of this host | to another VTEP |
+//! | --- | --- | --- |
+//! | a TAP | super-frames as they are, small frames of a flow joined | super-frames cut into datagrams of one message |
+//! | the underlay | frames of a flow joined into a super-frame | – |
+//!
+//! Each group owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`Buffers`]).
+
+mod from_groups;
+mod from_taps;
+mod from_underlay;
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::{io, mem};
+
+use crossbeam::utils::CachePadded;
+use socket2::Socket;
+
+use super::counters::Counters;
+use super::edge::Link;
+use super::gro::Gro;
+use super::mailbox::{Label, Parcel};
+use super::mmsg::Inbox;
+use super::outbox::{OutFrame, Outbox};
+use super::ports::Ports;
+use super::post::{Drafts, Post};
+use super::sessions::Sessions;
+use super::shared::Shared;
+use super::stalls::Stopwatch;
+use crate::core::Now;
+use crate::core::balance::{Notice, Stats};
+use crate::core::fair::FairShare;
+use crate::core::group::Group;
+use crate::core::plan::{Network, Plan, PortId, Target};
+use crate::core::seal::Seal;
+use crate::core::switch::Switch;
+use crate::core::traffic::{Traffic, Volume};
+use crate::wire::frame::View;
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+/// Most frames from one TAP, or datagrams from the underlay, in one turn.
+const TURN_FRAMES: usize = 256;
+/// Most bytes in one turn.
+const TURN_BYTES: usize = 1 << 20;
+
+/// How a batch ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Batch {
+    /// There may be more to read.
+    More,
+    /// Nothing is left.
+    Dry,
+    /// The interface was deleted.
+    Gone,
+}
+
+/// What a worker lends to each of its groups in turn, so that the memory stays in the cache of its core.
+#[derive(Default)]
+pub(super) struct Buffers {
+    received: Vec<u8>,
+    read: Vec<u8>,
+    encapsulated: Vec<u8>,
+    drafts: Box<Drafts>,
+    /// Knows the processor time of the worker's thread.
+    watch: Stopwatch,
+}
+
+/// The switch and all that it moves frames between.
+pub(super) struct Forwarder {
+    pub(super) group: Group,
+    pub(super) shared: Arc<Shared>,
+    /// Frames of other groups that have been taken from the mailbox.
+    parcels: VecDeque<Parcel>,
+    /// The TAPs.
+    pub(super) ports: Ports,
+    /// Decides where frames go.
+    pub(super) switch: Switch,
+    inbox: Inbox,
+    /// Joins frames from other hosts. The frames lie in the inbox's memory.
+    gro: Gro,
+    /// Joins frames between TAPs of this host. The frames lie in the outbox's memory.
+    local_gro: Gro,
+    outbox: Outbox,
+    /// Answers to frames of `network verify`.
+    verified: Vec<Vec<u8>>,
+    /// Questions for DNS, each with its TAP.
+    questions: Vec<(PortId, Vec<u8>)>,
+    /// Probes from other hosts.
+    probes: Vec<Vec<u8>>,
+    /// The socket to the edge process.
+    pub(super) edge: Option<Link>,
+    /// Shares the worker between the containers of other hosts under overload.
+    fair: FairShare<(Vni, IpAddr)>,
+    /// When the underlay's socket was last empty.
+    dry_at: Now,
+    counters: Arc<CachePadded<Counters>>,
+    /// The packets and bytes read from a TAP in this turn.
+    sent: Volume,
+}
+
+impl Forwarder {
+    pub(super) fn new(
+        group: Group,
+        shared: Arc<Shared>,
+        switch: Switch,
+        outbox: Outbox,
+        counters: Arc<CachePadded<Counters>>,
+        seed: u64,
+    ) -> Forwarder {
+        Forwarder {
+            ports: Ports::new(Post::new(group, shared.clone(), counters.clone()), counters.clone()),
+            group,
+            shared,
+            parcels: VecDeque::new(),
+            switch,
+            inbox: Inbox::new(),
+            gro: Gro::default(),
+            local_gro: Gro::default(),
+            outbox,
+            verified: Vec::new(),
+            questions: Vec::new(),
+            probes: Vec::new(),
+            edge: None,
+            fair: FairShare::new(seed),
+            dry_at: Now::ZERO,
+            counters,
+            sent: Volume::default(),
+        }
+    }
+
+    /// The datagrams exchanged with each VTEP.
+    pub(super) fn peer_traffic(&self) -> Vec<(IpAddr, Traffic)> {
+        self.outbox.peers.read()
+    }
+
+    /// Sends with other sockets.
+    pub(super) fn rebind(&mut self, receiver: Arc<Socket>, senders: Arc<[Socket]>) {
+        self.outbox.sender.rebind(receiver, senders);
+    }
+
+    /// Exchanges the forwarder's memory with a worker's. Call this between batches only.
+    pub(super) fn swap(&mut self, buffers: &mut Buffers) {
+        mem::swap(&mut self.inbox.memory, &mut buffers.received);
+        mem::swap(&mut self.outbox.memory, &mut buffers.read);
+        mem::swap(&mut self.outbox.datagrams.memory, &mut buffers.encapsulated);
+        mem::swap(&mut self.ports.post.drafts, &mut buffers.drafts);
+        mem::swap(&mut self.ports.watch, &mut buffers.watch);
+    }
+
+    /// The sessions with other hosts, if this is the common group.
+    pub(super) fn seal(&mut self) -> Option<&mut Seal> {
+        match &mut self.outbox.datagrams.sessions {
+            Sessions::Common(seal) => Some(seal),
+            Sessions::OfGroup(_) => None,
+        }
+    }
+
+    /// Takes the common group's latest keys.
+    fn follow_keys(&mut self) {
+        if let Sessions::OfGroup(seal) = &mut self.outbox.datagrams.sessions {
+            seal.follow(&self.shared.keyring.load());
+        }
+    }
+
+    /// Runs the timers of the encrypted sessions, and sends their messages to hosts and groups.
+    pub(super) fn converse(&mut self, now: Now) {
+        let Forwarder { shared, outbox, .. } = self;
+        match &mut outbox.datagrams.sessions {
+            Sessions::Common(seal) => {
+                while let Some(usage) = shared.usage.pop() {
+                    seal.note(now, usage);
+                }
+                seal.tick(now);
+                if let Some(keyring) = shared.is_grouped().then(|| seal.take_keyring()).flatten() {
+                    shared.keyring.store(Arc::new(keyring));
+                    // Idle groups must wipe old keys too.
+                    shared.ring_all();
+                }
+                while let Some(datagram) = seal.output() {
+                    outbox.sender.send_one(now, datagram.to, &datagram.bytes);
+                }
+            }
+            Sessions::OfGroup(seal) if seal.due().is_some_and(|due| due <= now) => {
+                shared.usage.force_push(seal.take_usage());
+                shared.mailbox(Group::COMMON).ring();
+            }
+            Sessions::OfGroup(_) => {}
+        }
+    }
+
+    /// When the next timer expires.
+    pub(super) fn due(&self) -> Option<Now> {
+        [self.outbox.datagrams.sessions.due(), self.switch.due()].into_iter().flatten().min()
+    }
+
+    /// Goes on with the latest keys and the latest plan. Returns the plan.
+    pub(super) fn refresh(&mut self) -> Arc<Plan> {
+        self.follow_keys();
+        let plan = self.shared.plan.load_full();
+        if !Arc::ptr_eq(&plan, &self.ports.post.plan) {
+            let now = self.shared.now();
+            self.ports.post.plan = plan.clone();
+            self.switch.replan(&plan, now);
+            self.flush(&plan, now);
+        }
+        plan
+    }
+
+    /// Runs the timers of flows through virtual IPs.
+    pub(super) fn look_after_flows(&mut self, plan: &Plan, now: Now) {
+        if self.switch.due().is_some_and(|due| due <= now) {
+            self.switch.tick(plan, now);
+            self.flush(plan, now);
+        }
+    }
+
+    /// Replaces the socket to the edge process, and returns the old one.
+    pub(super) fn set_edge(&mut self, link: Option<Link>) -> Option<Link> {
+        self.switch.outside.forget_edge();
+        self.count_flows();
+        mem::replace(&mut self.edge, link)
+    }
+
+    /// Handles the reports of the edge process. Fails if the process is gone.
+    pub(super) fn hear_edge(&mut self, plan: &Plan, now: Now) -> io::Result<()> {
+        let heard = self.take_reports(plan, now);
+        self.flush(plan, now);
+        heard
+    }
+
+    fn take_reports(&mut self, plan: &Plan, now: Now) -> io::Result<()> {
+        let Some(link) = &mut self.edge else { return Ok(()) };
+        link.send_waiting();
+        while let Some(reports) = link.receive()? {
+            reports.into_iter().for_each(|report| self.switch.hear(plan, now, report));
+        }
+        Ok(())
+    }
+
+    /// Sends the switch's orders to the edge process. Must happen before frames go there.
+    fn tell_edge(&mut self) {
+        if self.switch.outside.has_orders() {
+            let orders = self.switch.outside.take_orders();
+            self.edge.iter_mut().for_each(|link| link.send(&orders));
+        }
+    }
+
+    /// Queues a frame that no container sent for a VTEP.
+    pub(super) fn send(&mut self, plan: &Plan, now: Now, to: IpAddr, vni: Vni, frame: &[u8]) {
+        if let Some(network) = plan.network(vni) {
+            send_own(&mut self.outbox, plan, now, to, network, frame);
+        }
+    }
+
+    /// Answers to frames of `network verify` since the last call.
+    pub(super) fn take_verified(&mut self) -> Vec<Vec<u8>> {
+        mem::take(&mut self.verified)
+    }
+
+    /// Questions for DNS since the last call.
+    pub(super) fn take_questions(&mut self) -> Vec<(PortId, Vec<u8>)> {
+        mem::take(&mut self.questions)
+    }
+
+    /// Probes since the last call.
+    pub(super) fn take_probes(&mut self) -> Vec<Vec<u8>> {
+        mem::take(&mut self.probes)
+    }
+
+    /// Sends all queued frames, and answers those that were too big with ICMP errors.
+    pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
+        self.tell_edge();
+        for notice in self.switch.notices(plan) {
+            self.notify(plan, now, &notice);
+        }
+        self.count_flows();
+        self.outbox.flush(plan, now);
+        for refused in self.outbox.take_too_big() {
+            if let Ok(view) = View::parse(&refused.frame)
+                && self.switch.too_big(plan, now, refused.port, &refused.frame, &view, refused.mtu)
+            {
+                self.ports.answer(refused.port, self.switch.reply());
+            }
+        }
+        for lesson in self.switch.take_lessons() {
+            for other in self.shared.groups().filter(|other| *other != self.group) {
+                self.ports.post.put(other, Label::Lesson(lesson), &[]);
+            }
+        }
+        self.ports.post.flush();
+    }
+
+    fn notify(&mut self, plan: &Plan, now: Now, notice: &Notice) {
+        match (notice.target, plan.network(notice.vni)) {
+            (Target::Port(id), _) => self.ports.answer(id, &notice.frame),
+            (Target::Vtep(to), Some(network)) => {
+                send_own(&mut self.outbox, plan, now, to, network, &notice.frame);
+            }
+            (Target::Vtep(_), None) => {}
+        }
+    }
+
+    fn count_flows(&self) {
+        let Stats { active, made, expired, evicted, reset, moved } = self.switch.flow_stats();
+        self.counters.flows_active.set(active);
+        self.counters.flows_made.set(made);
+        self.counters.flows_expired.set(expired);
+        self.counters.flows_evicted.set(evicted);
+        self.counters.flows_reset.set(reset);
+        self.counters.flows_moved.set(moved);
+        let outside = self.switch.outside.stats();
+        self.counters.outside_out_tcp.set(outside.out_tcp);
+        self.counters.outside_out_udp.set(outside.out_udp);
+        self.counters.outside_out_refused.set(outside.out_refused);
+        self.counters.outside_in_tcp.set(outside.in_tcp);
+        self.counters.outside_in_udp.set(outside.in_udp);
+        self.counters.outside_in_refused.set(outside.in_refused);
+        self.counters.outside_open.set(outside.open);
+    }
+}
+
+/// Sends a complete frame that no container sent.
+fn send_own(
+    outbox: &mut Outbox,
+    plan: &Plan,
+    now: Now,
+    to: IpAddr,
+    network: &Network,
+    frame: &[u8],
+) {
+    if let Ok(view) = View::parse(frame)
+        && outbox.fill(plan, now, frame)
+    {
+        let out = OutFrame::new(network, None, frame, &view, &Offload::NONE);
+        outbox.send(plan, now, &out, &[to]);
+    }
+}

@@ -1,0 +1,203 @@
+//! Frames that wait for a group. Any worker may add some, and only the group's worker takes them.
+//!
+//! Each source of frames has one of 64 queues, which are served in turn. A flood fills its own queue. A flow always takes
+//! the same queue, whichever workers have the two groups, so its frames stay in order.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use bytes::BytesMut;
+use crossbeam::queue::SegQueue;
+use mio::{Poll, Token, Waker};
+
+use super::datagrams::Tunnel;
+use crate::core::group::Group;
+use crate::core::plan::{Plan, PortId};
+use crate::core::switch::Lesson;
+use crate::wire::ecn::Ecn;
+use crate::wire::mac::Mac;
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+/// The token of a mailbox in its group's epoll.
+pub(super) const BELL: Token = Token(usize::MAX);
+
+const QUEUES: usize = u64::BITS as usize;
+/// A frame counts as this many bytes more, for its label.
+const OVERHEAD: usize = 256;
+/// Bytes that a queue can always have, and that it gives in one turn.
+const SHARE: usize = 256 << 10;
+/// Most bytes of a queue: more than the window of a TCP stream.
+const QUEUE: usize = 8 << 20;
+/// If all queues together have this many bytes, each only gets its share.
+const TOTAL: usize = 24 << 20;
+
+/// A container's TAP. Another container may get the TAP's number while a frame waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) port: PortId,
+    vni: Vni,
+    mac: Mac,
+}
+
+impl Address {
+    pub(super) fn of(plan: &Plan, port: PortId) -> Option<Address> {
+        plan.port(port).map(|(network, at)| Address { port, vni: network.vni, mac: at.mac })
+    }
+
+    pub(super) fn group(&self) -> Group {
+        Group::of(self.mac)
+    }
+
+    /// The TAP, if it still is the same container's.
+    pub(super) fn check(self, plan: &Plan) -> Option<PortId> {
+        (Address::of(plan, self.port) == Some(self)).then_some(self.port)
+    }
+}
+
+/// What the receiving group must do with some bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Label {
+    /// Write a frame to one of its containers.
+    ToPort(Address, Offload),
+    /// Decide about a container's frame.
+    FromPort(Address, Offload),
+    /// Decide about a VTEP's frame. The number is the segment size of a kernel's UDP super-frame.
+    FromVtep(Tunnel, Option<u16>),
+    /// Open a datagram from this source, which has come to another group's socket.
+    Sealed(SocketAddr, Ecn),
+    /// Learn this. There are no bytes.
+    Lesson(Lesson),
+}
+
+/// Frames of one batch, one behind the other.
+#[derive(Debug, Default)]
+pub(super) struct Parcel {
+    /// The label and the length of each frame.
+    pub(super) labels: VecDeque<(Label, usize)>,
+    pub(super) bytes: BytesMut,
+}
+
+impl Parcel {
+    fn weight(&self) -> usize {
+        self.bytes.len() + self.labels.len() * OVERHEAD
+    }
+}
+
+/// The queue for the frames of one source.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source(usize);
+
+impl Source {
+    /// A group's socket, mailbox and timers.
+    pub(super) fn group(group: Group) -> Source {
+        Source(group.index())
+    }
+
+    /// A TAP.
+    pub(super) fn port(port: PortId) -> Source {
+        Source(Group::COUNT + port.0 as usize % (QUEUES - Group::COUNT))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    parcels: SegQueue<Parcel>,
+    weight: AtomicUsize,
+}
+
+#[derive(Debug)]
+pub(super) struct Mailbox {
+    queues: Vec<Queue>,
+    /// A bit for each queue that may have parcels.
+    filled: AtomicU64,
+    weight: AtomicUsize,
+    bell: Waker,
+}
+
+impl Mailbox {
+    /// `poll` is the group's.
+    pub(super) fn new(poll: &Poll) -> io::Result<Mailbox> {
+        let bell = Waker::new(poll.registry(), BELL)?;
+        let queues = (0..QUEUES).map(|_| Queue::default()).collect();
+        Ok(Mailbox { queues, filled: 0.into(), weight: 0.into(), bell })
+    }
+
+    /// Gives the group a turn.
+    pub(super) fn ring(&self) {
+        // Fails only if the group has ended.
+        let _ = self.bell.wake();
+    }
+
+    /// Whether a source may add another parcel.
+    pub(super) fn has_room(&self, Source(at): Source) -> bool {
+        let own = self.queues[at].weight.load(Relaxed);
+        own < SHARE || own < QUEUE && self.weight.load(Relaxed) < TOTAL
+    }
+
+    pub(super) fn put(&self, Source(at): Source, parcel: Parcel) {
+        self.weight.fetch_add(parcel.weight(), Relaxed);
+        self.queues[at].weight.fetch_add(parcel.weight(), Relaxed);
+        self.queues[at].parcels.push(parcel);
+        if self.filled.fetch_or(1 << at, SeqCst) == 0 {
+            self.ring();
+        }
+    }
+
+    /// Whether the group must call [`Mailbox::take`] again before it sleeps.
+    pub(super) fn is_filled(&self) -> bool {
+        self.filled.load(SeqCst) != 0
+    }
+
+    /// Takes a share from each queue.
+    pub(super) fn take(&self, into: &mut VecDeque<Parcel>) {
+        let filled = self.filled.swap(0, SeqCst);
+        for (at, queue) in self.queues.iter().enumerate().filter(|(at, _)| filled >> at & 1 == 1) {
+            let mut taken = 0;
+            while taken < SHARE
+                && let Some(parcel) = queue.parcels.pop()
+            {
+                taken += parcel.weight();
+                into.push_back(parcel);
+            }
+            queue.weight.fetch_sub(taken, Relaxed);
+            self.weight.fetch_sub(taken, Relaxed);
+            if taken >= SHARE {
+                self.filled.fetch_or(1 << at, SeqCst);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Adds parcels of 64 KiB with this mark until there is no room. Returns their bytes.
+    fn flood(mailbox: &Mailbox, mark: u8) -> usize {
+        let (source, mut bytes) = (Source::port(PortId(mark.into())), 0);
+        while mailbox.has_room(source) {
+            mailbox.put(source, Parcel { bytes: [mark; 1 << 16][..].into(), ..Parcel::default() });
+            bytes += 1 << 16;
+        }
+        bytes
+    }
+
+    #[test]
+    fn floods_are_bounded_and_leave_others_room_and_turns() {
+        let mailbox = Mailbox::new(&Poll::new().unwrap()).unwrap();
+        assert_eq!([1, 2, 3, 4].map(|mark| flood(&mailbox, mark)), [QUEUE, QUEUE, QUEUE, SHARE]);
+        let mut taken = VecDeque::new();
+        mailbox.take(&mut taken);
+        let marks: Vec<u8> = taken.iter().map(|parcel| parcel.bytes[0]).collect();
+        assert_eq!(marks, [[1; 4], [2; 4], [3; 4], [4; 4]].concat());
+        while mailbox.is_filled() {
+            mailbox.take(&mut taken);
+        }
+        assert_eq!(taken.len() << 16, TOTAL + SHARE);
+        assert_eq!(flood(&mailbox, 4), QUEUE);
+    }
+}

@@ -1,0 +1,58 @@
+//! A group's part of the encrypted sessions. The common group owns handshakes and timers. Each group owns its lanes.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::group::Group;
+use crate::core::seal::{GroupSeal, Opened, Route, Seal};
+use crate::wire::sealed::{self, Header};
+use crate::wire::vxlan::Vni;
+
+pub(super) enum Sessions {
+    Common(Box<Seal>),
+    OfGroup(GroupSeal),
+}
+
+impl Sessions {
+    /// As [`Seal::seal`].
+    pub(super) fn seal(
+        &mut self,
+        now: Now,
+        to: (IpAddr, Group),
+        vni: Vni,
+        datagram: &mut [u8],
+    ) -> Result<Route, Reason> {
+        match self {
+            Sessions::Common(seal) => seal.seal(now, to, vni, datagram),
+            Sessions::OfGroup(seal) => seal.seal(now, to, vni, datagram),
+        }
+    }
+
+    /// Opens a sealed frame, or handles a handshake or a keepalive.
+    pub(super) fn open(
+        &mut self,
+        now: Now,
+        source: SocketAddr,
+        datagram: &mut [u8],
+    ) -> Result<Option<Opened>, Reason> {
+        match self {
+            Sessions::Common(seal) if datagram[0] == sealed::DATA => {
+                seal.open(now, source, datagram)
+            }
+            Sessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),
+            Sessions::OfGroup(seal) => {
+                let header = Header::parse(datagram).ok_or(Reason::SealedMalformed)?;
+                seal.open(now, source, &header, datagram)
+            }
+        }
+    }
+
+    /// When the next timer expires.
+    pub(super) fn due(&self) -> Option<Now> {
+        match self {
+            Sessions::Common(seal) => seal.due(),
+            Sessions::OfGroup(seal) => seal.due(),
+        }
+    }
+}

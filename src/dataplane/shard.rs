@@ -1,0 +1,329 @@
+//! Everything that one group owns: TAPs, a socket, a switch, lanes, and an epoll for all of its sources.
+//!
+//! One worker at a time gives a shard its turns. Between two turns, another worker can take over, and no frame is lost
+//! or overtaken: all waiting frames are in queues of the shard.
+//!
+//! Readiness is edge-triggered, so the shard remembers which sources are ready, and reads one batch from each in turn
+//! until all are empty. A batch never waits for more frames, and ends when all of its frames are written.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::ControlFlow;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam::channel;
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Token};
+use socket2::Socket;
+use tokio::sync::mpsc;
+
+use super::command::{Command, Event, Left};
+use super::edge::Link;
+use super::forwarder::{Batch, Forwarder};
+use super::mailbox::BELL;
+use super::tap::Tap;
+use crate::core::Now;
+use crate::core::plan::{Plan, PortId};
+
+/// The receiving socket.
+const UNDERLAY: Token = Token(usize::MAX - 1);
+/// The socket to the edge process. All other tokens are the numbers of ports.
+const EDGE: Token = Token(usize::MAX - 2);
+
+/// After this time, a turn begins no other batch, because other groups may wait.
+const TURN: Duration = Duration::from_millis(1);
+
+pub(super) struct Shard {
+    pub(super) forwarder: Forwarder,
+    pub(super) poll: Poll,
+    receiver: Arc<Socket>,
+    receiver_ready: bool,
+    edge_ready: bool,
+    /// Ports that may have frames, each once, in the order in which they are served.
+    ready: VecDeque<PortId>,
+    /// By port number: whether the port is in `ready`.
+    is_ready: Vec<bool>,
+    /// See [`Command::Halt`].
+    halted: bool,
+    commands: channel::Receiver<Command>,
+    events: mpsc::Sender<Event>,
+    listener: Option<channel::Sender<Vec<u8>>>,
+    resolver: Option<mpsc::Sender<(PortId, Vec<u8>)>>,
+    prober: Option<mpsc::Sender<Vec<u8>>>,
+}
+
+impl Shard {
+    /// Fails if the socket cannot be polled.
+    pub(super) fn new(
+        forwarder: Forwarder,
+        poll: Poll,
+        receiver: Arc<Socket>,
+        commands: channel::Receiver<Command>,
+        events: mpsc::Sender<Event>,
+    ) -> io::Result<Shard> {
+        let fd = receiver.as_raw_fd();
+        poll.registry().register(&mut SourceFd(&fd), UNDERLAY, Interest::READABLE)?;
+        Ok(Shard {
+            forwarder,
+            poll,
+            receiver,
+            receiver_ready: false,
+            edge_ready: false,
+            ready: VecDeque::new(),
+            is_ready: Vec::new(),
+            halted: false,
+            commands,
+            events,
+            listener: None,
+            resolver: None,
+            prober: None,
+        })
+    }
+
+    /// Takes note of events of [`Shard::poll`].
+    pub(super) fn note(&mut self, polled: &Events) {
+        for event in polled {
+            match event.token() {
+                BELL => {}
+                UNDERLAY => self.receiver_ready = true,
+                EDGE => self.edge_ready = true,
+                Token(id) => self.mark_ready(PortId(id as u32)),
+            }
+        }
+    }
+
+    /// When the shard needs a turn, also without an event.
+    pub(super) fn due(&self) -> Option<Now> {
+        let can_read = !self.halted && (self.receiver_ready || !self.ready.is_empty());
+        if can_read || self.forwarder.has_mail() { Some(Now::ZERO) } else { self.forwarder.due() }
+    }
+
+    /// Obeys commands, runs timers, and forwards a batch from each source. Breaks when the shard has ended.
+    pub(super) fn turn(&mut self) -> ControlFlow<()> {
+        let began = self.now();
+        self.forwarder.collect();
+        // A command needs the plan from before it, and a plan needs the commands from before it.
+        let mut plan = self.forwarder.refresh();
+        while let Ok(command) = self.commands.try_recv() {
+            plan = self.forwarder.refresh();
+            self.obey(&plan, command)?;
+            self.forwarder.flush(&plan, self.now());
+        }
+        if std::mem::take(&mut self.edge_ready) {
+            self.hear_edge(&plan);
+        }
+        self.forwarder.look_after_flows(&plan, self.now());
+        self.receive(&plan);
+        self.read(&plan);
+        let ended = self.now();
+        self.forwarder.converse(ended);
+        self.report();
+        self.forwarder.shared.loads[self.forwarder.group.index()].add(began, ended);
+        ControlFlow::Continue(())
+    }
+
+    fn now(&self) -> Now {
+        self.forwarder.shared.now()
+    }
+
+    /// Reads a batch from each TAP that is ready, for as long as a turn may last.
+    fn read(&mut self, plan: &Plan) {
+        let mut until = None;
+        for _ in 0..self.ready.len() {
+            let now = self.now();
+            if self.halted || now >= *until.get_or_insert(now + TURN) {
+                return;
+            }
+            let Some(id) = self.ready.pop_front() else { return };
+            self.is_ready[id.0 as usize] = false;
+            match self.forwarder.read(plan, now, id) {
+                Batch::More => self.mark_ready(id),
+                Batch::Dry => {}
+                Batch::Gone => self.lose(id),
+            }
+            // Other hosts and groups get every other batch, however many containers send.
+            self.receive(plan);
+        }
+    }
+
+    /// Forwards a batch from other groups, and one from the underlay.
+    fn receive(&mut self, plan: &Plan) {
+        self.forwarder.unpack(plan);
+        if self.receiver_ready && !self.halted {
+            let now = self.now();
+            self.receiver_ready = self.forwarder.receive(plan, now, &self.receiver) == Batch::More;
+        }
+    }
+
+    fn mark_ready(&mut self, id: PortId) {
+        let at = id.0 as usize;
+        if self.is_ready.len() <= at {
+            self.is_ready.resize(at + 1, false);
+        }
+        if !std::mem::replace(&mut self.is_ready[at], true) {
+            self.ready.push_back(id);
+        }
+    }
+
+    /// Tells the daemon the news of a turn.
+    fn report(&mut self) {
+        for port in self.forwarder.ports.watch.take_slow() {
+            self.tell(Event::PortSlow(port));
+        }
+        for refusal in self.forwarder.switch.take_refusals() {
+            self.tell(Event::Refused(refusal));
+        }
+        for full in self.forwarder.switch.outside.take_full() {
+            self.tell(Event::EdgeFull(full));
+        }
+        for answer in self.forwarder.take_verified() {
+            // `network verify` repeats frames without an answer.
+            let _ = self.listener.as_ref().map(|listener| listener.try_send(answer));
+        }
+        for question in self.forwarder.take_questions() {
+            // Clients repeat a question that is lost.
+            let _ = self.resolver.as_ref().map(|resolver| resolver.try_send(question));
+        }
+        for probe in self.forwarder.take_probes() {
+            // The sender repeats a probe without an answer.
+            let _ = self.prober.as_ref().map(|prober| prober.try_send(probe));
+        }
+    }
+
+    fn obey(&mut self, plan: &Plan, command: Command) -> ControlFlow<()> {
+        let (now, forwarder) = (self.now(), &mut self.forwarder);
+        match command {
+            Command::Add(id, tap) => self.add(id, tap),
+            Command::Remove(id, asker) => answer(&asker, self.remove(id)),
+            Command::SetPeers(config) => {
+                if let Some(seal) = forwarder.seal() {
+                    seal.configure(now, *config);
+                }
+            }
+            Command::Rebind(receiver, senders) => self.rebind(receiver, senders),
+            Command::RenewKeys(generation, secret) => {
+                if let Some(seal) = forwarder.seal() {
+                    seal.renew(now, generation, *secret);
+                }
+            }
+            Command::Send(to, vni, frame) => forwarder.send(plan, now, to, vni, &frame),
+            Command::Hear(listener) => self.listener = Some(listener),
+            Command::Questions(resolver) => self.resolver = Some(resolver),
+            Command::Probes(prober) => self.prober = Some(prober),
+            Command::Answer(port, frame) => forwarder.ports.answer(port, &frame),
+            Command::Sessions(asker) => {
+                // Whoever hears of a session can use it at once, in any group.
+                forwarder.converse(now);
+                answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
+            }
+            Command::PeerTraffic(asker) => answer(&asker, forwarder.peer_traffic()),
+            Command::Flows(vni, backends, asker) => {
+                answer(&asker, forwarder.switch.flows(vni, &backends))
+            }
+            Command::ResetFlows(vni, backends) => forwarder.switch.reset_flows(vni, &backends),
+            Command::SaveFlows(asker) => answer(&asker, forwarder.switch.save_flows(now)),
+            Command::RestoreFlows(flows, elapsed, asker) => {
+                answer(&asker, forwarder.switch.restore_flows(&flows, elapsed, now));
+            }
+            Command::SetEdge(link) => self.set_edge(link),
+            Command::Halt(asker) => {
+                self.halted = true;
+                answer(&asker, ());
+            }
+            Command::End(asker) => {
+                answer(&asker, self.end(plan));
+                return ControlFlow::Break(());
+            }
+            Command::Stop => return ControlFlow::Break(()),
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn end(&mut self, plan: &Plan) -> Left {
+        // A slow container must not delay the restart.
+        let until = self.now() + 20 * TURN;
+        while self.forwarder.has_mail() && self.now() < until {
+            self.forwarder.collect();
+            self.forwarder.unpack(plan);
+        }
+        (self.forwarder.switch.save_flows(self.now()), self.forwarder.ports.take_all())
+    }
+
+    fn rebind(&mut self, receiver: Arc<Socket>, senders: Arc<[Socket]>) {
+        let before = self.receiver.as_raw_fd();
+        // Fails only if the socket is not polled.
+        let _ = self.poll.registry().deregister(&mut SourceFd(&before));
+        let fd = receiver.as_raw_fd();
+        let mut source = SourceFd(&fd);
+        if let Err(e) = self.poll.registry().register(&mut source, UNDERLAY, Interest::READABLE) {
+            tracing::error!("other hosts cannot be heard: {e}");
+        }
+        self.forwarder.rebind(receiver.clone(), senders);
+        (self.receiver, self.receiver_ready) = (receiver, true);
+    }
+
+    fn set_edge(&mut self, link: Option<Link>) {
+        if let Some(before) = self.forwarder.set_edge(link) {
+            let _ = self.poll.registry().deregister(&mut SourceFd(&before.as_raw_fd()));
+        }
+        let Some(fd) = self.forwarder.edge.as_ref().map(Link::as_raw_fd) else { return };
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        if let Err(e) = self.poll.registry().register(&mut SourceFd(&fd), EDGE, interest) {
+            tracing::error!("the edge cannot be heard: {e}");
+        }
+        // Reports that arrived before the registration cause no event.
+        self.edge_ready = true;
+    }
+
+    fn hear_edge(&mut self, plan: &Plan) {
+        let now = self.now();
+        if self.forwarder.hear_edge(plan, now).is_err() {
+            self.forwarder.switch.outside.lose_edge(now);
+            self.set_edge(None);
+            self.tell(Event::EdgeGone);
+        }
+    }
+
+    fn add(&mut self, id: PortId, tap: Tap) {
+        self.remove(id);
+        let token = Token(id.0 as usize);
+        let fd = tap.as_raw_fd();
+        match self.poll.registry().register(&mut SourceFd(&fd), token, Interest::READABLE) {
+            Ok(()) => {
+                self.forwarder.ports.insert(id, tap);
+                self.mark_ready(id);
+            }
+            Err(e) => {
+                tracing::error!("port {} cannot be served: {e}", id.0);
+                self.tell(Event::PortGone(id));
+            }
+        }
+    }
+
+    /// Takes out the TAP of a port, if there is one.
+    fn remove(&mut self, id: PortId) -> Option<Tap> {
+        let tap = self.forwarder.ports.remove(id)?;
+        // Closing the TAP does not end its polling if another process has a duplicate descriptor.
+        // Deregistering fails only if the TAP is not polled.
+        let _ = self.poll.registry().deregister(&mut SourceFd(&tap.as_raw_fd()));
+        Some(tap)
+    }
+
+    fn lose(&mut self, id: PortId) {
+        self.remove(id);
+        self.tell(Event::PortGone(id));
+    }
+
+    fn tell(&self, event: Event) {
+        if let Err(e) = self.events.try_send(event) {
+            tracing::error!("nobody hears that {:?}", e.into_inner());
+        }
+    }
+}
+
+fn answer<T>(asker: &channel::Sender<T>, value: T) {
+    // An error means that the asker no longer waits.
+    let _ = asker.send(value);
+}

@@ -1,0 +1,111 @@
+//! All that the groups share. Nothing here has a lock.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use crossbeam::queue::ArrayQueue;
+use crossbeam::utils::CachePadded;
+use mio::Poll;
+
+use super::mailbox::Mailbox;
+use crate::core::Now;
+use crate::core::group::{ByGroup, Group};
+use crate::core::plan::Plan;
+use crate::core::seal::{Keyring, Usage};
+
+/// Reports of each group that may wait for the common one. A group makes about ten a second.
+const REPORTS: usize = 64;
+
+pub(super) struct Shared {
+    started: Instant,
+    pub(super) plan: Arc<ArcSwap<Plan>>,
+    /// Only the common group writes this.
+    pub(super) keyring: ArcSwap<Keyring>,
+    /// Only the common group reads this.
+    pub(super) usage: ArrayQueue<Usage>,
+    /// One for each group. With one worker, there is only the common group.
+    mailboxes: Vec<CachePadded<Mailbox>>,
+    pub(super) loads: ByGroup<CachePadded<Load>>,
+}
+
+impl Shared {
+    /// `polls` has the epoll of each group.
+    pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll]) -> io::Result<Shared> {
+        let mailboxes = polls.iter().map(|poll| Ok(Mailbox::new(poll)?.into()));
+        Ok(Shared {
+            started: Instant::now(),
+            plan,
+            keyring: ArcSwap::default(),
+            usage: ArrayQueue::new(REPORTS * polls.len()),
+            mailboxes: mailboxes.collect::<io::Result<_>>()?,
+            loads: Default::default(),
+        })
+    }
+
+    /// The time of all groups.
+    pub(super) fn now(&self) -> Now {
+        self.started.elapsed()
+    }
+
+    /// Whether the host has several workers.
+    pub(super) fn is_grouped(&self) -> bool {
+        self.mailboxes.len() > 1
+    }
+
+    /// The groups of this host.
+    pub(super) fn groups(&self) -> impl Iterator<Item = Group> + use<> {
+        Group::all().take(self.mailboxes.len())
+    }
+
+    /// Panics for a group that this host does not have.
+    pub(super) fn mailbox(&self, group: Group) -> &Mailbox {
+        &self.mailboxes[group.index()]
+    }
+
+    /// Gives each group a turn.
+    pub(super) fn ring_all(&self) {
+        self.mailboxes.iter().for_each(|mailbox| mailbox.ring());
+    }
+
+    /// The time that each group has taken in the last whole second.
+    pub(super) fn last_loads(&self) -> ByGroup<Duration> {
+        let second = self.now().as_secs().wrapping_sub(1);
+        self.loads.each_ref().map(|load| load.of(second))
+    }
+}
+
+/// The time that a group's turns have taken in an even and in an odd second. Each number has the second in its high
+/// half, and nanoseconds in its low half.
+#[derive(Debug, Default)]
+pub(super) struct Load([AtomicU64; 2]);
+
+impl Load {
+    /// Only the group's worker may call this.
+    pub(super) fn add(&self, began: Now, ended: Now) {
+        let second = ended.as_secs();
+        let sum = (self.of(second) + (ended - began)).min(Duration::from_secs(1));
+        self.0[second as usize % 2].store(second << 32 | sum.as_nanos() as u64, Relaxed);
+    }
+
+    fn of(&self, second: u64) -> Duration {
+        let both = self.0[second as usize % 2].load(Relaxed);
+        Duration::from_nanos(if both >> 32 == second { both & 0xffff_ffff } else { 0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_second_has_its_own_load() {
+        let (load, ms) = (Load::default(), Duration::from_millis);
+        for (began, ended) in [(3100, 3500), (4000, 4100), (4300, 4500), (5000, 5050)] {
+            load.add(ms(began), ms(ended));
+        }
+        assert_eq!([3, 4, 5, 6].map(|second| load.of(second)), [0, 300, 50, 0].map(ms));
+    }
+}
