@@ -5,13 +5,18 @@
 //! of twelve instructions, which the kernel runs for each frame that the container sends. The
 //! program counts the queued bytes, and the worker counts the bytes that it has read. Both counters
 //! are in one shared page.
+//!
+//! Equal counters also show that the ring is empty, which saves the last `read` of a batch.
 
+use std::cell::Cell;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use super::bpf::{self, Instruction, Kind, NewMap, op};
+use crate::core::Now;
 
 /// Bytes that may wait, with [`OVERHEAD`] for each frame.
 const LIMIT: i32 = 24 << 20;
@@ -33,10 +38,35 @@ struct Shared {
     read: Counter,
 }
 
+/// Whether the counters can tell that the ring is empty. Making them equal may count a frame that is still on its way
+/// into the ring. They must therefore have agreed with the ring for a while since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Accuracy {
+    Unknown,
+    AgreeSince(Now),
+    Exact,
+}
+
+impl Accuracy {
+    /// Longer than any frame is on its way.
+    const PROOF: Duration = Duration::from_millis(500);
+
+    /// Takes note of a read that has found the ring empty.
+    fn after(self, now: Now, agree: bool) -> Accuracy {
+        match self {
+            _ if !agree => Accuracy::Unknown,
+            Accuracy::Unknown => Accuracy::AgreeSince(now),
+            Accuracy::AgreeSince(since) if now < since + Accuracy::PROOF => self,
+            _ => Accuracy::Exact,
+        }
+    }
+}
+
 /// The limit of one TAP. The program stays attached to the interface when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Budget {
     shared: NonNull<Shared>,
+    accuracy: Cell<Accuracy>,
 }
 
 // SAFETY: the page is mapped for as long as the value lives, and holds nothing but atomics.
@@ -49,7 +79,7 @@ impl Budget {
     /// The kernel's error, if it has no BPF or refuses it to this process.
     pub(super) fn attach(tap: RawFd) -> io::Result<Budget> {
         let map = make_map()?;
-        let budget = Budget { shared: map_page(&map)? };
+        let budget = Budget { shared: map_page(&map)?, accuracy: Accuracy::Unknown.into() };
         let program = bpf::load(SOCKET_FILTER, &program(map.as_raw_fd()))?;
         let fd = program.as_raw_fd();
         // SAFETY: TUNSETFILTEREBPF reads one int from the pointer, which outlives the call.
@@ -57,16 +87,27 @@ impl Budget {
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(budget) }
     }
 
-    /// Counts frames that were read, with their bytes. If the ring is empty (`dry`), the kernel has
+    /// Counts frames that were read, with their bytes. `empty`: when a read has found no frame. The kernel has then
     /// dropped all queued frames that were not read, so the counters are made equal.
-    pub(super) fn note(&self, frames: usize, bytes: usize, dry: bool) {
+    pub(super) fn note(&self, frames: usize, bytes: usize, empty: Option<Now>) {
         let Shared { queued, read } = self.shared();
-        let before = read.0.load(Relaxed);
-        let after = match dry {
-            true => queued.0.load(Relaxed),
-            false => before.wrapping_add((bytes + frames * OVERHEAD as usize) as u64),
-        };
+        let mut after = self.read_after(frames, bytes);
+        if let Some(now) = empty {
+            let queued = queued.0.load(Relaxed);
+            self.accuracy.set(self.accuracy.get().after(now, queued == after));
+            after = queued;
+        }
         read.0.store(after, Relaxed);
+    }
+
+    /// Whether the ring is certainly empty after these frames, which are not counted yet.
+    pub(super) fn is_empty_after(&self, frames: usize, bytes: usize) -> bool {
+        self.accuracy.get() == Accuracy::Exact
+            && self.read_after(frames, bytes) == self.shared().queued.0.load(Relaxed)
+    }
+
+    fn read_after(&self, frames: usize, bytes: usize) -> u64 {
+        self.shared().read.0.load(Relaxed).wrapping_add((bytes + frames * OVERHEAD as usize) as u64)
     }
 
     fn shared(&self) -> &Shared {
@@ -119,5 +160,29 @@ fn map_page(map: &OwnedFd) -> io::Result<NonNull<Shared>> {
     match NonNull::new(page.cast()).filter(|_| page != libc::MAP_FAILED) {
         Some(page) => Ok(page),
         None => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_exact_only_after_they_have_agreed_for_a_while() {
+        let reads = [
+            (0, true),
+            (400, true),
+            (450, false),
+            (2000, true),
+            (2400, true),
+            (2500, true),
+            (2501, false),
+        ];
+        let mut accuracy = Accuracy::Unknown;
+        let exact = reads.map(|(millis, agree)| {
+            accuracy = accuracy.after(Now::from_millis(millis), agree);
+            accuracy == Accuracy::Exact
+        });
+        assert_eq!(exact, [false, false, false, false, false, true, false]);
     }
 }

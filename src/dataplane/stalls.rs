@@ -4,11 +4,14 @@
 //! method is as fast, but a container can make its stack slow, and then all other containers wait.
 //! The worker therefore measures each write. For a slow container the kernel receives in a thread
 //! (`daemon::napi`).
+//!
+//! [`Stalls`] belong to a TAP, and the [`Stopwatch`] to a worker.
 
 use std::time::{Duration, Instant};
 
 use rustix::time::ClockId;
 
+use crate::core::Now;
 use crate::core::plan::PortId;
 
 /// A write that takes this long is a stall. A super-frame takes some ten microseconds.
@@ -18,6 +21,10 @@ const MOST: Duration = Duration::from_millis(50);
 const WINDOW: Duration = Duration::from_secs(1);
 /// Writes may keep the worker for this long in one turn.
 const TURN: Duration = Duration::from_millis(1);
+
+/// The thread's processor time costs a system call. Unless there has been a stall within [`WINDOW`], a reading may be
+/// this old.
+const FRESH: Duration = Duration::from_millis(5);
 
 /// The stalls of one TAP within a window.
 #[derive(Clone, Copy, Debug)]
@@ -49,16 +56,22 @@ impl Stalls {
 pub(super) struct Stopwatch {
     /// How long the writes of this turn have taken.
     spent: Duration,
-    /// Processor time of the thread when the turn began.
-    busy: Duration,
+    /// The last reading of the thread's processor time, and when it was taken.
+    reading: Option<(Duration, Now)>,
+    /// When the turn began.
+    began: Now,
+    /// Each turn takes a reading until then.
+    wary: Now,
     slow: Vec<PortId>,
 }
 
 impl Stopwatch {
     /// Starts a turn.
-    pub(super) fn start_turn(&mut self) {
-        self.spent = Duration::ZERO;
-        self.busy = busy();
+    pub(super) fn start_turn(&mut self, now: Now) {
+        (self.spent, self.began) = (Duration::ZERO, now);
+        if now < self.wary || self.reading.is_none_or(|(_, at)| now > at + FRESH) {
+            self.reading = Some((busy(), now));
+        }
     }
 
     /// Takes note of a write that began at `start` and has just ended.
@@ -70,7 +83,9 @@ impl Stopwatch {
         if took >= STALL {
             // On a busy host, the thread also waits for a processor. Waiting does not count against
             // the container.
-            let worked = busy().saturating_sub(self.busy);
+            let (reading, at) = self.reading.unwrap_or_default();
+            let worked = busy().saturating_sub(reading + self.began.saturating_sub(at));
+            self.wary = self.began + took + WINDOW;
             if stalls.note(now, took.min(worked)) {
                 self.slow.push(id);
             }

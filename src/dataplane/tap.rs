@@ -13,6 +13,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::budget::Budget;
 use super::packet;
+use crate::core::Now;
 use crate::core::guest::Guest;
 use crate::core::node::TapKind;
 use crate::wire::vnet;
@@ -123,11 +124,16 @@ impl Tap {
         if self.budget.is_some() { 4000 } else { 400 }
     }
 
-    /// Takes note of frames that were read. `dry` if no frame is left.
-    pub(super) fn note_read(&self, frames: usize, bytes: usize, dry: bool) {
+    /// Takes note of a batch of frames that were read. `empty`: when a read has found no frame.
+    pub(super) fn note_read(&self, frames: usize, bytes: usize, empty: Option<Now>) {
         if let Some(budget) = &self.budget {
-            budget.note(frames, bytes, dry);
+            budget.note(frames, bytes, empty);
         }
+    }
+
+    /// Whether another read would certainly find nothing, after these frames of a batch.
+    pub(super) fn is_empty_after(&self, frames: usize, bytes: usize) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_empty_after(frames, bytes))
     }
 
     /// Sets whether the device outlives its descriptors.

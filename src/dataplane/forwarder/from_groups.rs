@@ -35,7 +35,7 @@ impl Forwarder {
         let Some(mut parcel) = self.parcels.pop_front() else { return };
         let (now, mut admitted) = (self.shared.now(), None);
         let (mut frames, mut bytes) = (0, 0);
-        self.ports.watch.start_turn();
+        self.ports.watch.start_turn(now);
         while frames < TURN_FRAMES
             && bytes < BYTES
             && !self.ports.watch.is_over()

@@ -17,15 +17,19 @@ use crate::wire::vnet::{Header, Offload};
 impl Forwarder {
     /// Reads and forwards one batch from a TAP.
     pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> Batch {
-        let (mut frames, mut bytes) = (0, 0);
+        let (mut frames, mut bytes, mut empty) = (0, 0, None);
         let of_edge = plan.is_edge(id);
         self.ports.post.source = Source::port(id);
-        self.ports.watch.start_turn();
+        self.ports.watch.start_turn(now);
         let end = loop {
             if frames == TURN_FRAMES || bytes >= TURN_BYTES || self.ports.watch.is_over() {
                 break Batch::More;
             }
             let Some(tap) = self.ports.tap(id) else { break Batch::Dry };
+            // In longer batches, one more read costs less than a look at the sender's counter for each frame.
+            if (1..=2).contains(&frames) && tap.is_empty_after(frames, bytes) {
+                break Batch::Dry;
+            }
             let Some(slot) = self.outbox.slot() else { break Batch::More };
             match tap.read(slot) {
                 Ok(len) => {
@@ -36,7 +40,10 @@ impl Forwarder {
                     }
                     self.check_and_forward(plan, now, id, len);
                 }
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => break Batch::Dry,
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                    empty = Some(now);
+                    break Batch::Dry;
+                }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
                     frames += 1;
@@ -49,7 +56,7 @@ impl Forwarder {
                 Err(_) => break Batch::Gone,
             }
         };
-        self.ports.tap(id).inspect(|tap| tap.note_read(frames, bytes, end == Batch::Dry));
+        self.ports.tap(id).inspect(|tap| tap.note_read(frames, bytes, empty));
         self.counters.tap_reads.add(frames);
         self.counters.tap_read_bytes.add(bytes);
         let sent = std::mem::take(&mut self.sent);

@@ -45,7 +45,7 @@ impl Forwarder {
     /// Reads and forwards batches from the underlay, for one turn.
     pub(crate) fn receive(&mut self, plan: &Plan, now: Now, socket: &Socket) -> Batch {
         let (mut datagrams, mut bytes) = (0, 0);
-        self.ports.watch.start_turn();
+        self.ports.watch.start_turn(now);
         while datagrams < TURN_FRAMES && bytes < TURN_BYTES && !self.ports.watch.is_over() {
             let received = self.inbox.receive(socket).unwrap_or(0);
             // The common group may just have made the session of these datagrams.
