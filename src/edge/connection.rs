@@ -171,7 +171,12 @@ impl Connection {
     ) -> Option<Connection> {
         let handover::Connection { origin, stage, age, inner, ways, .. } = given;
         // What the sockets are ready for comes as their first event.
-        let mut end = || Some(End::new(descriptors.next()?, false));
+        let mut end = || {
+            let socket = descriptors.next()?;
+            // Version 0.1 has not set this. The call fails only for a socket that is closed already.
+            let _ = reset_at_close(&socket, true);
+            Some(End::new(socket, false))
+        };
         let outer = end()?;
         let inner = if inner { Some(end()?) } else { None };
         let [out, back] = ways;
@@ -185,9 +190,10 @@ impl Connection {
     pub(super) fn close(mut self, reset: bool, tools: &mut Tools) {
         self.ways.iter_mut().for_each(|way| way.close(&mut tools.pipes));
         let inner = self.inner.as_ref().map(|end| &end.socket);
-        for socket in inner.into_iter().chain([&self.outer.socket]) {
+        // All sockets are set to reset from their beginning.
+        for socket in inner.into_iter().chain([&self.outer.socket]).filter(|_| !reset) {
             // This fails only for a socket that is closed already.
-            let _ = reset_at_close(socket, reset);
+            let _ = reset_at_close(socket, false);
         }
     }
 }

@@ -44,6 +44,8 @@ impl Inside {
     /// Starts a thread that makes more sockets. It lives in the caller's namespace.
     fn new(address: IpAddr, sockets: Sockets, user: Identity) -> io::Result<Inside> {
         let [listener, datagrams] = sockets;
+        // The listener may come from an earlier version, with other options.
+        prepare(&listener)?;
         let (batches, callers) = mpsc::sync_channel(1);
         let maker = thread::Builder::new().name("edge-sockets".into());
         maker.spawn(move || {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt;
 
 /// No common NAT forgets a TCP connection within four minutes.
-pub(super) const EVERY: Duration = Duration::from_secs(120);
+const EVERY: Duration = Duration::from_secs(120);
 /// How long a peer may be silent, if the number of keepalives allows it: as by Linux's default.
 const PATIENCE: Duration = Duration::from_secs(7875);
 /// Linux sends no more keepalives than this without an answer.
@@ -19,9 +19,10 @@ const MOST: u32 = 127;
 /// The first and the longest time in which a container's keepalives are counted.
 const WINDOWS: [Duration; 2] = [Duration::from_secs(1), EVERY];
 
-/// Lets the kernel send keepalives. The socket must have SO_KEEPALIVE.
-pub(super) fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
+/// Lets the kernel send keepalives.
+fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
     let count = (PATIENCE.as_secs() / every.as_secs().max(1)).clamp(1, MOST.into());
+    sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, every)?;
     sockopt::set_tcp_keepintvl(socket, every)?;
     sockopt::set_tcp_keepcnt(socket, count as u32)
@@ -41,13 +42,15 @@ pub(super) struct Pulse {
     next: Instant,
     /// How often the socket outside sends keepalives.
     every: Duration,
+    /// Whether the sockets send keepalives. Most connections end before the first look, and save the system calls.
+    begun: bool,
 }
 
 impl Pulse {
     pub(super) fn new(now: Instant) -> Pulse {
         let [window, _] = WINDOWS;
         let next = now + window;
-        Pulse { busy: true, segments: 0, heard: false, window, next, every: EVERY }
+        Pulse { busy: true, segments: 0, heard: false, window, next, every: EVERY, begun: false }
     }
 
     /// Notes that data may have passed.
@@ -59,6 +62,12 @@ impl Pulse {
     pub(super) fn follow(&mut self, inner: &OwnedFd, outer: &OwnedFd, now: Instant) {
         if now < self.next {
             return;
+        }
+        if !std::mem::replace(&mut self.begun, true) {
+            // A container that vanishes without a word is noticed after two hours. Both calls fail only for a socket that
+            // is closed already.
+            let _ = sockopt::set_socket_keepalive(inner, true);
+            let _ = keep_alive(outer, EVERY);
         }
         if let Some(every) = segments(inner).and_then(|segments| self.count(segments)) {
             // This fails only for a socket that is closed already.

@@ -13,7 +13,7 @@ use rustix::net::{SocketFlags, acceptfrom_with, getsockname};
 use super::handover::Line;
 use super::inside::Inside;
 use super::shared::{Shared, Source};
-use super::tcp::{Client, Tcp, prepare_outer};
+use super::tcp::{Client, Tcp, prepare};
 use crate::core::edge::handover::Item;
 use crate::core::edge::message::Report;
 use crate::core::map::{Map, map};
@@ -59,8 +59,8 @@ impl Listeners {
         let Some(at) = at else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
-        let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK)
-            .and_then(|()| prepare_outer(&socket));
+        let ready =
+            rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| prepare(&socket));
         let watched = shared.watch(&socket, Source::Listener(number));
         if let Err(e) = ready.map_err(Into::into).and(watched) {
             return tracing::warn!("cannot accept connections at {at}: {e}");
@@ -154,7 +154,7 @@ impl Listener {
             }
         };
         if self.early {
-            prepare_outer(&socket).ok()?;
+            prepare(&socket).ok()?;
         }
         let peer = SocketAddr::try_from(peer?).ok()?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());

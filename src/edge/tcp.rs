@@ -16,7 +16,6 @@ use super::connection::{Connection, Outcome};
 use super::failure::of_errno;
 use super::handover::Line;
 use super::inside::Inside;
-use super::keepalive::{EVERY, keep_alive};
 use super::relay::{End, Tools};
 use super::shared::{Shared, Source};
 use super::shares::User;
@@ -267,7 +266,7 @@ fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-    prepare_outer(&socket)?;
+    prepare(&socket)?;
     match connect(&socket, &to) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(e) => Err(e),
@@ -277,18 +276,10 @@ fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
 /// Options of all sockets. Accepted ones have them from their listener.
 pub(super) fn prepare(socket: &OwnedFd) -> rustix::io::Result<()> {
     sockopt::set_tcp_nodelay(socket, true)?;
-    // Peers that vanish without a word are noticed after two hours.
-    sockopt::set_socket_keepalive(socket, true)?;
     // Urgent bytes keep their place among the others.
     sockopt::set_socket_oobinline(socket, true)?;
     // If the process dies, both peers get a reset. An ordinary end could pass for the end of a file.
     reset_at_close(socket, true)
-}
-
-/// Options of the sockets outside.
-pub(super) fn prepare_outer(socket: &OwnedFd) -> rustix::io::Result<()> {
-    prepare(socket)?;
-    keep_alive(socket, EVERY)
 }
 
 /// Chooses whether the peer gets a reset or an ordinary end when a socket is closed.

@@ -478,8 +478,9 @@ fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
             0 => Pair::out(&mut lab, Flow(1), family),
             _ => Pair::into(&mut lab, 1, family),
         };
-        let timer = keepalive(&lab.host);
-        assert!(timer.is_some_and(|seconds| (61..=120).contains(&seconds)), "{timer:?}");
+        wait_until("the host sends keepalives every two minutes", || {
+            keepalive(&lab.host).is_some_and(|seconds| (61..=120).contains(&seconds))
+        });
         let second = Duration::from_secs(1);
         let often = TcpKeepalive::new().with_time(second).with_interval(second);
         SockRef::from(&pair.inside).set_tcp_keepalive(&often).unwrap();
