@@ -92,7 +92,16 @@ fn lists_its_rows_and_refuses_others() {
     let rows: Vec<&str> = text.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert_eq!(
         rows,
-        ["ROW", "rr-tcp", "rr-udp", "aes-rr-tcp", "chacha-rr-tcp", "vip-rr-tcp", "edges-in-rr"]
+        [
+            "ROW",
+            "rr-tcp",
+            "rr-udp",
+            "workers-rr-tcp",
+            "aes-rr-tcp",
+            "chacha-rr-tcp",
+            "vip-rr-tcp",
+            "edges-in-rr"
+        ]
     );
 
     let output = bench(&directory).args(["--row", "sctp"]).output().unwrap();

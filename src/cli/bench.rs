@@ -8,8 +8,8 @@ use anyhow::Context;
 use clap::Args;
 
 use super::output::{self, Format, FormatArg};
-use crate::lab::bench::report::{Measured, Outcome, Report, Verdict};
-use crate::lab::bench::rows::{self, Row, Target};
+use crate::lab::bench::report::{Machine, Measured, Report, Verdict};
+use crate::lab::bench::rows::{self, Row};
 use crate::lab::bench::{self, Options, plot};
 
 /// Measure vxmesh beside the kernel's own overlay, on this machine
@@ -89,79 +89,48 @@ fn list(rows: &[&Row], format: Format) -> anyhow::Result<()> {
     output::print(&output::table(&["ROW", "WHAT", "UNIT"], lines))
 }
 
-const HEADER: [&str; 8] = ["ROW", "LANE", "MEDIAN", "MIN-MAX", "RATIO", "FLOOR", "GOAL", "REMARK"];
+/// The page fits a terminal of this width.
+const COLUMNS: usize = 80;
 
 fn page(report: &Report) -> String {
-    let machine = &report.machine;
-    let mut page = format!(
-        "vxmesh {} on {} ({} cores), Linux {}, {}\n{} rounds of {} s; RATIO: the median of the rounds' ratios to the kernel, to another program, or to the same in clear\n\n",
-        report.version,
-        machine.cpu,
-        machine.cores,
-        machine.kernel,
-        report.date,
-        report.rounds,
-        report.seconds,
+    let Report { version, machine, date, rounds, seconds, .. } = report;
+    let Machine { cpu, cores, kernel } = machine;
+    let mut page =
+        wrapped("", &format!("vxmesh {version} on {cpu} ({cores} cores), Linux {kernel}, {date}"));
+    page += &format!(
+        "Medians of {rounds} rounds of {seconds} s, with the lowest and the highest value.\n"
     );
-    page += &output::table(&HEADER, report.rows.iter().flat_map(lines));
-    if !report.remarks.is_empty() {
+    for row in &report.rows {
         page += "\n";
+        page += &wrapped("", &format!("{}: {} [{}]", row.id, row.title, row.unit));
+        page.extend(row.lanes.iter().map(lines));
+        if row.verdict == Some(Verdict::Noisy) {
+            page += "  The rounds differ much: is the machine busy?\n";
+        }
     }
-    for remark in &report.remarks {
-        page += &format!("{remark}\n");
-    }
+    page.extend(report.remarks.iter().map(|remark| format!("\n{}", wrapped("", remark))));
     page
 }
 
-/// One line for each lane.
-fn lines(row: &Outcome) -> Vec<Vec<String>> {
-    row.lanes.iter().enumerate().map(|(n, lane)| line(row, lane, n == 0)).collect()
+/// A lane's line, and another one with its details.
+fn lines(Measured { lane, value, ratio, details, .. }: &Measured) -> String {
+    let range = format!("{}-{}", number(value.min), number(value.max));
+    let ratio = ratio.map_or(String::new(), |ratio| format!("{:5.2} times", ratio.median));
+    let line = format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), number(value.median));
+    let details: Vec<String> = details.iter().map(|(name, value)| detail(name, *value)).collect();
+    format!("{}\n{}", line.trim_end(), wrapped("      ", &details.join(", ")))
 }
 
-fn line(row: &Outcome, lane: &Measured, first: bool) -> Vec<String> {
-    let (floor, goal) = match row.target {
-        Target::Ratio { floor, goal } => (number(floor), number(goal)),
-        Target::AtMost { floor, goal } => {
-            (format!("≤ {}", number(floor)), format!("≤ {}", number(goal)))
+/// Breaks a text into lines.
+fn wrapped(indent: &str, text: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut().filter(|line| line.chars().chain(word.chars()).count() < COLUMNS) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(format!("{indent}{word}")),
         }
-        Target::AtMostMore { floor, goal } => {
-            (format!("≤ +{}", number(floor)), format!("≤ +{}", number(goal)))
-        }
-        Target::AtLeast { floor, goal } => {
-            (format!("≥ {}", number(floor)), format!("≥ {}", number(goal)))
-        }
-        Target::None => Default::default(),
-    };
-    let value = lane.value;
-    let subject = row.subject == Some(lane.lane);
-    let mark = |text: String| if subject { text } else { String::new() };
-    let details = lane.details.iter().map(|(name, value)| match row.limits.get(name) {
-        Some(limit) if value > limit => format!("{} (> {limit})", detail(name, *value)),
-        _ => detail(name, *value),
-    });
-    let mut remarks: Vec<String> = details.collect();
-    if subject && let Some(verdict) = row.verdict {
-        remarks.insert(0, said(verdict).into());
     }
-    vec![
-        if first { format!("{} [{}]", row.id, row.unit) } else { String::new() },
-        lane.lane.to_string(),
-        number(value.median),
-        format!("{}-{}", number(value.min), number(value.max)),
-        lane.ratio.map_or(String::new(), |ratio| format!("{:.2}", ratio.median)),
-        mark(floor),
-        mark(goal),
-        remarks.join(", "),
-    ]
-}
-
-fn said(verdict: Verdict) -> &'static str {
-    match verdict {
-        Verdict::Goal => "goal reached",
-        Verdict::Floor => "floor reached",
-        Verdict::Below => "BELOW THE FLOOR",
-        Verdict::Noisy => "too noisy for a verdict",
-    }
+    lines.into_iter().map(|line| line + "\n").collect()
 }
 
 fn detail(name: &str, value: f64) -> String {
@@ -173,6 +142,7 @@ fn detail(name: &str, value: f64) -> String {
         "silence_ms" => format!("silent for {value:.0} ms"),
         "attack_per_second" => format!("{value:.0} packets/s of attack"),
         "daemons_cpu_s_per_gb" => format!("daemons {value:.2} CPU s/GB"),
+        "daemon_cpu_us_per_packet" => format!("{value:.2} µs of processor time for each"),
         name => format!("{name} {value:.2}"),
     }
 }
@@ -192,17 +162,28 @@ mod tests {
     use crate::lab::bench::report::tests::example;
 
     #[test]
-    fn the_table_has_a_line_for_each_lane_with_its_ratio_and_the_targets() {
+    fn the_page_has_a_line_for_each_lane_with_its_ratio() {
         let page = page(&example());
-        let words = |start: &str| -> Vec<String> {
-            let line = page.lines().find(|line| line.contains(start)).unwrap();
-            line.split_whitespace().map(String::from).collect()
-        };
-        assert_eq!(words("kernel VXLAN")[..2], ["tcp-1", "[Gbit/s]"]);
-        let ours = "vxmesh 20.0 18.0-22.0 2.00 0.65 1.00 goal reached, p50 20 µs";
-        assert_eq!(words("goal reached").join(" "), ours);
-        assert_eq!(words("floor reached")[7..11], ["0.10", "0.10-0.10", "≤", "0.20"]);
-        assert!(page.starts_with("vxmesh 1.2.3 on A & B <CPU> (2 cores), Linux 6.1, 2026-"));
+        let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.starts_with("vxmesh 1.2.3 on A & B <CPU> (2 cores), Linux 6.1, 2026-"));
+        assert!(
+            words.contains("tcp-1: TCP, 1 stream [Gbit/s] kernel VXLAN 10.0 9.00-11.0 1.00 times"),
+            "{page}"
+        );
+        assert!(words.contains("vxmesh 20.0 18.0-22.0 2.00 times p50 20 µs"), "{page}");
+        assert!(words.contains("vxmesh, idle 0.10 0.10-0.10 p50"), "{page}");
+    }
+
+    #[test]
+    fn the_page_fits_80_columns() {
+        let mut report = example();
+        report.remarks.push("a long remark ".repeat(20));
+        for row in rows::ROWS {
+            (report.rows[0].id, report.rows[0].title, report.rows[0].unit) =
+                (row.id, row.title, row.unit);
+            let page = page(&report);
+            assert!(page.lines().all(|line| line.chars().count() <= 80), "{page}");
+        }
     }
 
     #[test]

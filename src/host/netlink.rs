@@ -393,6 +393,12 @@ impl Netlink {
         self.wait(self.handle.link().change(message).execute()).map_err(refused(what))
     }
 
+    /// Gives an interface a permanent neighbour.
+    pub fn add_neighbour(&self, link: &Link, ip: IpAddr, mac: Mac) -> Result<(), Error> {
+        let request = self.handle.neighbours().add(link.index, ip).link_layer_address(&mac.0);
+        self.wait(request.execute()).map_err(refused(format!("cannot add the neighbour {ip}")))
+    }
+
     /// Gives an interface an address, which can be used at once.
     pub fn add_address(&self, link: &Link, address: IpNet) -> Result<(), Error> {
         let mut request =

@@ -15,6 +15,7 @@ use rtnetlink::{
 use super::custody::until;
 use crate::host::netlink::{Link, Netlink};
 use crate::host::netns::Namespace;
+use crate::wire::mac::Mac;
 
 /// One end of a veth pair.
 #[derive(Clone, Copy, Debug)]
@@ -130,6 +131,11 @@ pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<
             added => added,
         }
     })
+}
+
+/// Gives an interface a neighbour that needs no ARP.
+pub fn add_neighbour(namespace: &Namespace, ifname: &str, ip: IpAddr, mac: Mac) -> io::Result<()> {
+    with(namespace, ifname, |netlink, link| Ok(netlink.add_neighbour(link, ip, mac)?))
 }
 
 /// Sets the largest IP packet of an interface, in bytes.

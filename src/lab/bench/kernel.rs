@@ -36,7 +36,7 @@ pub(super) fn veth(wire: Wire) -> io::Result<Lane> {
         link::add_address(&peer.namespace, IFNAME, net(peer.ip)?)?;
         to.push(peer);
     }
-    Ok(Lane { from, to, daemons: Vec::new(), tenant: None, _held: Vec::new() })
+    Ok(Lane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held: Vec::new() })
 }
 
 /// One container on the first host, two on the second.
@@ -57,6 +57,7 @@ pub(super) fn vxlan(underlay: &Underlay) -> io::Result<Lane> {
         to,
         daemons: Vec::new(),
         tenant: None,
+        pairs: Vec::new(),
         _held: vec![a.clone(), b.clone()],
     })
 }
@@ -72,6 +73,7 @@ pub(super) fn bridge() -> io::Result<Lane> {
         to,
         daemons: Vec::new(),
         tenant: None,
+        pairs: Vec::new(),
         _held: vec![host],
     })
 }

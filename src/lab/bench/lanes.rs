@@ -35,6 +35,16 @@ pub enum Kind {
     VxmeshChacha,
     /// The same through a service's virtual IP.
     VxmeshVip,
+    /// Two hosts with 30 containers and one worker each.
+    OneWorker,
+    /// The same with two workers.
+    TwoWorkers,
+    /// As [`Kind::OneWorker`], with AES-256-GCM.
+    OneWorkerAes,
+    /// As [`Kind::TwoWorkers`], with AES-256-GCM.
+    TwoWorkersAes,
+    /// Two hosts with 500 containers each.
+    VxmeshCrowded,
     /// One host: two ports of a kernel bridge.
     Bridge,
     /// One host: two endpoints of a vxmesh daemon.
@@ -73,6 +83,11 @@ impl fmt::Display for Kind {
             Kind::VxmeshAes => "vxmesh, encrypted, AES-256-GCM",
             Kind::VxmeshChacha => "vxmesh, encrypted, ChaCha20-Poly1305",
             Kind::VxmeshVip => "vxmesh, through a virtual IP",
+            Kind::OneWorker => "vxmesh, 1 worker",
+            Kind::TwoWorkers => "vxmesh, 2 workers",
+            Kind::OneWorkerAes => "vxmesh, 1 worker, encrypted",
+            Kind::TwoWorkersAes => "vxmesh, 2 workers, encrypted",
+            Kind::VxmeshCrowded => "vxmesh, 1,000 containers",
             Kind::Bridge => "kernel bridge",
             Kind::VxmeshLocal => "vxmesh, one host",
             Kind::VxmeshShared => "vxmesh, beside another tenant",
@@ -85,7 +100,7 @@ impl fmt::Display for Kind {
             Kind::Haproxy => "haproxy",
             Kind::HaproxySplicing => "haproxy, splicing",
             Kind::VxmeshPublished => "vxmesh, published port",
-            Kind::VxmeshPublishedAfar => "vxmesh, published port, container on another host",
+            Kind::VxmeshPublishedAfar => "vxmesh, port of another host",
         })
     }
 }
@@ -156,6 +171,8 @@ pub(super) struct Lane {
     pub(super) daemons: Vec<Host>,
     /// The attackers' containers, on [`Kind::VxmeshShared`] only.
     pub(super) tenant: Option<Tenant>,
+    /// Further containers: one on the first host, and its partner on the second.
+    pub(super) pairs: Vec<[Counterpart; 2]>,
     /// The hosts and their network, which must exist as long as the lane.
     pub(super) _held: Vec<Arc<Namespace>>,
 }
@@ -163,6 +180,11 @@ pub(super) struct Lane {
 /// Builds a lane. An error of kind [`io::ErrorKind::Unsupported`] somewhere in
 /// its chain says that this kernel cannot do that.
 pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result<Lane> {
+    let workers = |count, secrecy| {
+        let cipher = if secrecy == Encrypted { "aes-256-gcm" } else { "auto" };
+        let flags = ["--workers", count, "--cipher", cipher];
+        mesh::crowd(mesh::two_hosts(underlay(wire)?, &flags, secrecy, custody)?, 30)
+    };
     let built = match kind {
         Kind::Veth => kernel::veth(wire).map_err(Into::into),
         Kind::Vxlan => underlay(wire).and_then(|u| kernel::vxlan(&u)).map_err(Into::into),
@@ -176,6 +198,13 @@ pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result
         }
         Kind::VxmeshChacha => {
             mesh::two_hosts(underlay(wire)?, &["--cipher", "chacha20-poly1305"], Encrypted, custody)
+        }
+        Kind::OneWorker => workers("1", Clear),
+        Kind::TwoWorkers => workers("2", Clear),
+        Kind::OneWorkerAes => workers("1", Encrypted),
+        Kind::TwoWorkersAes => workers("2", Encrypted),
+        Kind::VxmeshCrowded => {
+            mesh::crowd(mesh::two_hosts(underlay(wire)?, &[], Clear, custody)?, 500)
         }
         Kind::VxmeshVip => mesh::behind_a_service(underlay(wire)?, custody),
         Kind::VxmeshLocal => mesh::one_host(underlay(wire)?, custody),

@@ -8,10 +8,11 @@ use super::idle::Idle;
 use super::lanes::Lane;
 use super::load::tcp::Crowd;
 use super::load::udp::{Range, Shape};
-use super::load::{Counterpart, connect, echo, names, tcp};
+use super::load::{Counterpart, connect, crowd, echo, names, tcp};
 use super::mesh;
 use super::neighbours::Neighbours;
 use super::process;
+use super::queued;
 use super::rows::Load;
 use super::search::Search;
 use crate::host::netns::Namespace;
@@ -63,6 +64,13 @@ impl Meter {
             Load::Datagrams(shape) => self.datagrams(lane, shape).map(plain),
             Load::EchoTcp => echo::tcp(from, to, self.time).map(Sample::from),
             Load::EchoUdp => echo::udp(from, to, self.time).map(Sample::from),
+            Load::EchoCrowd => {
+                crowd::echo(&crowd::connect(&lane.pairs)?, self.time).map(Sample::from)
+            }
+            Load::Queued => queued::drain(lane).map(|(value, cpu)| Sample {
+                value,
+                details: vec![("daemon_cpu_us_per_packet", cpu)],
+            }),
             Load::Connections(visit) => connect::rate(from, to, visit, self.time).map(plain),
             Load::IdleConnections => self.idle(lane).map(plain),
             Load::Names => names::rate(from, mesh::PEER, self.time).map(Sample::from),

@@ -11,10 +11,13 @@ use super::load::Counterpart;
 use crate::api::{
     Attach, Endpoint, Network, NetworkCreate, Published, Sandbox, Service, ServiceCreate,
 };
+use crate::host::descriptors;
 use crate::lab::custody::Custody;
 use crate::lab::host::Host;
+use crate::lab::link;
 use crate::lab::neighbours::{Container, Tenant};
 use crate::lab::underlay::Underlay;
+use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 pub(super) const NETWORK: &str = "bench";
@@ -53,6 +56,24 @@ pub(super) fn two_hosts(
     let to = vec![container(&hosts[1], 21)?, container(&hosts[1], 22)?];
     await_all(&hosts)?;
     lane(from, to, hosts, underlay)
+}
+
+/// Adds pairs of containers to a lane of [`two_hosts`].
+pub(super) fn crowd(mut lane: Lane, pairs: u16) -> anyhow::Result<Lane> {
+    descriptors::raise();
+    for n in 0..pairs {
+        let near = container(&lane.daemons[0], 1025 + n)?;
+        let far = container(&lane.daemons[1], 2049 + n)?;
+        // By default, the kernel learns 1,024 neighbours in all namespaces together.
+        for (own, other) in [(&near, far.ip), (&far, near.ip)] {
+            link::add_neighbour(&own.namespace, "eth0", other, Mac::for_ip(other))?;
+        }
+        lane.pairs.push([near, far]);
+    }
+    for (host, before) in lane.daemons.iter().zip([2, 1]) {
+        host.await_status(|s| s.remote_endpoints == before + usize::from(pairs))?;
+    }
+    Ok(lane)
 }
 
 /// As [`two_hosts`], but the first container of the second host is behind a virtual IP.
@@ -158,7 +179,7 @@ pub(super) fn lane(
     under: Underlay,
 ) -> anyhow::Result<Lane> {
     let _held = under.sites.into_iter().map(|site| site.namespace).collect();
-    Ok(Lane { from: from.namespace.into(), to, daemons, tenant: None, _held })
+    Ok(Lane { from: from.namespace.into(), to, daemons, tenant: None, pairs: Vec::new(), _held })
 }
 
 /// Starts the daemon of a host.

@@ -11,6 +11,7 @@
 //! | `edges` | the lanes between a container and the outside |
 //! | `load` | the traffic generator |
 //! | `idle` | the memory of idle connections |
+//! | `queued` | a daemon alone, with filled queues |
 //! | `neighbours` | a container measured while another tenant attacks |
 //! | `search` | the highest rate with little loss |
 //! | `process` | processor time and memory, of the daemons and of the machine |
@@ -28,6 +29,7 @@ mod mesh;
 mod neighbours;
 pub mod plot;
 mod process;
+mod queued;
 pub mod report;
 pub mod rows;
 mod search;

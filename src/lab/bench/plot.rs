@@ -174,6 +174,9 @@ fn colour(kind: Kind) -> &'static str {
         | Kind::Haproxy
         | Kind::HaproxySplicing => "#85929e",
         Kind::Vxmesh
+        | Kind::OneWorker
+        | Kind::TwoWorkers
+        | Kind::VxmeshCrowded
         | Kind::VxmeshLocal
         | Kind::VxmeshShared
         | Kind::VxmeshCutOff
@@ -183,7 +186,9 @@ fn colour(kind: Kind) -> &'static str {
         | Kind::VxmeshPublishedAfar => "#2e86c1",
         Kind::VxmeshVip => "#7d3c98",
         Kind::VxmeshPlain => "#aed6f1",
-        Kind::VxmeshAes | Kind::VxmeshChacha => "#1e8449",
+        Kind::VxmeshAes | Kind::VxmeshChacha | Kind::OneWorkerAes | Kind::TwoWorkersAes => {
+            "#1e8449"
+        }
     }
 }
 

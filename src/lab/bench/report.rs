@@ -82,7 +82,7 @@ pub struct Measured {
     /// Ratios to the reference's values, round by round.
     pub ratio: Option<Summary>,
     /// Medians of what else was measured: `p50_us`, `p99_us` (microseconds),
-    /// `daemons_cpu_s_per_gb` (seconds of all daemons for 10⁹ bytes); beside an attacker
+    /// `daemons_cpu_s_per_gb` (seconds of all daemons for 10⁹ bytes), `daemon_cpu_us_per_packet`; beside an attacker
     /// `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
     /// `attack_per_second` (packets that the attacker sent).
     pub details: BTreeMap<&'static str, f64>,

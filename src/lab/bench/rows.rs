@@ -4,9 +4,10 @@ use anyhow::bail;
 use serde::Serialize;
 
 use super::lanes::Kind::{
-    self, Bridge, Dnat, Haproxy, HaproxySplicing, Masquerade, Slirp4netns, Veth, Vxlan, Vxmesh,
-    VxmeshAes, VxmeshChacha, VxmeshCutOff, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain,
-    VxmeshPublished, VxmeshPublishedAfar, VxmeshShared, VxmeshVip,
+    self, Bridge, Dnat, Haproxy, HaproxySplicing, Masquerade, OneWorker, OneWorkerAes, Slirp4netns,
+    TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded,
+    VxmeshCutOff, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished,
+    VxmeshPublishedAfar, VxmeshShared, VxmeshVip,
 };
 use super::lanes::Wire::{self, Segmenting, Whole};
 use super::load::connect::Visit;
@@ -47,6 +48,10 @@ pub(super) enum Load {
     EchoTcp,
     /// Requests a second over UDP.
     EchoUdp,
+    /// The same between all pairs of containers at once.
+    EchoCrowd,
+    /// Datagrams a second that a daemon takes from filled queues.
+    Queued,
     /// TCP connections made and ended a second.
     Connections(Visit),
     /// Memory for each connection that carries nothing.
@@ -102,6 +107,8 @@ pub enum Target {
 }
 
 const OVERLAYS: &[Kind] = &[Veth, Vxlan, Vxmesh, VxmeshPlain];
+const WORKERS: &[Kind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes];
+const WORKERS_AND_KERNEL: &[Kind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes, Vxlan];
 const LOCAL: &[Kind] = &[Bridge, VxmeshLocal];
 const AES: &[Kind] = &[Vxmesh, VxmeshAes];
 const VIP: &[Kind] = &[Vxmesh, VxmeshVip];
@@ -115,8 +122,8 @@ impl Row {
         let (unit, scale) = match load {
             Load::Bulk(_) => ("Gbit/s", 1.0),
             Load::BulkCpu => ("CPU s/GB", 1.0),
-            Load::Datagrams(_) => ("thousand packets/s", 1e3),
-            Load::EchoTcp | Load::EchoUdp => ("thousand requests/s", 1e3),
+            Load::Datagrams(_) | Load::Queued => ("thousand packets/s", 1e3),
+            Load::EchoTcp | Load::EchoUdp | Load::EchoCrowd => ("thousand requests/s", 1e3),
             Load::Connections(_) => ("thousand connections/s", 1e3),
             Load::IdleConnections => ("KiB", 1.0),
             Load::Names => ("thousand answers/s", 1e3),
@@ -170,7 +177,7 @@ impl Row {
         match self.kinds {
             // Ratios are for values of which more is better.
             _ if matches!(self.load, Load::BulkCpu) => None,
-            [first @ Vxmesh, _, ..] => Some(*first),
+            [first @ (Vxmesh | OneWorker), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
     }
@@ -229,6 +236,23 @@ pub static ROWS: &[Row] = &[
         .ratio(1.0, 2.0),
     Row::new("rr-tcp", "request/response, TCP, 1 byte", Load::EchoTcp).ratio(0.70, 0.9),
     Row::new("rr-udp", "request/response, UDP, 1 byte", Load::EchoUdp).ratio(0.70, 0.9),
+    Row::new(
+        "workers-queued",
+        "UDP, 64 bytes, the daemon alone with 30 filled queues",
+        Load::Queued,
+    )
+    .on(WORKERS)
+    .ratio(1.4, 1.8),
+    Row::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", STREAM)
+        .on(WORKERS_AND_KERNEL)
+        .ratio(0.9, 1.0),
+    Row::new("workers-tcp-1-cpu", "processor time for the same; less is better", Load::BulkCpu)
+        .on(WORKERS_AND_KERNEL),
+    Row::new("workers-rr-tcp", "request/response, TCP, two workers beside one", Load::EchoTcp)
+        .on(WORKERS_AND_KERNEL)
+        .ratio(0.9, 1.0),
+    Row::new("crowd", "request/response, UDP, 1,000 containers at once", Load::EchoCrowd)
+        .on(&[VxmeshCrowded]),
     Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside clear", STREAM)
         .on(AES)
         .ratio(0.60, 0.80),
@@ -387,6 +411,7 @@ mod tests {
                 "udp-mixed",
                 "rr-tcp",
                 "rr-udp",
+                "workers-rr-tcp",
                 "aes-rr-tcp",
                 "chacha-rr-tcp",
                 "vip-rr-tcp",

@@ -105,10 +105,17 @@ fn ask(time: Duration, mut request: impl FnMut() -> io::Result<bool>) -> io::Res
             latencies.push(sent.elapsed().as_secs_f64() * 1e6);
         }
     }
-    let per_second = latencies.len() as f64 / start.elapsed().as_secs_f64();
-    latencies.sort_by(f64::total_cmp);
-    let at = |share| {
-        quantile(&latencies, share).ok_or_else(|| io::Error::other("no request was answered"))
-    };
-    Ok(Echoes { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
+    Echoes::of(latencies, start.elapsed())
+}
+
+impl Echoes {
+    /// Sums up the latencies in microseconds of all requests in this time.
+    pub(super) fn of(mut latencies: Vec<f64>, time: Duration) -> io::Result<Echoes> {
+        let per_second = latencies.len() as f64 / time.as_secs_f64();
+        latencies.sort_by(f64::total_cmp);
+        let at = |share| {
+            quantile(&latencies, share).ok_or_else(|| io::Error::other("no request was answered"))
+        };
+        Ok(Echoes { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
+    }
 }

@@ -5,10 +5,12 @@
 //! | [`tcp`] | bulk streams |
 //! | [`udp`] | paced datagrams, and their receivers |
 //! | [`echo`] | requests of one byte, and their latency |
+//! | [`crowd`] | the same between many containers at once |
 //! | [`connect`] | connections made and ended |
 //! | [`names`] | questions for DNS |
 
 pub(super) mod connect;
+pub(super) mod crowd;
 pub(super) mod echo;
 pub(super) mod names;
 pub(super) mod tcp;
@@ -23,7 +25,7 @@ use std::time::Duration;
 use crate::host::netns::Namespace;
 
 /// Longer than anything takes on a path that works.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A container that traffic goes to.
 #[derive(Debug)]

@@ -1,0 +1,72 @@
+//! The daemon alone: it is stopped, its containers fill their queues, and it goes on until all are empty. No generator
+//! takes a core meanwhile, so a machine with two cores shows what two workers can do.
+
+use std::io;
+use std::net::UdpSocket;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::lanes::Lane;
+use super::load::{PATIENCE, crowd};
+use super::{mesh, process};
+use crate::lab::host::Host;
+
+/// Datagrams of each container. Its TAP keeps 4,000, or 400 without the right to load BPF programs.
+const QUEUED: usize = 3500;
+const QUEUED_UNPRIVILEGED: usize = 350;
+
+/// A stopped daemon, which goes on when this value is dropped.
+struct Stopped(Pid);
+
+impl Stopped {
+    fn new(host: &Host) -> io::Result<Stopped> {
+        let pid = Pid::from_raw(host.pid().ok_or(io::ErrorKind::NotFound)?.cast_signed());
+        kill(pid, Signal::SIGSTOP)?;
+        Ok(Stopped(pid))
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        // Fails only if the daemon has ended.
+        let _ = kill(self.0, Signal::SIGCONT);
+    }
+}
+
+/// Returns the first daemon's packets a second, and its processor time for each in microseconds.
+pub(super) fn drain(lane: &Lane) -> io::Result<(f64, f64)> {
+    let [sender, receiver] = &lane.daemons[..] else { return Err(io::ErrorKind::NotFound.into()) };
+    let status = || sender.status().map_err(io::Error::other);
+    let is_short = status()?.offload.iter().any(|path| path.reason.contains("BPF"));
+    let queued = if is_short { QUEUED_UNPRIVILEGED } else { QUEUED };
+    let pairs = crowd::connect(&lane.pairs)?;
+    // Each container's last datagram goes to a neighbour on its own host, and shows that its queue is empty.
+    let end = lane.from.run_io(|| UdpSocket::bind((mesh::address(77, 11), 0)))?;
+    end.set_read_timeout(Some(PATIENCE))?;
+    let mark =
+        || pairs.iter().try_for_each(|[near, _]| near.send_to(&[1], end.local_addr()?).map(drop));
+    let await_marks = || pairs.iter().try_for_each(|_| end.recv(&mut [0]).map(drop));
+    mark().and_then(|()| await_marks())?;
+    crowd::echo(&pairs, Duration::ZERO)?;
+
+    let sent =
+        || Ok::<_, io::Error>(status()?.counters.get("udp_datagrams_out").copied().unwrap_or(0));
+    let before = sent()?;
+    let (waiting, deaf) = (Stopped::new(sender)?, Stopped::new(receiver)?);
+    for [near, _] in &pairs {
+        (0..queued).try_for_each(|_| near.send(&[0; 64]).map(drop))?;
+    }
+    mark()?;
+    let cpu = || process::cpu_seconds(&lane.daemons[..1]);
+    let (used, start) = (cpu()?, Instant::now());
+    drop(waiting);
+    await_marks()?;
+    let (time, used) = (start.elapsed().as_secs_f64(), cpu()? - used);
+    let packets = (sent()? - before) as f64;
+    drop(deaf);
+    // The other daemon must have emptied its sockets before the next measurement.
+    crowd::echo(&crowd::connect(&lane.pairs)?, Duration::ZERO)?;
+    Ok((packets / time, used / packets * 1e6))
+}
