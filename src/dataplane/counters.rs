@@ -66,8 +66,10 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Frames read from TAPs, with one system call each.
+    /// Frames read from TAPs.
     tap_reads,
+    /// Frames that were read from TAPs together with others, by io_uring.
+    tap_reads_ahead,
     /// Bytes of frames read from TAPs.
     tap_read_bytes,
     /// Super-frames read from TAPs.

@@ -10,6 +10,7 @@
 //! | [`tap`] | TAP devices, fast and plain |
 //! | packet | the interface of a virtual machine's TAP |
 //! | [`monitor`] | a virtual machine's TAP, served at a unix socket |
+//! | read_ahead | many small frames from a TAP at once |
 //! | budget | how many bytes a container can have waiting in its TAP |
 //! | udp, steering | the underlay's sockets, and which one gets a datagram |
 //! | mmsg | recvmmsg with UDP_GRO, sendmmsg with UDP_SEGMENT |
@@ -51,6 +52,7 @@ mod packet;
 mod peers;
 mod ports;
 mod post;
+mod read_ahead;
 mod sender;
 mod sessions;
 mod shard;

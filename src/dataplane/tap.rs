@@ -4,6 +4,8 @@
 //! without checksums. No crate sets these options, so this module opens the TAP by ioctl. The plain
 //! kind comes from the tun-tap crate, and passes one complete frame a call.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -25,6 +27,8 @@ pub struct Tap {
     device: Device,
     budget: Option<Budget>,
     guest: Option<Guest>,
+    /// Frames that were read ahead, and that their batch has left.
+    unread: RefCell<VecDeque<Vec<u8>>>,
 }
 
 #[derive(Debug)]
@@ -47,6 +51,10 @@ const NAME_MAX: usize = libc::IFNAMSIZ - 1;
 impl Tap {
     /// Bytes in front of a frame in the buffer of [`Tap::read`].
     pub(super) const HEADROOM: usize = vnet::LEN;
+
+    fn of(kind: TapKind, device: Device, budget: Option<Budget>) -> Tap {
+        Tap { kind, device, budget, guest: None, unread: RefCell::default() }
+    }
 
     /// Opens (and makes, if it does not exist) the TAP of this name in the calling thread's network
     /// namespace. The device is gone when the last descriptor closes, unless [`Tap::persist`] was
@@ -72,14 +80,14 @@ impl Tap {
         };
         let (device, lack) = opened.map_err(|e| explain(name, kind, &e))?;
         if kind == TapKind::Machine {
-            return Ok((Tap { kind, device, budget: None, guest: None }, lack)); // the socket's buffer has a limit in bytes
+            return Ok((Tap::of(kind, device, None), lack)); // the socket's buffer has a limit in bytes
         }
         give(&device, None).map_err(|e| explain(name, kind, &e))?;
         let budget = Budget::attach(device.as_raw_fd());
         let unbounded = budget.as_ref().err().map(|e| {
             format!("the kernel takes no BPF program that bounds its queue in bytes ({e}): the queue is shorter instead")
         });
-        Ok((Tap { kind, device, budget: budget.ok(), guest: None }, lack.or(unbounded)))
+        Ok((Tap::of(kind, device, budget.ok()), lack.or(unbounded)))
     }
 
     /// Goes on with a TAP that another process had open. `None` for a plain one, which the tun-tap crate only opens by its
@@ -94,7 +102,7 @@ impl Tap {
             TapKind::Machine => None,
             _ => Budget::attach(device.as_raw_fd()).ok(),
         };
-        Some(Tap { kind, device, budget, guest: None })
+        Some(Tap::of(kind, device, budget))
     }
 
     /// Makes a TAP that a virtual machine's monitor can open by its name, and that stays until it is deleted. Other
@@ -158,6 +166,9 @@ impl Tap {
     /// which means that no offload is left to do. Returns `WouldBlock` if there is no frame, and
     /// `InvalidInput` if the frame needs [`Tap::cut_datagram`]. Any other error means that the device is gone.
     pub(super) fn read(&self, slot: &mut [u8]) -> io::Result<usize> {
+        if let Some(frame) = self.unread.borrow_mut().pop_front() {
+            return Tap::copy(&frame, slot);
+        }
         match &self.device {
             Device::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
             Device::Machine(end) => {
@@ -175,6 +186,22 @@ impl Tap {
                 iface.recv(frame)
             }
         }
+    }
+
+    /// The descriptor from which the next frames can be read as they are, with virtio headers.
+    pub(super) fn for_read_ahead(&self) -> Option<RawFd> {
+        (matches!(self.device, Device::Fast(_)) && self.unread.borrow().is_empty())
+            .then(|| self.as_raw_fd())
+    }
+
+    /// Keeps a frame that was read ahead for [`Tap::read`].
+    pub(super) fn put_back(&self, header_and_frame: &[u8]) {
+        self.unread.borrow_mut().push_back(header_and_frame.to_vec());
+    }
+
+    /// Fills a slot as [`Tap::read`] does, with a frame that was read ahead.
+    pub(super) fn copy(mut header_and_frame: &[u8], slot: &mut [u8]) -> io::Result<usize> {
+        Ok(header_and_frame.read(slot)?.saturating_sub(Tap::HEADROOM))
     }
 
     /// Cuts a virtual machine's long datagram into fragments, which the next reads return. Returns `false` if the frame

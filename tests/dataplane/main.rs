@@ -6,6 +6,7 @@
 mod gso_batches;
 mod local;
 mod numbered;
+mod read_ahead;
 mod sealed;
 mod services;
 mod workers;

@@ -75,6 +75,7 @@ const UNSAFE: &[&str] = &[
     "src/dataplane/budget.rs",
     "src/dataplane/mmsg.rs",
     "src/dataplane/packet.rs",
+    "src/dataplane/read_ahead.rs",
     "src/dataplane/tap.rs",
     "src/dataplane/udp.rs",
     "src/edge/keepalive.rs",

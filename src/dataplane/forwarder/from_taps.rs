@@ -14,6 +14,11 @@ use crate::dataplane::outbox::OutFrame;
 use crate::wire::frame::{self, View};
 use crate::wire::vnet::{Header, Offload};
 
+/// After this many frames, a batch reads as many ahead as it has had.
+const BURST: usize = 4;
+/// The longest mean length of frames that are read ahead. Each is copied once more.
+const SMALL: usize = 1600;
+
 impl Forwarder {
     /// Reads and forwards one batch from a TAP.
     pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> Batch {
@@ -31,7 +36,11 @@ impl Forwarder {
                 break Batch::Dry;
             }
             let Some(slot) = self.outbox.slot() else { break Batch::More };
-            match tap.read(slot) {
+            if frames >= BURST && bytes <= frames * SMALL {
+                let fetched = self.ahead.fetch(tap, frames.min(TURN_FRAMES - frames));
+                self.counters.tap_reads_ahead.add(fetched);
+            }
+            match self.ahead.read(tap, slot) {
                 Ok(len) => {
                     frames += 1;
                     bytes += len;
@@ -56,7 +65,10 @@ impl Forwarder {
                 Err(_) => break Batch::Gone,
             }
         };
-        self.ports.tap(id).inspect(|tap| tap.note_read(frames, bytes, empty));
+        if let Some(tap) = self.ports.tap(id) {
+            self.ahead.leave(tap);
+            tap.note_read(frames, bytes, empty);
+        }
         self.counters.tap_reads.add(frames);
         self.counters.tap_read_bytes.add(bytes);
         let sent = std::mem::take(&mut self.sent);

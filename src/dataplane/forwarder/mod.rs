@@ -28,6 +28,7 @@ use super::mmsg::Inbox;
 use super::outbox::{OutFrame, Outbox};
 use super::ports::Ports;
 use super::post::{Drafts, Post};
+use super::read_ahead::ReadAhead;
 use super::sessions::Sessions;
 use super::shared::Shared;
 use super::stalls::Stopwatch;
@@ -65,6 +66,7 @@ pub(super) struct Buffers {
     received: Vec<u8>,
     read: Vec<u8>,
     encapsulated: Vec<u8>,
+    ahead: ReadAhead,
     drafts: Box<Drafts>,
     /// Knows the processor time of the worker's thread.
     watch: Stopwatch,
@@ -80,6 +82,7 @@ pub(super) struct Forwarder {
     pub(super) ports: Ports,
     /// Decides where frames go.
     pub(super) switch: Switch,
+    ahead: ReadAhead,
     inbox: Inbox,
     /// Joins frames from other hosts. The frames lie in the inbox's memory.
     gro: Gro,
@@ -118,6 +121,7 @@ impl Forwarder {
             shared,
             parcels: VecDeque::new(),
             switch,
+            ahead: ReadAhead::default(),
             inbox: Inbox::new(),
             gro: Gro::default(),
             local_gro: Gro::default(),
@@ -149,6 +153,7 @@ impl Forwarder {
         mem::swap(&mut self.outbox.memory, &mut buffers.read);
         mem::swap(&mut self.outbox.datagrams.memory, &mut buffers.encapsulated);
         mem::swap(&mut self.ports.post.drafts, &mut buffers.drafts);
+        mem::swap(&mut self.ahead, &mut buffers.ahead);
         mem::swap(&mut self.ports.watch, &mut buffers.watch);
     }
 
