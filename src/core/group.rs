@@ -1,7 +1,8 @@
-//! Groups of containers, by which a host divides its frames among workers.
+//! A host divides containers into groups, and the groups among workers.
 //!
-//! A container's group follows from its MAC, so other hosts know the group too. They name it in the source port of a
-//! plain datagram, and in the lane of a sealed one. The kernel then gives the datagram to the group's socket. If a sender
+//! A container's group follows from its MAC, so other hosts know the group too. Senders name the group in a plain
+//! datagram's source port, and in a sealed datagram's lane. The kernel then gives the datagram to the group's socket. If a
+//! sender
 //! names another group, the frame only takes a longer way.
 
 use std::time::Duration;

@@ -12,7 +12,7 @@ use super::group::{ByGroup, Group};
 #[derive(Debug, Default)]
 pub struct Ledger(ByGroup<Page>);
 
-/// The counters of one group, in a cache line of their own.
+/// A group's counters, in a separate cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Page {

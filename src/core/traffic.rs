@@ -48,7 +48,7 @@ impl AddAssign for Traffic {
 #[derive(Debug, Default)]
 pub struct Meter(ByGroup<Counts>);
 
-/// The counters of one group, in a cache line of their own.
+/// A group's counters, in a separate cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Counts {

@@ -232,8 +232,7 @@ impl Control {
         own.map(|e| e.id).collect()
     }
 
-    /// Those of the engine's containers that are on our networks, on any host, with the ports that
-    /// lead to each.
+    /// Finds the engine's containers on our networks, on any host, and their ports.
     pub fn ports_of_containers(&self, ids: &BTreeSet<String>) -> BTreeMap<String, Vec<Published>> {
         let mut found: BTreeMap<String, Vec<Published>> = BTreeMap::new();
         for endpoint in self.lock().host.tables.endpoints() {

@@ -28,7 +28,7 @@ use crate::host::netns;
 /// How long to wait if no backend is tested.
 const NEVER: Duration = Duration::from_secs(1 << 20);
 
-/// The tests of this host's backends. One task owns them, so they need no lock.
+/// The tests of this host's backends. A single task owns this state, so there is no lock.
 pub(super) struct Health {
     shared: Arc<Shared>,
     tests: Tests<Id>,

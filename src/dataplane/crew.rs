@@ -1,4 +1,4 @@
-//! Which worker serves which group of containers, on a host with several workers.
+//! Moves groups between workers.
 //!
 //! A group moves when its epoll leaves one worker's epoll, and enters another's. The old worker need not take part, so
 //! groups also get away from a worker that a container holds up in a system call. A shard's mutex only hands the shard
@@ -36,7 +36,7 @@ struct Slot {
     worker: AtomicUsize,
 }
 
-/// What others know of a worker.
+/// A worker, as the mover sees it.
 struct Member {
     poll: Registry,
     stop: Waker,

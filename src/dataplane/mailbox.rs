@@ -1,6 +1,7 @@
 //! Frames that wait for a group. Any worker may add some, and only the group's worker takes them.
 //!
-//! Each source of frames has one of 64 queues, which are served in turn. A flood fills its own queue. A flow always takes
+//! Sources are spread over 64 queues, and the worker serves the queues in turn. A flood fills its own queue. A flow always
+//! takes
 //! the same queue, whichever workers have the two groups, so its frames stay in order.
 
 use std::collections::VecDeque;
@@ -28,7 +29,7 @@ pub(super) const BELL: Token = Token(usize::MAX);
 const QUEUES: usize = u64::BITS as usize;
 /// A frame counts as this many bytes more, for its label.
 const OVERHEAD: usize = 256;
-/// Bytes that a queue can always have, and that it gives in one turn.
+/// A queue's guaranteed room in bytes, and the amount for a turn.
 const SHARE: usize = 256 << 10;
 /// Most bytes of a queue: more than the window of a TCP stream.
 const QUEUE: usize = 8 << 20;
@@ -73,7 +74,7 @@ pub(super) enum Label {
     Lesson(Lesson),
 }
 
-/// Frames of one batch, one behind the other.
+/// A batch's frames, in contiguous memory.
 #[derive(Debug, Default)]
 pub(super) struct Parcel {
     /// The label and the length of each frame.

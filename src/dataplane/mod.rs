@@ -3,7 +3,7 @@
 //!
 //! The daemon starts the workers ([`Dataplane::start`]), publishes plans in the shared
 //! [`ArcSwap`], sends commands and receives events. All state belongs to a [`Group`]. With one worker, the common group
-//! has everything. Otherwise it has a thread of its own, and the workers share the groups of containers.
+//! has everything. With several workers, the common group has a separate thread, and the workers share the other groups.
 //!
 //! | file | what is in it |
 //! | --- | --- |

@@ -18,7 +18,7 @@ use crate::wire::vnet::Offload;
 
 /// The memory of a parcel: room for two of the longest frames.
 const BLOCK: usize = 129 << 10;
-/// A shorter parcel is copied once more, so that it does not keep a whole block while it waits.
+/// A shorter parcel is copied once more. Otherwise a waiting parcel would keep a whole block.
 const SHORT: usize = BLOCK / 4;
 /// Most blocks that a worker keeps for later parcels.
 const KEPT: usize = 64;

@@ -214,7 +214,7 @@ impl Shard {
             Command::Probes(prober) => self.prober = Some(prober),
             Command::Answer(port, frame) => forwarder.ports.answer(port, &frame),
             Command::Sessions(asker) => {
-                // Whoever hears of a session can use it at once, in any group.
+                // All groups must have a session's keys before the report shows the session.
                 forwarder.converse(now);
                 answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
             }

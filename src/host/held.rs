@@ -4,8 +4,8 @@
 //! ends therefore gives its TAPs to another process. This process holds them until the next daemon takes them, or for a
 //! moment.
 //!
-//! Both daemons connect to the same socket in the data directory. Later versions read its messages, so they stay as they
-//! are: the endpoints' ids, 32 bytes each, with a descriptor for each id.
+//! Both daemons connect to the same socket in the data directory. Later versions read these messages, so the format is
+//! frozen: the endpoints' ids, 32 bytes each, with a descriptor for each id.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -31,7 +31,7 @@ pub fn ping(to: IpAddr) -> io::Result<Option<Duration>> {
     Ok(None)
 }
 
-/// What has come of one request.
+/// The result of a request.
 pub(crate) enum Outcome {
     Answered(Duration),
     Refused,

@@ -23,7 +23,7 @@ pub(crate) struct Numbered {
 }
 
 impl Numbered {
-    /// The receivers get their datagrams in turn, so that one batch has some for each. A datagram counts as lost after
+    /// The receivers get datagrams in turn, so each batch mixes the receivers. A datagram counts as lost after
     /// `patience`.
     pub(crate) fn start(
         sender: UdpSocket,

@@ -9,7 +9,7 @@ use super::*;
 const MTU: u16 = 1424;
 const STREAM: usize = 200 << 20;
 
-/// Two hosts with three workers each. The lab's first container sends to four others, of which one is on its own host.
+/// Two hosts with three workers each. The lab's first container sends to a local container and to three remote ones.
 struct Busy {
     lab: Lab,
     more: [Container; 3],

@@ -170,7 +170,7 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     let spec = host.api("/services/own")["Spec"].clone();
     assert_eq!(spec["EndpointSpec"]["Ports"][0]["PublishedPort"], 8081);
 
-    // Who encrypts Docker's network for published ports means that of vxmesh too.
+    // If Docker's ingress network is encrypted, vxmesh's must be encrypted too.
     host.run("docker service rm own");
     eventually(&host, "echo y | docker network rm ingress");
     eventually(&host, "docker network create -d overlay --ingress --opt encrypted closed");

@@ -1,6 +1,6 @@
 //! Finds files that use each other in a circle.
 //!
-//! A file uses another one if it names one of its items, or calls one of its methods. `pub use` only
+//! File A uses file B if A names an item or calls a method from B. `pub use` only
 //! passes an item on. There is no compiler here, so a call counts if the receiver tells its type:
 //! `self`, or a variable or field with the type's name, such as `control`.
 

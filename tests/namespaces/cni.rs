@@ -181,7 +181,7 @@ fn what_the_engine_has_forgotten_is_removed() {
     let engine = Engine::new(&host);
     let pods = [Netns::new("pod"), Netns::new("pod")];
     pods.iter().for_each(|pod| drop(engine.ok("ADD", pod, json!({}))));
-    // What no engine has made stays, and so does what another one has made.
+    // Endpoints made by hand stay, and so do other engines' endpoints.
     let other = Netns::new("box");
     host.attach("red", &other, "");
     let of_other = Netns::new("pod");

@@ -109,7 +109,7 @@ fn the_process_has_no_privileges() {
         assert_eq!((value("Groups:"), value("NoNewPrivs:")), (String::new(), "1".into()));
         assert_eq!(value("Seccomp:"), "2", "{}", lab.log());
     }
-    // What others may read and trace belongs to the process's user, anything else to root.
+    // The files belong to the process's user if the process can be traced, and otherwise to root.
     let memory = fs::metadata(format!("/proc/{}/mem", lab.pid())).unwrap();
     assert_eq!(memory.uid(), 0);
 }

@@ -43,7 +43,7 @@ fn thousands_of_ports_are_one_range() {
     need!(root());
     let mut lab = Lab::<2>::new();
     lab.network("");
-    // Of each port of the range, only the first and the last have a server.
+    // Only the range's first and last port have a server.
     let container = lab.container(0, "--publish 30000-31999:80-2079/udp");
     let _mirror = Mirror::start(&container);
     let last = container.enter(|| UdpSocket::bind(("::", 2079)).unwrap());

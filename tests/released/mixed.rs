@@ -25,7 +25,7 @@ struct Mixed {
 }
 
 impl Mixed {
-    /// A host of each version admits one of the other.
+    /// An old host admits a new host, and the other way round.
     fn new(released: &Path) -> Mixed {
         let fabric = Fabric::new();
         let programs = [released, VXMESH.as_ref(), released, VXMESH.as_ref()];

@@ -1,5 +1,4 @@
-//! What the balancer remembers in case that a backend refuses a flow: the flow's first packet, who has
-//! refused the flow, and which backends to avoid for a while.
+//! State for refused flows: the first packet, the refusing backends, and backends to avoid for a while.
 
 use std::hash::BuildHasher;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// Most ports of backends that are avoided at a time.
 const AVOIDED: usize = 4096;
 
-/// What is known of a flow that no backend has taken yet.
+/// A new flow, until a backend accepts the flow.
 pub(super) struct Attempt {
     flow: Tuple,
     at: Now,

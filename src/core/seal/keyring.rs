@@ -36,7 +36,7 @@ pub struct Keyring {
     pub(super) sessions: Map<u32, (IpAddr, Arc<Keys>)>,
 }
 
-/// What a group has sealed, opened and dropped since its last report.
+/// A group's sealed, opened and dropped datagrams since the last report.
 #[derive(Debug, Default)]
 pub struct Usage {
     pub(super) sessions: Vec<Use>,

@@ -69,7 +69,7 @@ impl Lanes {
     /// The lane to a group of the peer.
     pub(super) fn sender(&mut self, to: Group, route: Route) -> Option<&mut Sender> {
         let Keys { backend, suite, ref split, indices: (_, theirs), grouped, .. } = *self.keys;
-        // The receiver's kernel joins datagrams of one source port, so each row needs ports of its own.
+        // The receiver's kernel joins datagrams with the same source port, so rows need separate ports.
         let row = if grouped == (true, true) && !route.translated { row(to, theirs) } else { 0 };
         let sender = &mut self.senders[usize::from(row)];
         if sender.is_none() {

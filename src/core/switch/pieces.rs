@@ -48,7 +48,7 @@ impl Pings {
     }
 }
 
-/// What the fragments of one packet have in common.
+/// Identifies a packet's fragments.
 pub(super) fn key(vni: Vni, view: &View, piece: Piece) -> Key {
     let View { source, destination, protocol, .. } = *view;
     Key { vni, source, destination, protocol, id: piece.id }

@@ -17,7 +17,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Programs of the host and containers of other networks count as outside, and get the common group.
+    /// The common group has the host's programs, and callers from other networks.
     pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
         let allowed = || {
             let fitting =
@@ -29,7 +29,7 @@ impl Clients {
 }
 
 impl Tables {
-    /// The addresses of this host's containers, also of those whose TAP is not open yet.
+    /// Lists the addresses of local containers, even if a TAP is not open yet.
     pub fn clients(&self) -> Clients {
         let mut clients = Clients::default();
         for endpoint in self.endpoints().filter(|endpoint| endpoint.holder == Holder::Here) {

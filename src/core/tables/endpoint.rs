@@ -184,8 +184,8 @@ impl Default for Sandbox {
 /// What a container engine's plug-in notes about a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The engine that runs the container, and its configuration of the network. Nobody else may remove the endpoint
-    /// because he does not know the container.
+    /// The engine that runs the container, and its configuration of the network. Other engines do not know the container,
+    /// and must not remove the endpoint.
     pub engine: String,
     /// The domain in which the container looks up names without a dot first, such as the pod's Kubernetes namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -8,7 +8,7 @@ use super::{Endpoint, Id};
 #[derive(Debug, Default)]
 pub(super) struct EndpointIndex {
     by_id: BTreeMap<Id, Endpoint>,
-    /// Pairs of a service and one of its endpoints. The service may be unknown.
+    /// Service ids, paired with their endpoints' ids. The service may be unknown.
     backends: BTreeSet<(Id, Id)>,
 }
 

@@ -143,8 +143,7 @@ impl Tables {
 
     /// The network through which outside clients reach a service or an endpoint. Containers on
     /// several networks answer through their default route, so a service gets the network with most
-    /// default routes. Ready containers count first: one that stops leaves its networks in turn, and
-    /// its default route moves meanwhile.
+    /// default routes. Ready containers count first, because the default route moves while a container stops.
     fn entrance_of(&self, owner: Owner<'_>) -> Option<&Network> {
         match owner {
             Owner::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
@@ -192,8 +191,8 @@ impl Tables {
         sockets.into_iter().collect()
     }
 
-    /// Where containers of this host are led that call another host's port, if that host leads the port to a container of
-    /// its own, and this host to another one.
+    /// The destinations for local containers which call another host's port, if each host leads the port to a different
+    /// container.
     fn called_elsewhere<'a>(
         &'a self,
         openings: &'a [Opening],

@@ -43,7 +43,7 @@ use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
 use crate::host::underlay::Underlay;
 
-/// What all parts of the daemon share: the state under its lock, the disk and the data plane.
+/// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
 pub struct Shared {
     pub(super) options: Options,

@@ -60,7 +60,7 @@ pub(super) enum Batch {
     Gone,
 }
 
-/// What a worker lends to each of its groups in turn, so that the memory stays in the cache of its core.
+/// A worker's memory. Each group borrows the memory in turn, which keeps the core's cache warm.
 #[derive(Default)]
 pub(super) struct Buffers {
     received: Vec<u8>,

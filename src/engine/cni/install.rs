@@ -141,7 +141,7 @@ fn conflist(network: &str, allowed: Option<Value>, socket: &Path) -> String {
     if socket != Path::new(api::DEFAULT_SOCKET) {
         plugin["socket"] = json!(socket);
     }
-    // Engines that know `cniVersions` take the highest one that they know. Earlier ones take `cniVersion`.
+    // Newer engines take the highest supported version from `cniVersions`. Earlier ones take `cniVersion`.
     let list = json!({
         "cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": network, "plugins": [plugin],
     });

@@ -128,8 +128,8 @@ impl Plugin {
         network.map(drop).map_err(|e| Problem::new(answer::NOT_AVAILABLE, e.to_string()))
     }
 
-    /// Removes the endpoints of containers that the engine does not know any more. It does not know those of other
-    /// engines either.
+    /// Removes the endpoints of containers that the engine does not know any more. The engine does not know other engines'
+    /// containers either.
     fn gc(&self) -> Result<(), Problem> {
         let Some(engine) = self.config.engine() else { return Ok(()) };
         for endpoint in self.endpoints()? {

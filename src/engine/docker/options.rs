@@ -1,4 +1,4 @@
-//! The options of `docker network create`, and what vxmesh makes of them.
+//! Translates the options of `docker network create`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

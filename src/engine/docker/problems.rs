@@ -67,7 +67,7 @@ pub(super) async fn run(docker: Arc<Docker>) {
     }
 }
 
-/// What it means that a question to dockerd failed.
+/// Explains a failed question to dockerd.
 fn unanswered(failure: &Failure) -> Vec<String> {
     match failure {
         Failure::Away(..) => {

@@ -44,7 +44,7 @@ fn publish(site: &Site<2>, create: &str) {
     );
 }
 
-/// The service has one container, so one of the hosts has none.
+/// The service has a single container, so a host is left without a backend.
 fn protocols(site: &Site<2>, create: &str) {
     let [a, b] = &site.hosts;
     for (ports, tcp, udp) in PROTOCOLS {

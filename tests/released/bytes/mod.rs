@@ -1,4 +1,4 @@
-//! One of each kind of everything that a released version writes to disk or network, as bytes. Decoding gives the
+//! The bytes of a released version: a sample for each type on disk or network. Decoding gives the
 //! value, and encoding gives the same bytes. A change by a dependency such as postcard, foca or ipnet fails too.
 //!
 //! A new variant does not compile until it has a value here. `tests/released/record` records the values that no

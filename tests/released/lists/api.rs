@@ -53,7 +53,7 @@ fn call(host: &Host, route: &str, names: &[&str], body: &Value, lines: &mut BTre
     assert!((200..300).contains(&answer.status), "{method} {path} {body}: {answer:?}");
     lines.insert(format!("{route} {}", answer.status));
     fields(&format!("{route} <-"), body, lines);
-    // What is known of other nodes depends on the moment. The routes for reading are called until all is there.
+    // The fields about other nodes change over time. The routes for reading are called until all is there.
     let mut shown = answer.body;
     if let Some(map) = shown.as_object_mut().filter(|_| method != "GET") {
         map.remove("nodes");

@@ -22,8 +22,8 @@ impl Machine {
         self.begin_removal(now, nodes.into_iter().collect(), Reason::Command)
     }
 
-    /// Begins to remove the members that have been silent for `limit`. Nodes that are up take turns, so that
-    /// usually one of them begins.
+    /// Begins to remove the members that have been silent for `limit`. Live nodes take turns, so usually a single node
+    /// begins.
     pub fn remove_absent(&mut self, now: Now, limit: Duration) {
         let me = self.me();
         let up = self.up();

@@ -1,4 +1,4 @@
-//! What a machine starts with, what it puts out, and the purposes of its calls.
+//! A machine's configuration, output and calls.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -22,7 +22,7 @@ const MAX_CALLS: usize = 16;
 /// For this long after the start, silent members count as up unless they are declared dead.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
 
-/// This node's entries, its view of the other members, and its means to reach them.
+/// This node's entries, the other members' liveness, and calls to members.
 pub(super) struct Local {
     /// This host's [`Node`], as the running daemon describes it.
     pub(super) own: Node,

@@ -238,7 +238,7 @@ fn the_clients_host_hears_of_a_refused_datagram() {
         let macs = (lab.router_mac(), a().mac);
         let at = |port| SocketAddr::new(client().ip(), port);
         if port == 5001 {
-            // Another host's client has this port already, so this one gets the next.
+            // Another host's client has the port already, so the new client gets the next port.
             lab.vtep(member2(), &mut datagram(at(5000), backend_at(a()), macs));
         }
         let mut question = datagram(at(5000), backend_at(a()), macs);

@@ -68,7 +68,7 @@ fn by_number<'a>(owners: impl Iterator<Item = Owner<'a>>) -> Numbered<'a> {
 }
 
 impl Tables {
-    /// The first of these ports that a container of another host publishes, too.
+    /// Finds the first port which a remote container also publishes.
     pub fn published_elsewhere<'a>(&self, ports: &'a [Published]) -> Option<&'a Published> {
         let others = by_number(self.publishers().filter(|owner| owner.is_elsewhere()));
         ports.iter().find(|port| {

@@ -12,7 +12,7 @@ use super::fields::{at, object};
 use super::services::to_docker;
 use crate::core::tables::{Bind, Published};
 
-/// Finds those of some containers, by their ids, that are on networks of vxmesh. Returns their
+/// Finds containers by id, if they are on a vxmesh network. Returns their
 /// ports on hosts.
 pub type Find = dyn Fn(&BTreeSet<String>) -> BTreeMap<String, Vec<Published>> + Send + Sync;
 
