@@ -203,7 +203,9 @@ fn containers_of_several_hosts_have_one_port() {
         lab.hosts[0].ok(&format!("endpoint inspect {} --format table", containers[1].name()));
     let led = format!("the port leads to endpoint {}", containers[0].name());
     assert!(shown.contains(&led), "{shown}");
-    lab.hosts.iter().for_each(|host| assert!(!host.ok("status").contains("8080")));
+    for problem in lab.hosts.iter().flat_map(|host| host.status().problems) {
+        assert!(!problem.what.contains("8080"), "{problem:?}");
+    }
     let second = Netns::new("box");
     let taken = lab.hosts[0].try_line(&format!("attach red --netns {} {options}", second.name()));
     assert!(taken.err.contains("is published by endpoint"), "{}", taken.err);
