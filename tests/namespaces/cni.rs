@@ -1,7 +1,6 @@
 //! The CNI plug-in, called as container engines call it.
 
 use std::ffi::OsStr;
-use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -159,7 +158,7 @@ fn two_hundred_pods_leave_nothing_behind() {
         }
         assert_eq!(pod.interfaces(), [""; 0]);
     };
-    let descriptors = || fs::read_dir(format!("/proc/{}/fd", host.pid())).unwrap().count();
+    let descriptors = || crate::lifecycle::descriptors(&host);
     one_pod();
     let before = (host.ns.interfaces(), descriptors());
     (0..199).for_each(|_| one_pod());

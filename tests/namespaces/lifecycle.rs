@@ -200,7 +200,7 @@ impl Holdings {
         let status = fs::read_to_string(format!("{proc}/status")).unwrap();
         Holdings {
             resident_kib: status_number(&status, "VmRSS:"),
-            descriptors: fs::read_dir(format!("{proc}/fd")).unwrap().count(),
+            descriptors: descriptors(host),
             threads: status_number(&status, "Threads:"),
         }
     }
@@ -240,4 +240,11 @@ fn a_thousand_containers_leave_nothing() {
     assert!(level, "before: {before:?}, after: {:?}", after());
     assert_eq!(container.interfaces(), [""; 0], "no interface is left");
     assert_eq!(host.status().endpoints, 0);
+}
+
+/// Counts a daemon's descriptors, except the io_uring that each worker makes at its first burst of frames.
+pub(crate) fn descriptors(host: &Host) -> usize {
+    let all = fs::read_dir(format!("/proc/{}/fd", host.pid())).unwrap().flatten();
+    let is_ring = |to: std::path::PathBuf| to.ends_with("anon_inode:[io_uring]");
+    all.filter(|fd| !fs::read_link(fd.path()).is_ok_and(is_ring)).count()
 }
