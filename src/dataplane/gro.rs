@@ -4,6 +4,7 @@
 //! waits for later ones. A frame that does not continue its flow makes the joined frames leave
 //! first, so each flow keeps its order.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::ops::Range;
 
@@ -20,7 +21,8 @@ const FLOWS: usize = 8;
 /// The open flows.
 #[derive(Default)]
 pub(super) struct Gro {
-    open: Vec<Open>,
+    /// The oldest first. Closing the oldest moves no others.
+    open: VecDeque<Open>,
     /// The flow that took the last frame, if [`Gro::push_unparsed`] may compare the next frame with
     /// it.
     last: Option<usize>,
@@ -82,8 +84,9 @@ impl Gro {
             Some(kind) if joinable(kind) => Checksum::of(offload, view),
             _ => None,
         };
-        let same = |o: &Open| o.port == port && o.view.flow() == view.flow();
-        if let Some(i) = self.open.iter().position(same) {
+        // Flows nearly always differ in their ports, which are compared fastest.
+        let is_same = |o: &Open| o.port == port && o.view.flow() == view.flow();
+        if let Some(i) = self.open.iter().position(|o| o.view.ports == view.ports && is_same(o)) {
             let open = &mut self.open[i];
             let appended = match checksum {
                 Some(checksum) => open.flow.append(&memory[range.clone()], view, checksum),
@@ -111,7 +114,7 @@ impl Gro {
         let mut pieces = self.spare.pop().unwrap_or_default();
         pieces.push(range.start..range.start + view.end);
         self.last = Some(self.open.len());
-        self.open.push(Open { port, view: *view, flow, pieces });
+        self.open.push_back(Open { port, view: *view, flow, pieces });
     }
 
     /// Writes all open flows to their TAPs.
@@ -123,7 +126,7 @@ impl Gro {
 
     fn close(&mut self, i: usize, now: Now, ports: &mut Ports, memory: &mut [u8]) {
         self.last = None;
-        let Open { port, view, flow, mut pieces } = self.open.remove(i);
+        let Some(Open { port, view, flow, mut pieces }) = self.open.remove(i) else { return };
         let mut offload = flow.finish(&mut memory[pieces[0].clone()]);
         match &pieces[..] {
             [frame] => ports.deliver(now, port, &mut memory[frame.clone()], &view, &mut offload),

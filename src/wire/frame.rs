@@ -201,6 +201,7 @@ impl View {
         }
     }
 
+    #[inline(always)]
     fn arp(&mut self, frame: &[u8]) -> Result<(), Error> {
         let (arp, _) = frame[View::L3..].split_first_chunk::<28>().ok_or(Error::Malformed)?;
         if arp[..6] != [0, 1, 8, 0, 6, 4] {
@@ -213,6 +214,7 @@ impl View {
         Ok(())
     }
 
+    #[inline(always)] // the view then stays in registers
     fn ipv4(&mut self, frame: &[u8]) -> Result<(), Error> {
         let packet = &frame[View::L3..];
         let (ip, _) = packet.split_first_chunk::<20>().ok_or(Error::Malformed)?;
@@ -232,6 +234,7 @@ impl View {
         self.transport(frame, View::L3 + header)
     }
 
+    #[inline(always)]
     fn ipv6(&mut self, frame: &[u8]) -> Result<(), Error> {
         let packet = &frame[View::L3..];
         let (ip, _) = packet.split_first_chunk::<40>().ok_or(Error::Malformed)?;
@@ -251,6 +254,7 @@ impl View {
 
     /// Walks the extension headers (RFC 8200 section 4) and returns where the transport starts.
     /// More than eight count as an attack.
+    #[inline(always)]
     fn extension_headers(&mut self, frame: &[u8], first: u8) -> Result<usize, Error> {
         let mut at = View::L3 + 40;
         self.protocol = first;
@@ -279,6 +283,7 @@ impl View {
         Err(Error::Malformed)
     }
 
+    #[inline(always)]
     fn transport(&mut self, frame: &[u8], l4: usize) -> Result<(), Error> {
         self.l4 = l4;
         self.payload = l4;

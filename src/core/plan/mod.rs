@@ -341,6 +341,8 @@ pub struct Network {
     pub published: PublishedPorts,
     /// Sorted by VTEP. Nearly always empty.
     narrow: Vec<(IpAddr, u16)>,
+    /// `members`, for look-ups.
+    is_member: Map<IpAddr, ()>,
     fdb: Map<Mac, Target>,
     neighbors: Map<IpAddr, Neighbor>,
     allowed: Allowed,
@@ -376,6 +378,8 @@ impl Network {
         let mut members: Vec<IpAddr> = spec.remotes.iter().map(|r| r.vtep).collect();
         members.sort_unstable();
         members.dedup();
+        let mut is_member = map::map(seed);
+        is_member.extend(members.iter().map(|vtep| (*vtep, ())));
         let mut foreign = spec.foreign;
         foreign.sort_unstable();
         foreign.dedup();
@@ -398,6 +402,7 @@ impl Network {
             awaits_exit: spec.awaits_exit,
             published: spec.published,
             narrow,
+            is_member,
             fdb,
             neighbors,
             allowed: Allowed::new(seed, spec.allowed, spec.holders),
@@ -540,7 +545,7 @@ impl Network {
 
     /// Whether a VTEP holds endpoints of this network.
     pub fn is_member(&self, vtep: IpAddr) -> bool {
-        self.members.binary_search(&vtep).is_ok()
+        self.is_member.contains_key(&vtep)
     }
 
     /// Whether clients outside may reach the network through this VTEP.

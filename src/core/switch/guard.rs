@@ -11,6 +11,7 @@ use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
 /// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
+#[inline(always)] // a call would copy the message, and cost more than the checks
 pub(super) fn port(
     network: &Network,
     port: &Port,
@@ -59,6 +60,7 @@ fn claims_own_address(network: &Network, port: &Port, message: &Message) -> bool
 }
 
 /// Checks the source addresses of a frame from a VTEP. Returns the ARP or ND message in it.
+#[inline(always)]
 pub(super) fn vtep(
     admission: Admission,
     frame: &[u8],

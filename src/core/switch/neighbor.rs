@@ -37,7 +37,7 @@ pub(super) struct Message {
 
 /// Reads the ARP or ND message in a frame. Some messages are errors from every sender: router
 /// advertisements, redirects, and ND that is malformed, routed or fragmented (RFC 6980).
-#[inline]
+#[inline(always)]
 pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
     match view.net {
         Net::Arp => arp(frame).ok_or(Reason::GuardArp).map(Some),
