@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use vxmesh::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
+use vxmesh::core::connections::{Connections, Passage, RecordCount, Way};
 use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
 use vxmesh::core::switch::{Encap, Switch, Verdict};
+use vxmesh::core::traffic::Volume;
 use vxmesh::wire::checksum;
 use vxmesh::wire::coalesce::{Append, Checksum, GroFlow};
 use vxmesh::wire::frame::View;
@@ -84,6 +86,9 @@ pub(crate) const SUBJECTS: &[Subject] = &[
     subject("balance/1x2", || balance(1, 2)),
     subject("balance/1000x100", || balance(1_000, 100)),
     subject("balance/new-flow", new_flow),
+    subject("connections/udp4", || connections(Wire::udp4(SMALL))),
+    subject("connections/tcp4", || connections(Wire::tcp4(SMALL))),
+    subject("connections/tcp6", || connections(Wire::tcp6(SMALL))),
 ];
 
 /// A packet from 10.0.0.1 to 10.0.0.2, or fd00::1 to fd00::2, and its transport.
@@ -345,6 +350,26 @@ fn new_flow() -> Work {
         assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
     };
     (0..20_000).for_each(|_| next());
+    Box::new(next)
+}
+
+/// Counts packets of a thousand known connections, in turn.
+fn connections(wire: Wire) -> Work {
+    let plan = Plan::new(1, vtep(1), [network(1).into()]);
+    let (mut table, view) = (Connections::new(1, RecordCount::default()), wire.view());
+    let (mut frame, mut at) = (wire.frame, 0_u16);
+    let mut next = move || {
+        at = if at == 999 { 0 } else { at + 1 };
+        frame[view.l4..view.l4 + 2].copy_from_slice(&at.to_be_bytes());
+        let (frame, view) = black_box((&frame[..], &view));
+        let volume = Volume::new(1, view.end - view.payload);
+        table.count(
+            &plan,
+            Duration::ZERO,
+            Passage { port: PortId(0), way: Way::Sent, frame, view, volume },
+        );
+    };
+    (0..1_000).for_each(|_| next());
     Box::new(next)
 }
 

@@ -33,6 +33,7 @@ fn main() -> io::Result<()> {
         write("adopt", &[0, 70, 0, 5, 2])?;
         write("mss", &[4, 0, 2])?;
         write("vnet", &virtio(&packet))?;
+        write("connections", &[8, frame.len() as u8])?;
 
         let first = [&[0, frame.len() as u8], &frame[..]].concat();
         // Two in sequence, one with another TTL, two more, one shorter.
@@ -199,7 +200,10 @@ fn cluster() -> io::Result<()> {
                 entries: Vec::new(),
             },
         ),
-        ("promise", Request::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } }),
+        (
+            "promise",
+            Request::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } },
+        ),
         ("ranges", Request::Ranges(1)),
         ("join", join),
     ] {

@@ -16,6 +16,7 @@
 //! | [`pmtu`] | how large a packet reaches each peer |
 //! | [`ledger`] | counters of encrypted networks |
 //! | [`traffic`] | packets and bytes of networks and peers |
+//! | [`connections`] | what each connection of a container has carried, and what has become of it |
 //! | [`edge`] | connections between containers and the outside |
 //! | [`envelope`] | the headers of frames that a host sends itself |
 //! | [`drops`] | every reason for which a frame is dropped |
@@ -31,6 +32,7 @@
 
 pub mod balance;
 pub mod cluster;
+pub mod connections;
 pub mod drops;
 pub mod edge;
 pub mod envelope;

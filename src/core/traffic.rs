@@ -37,6 +37,18 @@ pub struct Traffic {
     pub received: Volume,
 }
 
+impl Traffic {
+    /// The bytes of both directions.
+    pub fn bytes(&self) -> u64 {
+        self.sent.bytes.saturating_add(self.received.bytes)
+    }
+
+    /// The traffic as the other end sees it.
+    pub fn reversed(self) -> Traffic {
+        Traffic { sent: self.received, received: self.sent }
+    }
+}
+
 impl AddAssign for Traffic {
     fn add_assign(&mut self, more: Traffic) {
         self.sent += more.sent;

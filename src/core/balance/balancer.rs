@@ -325,6 +325,14 @@ impl Balancer {
         Some(self.flows.find(&Tuple::new(network.vni, protocol, addresses, ports))?.0)
     }
 
+    /// The backend that a client has got by calling a virtual IP, or a host's published port.
+    pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): Ends) -> Option<IpAddr> {
+        let (addresses, ports) = ((client.ip(), called.ip()), (client.port(), called.port()));
+        let (id, sender) = self.flows.find(&Tuple::new(vni, protocol, addresses, ports))?;
+        let flow = self.flows.get(id).filter(|_| sender == Sender::Client)?;
+        Some(flow.backend()).filter(|backend| *backend != called.ip())
+    }
+
     /// A container's ICMP error quotes a packet as the container got it. Returns the ends that the
     /// packet had when it was sent. `None` if the packet belongs to no flow.
     pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<Ends> {

@@ -37,6 +37,16 @@ pub enum Verdict {
     Reply(Option<Reason>),
 }
 
+impl Verdict {
+    /// Why the frame is dropped, if it counts as dropped.
+    pub fn reason(self) -> Option<Reason> {
+        match self {
+            Verdict::Drop(reason) | Verdict::Reply(Some(reason)) => Some(reason),
+            _ => None,
+        }
+    }
+}
+
 /// A frame's headers, origin and network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival<'a> {

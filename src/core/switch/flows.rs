@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Switch;
 use crate::core::Now;
 use crate::core::balance::Stats;
+use crate::core::connections::{Key, Owner};
 use crate::core::plan::Plan;
 use crate::wire::vxlan::Vni;
 
@@ -34,6 +35,11 @@ impl Switch {
             self.inside.balancer.drain_backends(vni, backends);
         }
         live
+    }
+
+    /// The backend that a container's connection has got, if it has not called the backend itself.
+    pub fn backend_of(&self, Owner { vni, .. }: Owner, key: &Key) -> Option<IpAddr> {
+        self.inside.balancer.backend_of(vni, key.protocol(), key.ends())
     }
 
     /// Resets all flows to these backends, with the next ticks.

@@ -1,0 +1,218 @@
+//! Finds the connection of a packet, and what the packet means for it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::core::plan::schedule::mix;
+use crate::core::traffic::Volume;
+use crate::wire::frame::{Net, View, protocol};
+use crate::wire::quote::Quote;
+
+/// A packet's direction at its container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// From the container.
+    Sent,
+    /// To the container.
+    Received,
+}
+
+impl Way {
+    pub(super) fn back(self) -> Way {
+        if self == Way::Sent { Way::Received } else { Way::Sent }
+    }
+}
+
+/// A packet's meaning for its connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sign {
+    /// TCP's first segment.
+    Syn,
+    /// The answer to it, or to a ping.
+    Accept,
+    /// Any other TCP segment without FIN and RST.
+    Segment,
+    Fin,
+    Reset,
+    /// A packet of another protocol.
+    Datagram,
+    /// An ICMP error about the connection: the port is closed.
+    PortClosed,
+    /// Another ICMP error: the destination cannot be reached.
+    Unreachable,
+}
+
+impl Sign {
+    /// Whether such a packet gets a record if it has none. The last acknowledgements of an ended connection do not.
+    pub(super) fn can_begin(self, volume: Volume) -> bool {
+        match self {
+            Sign::Syn | Sign::Accept | Sign::Datagram => true,
+            Sign::Segment | Sign::Fin => volume.bytes > 0,
+            Sign::Reset | Sign::PortClosed | Sign::Unreachable => false,
+        }
+    }
+}
+
+/// TCP's flags, and their offset.
+const FIN: u8 = 0x01;
+const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
+const ACK: u8 = 0x10;
+const FLAGS: usize = 13;
+
+/// The bit in [`Key::rest`] that stands for IPv6.
+const V6: u64 = 1 << 40;
+
+/// A connection's protocol, addresses and ports, the container's first. The numbers have the bytes in the order of
+/// the wire. A ping's identifier stands for both ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// IPv4 has both addresses in the first number.
+    addresses: [u64; 4],
+    /// Ports, protocol and family.
+    rest: u64,
+}
+
+impl Key {
+    /// The key of a packet. `None` for later fragments, and for packets that belong to no connection.
+    pub fn of(way: Way, frame: &[u8], view: &View) -> Option<Key> {
+        Key::read(way, frame, view).map(|(key, _)| key)
+    }
+
+    /// The key of a whole UDP datagram, or of a TCP segment that neither opens nor closes. Both addresses together have
+    /// `LEN` bytes.
+    #[inline(always)]
+    pub(super) fn of_plain<const LEN: usize>(way: Way, frame: &[u8], view: &View) -> Option<Key> {
+        // Only whole packets of TCP and UDP have a header before the payload.
+        let header = frame.get(view.l4..view.payload)?;
+        let ports = *header.first_chunk()?;
+        // The header of UDP is too short for flags.
+        if header.get(FLAGS).is_some_and(|flags| flags & (SYN | FIN | RST) != 0) {
+            return None;
+        }
+        let at = View::L3 + if LEN == 8 { 12 } else { 8 };
+        Some(Key::new(way, view.protocol, frame.get(at..at + LEN)?, ports))
+    }
+
+    /// As [`Key::of`], with the packet's meaning.
+    pub(super) fn read(way: Way, frame: &[u8], view: &View) -> Option<(Key, Sign)> {
+        let is_later = view.piece(frame).is_some_and(|piece| !piece.is_first());
+        if is_later || !matches!(view.net, Net::V4 | Net::V6) {
+            return None;
+        }
+        let header = frame.get(view.l4..view.end.min(frame.len()))?;
+        let (ports, sign) = match view.protocol {
+            protocol::TCP => (*header.first_chunk()?, sign_of(*header.get(FLAGS)?)),
+            protocol::UDP | protocol::SCTP => (*header.first_chunk()?, Sign::Datagram),
+            protocol::ICMP | protocol::ICMPV6 => return Key::of_icmp(way, frame, view, header),
+            _ => ([0; 4], Sign::Datagram),
+        };
+        Some((Key::new(way, view.protocol, view.addresses(frame), ports), sign))
+    }
+
+    /// The key of a fragment whose ports are unknown.
+    pub(super) fn without_ports(way: Way, frame: &[u8], view: &View) -> Key {
+        Key::new(way, view.protocol, view.addresses(frame), [0; 4])
+    }
+
+    /// Pings are connections. An error belongs to the connection of the packet that it quotes.
+    fn of_icmp(way: Way, frame: &[u8], view: &View, header: &[u8]) -> Option<(Key, Sign)> {
+        let [kind, code, _, _, a, b, ..] = *header.first_chunk::<8>()?;
+        let sign = match (view.net, kind, code) {
+            (Net::V4, 8, _) | (Net::V6, 128, _) => Sign::Datagram,
+            (Net::V4, 0, _) | (Net::V6, 129, _) => Sign::Accept,
+            (Net::V4, 3, 2 | 3) | (Net::V6, 1, 4) => Sign::PortClosed,
+            // Code 4 only asks for smaller packets.
+            (Net::V4, 3, 4) => return None,
+            (Net::V4, 3, _) | (Net::V6, 1, _) => Sign::Unreachable,
+            _ => return None,
+        };
+        if matches!(sign, Sign::Datagram | Sign::Accept) {
+            return Some((Key::new(way, view.protocol, view.addresses(frame), [a, b, a, b]), sign));
+        }
+        let quote = Quote::read(frame, view)?;
+        let addresses = if view.net == Net::V4 { 12..20 } else { 8..40 };
+        let ports = match (quote.protocol, frame.get(quote.l4..)?) {
+            (protocol::ICMP | protocol::ICMPV6, [_, _, _, _, a, b, ..]) => [*a, *b, *a, *b],
+            (protocol::TCP | protocol::UDP | protocol::SCTP, header) => *header.first_chunk()?,
+            _ => [0; 4],
+        };
+        let addresses = frame.get(quote.l3..)?.get(addresses)?;
+        Some((Key::new(way.back(), quote.protocol, addresses, ports), sign))
+    }
+
+    /// `addresses` has 8 or 32 bytes. Both it and `ports` begin with the source.
+    #[inline(always)]
+    fn new(way: Way, protocol: u8, addresses: &[u8], ports: [u8; 4]) -> Key {
+        let is_received = u32::from(way == Way::Received);
+        let ports = u32::from_ne_bytes(ports).rotate_left(16 * is_received);
+        let rest = u64::from(protocol) << 32 | u64::from(ports);
+        match addresses.as_chunks::<8>().0 {
+            [a, b, c, d] => {
+                let ordered = if way == Way::Sent { [a, b, c, d] } else { [c, d, a, b] };
+                Key { addresses: ordered.map(|part| u64::from_ne_bytes(*part)), rest: rest | V6 }
+            }
+            both => {
+                let both = both.first().map_or(0, |both| u64::from_ne_bytes(*both));
+                Key { addresses: [both.rotate_left(32 * is_received), 0, 0, 0], rest }
+            }
+        }
+    }
+
+    /// As `==`, and faster for IPv4.
+    #[inline(always)]
+    pub(super) fn is(&self, other: &Key) -> bool {
+        let ([a, b, c, d], [e, f, g, h]) = (self.addresses, other.addresses);
+        self.rest == other.rest && a == e && (self.rest & V6 == 0 || b == f && c == g && d == h)
+    }
+
+    /// The protocol's number in IP headers.
+    pub fn protocol(&self) -> u8 {
+        (self.rest >> 32) as u8
+    }
+
+    /// The container's end, and the other one.
+    pub fn ends(&self) -> (SocketAddr, SocketAddr) {
+        let bytes = self.addresses.map(u64::to_ne_bytes);
+        let (own, peer): (IpAddr, IpAddr) = match (bytes, bytes.as_flattened().as_chunks::<16>().0)
+        {
+            (_, [own, peer]) if self.rest & V6 != 0 => ((*own).into(), (*peer).into()),
+            ([[a, b, c, d, e, f, g, h], ..], _) => ([a, b, c, d].into(), [e, f, g, h].into()),
+        };
+        let [a, b, c, d] = (self.rest as u32).to_ne_bytes();
+        ((own, u16::from_be_bytes([a, b])).into(), (peer, u16::from_be_bytes([c, d])).into())
+    }
+}
+
+fn sign_of(flags: u8) -> Sign {
+    match flags {
+        _ if flags & RST != 0 => Sign::Reset,
+        _ if flags & (SYN | ACK) == SYN => Sign::Syn,
+        _ if flags & SYN != 0 => Sign::Accept,
+        _ if flags & FIN != 0 => Sign::Fin,
+        _ => Sign::Segment,
+    }
+}
+
+/// Hashes keys as foldhash does. Both factors of each product have a secret here, because containers choose all
+/// bits of IPv6 addresses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hasher([u64; 4]);
+
+impl Hasher {
+    pub(super) fn new(seed: u64) -> Hasher {
+        Hasher([1, 2, 3, 4].map(|n| mix(seed ^ mix(n))))
+    }
+
+    #[inline(always)]
+    pub(super) fn of(&self, Key { addresses: [a, b, c, d], rest }: &Key) -> u64 {
+        let [one, two, three, four] = self.0;
+        let hash = fold(a ^ one, rest ^ two);
+        if rest & V6 == 0 { hash } else { fold(fold(hash ^ b, c ^ three) ^ one, d ^ four) }
+    }
+}
+
+#[inline(always)]
+fn fold(a: u64, b: u64) -> u64 {
+    let product = u128::from(a) * u128::from(b);
+    product as u64 ^ (product >> 64) as u64
+}

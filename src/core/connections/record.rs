@@ -1,0 +1,274 @@
+//! The counts, the outcome and the timeout of one connection.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
+
+use super::key::{Key, Sign, Way};
+use super::report::{Connection, Outcome, Owner, Share, Stage};
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::traffic::{Traffic, Volume};
+use crate::wire::frame::protocol;
+
+/// The timeout of an open TCP connection, as for virtual IPs.
+const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
+/// The timeout of a half-closed TCP connection.
+const HALF_CLOSED: Duration = Duration::from_secs(2 * 60);
+/// The timeout for datagrams and handshakes. Linux repeats a SYN after 1 to 16 seconds at first.
+const QUIET: Duration = Duration::from_secs(30);
+/// How long a closed or refused connection waits for its last packets.
+const LINGER: Duration = Duration::from_millis(500);
+/// After this time, a connection counts as lasting, and a SYN as unanswered.
+const LASTING: Duration = Duration::from_secs(2);
+/// Linux gives clients their ports from here on.
+const EPHEMERAL: u16 = 32768;
+
+/// The container is the client.
+const OUTGOING: u8 = 1;
+/// The client has sent a SYN, and the server has not accepted it.
+const OPENING: u8 = 2;
+/// The container has sent FIN.
+const OWN_FIN: u8 = 4;
+/// The other end has sent FIN.
+const PEER_FIN: u8 = 8;
+/// A link has counted the connection.
+const COUNTED: u8 = 16;
+/// A report has named the connection as open.
+const ANNOUNCED: u8 = 32;
+/// A packet has passed since.
+const WENT_ON: u8 = 64;
+const BOTH_FINS: u8 = OWN_FIN | PEER_FIN;
+
+/// A time in eight bytes: seconds, and 30 bits of nanoseconds.
+#[derive(Clone, Copy)]
+struct Stamp(u64);
+
+impl Stamp {
+    #[inline(always)]
+    fn of(now: Now) -> Stamp {
+        Stamp(now.as_secs() << 30 | u64::from(now.subsec_nanos()))
+    }
+
+    fn time(self) -> Now {
+        Now::new(self.0 >> 30, self.0 as u32 & ((1 << 30) - 1))
+    }
+}
+
+/// One connection. A host may have a quarter of a million, so every byte counts.
+pub(super) struct Record {
+    pub(super) key: Key,
+    /// Bytes and packets since the last sweep, by way.
+    fresh_bytes: [u64; 2],
+    fresh_packets: [u32; 2],
+    last: Stamp,
+    began: Stamp,
+    /// The traffic before the last sweep.
+    swept: Traffic,
+    /// Unspecified if there is none. IPv4 addresses are mapped.
+    backend: Ipv6Addr,
+    /// The last fault, which is the outcome until the client sends again.
+    fault: Outcome,
+    /// The number of the client's packets at that time.
+    fault_at: u32,
+    marks: u8,
+}
+
+impl Record {
+    /// The record for a connection's first packet, which [`Record::see`] must count.
+    pub(super) fn new(key: Key, way: Way, sign: Sign, now: Now) -> Record {
+        let (own, peer) = key.ends();
+        let (from, to) = if way == Way::Sent { (own, peer) } else { (peer, own) };
+        // After a restart or a long pause, the first packet may be the server's.
+        let of_client = match sign {
+            Sign::Syn => true,
+            Sign::Accept => false,
+            Sign::Datagram => !(from.port() < EPHEMERAL && to.port() >= EPHEMERAL),
+            _ => from.port() >= to.port(),
+        };
+        let outgoing = if of_client == (way == Way::Sent) { OUTGOING } else { 0 };
+        Record {
+            key,
+            fresh_bytes: [0; 2],
+            fresh_packets: [0; 2],
+            last: Stamp::of(now),
+            began: Stamp::of(now),
+            swept: Traffic::default(),
+            backend: Ipv6Addr::UNSPECIFIED,
+            fault: Outcome::Forwarded,
+            fault_at: 0,
+            marks: outgoing | if sign == Sign::Syn { OPENING } else { 0 },
+        }
+    }
+
+    /// Counts packets that mean nothing else.
+    #[inline(always)]
+    pub(super) fn add(&mut self, way: Way, volume: Volume, now: Now) {
+        let (bytes, packets) =
+            (&mut self.fresh_bytes[way as usize], &mut self.fresh_packets[way as usize]);
+        *bytes = bytes.wrapping_add(volume.bytes);
+        *packets = packets.wrapping_add(volume.packets as u32);
+        self.last = Stamp::of(now);
+    }
+
+    /// Takes note of any packet.
+    pub(super) fn see(&mut self, way: Way, sign: Sign, volume: Volume, now: Now) {
+        let of_server = way != self.way_of_client();
+        // An ICMP error does not end an open TCP connection.
+        let is_heeded = of_server && (self.has(OPENING) || !self.is_tcp());
+        match sign {
+            Sign::PortClosed | Sign::Unreachable if !is_heeded => return,
+            Sign::PortClosed => return self.note_fault(Outcome::Refused),
+            Sign::Unreachable => return self.note_fault(Outcome::Unreachable),
+            _ => self.add(way, volume, now),
+        }
+        match sign {
+            Sign::Accept if of_server => self.marks &= !OPENING,
+            Sign::Fin => self.marks |= if way == Way::Sent { OWN_FIN } else { PEER_FIN },
+            Sign::Reset if is_heeded => {
+                self.note_fault(Outcome::Refused);
+                self.marks |= BOTH_FINS;
+            }
+            Sign::Reset => self.marks |= BOTH_FINS,
+            _ => {}
+        }
+    }
+
+    /// Takes note that the switch has dropped the container's last packet.
+    pub(super) fn note_drop(&mut self, reason: Reason) {
+        // The container sends a packet that was too big again, in pieces.
+        if reason != Reason::TooBig && !self.is_closed() {
+            (self.fault, self.fault_at) = (Outcome::Dropped(reason), self.of_client());
+        }
+    }
+
+    /// The switch's reason for a drop says more than its answer to the dropped packet.
+    fn note_fault(&mut self, fault: Outcome) {
+        if self.present_fault().is_none() {
+            (self.fault, self.fault_at) = (fault, self.of_client());
+        }
+    }
+
+    fn present_fault(&self) -> Option<Outcome> {
+        let is_present = self.fault != Outcome::Forwarded && self.fault_at == self.of_client();
+        is_present.then_some(self.fault)
+    }
+
+    fn has(&self, marks: u8) -> bool {
+        self.marks & marks == marks
+    }
+
+    fn is_tcp(&self) -> bool {
+        self.key.protocol() == protocol::TCP
+    }
+
+    /// Whether both sides have sent FIN, or one side RST.
+    pub(super) fn is_closed(&self) -> bool {
+        self.has(BOTH_FINS)
+    }
+
+    fn way_of_client(&self) -> Way {
+        if self.has(OUTGOING) { Way::Sent } else { Way::Received }
+    }
+
+    /// The lower bits of the number of the client's packets.
+    fn of_client(&self) -> u32 {
+        let swept = if self.has(OUTGOING) { self.swept.sent } else { self.swept.received };
+        (swept.packets as u32).wrapping_add(self.fresh_packets[self.way_of_client() as usize])
+    }
+
+    fn fresh(&self) -> Traffic {
+        let [sent, received] = [0, 1].map(|way| Volume {
+            packets: self.fresh_packets[way].into(),
+            bytes: self.fresh_bytes[way],
+        });
+        Traffic { sent, received }
+    }
+
+    /// `None` while a handshake may still succeed.
+    fn outcome(&self, now: Now) -> Option<Outcome> {
+        let is_late = self.is_closed() || now >= self.began.time() + LASTING;
+        match self.has(OPENING) {
+            true => self.present_fault().or(is_late.then_some(Outcome::Unanswered)),
+            false => self.present_fault().or(Some(Outcome::Forwarded)),
+        }
+    }
+
+    /// No more packets will come, so a handshake cannot succeed.
+    pub(super) fn give_up(&mut self) {
+        self.marks |= BOTH_FINS;
+    }
+
+    /// Whether the record can go.
+    pub(super) fn is_over(&self, now: Now) -> bool {
+        let timeout = match self.is_tcp() {
+            _ if self.is_closed() => LINGER,
+            _ if self.present_fault().is_some() => LASTING,
+            true if self.marks & BOTH_FINS != 0 => HALF_CLOSED,
+            true if !self.has(OPENING) => ESTABLISHED,
+            _ => QUIET,
+        };
+        now >= self.last.time() + timeout
+    }
+
+    /// Whether the record has something for a link.
+    pub(super) fn has_news(&self, now: Now) -> bool {
+        (self.fresh_packets != [0; 2] || !self.has(COUNTED)) && self.outcome(now).is_some()
+    }
+
+    /// Takes the traffic since the last call.
+    pub(super) fn take_share(&mut self) -> Share {
+        let share = Share { traffic: self.fresh(), connections: (!self.has(COUNTED)).into() };
+        self.swept += share.traffic;
+        (self.fresh_bytes, self.fresh_packets) = ([0; 2], [0; 2]);
+        self.marks |= COUNTED | if self.has(ANNOUNCED) { WENT_ON } else { 0 };
+        share
+    }
+
+    /// Returns `true` once, when the connection turns out to last.
+    pub(super) fn take_announcement(&mut self, now: Now) -> bool {
+        let is_due = !self.has(ANNOUNCED)
+            && now >= self.began.time() + LASTING
+            && !self.is_closed()
+            && (self.present_fault().is_none() || self.last.time() >= self.began.time() + LASTING);
+        self.marks |= if is_due { ANNOUNCED } else { 0 };
+        is_due
+    }
+
+    /// The stage of a connection that ends now.
+    pub(super) fn last_stage(&self, now: Now) -> Stage {
+        let is_quiet = self.has(ANNOUNCED) && !self.has(WENT_ON) && self.fresh_packets == [0; 2];
+        if is_quiet && self.is_over(now) { Stage::Faded } else { Stage::Ended }
+    }
+
+    /// Whether a service may have chosen a backend, or another one, since the last sweep.
+    pub(super) fn may_have_moved(&self) -> bool {
+        self.has(OUTGOING) && (!self.has(ANNOUNCED) || !self.is_tcp())
+    }
+
+    pub(super) fn set_backend(&mut self, backend: IpAddr) {
+        self.backend = match backend {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+    }
+
+    /// The connection as the daemon gets it.
+    pub(super) fn show(&self, owner: Owner, stage: Stage, now: Now) -> Connection {
+        let (own, peer) = self.key.ends();
+        let mut traffic = self.swept;
+        traffic += self.fresh();
+        Connection {
+            owner,
+            protocol: self.key.protocol(),
+            own,
+            peer,
+            backend: (!self.backend.is_unspecified()).then(|| self.backend.to_canonical()),
+            outgoing: self.has(OUTGOING),
+            outcome: self.outcome(now).unwrap_or(Outcome::Forwarded),
+            stage,
+            traffic,
+            began: self.began.time(),
+            last: self.last.time(),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Reports about connections, for the daemon.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use crate::core::Now;
+use crate::core::drops::Reason;
+use crate::core::plan::{Plan, PortId};
+use crate::core::traffic::Traffic;
+use crate::wire::mac::Mac;
+use crate::wire::protocol::Protocol;
+use crate::wire::vxlan::Vni;
+
+/// A local endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Owner {
+    /// The network.
+    pub vni: Vni,
+    /// The container's MAC.
+    pub mac: Mac,
+}
+
+impl Owner {
+    /// The container that has a TAP.
+    pub fn at(plan: &Plan, port: PortId) -> Option<Owner> {
+        plan.port(port).map(|(network, port)| Owner { vni: network.vni, mac: port.mac })
+    }
+}
+
+/// The result of a connection's packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Outcome {
+    /// The packets pass.
+    Forwarded,
+    /// The switch has dropped the container's last packet.
+    Dropped(Reason),
+    /// The other end has said that the port is closed.
+    Refused,
+    /// A router or a firewall has said that the destination cannot be reached.
+    Unreachable,
+    /// TCP's first segment has no answer.
+    Unanswered,
+}
+
+/// How far a connection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The connection goes on.
+    Open,
+    /// The connection has ended.
+    Ended,
+    /// The connection has timed out, without a packet since it was reported as open.
+    Faded,
+}
+
+/// A connection from its container's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// The container.
+    pub owner: Owner,
+    /// The protocol's number in IP headers.
+    pub protocol: u8,
+    /// The container's end.
+    pub own: SocketAddr,
+    /// The other end.
+    pub peer: SocketAddr,
+    /// The container behind `peer`, if that is a virtual IP or a host's published port.
+    pub backend: Option<IpAddr>,
+    /// Whether the container has begun the connection.
+    pub outgoing: bool,
+    /// The connection's outcome.
+    pub outcome: Outcome,
+    /// How far the connection is.
+    pub stage: Stage,
+    /// Packets, and their bytes without headers.
+    pub traffic: Traffic,
+    /// The time of the first packet.
+    pub began: Now,
+    /// The time of the last packet.
+    pub last: Now,
+}
+
+impl Connection {
+    /// The link that the connection belongs to.
+    pub fn link(&self) -> Link {
+        let Connection { protocol, backend, outgoing, outcome, .. } = *self;
+        let server = if outgoing { self.peer } else { self.own };
+        let port = Protocol::numbered(protocol).map_or(0, |_| server.port());
+        Link { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome }
+    }
+}
+
+/// All connections of a container that differ only in the client's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Link {
+    /// The other end. `None` stands for all that have no link of their own; protocol and port are 0 then.
+    pub peer: Option<IpAddr>,
+    /// As [`Connection::backend`].
+    pub backend: Option<IpAddr>,
+    /// Whether the container begins the connections.
+    pub outgoing: bool,
+    /// The protocol's number in IP headers.
+    pub protocol: u8,
+    /// The server's port, or 0.
+    pub port: u16,
+    /// The connections' outcome.
+    pub outcome: Outcome,
+}
+
+impl Link {
+    /// The common link for all remaining traffic.
+    pub fn of_others(outgoing: bool, outcome: Outcome) -> Link {
+        Link { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
+    }
+}
+
+/// A link's traffic in some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Share {
+    /// Packets, and their bytes without headers.
+    pub traffic: Traffic,
+    /// New connections.
+    pub connections: u64,
+}
+
+/// Links that a container has at least, before small ones count as [`Link::of_others`].
+const LINKS: usize = 256;
+/// Links that a container has at most.
+const HEAVY_LINKS: usize = 1024;
+/// A share with this many bytes is not small.
+const HEAVY: u64 = 64 << 10;
+
+impl Share {
+    /// Whether the share gets a link of its own, beside so many others of its container. A crowd of small clients must
+    /// hide neither a large one nor a refusal.
+    pub fn deserves_link(&self, outcome: Outcome, links: usize) -> bool {
+        match self.traffic.bytes() >= HEAVY {
+            true => links < HEAVY_LINKS,
+            false => links < LINKS || outcome != Outcome::Forwarded && links < 2 * LINKS,
+        }
+    }
+}
+
+impl std::ops::AddAssign for Share {
+    fn add_assign(&mut self, more: Share) {
+        self.traffic += more.traffic;
+        self.connections += more.connections;
+    }
+}
+
+/// A container's news since the report before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The container.
+    pub owner: Owner,
+    /// The time that the report covers. Zero in the last report of a container.
+    pub span: Duration,
+    /// All traffic, in no order.
+    pub links: Vec<(Link, Share)>,
+    /// Ended connections, and open ones at the age of two seconds.
+    pub connections: Vec<Connection>,
+    /// Ended connections that are not in `connections`, because there were too many.
+    pub left_out: u64,
+    /// Packets that have got no record, because the table was full.
+    pub unrecorded: u64,
+    /// The number of records.
+    pub open: usize,
+}
