@@ -9,8 +9,10 @@ use socket2::Socket;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
+use super::capture::Capture;
 use super::edge::Link;
 use super::tap::Tap;
+use crate::core::connections::{Connection, Cursor, Report};
 use crate::core::edge::message::Full;
 use crate::core::plan::PortId;
 use crate::core::seal;
@@ -58,6 +60,12 @@ pub(super) enum Command {
     Questions(mpsc::Sender<(PortId, Vec<u8>)>),
     /// Send other hosts' probes to this channel.
     Probes(mpsc::Sender<Vec<u8>>),
+    /// Send the reports about connections to this channel.
+    Reports(mpsc::Sender<Vec<Report>>),
+    /// List some connections from this place on.
+    Connections(Cursor, channel::Sender<(Vec<Connection>, Option<Cursor>)>),
+    /// Feed these captures, and no others.
+    Capture(Vec<Arc<Capture>>),
     /// Write a frame to a TAP.
     Answer(PortId, Vec<u8>),
     /// Report the state of all sessions.

@@ -15,6 +15,8 @@ use crossbeam::queue::SegQueue;
 use mio::{Poll, Token, Waker};
 
 use super::datagrams::Tunnel;
+use crate::core::connections::Key;
+use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Plan, PortId};
 use crate::core::switch::Lesson;
@@ -72,6 +74,8 @@ pub(super) enum Label {
     Sealed(SocketAddr, Ecn),
     /// Learn this. There are no bytes.
     Lesson(Lesson),
+    /// Note that the common group has dropped a container's packet. There are no bytes.
+    Dropped(Address, Key, Reason),
 }
 
 /// A batch's frames, in contiguous memory.

@@ -26,6 +26,7 @@
 //! | datagrams, sessions | the frames encapsulated, plain or sealed |
 //! | sender, gso_paths | sends messages, and remembers which ones the kernel refused |
 //! | ports, gro | frames for TAPs: coalescing, checksums, fallbacks |
+//! | capture | copies of one container's frames |
 //! | stalls | which containers take long to receive |
 //! | [`edge`] | the socket to the edge process |
 //! | peers, [`counters`] | traffic by VTEP, traffic in total, dropped frames |
@@ -34,6 +35,7 @@ mod answer;
 pub(crate) mod bpf;
 mod budget;
 mod busy_poll;
+mod capture;
 mod command;
 pub mod counters;
 mod crew;
@@ -64,6 +66,7 @@ mod udp;
 mod worker;
 
 pub use answer::{Answer, NoWaiting};
+pub use capture::{Capture, Captured};
 pub use command::Event;
 pub use udp::never_fragment;
 
@@ -84,6 +87,7 @@ use zeroize::Zeroizing;
 
 use crate::core::Now;
 use crate::core::balance::{FlowCount, deal_saved, join_saved};
+use crate::core::connections::{Connection, Cursor, Report};
 use crate::core::group::{Group, MOST_WORKERS};
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{self, GroupSeal, Seal};
@@ -154,6 +158,8 @@ const COMMANDS: usize = 64;
 const PROBES: usize = 256;
 /// DNS questions in the queue to the daemon. More are lost.
 const QUESTIONS: usize = 1024;
+/// Lists of reports in the queue to the daemon. Each group makes one a second. More are lost.
+const REPORTS: usize = 64;
 /// Events in the queue to the daemon. More are lost.
 const EVENTS: usize = 4096;
 
@@ -328,6 +334,35 @@ impl Dataplane {
         let (tell, told) = mpsc::channel(PROBES);
         self.command(Command::Probes(tell));
         told
+    }
+
+    /// Returns a new channel for reports about the containers' connections. Their times are of [`Dataplane::now`].
+    pub fn reports(&self) -> mpsc::Receiver<Vec<Report>> {
+        let (tell, told) = mpsc::channel(REPORTS);
+        self.shared.groups().for_each(|group| self.tell(group, Command::Reports(tell.clone())));
+        told
+    }
+
+    /// Gives all present connections to `take`, some thousands at a time. Waits for the workers.
+    pub fn connections(&self, take: &mut dyn FnMut(Vec<Connection>)) {
+        for group in self.shared.groups() {
+            let mut next = Some(Cursor::default());
+            while let Some(from) = next {
+                let listed;
+                (listed, next) = self.ask(group, |tell| Command::Connections(from, tell)).wait();
+                take(listed);
+            }
+        }
+    }
+
+    /// Copies frames to these captures from now on, and to no others.
+    pub fn capture(&self, all: &[Arc<Capture>]) {
+        self.shared.groups().for_each(|group| self.tell(group, Command::Capture(all.to_vec())));
+    }
+
+    /// The workers' time.
+    pub fn now(&self) -> Now {
+        self.shared.now()
     }
 
     /// Writes a complete frame to a TAP.

@@ -212,7 +212,7 @@ impl Outbox {
             vnet::complete(&mut self.memory[frame.clone()], partial, view.end);
         }
         self.keep(len);
-        let hash = self.hash.hash_one(view.flow());
+        let hash = self.hash.hash_one(flow_of(view));
         let (sender, ecn) =
             (sender_of(hash, view, self.group.and(Some(out.group))), Ecn::from_tos(view.tos));
         for vtep in to.iter().copied() {
@@ -335,7 +335,7 @@ impl Outbox {
         let Written { range, size, route } = written
             .and_then(|w| check(plan, &self.datagrams, self.group, tunnel, w, segments))
             .map_err(|reason| (reason, segments))?;
-        let hash = self.hash.hash_one(view.flow());
+        let hash = self.hash.hash_one(flow_of(view));
         let (sender, to) =
             way(&self.sender, route, sender_of(hash, view, self.group.and(Some(out.group))), vtep);
         let ecn = Ecn::from_tos(view.tos);
@@ -462,6 +462,20 @@ fn sender_of(hash: u64, view: &View, to: Option<Group>) -> usize {
     to.map_or(way, |group| way % WAYS * Group::COUNT + group.index())
 }
 
+/// [`View::flow`] in two numbers, which are hashed with one multiplication. Flows may share a value.
+#[inline(always)]
+fn flow_of(view: &View) -> (u64, u64) {
+    let bits = |ip| match ip {
+        IpAddr::V4(ip) => u64::from(ip.to_bits()),
+        IpAddr::V6(ip) => ip.to_bits() as u64,
+    };
+    let ports = u64::from(view.ports.0) << 16 | u64::from(view.ports.1);
+    (
+        bits(view.source).rotate_left(32) ^ bits(view.destination),
+        u64::from(view.protocol) << 32 | ports,
+    )
+}
+
 /// Sorts the queue by VTEP, source port and size, because equal neighbours can leave as one
 /// message. Each flow keeps its order.
 ///
@@ -471,6 +485,14 @@ fn sender_of(hash: u64, view: &View, to: Option<Group>) -> usize {
 /// of any flow. The longest come first because only the last datagram of a message may be shorter
 /// than the others. Sealed frames are longer by their tag, and are sorted apart.
 fn arrange(queue: &mut [Queued]) {
+    let are_alike = |a: &Queued, b: &Queued| {
+        (a.hash, a.ecn, a.frame.len()) == (b.hash, b.ecn, b.frame.len())
+            && a.tunnel.vtep == b.tunnel.vtep
+    };
+    // A burst of one flow is in order already.
+    if queue.is_sorted_by(are_alike) {
+        return;
+    }
     queue.sort_by_key(|q| (q.hash, q.tunnel.vtep));
     for flow in queue.chunk_by_mut(|a, b| (a.hash, a.tunnel.vtep) == (b.hash, b.tunnel.vtep)) {
         let (mut step, mut mark, mut len) = (0, flow[0].ecn, flow[0].frame.len());

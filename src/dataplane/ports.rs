@@ -7,15 +7,18 @@ use std::time::Instant;
 
 use crossbeam::utils::CachePadded;
 
+use super::capture::Captures;
 use super::counters::Counters;
 use super::gso_paths::RETRY;
 use super::post::Post;
 use super::stalls::{Stalls, Stopwatch};
 use super::tap::{self, Tap};
 use crate::core::Now;
+use crate::core::connections::{Connections, Passage, Way};
 use crate::core::drops::Reason;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
+use crate::core::traffic::Volume;
 use crate::wire::coalesce;
 use crate::wire::frame::View;
 use crate::wire::gso::{MAX_HEADERS, Split};
@@ -61,12 +64,20 @@ pub(super) struct Ports {
     pub(super) post: Post,
     /// How long writes take.
     pub(super) watch: Stopwatch,
+    /// The connections of the TAPs' containers.
+    pub(super) connections: Connections,
+    pub(super) captures: Captures,
     counters: Arc<CachePadded<Counters>>,
 }
 
 impl Ports {
-    pub(super) fn new(post: Post, counters: Arc<CachePadded<Counters>>) -> Ports {
-        Ports { ports: Vec::new(), post, watch: Stopwatch::default(), counters }
+    pub(super) fn new(
+        post: Post,
+        connections: Connections,
+        counters: Arc<CachePadded<Counters>>,
+    ) -> Ports {
+        let (watch, captures) = (Stopwatch::default(), Captures::default());
+        Ports { ports: Vec::new(), post, watch, connections, captures, counters }
     }
 
     /// Adds a TAP under an unused number.
@@ -100,7 +111,10 @@ impl Ports {
     }
 
     /// Writes a complete frame to a TAP.
-    pub(super) fn answer(&mut self, id: PortId, frame: &[u8]) {
+    pub(super) fn answer(&mut self, now: Now, id: PortId, frame: &[u8]) {
+        if let Ok(view) = View::parse(frame) {
+            self.observe(now, id, &[IoSlice::new(frame)], &view, payload(&view, &Offload::NONE));
+        }
         let start = Instant::now();
         match self.ports.get_mut(id.0 as usize) {
             Some(Some(port)) => {
@@ -126,6 +140,7 @@ impl Ports {
         view: &View,
         offload: &mut Offload,
     ) {
+        self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload));
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.post.deliver(id, &[IoSlice::new(frame)], *offload);
@@ -157,12 +172,14 @@ impl Ports {
         view: &View,
         offload: &Offload,
     ) {
-        let (counters, start) = (&self.counters, Instant::now());
         let mut slices = [IoSlice::new(&[]); coalesce::MAX_SEGMENTS];
         for (to, from) in slices.iter_mut().zip(pieces) {
             *to = IoSlice::new(&memory[from.clone()]);
         }
         let slices = &slices[..pieces.len().min(coalesce::MAX_SEGMENTS)];
+        let bytes = slices.iter().map(|slice| slice.len()).sum::<usize>() - view.payload;
+        self.observe(now, id, slices, view, Volume::new(slices.len(), bytes));
+        let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.post.deliver(id, slices, *offload);
         };
@@ -174,6 +191,35 @@ impl Ports {
         }
         self.watch.note(id, &mut port.stalls, start);
     }
+
+    /// Counts and captures a frame to a TAP of this group. The first piece has the headers.
+    #[inline(always)]
+    fn observe(
+        &mut self,
+        now: Now,
+        port: PortId,
+        pieces: &[IoSlice<'_>],
+        view: &View,
+        volume: Volume,
+    ) {
+        let (Some(_), [frame, ..]) = (self.tap(port), pieces) else { return };
+        let plan = &self.post.plan;
+        self.connections.count(
+            plan,
+            now,
+            Passage { port, way: Way::Received, frame, view, volume },
+        );
+        if self.captures.are_on() {
+            self.captures.received(plan, port, pieces);
+        }
+    }
+}
+
+/// The packets that a frame stands for, and their bytes without headers.
+#[inline(always)]
+pub(super) fn payload(view: &View, offload: &Offload) -> Volume {
+    let bytes = view.end - view.payload;
+    Volume::new(offload.gso.map_or(1, |gso| bytes.div_ceil(usize::from(gso.size))), bytes)
 }
 
 impl Port {
@@ -236,6 +282,9 @@ impl Port {
     }
 
     fn put(&self, header: &[u8; vnet::LEN], frame: &[IoSlice<'_>]) -> io::Result<()> {
+        if let [whole] = frame {
+            return self.tap.write(&[IoSlice::new(header), *whole]);
+        }
         let mut slices = [IoSlice::new(&[]); coalesce::MAX_SEGMENTS + 1];
         slices[0] = IoSlice::new(header);
         slices[1..=frame.len()].copy_from_slice(frame);

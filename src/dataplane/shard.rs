@@ -25,6 +25,7 @@ use super::forwarder::{Batch, Forwarder};
 use super::mailbox::BELL;
 use super::tap::Tap;
 use crate::core::Now;
+use crate::core::connections::Report;
 use crate::core::plan::{Plan, PortId};
 
 /// The receiving socket.
@@ -52,6 +53,7 @@ pub(super) struct Shard {
     listener: Option<channel::Sender<Vec<u8>>>,
     resolver: Option<mpsc::Sender<(PortId, Vec<u8>)>>,
     prober: Option<mpsc::Sender<Vec<u8>>>,
+    observer: Option<mpsc::Sender<Vec<Report>>>,
 }
 
 impl Shard {
@@ -79,6 +81,7 @@ impl Shard {
             listener: None,
             resolver: None,
             prober: None,
+            observer: None,
         })
     }
 
@@ -190,6 +193,11 @@ impl Shard {
             // The sender repeats a probe without an answer.
             let _ = self.prober.as_ref().map(|prober| prober.try_send(probe));
         }
+        let reports = self.forwarder.ports.connections.take_reports();
+        if !reports.is_empty() {
+            // Frames must not wait for a daemon that is seconds behind.
+            let _ = self.observer.as_ref().map(|observer| observer.try_send(reports));
+        }
     }
 
     fn obey(&mut self, plan: &Plan, command: Command) -> ControlFlow<()> {
@@ -212,7 +220,10 @@ impl Shard {
             Command::Hear(listener) => self.listener = Some(listener),
             Command::Questions(resolver) => self.resolver = Some(resolver),
             Command::Probes(prober) => self.prober = Some(prober),
-            Command::Answer(port, frame) => forwarder.ports.answer(port, &frame),
+            Command::Reports(observer) => self.observer = Some(observer),
+            Command::Connections(from, asker) => answer(&asker, forwarder.connections(now, from)),
+            Command::Capture(all) => forwarder.ports.captures.all = all,
+            Command::Answer(port, frame) => forwarder.ports.answer(now, port, &frame),
             Command::Sessions(asker) => {
                 // All groups must have a session's keys before the report shows the session.
                 forwarder.converse(now);
@@ -304,7 +315,7 @@ impl Shard {
 
     /// Takes out the TAP of a port, if there is one.
     fn remove(&mut self, id: PortId) -> Option<Tap> {
-        let tap = self.forwarder.ports.remove(id)?;
+        let tap = self.forwarder.remove(self.now(), id)?;
         // Closing the TAP does not end its polling if another process has a duplicate descriptor.
         // Deregistering fails only if the TAP is not polled.
         let _ = self.poll.registry().deregister(&mut SourceFd(&tap.as_raw_fd()));

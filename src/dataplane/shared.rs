@@ -12,6 +12,7 @@ use mio::Poll;
 
 use super::mailbox::Mailbox;
 use crate::core::Now;
+use crate::core::connections::RecordCount;
 use crate::core::group::{ByGroup, Group};
 use crate::core::plan::Plan;
 use crate::core::seal::{Keyring, Usage};
@@ -29,6 +30,7 @@ pub(super) struct Shared {
     /// One for each group. With one worker, there is only the common group.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: ByGroup<CachePadded<Load>>,
+    pub(super) records: RecordCount,
 }
 
 impl Shared {
@@ -42,6 +44,7 @@ impl Shared {
             usage: ArrayQueue::new(REPORTS * polls.len()),
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             loads: Default::default(),
+            records: RecordCount::default(),
         })
     }
 

@@ -19,6 +19,7 @@
 //! | [`coalesce`] | frames of a flow joined into a super-frame (GRO) | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
 //! | [`readdress`] | address translation, with incremental checksums | RFC 1624 |
+//! | [`pcapng`] | capture files | draft-ietf-opsawg-pcapng |
 //! | [`partial`] | received frames with unfinished checksums or segmentation | – |
 //!
 //! Containers and strangers choose the bytes that reach this module, so every parser has a fuzz
@@ -33,6 +34,7 @@ pub mod gso;
 pub mod mac;
 pub mod mss;
 pub mod partial;
+pub mod pcapng;
 pub mod protocol;
 pub mod quote;
 pub mod readdress;

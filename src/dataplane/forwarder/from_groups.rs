@@ -101,6 +101,11 @@ impl Forwarder {
                 *admitted = None;
             }
             Label::Lesson(lesson) => self.switch.learn(plan, now, lesson),
+            Label::Dropped(from, key, reason) => {
+                if let Some(port) = from.check(plan) {
+                    self.ports.connections.note_drop(port, &key, reason);
+                }
+            }
         }
         Ok(())
     }

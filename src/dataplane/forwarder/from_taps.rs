@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 
 use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES};
 use crate::core::Now;
+use crate::core::connections::{Key, Passage, Way};
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Plan, PortId, Target};
@@ -11,6 +12,7 @@ use crate::core::switch::Verdict;
 use crate::core::traffic::Volume;
 use crate::dataplane::mailbox::{Address, Label, Source};
 use crate::dataplane::outbox::OutFrame;
+use crate::dataplane::ports::payload;
 use crate::wire::frame::{self, View};
 use crate::wire::vnet::{Header, Offload};
 
@@ -91,7 +93,10 @@ impl Forwarder {
         let Ok(offload) = Header::from_bytes(header).check(&view) else {
             return self.counters.dropped(Reason::BadOffload);
         };
-        self.sent += volume(len, &view, &offload);
+        let volume = payload(&view, &offload);
+        self.sent += Volume { bytes: len as u64, ..volume };
+        let passage = Passage { port: id, way: Way::Sent, frame, view: &view, volume };
+        self.ports.connections.count(plan, now, passage);
         if offload.gso.is_some() {
             self.counters.tap_super_reads.add(1);
             self.counters.tap_super_read_bytes.add(len);
@@ -111,8 +116,16 @@ impl Forwarder {
         offload: Offload,
     ) {
         let (_, frame) = self.outbox.read(len);
-        match self.switch.from_port(plan, now, id, frame, view, &offload) {
-            Verdict::Drop(reason) => self.counters.dropped(reason),
+        let is_captured = self.ports.captures.are_on();
+        if is_captured {
+            self.ports.captures.hold(plan, id, frame);
+        }
+        let verdict = self.switch.from_port(plan, now, id, frame, view, &offload);
+        if is_captured && verdict != Verdict::Common {
+            self.ports.captures.sent(plan, id, verdict.reason());
+        }
+        match verdict {
+            Verdict::Drop(reason) => self.note_drop(plan, id, len, view, reason),
             // `Verified` is only for frames from other hosts.
             Verdict::Consumed | Verdict::Verified => {}
             Verdict::Question => self.questions.push((id, frame.to_vec())),
@@ -151,9 +164,22 @@ impl Forwarder {
             }
             Verdict::Flood => self.flood(plan, now, id, len, view, offload),
             Verdict::Reply(reason) => {
-                reason.into_iter().for_each(|reason| self.counters.dropped(reason));
-                self.ports.answer(id, self.switch.reply());
+                reason.into_iter().for_each(|reason| self.note_drop(plan, id, len, view, reason));
+                self.ports.answer(now, id, self.switch.reply());
             }
+        }
+    }
+
+    /// Counts the frame in the outbox's slot as dropped, and tells its connection why.
+    #[cold]
+    fn note_drop(&mut self, plan: &Plan, id: PortId, len: usize, view: &View, reason: Reason) {
+        self.counters.dropped(reason);
+        let Some(key) = Key::of(Way::Sent, self.outbox.read(len).1, view) else { return };
+        match Address::of(plan, id).filter(|_| self.shared.is_grouped()) {
+            Some(from) if from.group() != self.group => {
+                self.ports.post.put(from.group(), Label::Dropped(from, key, reason), &[]);
+            }
+            _ => self.ports.connections.note_drop(id, &key, reason),
         }
     }
 
@@ -207,6 +233,5 @@ fn count_local(plan: &Plan, by: Group, to: PortId, volume: Volume) {
 /// The packets and bytes of a frame of `len` bytes. Each segment of a super-frame counts as a
 /// packet.
 fn volume(len: usize, view: &View, offload: &Offload) -> Volume {
-    let segments = offload.gso.map(|gso| (view.end - view.payload).div_ceil(usize::from(gso.size)));
-    Volume::new(segments.unwrap_or(1), len)
+    Volume { bytes: len as u64, ..payload(view, offload) }
 }

@@ -32,8 +32,10 @@ use super::read_ahead::ReadAhead;
 use super::sessions::Sessions;
 use super::shared::Shared;
 use super::stalls::Stopwatch;
+use super::tap::Tap;
 use crate::core::Now;
 use crate::core::balance::{Notice, Stats};
+use crate::core::connections::{Connection, Connections, Cursor};
 use crate::core::fair::FairShare;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, PortId, Target};
@@ -115,8 +117,10 @@ impl Forwarder {
         counters: Arc<CachePadded<Counters>>,
         seed: u64,
     ) -> Forwarder {
+        let post = Post::new(group, shared.clone(), counters.clone());
+        let connections = Connections::new(seed, shared.records.clone());
         Forwarder {
-            ports: Ports::new(Post::new(group, shared.clone(), counters.clone()), counters.clone()),
+            ports: Ports::new(post, connections, counters.clone()),
             group,
             shared,
             parcels: VecDeque::new(),
@@ -200,7 +204,8 @@ impl Forwarder {
 
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
-        [self.outbox.datagrams.sessions.due(), self.switch.due()].into_iter().flatten().min()
+        let sessions = self.outbox.datagrams.sessions.due();
+        [sessions, self.switch.due(), self.ports.connections.due()].into_iter().flatten().min()
     }
 
     /// Goes on with the latest keys and the latest plan. Returns the plan.
@@ -216,8 +221,20 @@ impl Forwarder {
         plan
     }
 
-    /// Runs the timers of flows through virtual IPs.
+    /// Takes out a TAP, and ends the records of its connections.
+    pub(super) fn remove(&mut self, now: Now, id: PortId) -> Option<Tap> {
+        self.ports.connections.close(id, now, &|owner, key| self.switch.backend_of(owner, key));
+        self.ports.remove(id)
+    }
+
+    /// See [`Connections::list`].
+    pub(super) fn connections(&self, now: Now, from: Cursor) -> (Vec<Connection>, Option<Cursor>) {
+        self.ports.connections.list(from, now, &|owner, key| self.switch.backend_of(owner, key))
+    }
+
+    /// Runs the timers of connections, and of flows through virtual IPs.
     pub(super) fn look_after_flows(&mut self, plan: &Plan, now: Now) {
+        self.ports.connections.sweep(now, &|owner, key| self.switch.backend_of(owner, key));
         if self.switch.due().is_some_and(|due| due <= now) {
             self.switch.tick(plan, now);
             self.flush(plan, now);
@@ -289,7 +306,7 @@ impl Forwarder {
             if let Ok(view) = View::parse(&refused.frame)
                 && self.switch.too_big(plan, now, refused.port, &refused.frame, &view, refused.mtu)
             {
-                self.ports.answer(refused.port, self.switch.reply());
+                self.ports.answer(now, refused.port, self.switch.reply());
             }
         }
         for lesson in self.switch.take_lessons() {
@@ -302,7 +319,7 @@ impl Forwarder {
 
     fn notify(&mut self, plan: &Plan, now: Now, notice: &Notice) {
         match (notice.target, plan.network(notice.vni)) {
-            (Target::Port(id), _) => self.ports.answer(id, &notice.frame),
+            (Target::Port(id), _) => self.ports.answer(now, id, &notice.frame),
             (Target::Vtep(to), Some(network)) => {
                 send_own(&mut self.outbox, plan, now, to, network, &notice.frame);
             }

@@ -1,0 +1,139 @@
+//! Copies of one container's frames, for `vxmesh capture`.
+//!
+//! The copies are made at the TAP, and are therefore in clear. The group that decides about a container's frame
+//! copies it, and the container's own group copies the frames to it.
+
+use std::io::IoSlice;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::SystemTime;
+
+use crossbeam::queue::SegQueue;
+
+use super::tap;
+use crate::core::connections::{Owner, Way};
+use crate::core::drops::Reason;
+use crate::core::plan::{Plan, PortId};
+
+/// Most bytes that wait for a capture's reader. Further frames are only counted.
+const ROOM: usize = 8 << 20;
+/// A frame counts as this many bytes more.
+const OVERHEAD: usize = 128;
+
+/// The copy of a frame.
+#[derive(Clone, Debug)]
+pub struct Captured {
+    /// When the worker had the frame.
+    pub time: SystemTime,
+    /// Whether the container has sent or received the frame.
+    pub way: Way,
+    /// Why the switch has dropped the frame.
+    pub dropped: Option<Reason>,
+    /// The frame, which may be a super-frame with a partial checksum.
+    pub frame: Vec<u8>,
+}
+
+/// A queue from the workers to one reader. No worker waits for the reader.
+#[derive(Debug)]
+pub struct Capture {
+    owner: Owner,
+    queue: SegQueue<Captured>,
+    bytes: AtomicUsize,
+    lost: AtomicU64,
+}
+
+impl Capture {
+    /// An empty queue for the frames of a container.
+    pub fn new(owner: Owner) -> Capture {
+        Capture { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
+    }
+
+    /// Takes the oldest frames, until they have `bytes` bytes.
+    pub fn take(&self, bytes: usize) -> Vec<Captured> {
+        let (mut taken, mut sum) = (Vec::new(), 0);
+        while sum < bytes
+            && let Some(captured) = self.queue.pop()
+        {
+            sum += captured.frame.len() + OVERHEAD;
+            taken.push(captured);
+        }
+        self.bytes.fetch_sub(sum, Relaxed);
+        taken
+    }
+
+    /// Takes the number of frames that have found the queue full since the last call.
+    pub fn take_lost(&self) -> u64 {
+        self.lost.swap(0, Relaxed)
+    }
+
+    fn put(&self, way: Way, dropped: Option<Reason>, frame: &[IoSlice<'_>]) {
+        if self.bytes.load(Relaxed) >= ROOM {
+            self.lost.fetch_add(1, Relaxed);
+            return;
+        }
+        let frame = tap::concat(frame);
+        self.bytes.fetch_add(frame.len() + OVERHEAD, Relaxed);
+        self.queue.push(Captured { time: SystemTime::now(), way, dropped, frame });
+    }
+}
+
+/// The captures that a group feeds.
+#[derive(Default)]
+pub(super) struct Captures {
+    pub(super) all: Vec<Arc<Capture>>,
+    /// A container's frame from before the switch has rewritten it.
+    held: Vec<u8>,
+}
+
+impl Captures {
+    #[inline(always)]
+    pub(super) fn are_on(&self) -> bool {
+        !self.all.is_empty()
+    }
+
+    /// Copies a frame to a container.
+    #[cold]
+    pub(super) fn received(&self, plan: &Plan, port: PortId, frame: &[IoSlice<'_>]) {
+        self.of(plan, port).for_each(|capture| capture.put(Way::Received, None, frame));
+    }
+
+    /// Keeps a container's frame until [`Captures::sent`].
+    #[cold]
+    pub(super) fn hold(&mut self, plan: &Plan, port: PortId, frame: &[u8]) {
+        self.held.clear();
+        if self.of(plan, port).next().is_some() {
+            self.held.extend_from_slice(frame);
+        }
+    }
+
+    /// Copies the frame that is kept.
+    #[cold]
+    pub(super) fn sent(&self, plan: &Plan, port: PortId, dropped: Option<Reason>) {
+        let frame = [IoSlice::new(&self.held)];
+        self.of(plan, port).for_each(|capture| capture.put(Way::Sent, dropped, &frame));
+    }
+
+    fn of(&self, plan: &Plan, port: PortId) -> impl Iterator<Item = &Arc<Capture>> {
+        let owner = Owner::at(plan, port);
+        self.all.iter().filter(move |capture| Some(capture.owner) == owner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::mac::Mac;
+    use crate::wire::vxlan::Vni;
+
+    #[test]
+    fn a_slow_reader_loses_the_latest_frames_and_hears_how_many() {
+        let capture = Capture::new(Owner { vni: Vni::new(7).unwrap(), mac: Mac([2; 6]) });
+        let put = |n: u8| capture.put(Way::Sent, None, &[IoSlice::new(&[n; (1 << 16) - OVERHEAD])]);
+        (0..200).for_each(put);
+        assert_eq!((capture.take_lost(), capture.take_lost()), (72, 0));
+        assert_eq!(capture.take(1).len(), 1);
+        put(200);
+        let rest: Vec<u8> = capture.take(usize::MAX).iter().map(|taken| taken.frame[0]).collect();
+        assert_eq!(rest, (1..128).chain([200]).collect::<Vec<u8>>());
+    }
+}

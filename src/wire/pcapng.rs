@@ -1,0 +1,65 @@
+//! Writes the blocks of a capture file for tcpdump and Wireshark (draft-ietf-opsawg-pcapng). A file is a header, and then
+//! any other blocks.
+
+use std::net::IpAddr;
+
+const SECTION: u32 = 0x0a0d_0d0a;
+const INTERFACE: u32 = 1;
+const NAMES: u32 = 4;
+const PACKET: u32 = 6;
+
+const COMMENT: u16 = 1;
+const INTERFACE_NAME: u16 = 2;
+const PACKET_FLAGS: u16 = 2;
+const APPLICATION: u16 = 4;
+
+const BYTE_ORDER: u32 = 0x1a2b_3c4d;
+const ETHERNET: u16 = 1;
+/// More than any super-frame.
+const LONGEST: u32 = 256 << 10;
+
+/// The beginning of a file with one interface.
+pub fn header(application: &str, interface: &str) -> Vec<u8> {
+    // Version 1.0, and a section of unknown length.
+    let section = [&BYTE_ORDER.to_le_bytes()[..], &[1, 0, 0, 0], &[0xff; 8]].concat();
+    let link = [&ETHERNET.to_le_bytes()[..], &[0, 0], &LONGEST.to_le_bytes()].concat();
+    let section = block(SECTION, &section, &[(APPLICATION, application.as_bytes())]);
+    [section, block(INTERFACE, &link, &[(INTERFACE_NAME, interface.as_bytes())])].concat()
+}
+
+/// The name of an address, for all packets that follow.
+pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
+    let (kind, address) = match ip {
+        IpAddr::V4(ip) => (1, ip.octets().to_vec()),
+        IpAddr::V6(ip) => (2, ip.octets().to_vec()),
+    };
+    // Records have the form of options.
+    block(NAMES, &[], &[(kind, &[&address, name.as_bytes(), &[0]].concat())])
+}
+
+/// A frame that the interface has sent or received, at a time since 1970.
+pub fn packet(microseconds: u64, is_sent: bool, frame: &[u8], comment: &str) -> Vec<u8> {
+    let len = frame.len() as u32;
+    let head =
+        [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);
+    let direction: u32 = if is_sent { 2 } else { 1 };
+    let options = [(PACKET_FLAGS, &direction.to_le_bytes()[..]), (COMMENT, comment.as_bytes())];
+    block(PACKET, &[head.as_flattened(), frame].concat(), &options)
+}
+
+fn block(kind: u32, body: &[u8], options: &[(u16, &[u8])]) -> Vec<u8> {
+    let pad = |bytes: &mut Vec<u8>| bytes.resize(bytes.len().next_multiple_of(4), 0);
+    let mut block = [&kind.to_le_bytes()[..], &[0; 4], body].concat();
+    pad(&mut block);
+    // An empty option ends the list.
+    for (code, value) in options.iter().chain([&(0, &[][..])]) {
+        let len = u16::try_from(value.len()).unwrap_or(u16::MAX);
+        block.extend([code.to_le_bytes(), len.to_le_bytes()].as_flattened());
+        block.extend(&value[..len.into()]);
+        pad(&mut block);
+    }
+    let len = (block.len() as u32 + 4).to_le_bytes();
+    block[4..8].copy_from_slice(&len);
+    block.extend(len);
+    block
+}
