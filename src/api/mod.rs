@@ -25,6 +25,10 @@
 //! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
+//! | POST /v1/endpoints/{endpoint}/capture | [`CaptureRequest`] | [`Capture`]; 403 unless the caller is root |
+//! | GET /v1/traffic | – | [`Traffic`] |
+//! | GET /v1/flows?{filter} | [`FlowFilter`], as parameters | [`Flows`] |
+//! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
@@ -59,29 +63,38 @@
 //!   out.
 //! * An answer's value that may get more forms is [`Known`], or has a variant for the others.
 
+mod capture;
 mod cluster;
 mod encrypted;
+mod explain;
 mod known;
 mod network;
 mod path;
 mod service;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod verify;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+pub use capture::{Capture, CaptureRequest, CapturedFrame};
 pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, Node, NodeState,
     Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
+pub use explain::{Destination, Explain, Explanation, Step, StepResult};
 pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
 
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
+pub use traffic::{
+    Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts,
+    Flows, Link, MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
+};
 pub use verify::{Check, PeerVerification, Verification, Verify};
 
 use ipnet::IpNet;
@@ -265,7 +278,7 @@ pub struct Problem {
     /// The time since the problem began, in seconds.
     pub seconds: u64,
     /// What the problem is about: `node`, `cluster`, `address`, `disk`, `network`, `service`, `endpoint`,
-    /// `outside`, `engine`, `metrics`, or a word of a later version.
+    /// `outside`, `engine`, `metrics`, `traffic`, or a word of a later version.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
     /// The name of the node, network, service or endpoint, the address, or the directory. Several

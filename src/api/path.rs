@@ -59,6 +59,31 @@ pub struct Ping {
     pub packet_limit: u16,
 }
 
+impl Ping {
+    /// The first fault, and what to do. `here` stands for the host that has tried.
+    pub fn advice(&self, here: &str) -> Option<String> {
+        let Ping { node, control_port, data_port, packet_limit, .. } = self;
+        let closed = |port: String| {
+            Some(format!("{port} does not arrive: open it in firewalls and security groups"))
+        };
+        match self {
+            Ping { control_tcp: None, control_udp: None, .. } => Some(format!(
+                "{node} does not answer: start its daemon, and open TCP and UDP {control_port} in firewalls"
+            )),
+            Ping { control_tcp: None, .. } => closed(format!("TCP {control_port} to {node}")),
+            Ping { control_udp: None, .. } => {
+                closed(format!("UDP {control_port} between {here} and {node}"))
+            }
+            Ping { data_there: None, .. } => closed(format!("UDP {data_port} to {node}")),
+            Ping { data_back: None, .. } => closed(format!("UDP {data_port} from {node}")),
+            Ping { packet, .. } if *packet != Some(*packet_limit) => Some(format!(
+                "packets of {packet_limit} bytes do not arrive at {node}: containers use smaller ones, which are slower; repair the path, or give the interfaces of both hosts the MTU that it takes"
+            )),
+            _ => None,
+        }
+    }
+}
+
 /// How an endpoint answers a ping of the daemon's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointPing {
@@ -73,4 +98,46 @@ pub struct EndpointPing {
     /// The same as `round_trip`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_microseconds: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ping() -> Ping {
+        let vtep = "192.0.2.2".parse().unwrap();
+        let time = Some(300);
+        Ping {
+            node: "h2".into(),
+            vtep,
+            control_port: 7946,
+            data_port: 4789,
+            control_tcp: time,
+            control_udp: time,
+            data_there: time,
+            data_back: time,
+            control_tcp_microseconds: time,
+            control_udp_microseconds: time,
+            data_there_microseconds: time,
+            data_back_microseconds: time,
+            packet: Some(1500),
+            packet_limit: 1500,
+        }
+    }
+
+    #[test]
+    fn advice_names_what_is_closed() {
+        assert_eq!(ping().advice("h1"), None);
+        for (found, named) in [
+            (Ping { control_tcp: None, control_udp: None, ..ping() }, "start its daemon"),
+            (Ping { control_tcp: None, ..ping() }, "TCP 7946 to h2"),
+            (Ping { control_udp: None, ..ping() }, "UDP 7946 between"),
+            (Ping { data_there: None, ..ping() }, "UDP 4789 to h2"),
+            (Ping { data_back: None, ..ping() }, "UDP 4789 from h2"),
+            (Ping { packet: Some(1400), ..ping() }, "packets of 1500 bytes"),
+        ] {
+            let advice = found.advice("h1").unwrap();
+            assert!(advice.contains(named), "{advice}");
+        }
+    }
 }

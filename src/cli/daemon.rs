@@ -12,7 +12,7 @@ use crate::daemon::{life, manager};
 use crate::engine;
 use crate::host::Error;
 use crate::host::config::{
-    Cipher, DEFAULT_DOCKER, LogFormat, Mode, Settings, Workers, destination,
+    Cipher, DEFAULT_DOCKER, LogFormat, Mode, RemoteCapture, Settings, Workers, destination,
 };
 
 /// Run the daemon of this host
@@ -73,6 +73,15 @@ pub(super) struct Daemon {
     /// Let Prometheus read /metrics at this address of the host, such as 192.0.2.1:9105
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics: Option<String>,
+    /// Give this many containers metrics of their own, the oldest first [default: 0]
+    #[arg(long, value_name = "N")]
+    container_metrics: Option<usize>,
+    /// Append a line of JSON for each connection of this host's containers; at 64 MiB the file becomes FILE.1
+    #[arg(long, value_name = "FILE")]
+    flow_log: Option<PathBuf>,
+    /// The networks whose frames root on other hosts may capture here [default: plain]
+    #[arg(long, value_enum, value_name = "NETWORKS")]
+    remote_capture: Option<RemoteCapture>,
     /// How to write the log: for people, or as one JSON object a line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     log_format: Option<LogFormat>,
@@ -127,6 +136,9 @@ impl Daemon {
             docker: self.docker.map(docker_host),
             log_format: self.log_format,
             metrics: self.metrics,
+            container_metrics: self.container_metrics,
+            flow_log: self.flow_log,
+            remote_capture: self.remote_capture,
             join: Some(self.join).filter(|hosts| !hosts.is_empty()),
             token_file: self.token_file,
             forget_after: self.forget_after,

@@ -9,8 +9,9 @@ use crate::engine::cni::install as cni;
 use crate::engine::docker::install::{self, Target};
 use crate::engine::podman;
 use crate::engine::steps::Steps;
+use crate::engine::wireshark;
 
-/// Make vxmesh the network of a container engine
+/// Make vxmesh the network of a container engine, or show containers in Wireshark
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -21,6 +22,7 @@ pub(super) enum Install {
     Docker(Docker),
     Podman(Podman),
     Cni(Cni),
+    Wireshark(Wireshark),
 }
 
 /// Undo what `vxmesh install` has done
@@ -34,6 +36,7 @@ pub(super) enum Uninstall {
     Docker(NoDocker),
     Podman(NoPodman),
     Cni(NoCni),
+    Wireshark(NoWireshark),
 }
 
 /// Make vxmesh the network of this host's Docker
@@ -150,6 +153,30 @@ pub(super) struct NoCni {
     dry_run: bool,
 }
 
+/// Add the containers of all hosts to Wireshark's list of interfaces
+///
+/// Puts a link to this program where Wireshark and tshark look for such interfaces. Only root may capture there.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh install wireshark")]
+pub(super) struct Wireshark {
+    /// Print what would be done, and do nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Remove the containers from Wireshark's list of interfaces
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh uninstall wireshark")]
+pub(super) struct NoWireshark {
+    /// Print what would be done, and do nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
 impl Install {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
@@ -157,6 +184,7 @@ impl Install {
             Install::Podman(verb) => {
                 podman::install(client, verb.network.as_deref(), &steps(verb.dry_run))
             }
+            Install::Wireshark(verb) => wireshark::install(&steps(verb.dry_run)),
             Install::Cni(verb) => {
                 cni::install(client, &verb.network, &verb.allow, &steps(verb.dry_run))
             }
@@ -169,6 +197,7 @@ impl Uninstall {
         match self {
             Uninstall::Docker(verb) => install::uninstall(&host(client), &steps(verb.dry_run)),
             Uninstall::Podman(verb) => podman::uninstall(&steps(verb.dry_run)),
+            Uninstall::Wireshark(verb) => wireshark::uninstall(&steps(verb.dry_run)),
             Uninstall::Cni(verb) => cni::uninstall(&steps(verb.dry_run)),
         }
     }

@@ -9,6 +9,7 @@
 //! | `ports` | published ports, as users write and read them |
 //! | `seal` | encrypted networks, in the tables of other verbs |
 //! | `service_text` | settings of services, as users write and read them |
+//! | `traffic_text` | bytes and ends of connections, in few columns |
 //! | the others | the verb of that name |
 //!
 //! Exit status: 0 if all went well, 1 if something failed (a sentence on stderr
@@ -17,6 +18,7 @@
 
 mod attach;
 mod bench;
+mod capture;
 mod cluster;
 mod complete;
 mod completion;
@@ -28,6 +30,8 @@ mod doctor;
 mod edge;
 mod endpoint;
 mod events;
+mod explain;
+mod flows;
 mod hold;
 mod install;
 mod log;
@@ -43,6 +47,9 @@ mod service;
 mod service_text;
 mod status;
 mod tap_socket;
+mod top;
+mod traffic_text;
+mod ui;
 mod verify;
 mod vtep;
 
@@ -111,6 +118,11 @@ enum Verb {
     Ping(ping::Ping),
     Status(status::Status),
     Events(events::Events),
+    Top(top::Top),
+    Flows(flows::FlowsVerb),
+    Explain(explain::Explain),
+    Capture(capture::Capture),
+    Ui(ui::Ui),
     Doctor(doctor::Doctor),
     #[command(subcommand)]
     Install(install::Install),
@@ -134,8 +146,9 @@ pub fn main() -> ExitCode {
         return netavark::main();
     }
     complete::answer_shell();
-    let cli = Cli::parse();
-    match cli.run() {
+    // Wireshark runs a link too.
+    let is_extcap = capture::extcap::is_called(&program);
+    match if is_extcap { capture::extcap::run() } else { Cli::parse().run() } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let status = status_of(&error);
@@ -178,6 +191,11 @@ impl Cli {
             Verb::Ping(verb) => verb.run(&client()?),
             Verb::Status(verb) => verb.run(&client()?),
             Verb::Events(verb) => verb.run(&client()?),
+            Verb::Top(verb) => verb.run(&client()?),
+            Verb::Flows(verb) => verb.run(&client()?),
+            Verb::Explain(verb) => verb.run(&client()?),
+            Verb::Capture(verb) => verb.run(&client()?),
+            Verb::Ui(verb) => verb.run(&client()?),
             Verb::Doctor(verb) => verb.run(&client()?),
             Verb::Install(verb) => verb.run(&client()?),
             Verb::Uninstall(verb) => verb.run(&client()?),

@@ -90,7 +90,11 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
 pub(super) fn columns(indent: &str, rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let rows = rows.into_iter().map(|row| row.iter().map(|cell| visible(cell)).collect());
     let terminal = terminal_size::terminal_size_of(io::stdout());
-    let text = fit(rows.collect(), terminal.map(|(width, _)| width.0), indent);
+    coloured(&fit(rows.collect(), terminal.map(|(width, _)| width.0), indent))
+}
+
+/// Gives what [`bad`] has marked its colour.
+pub(super) fn coloured(text: &str) -> String {
     text.replace(BAD, &format!("{RED}")).replace(BAD_END, &format!("{RED:#}"))
 }
 
@@ -137,7 +141,7 @@ fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
 
 /// The colour of what is bad.
 const RED: Style = AnsiColor::Red.on_default();
-/// Characters without a width around what is bad. [`columns`] puts the colour in their place, because a colour has a
+/// Characters without a width around what is bad. [`coloured`] puts the colour in their place, because a colour has a
 /// width for the table.
 const BAD: char = '\u{2061}';
 const BAD_END: char = '\u{2062}';

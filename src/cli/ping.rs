@@ -135,7 +135,7 @@ pub(super) fn milliseconds(micros: u64) -> String {
 
 /// Suggests a fix for the first fault.
 fn advice(found: &Found) -> Option<String> {
-    found.node.as_ref().and_then(advice_on_node).or_else(|| {
+    found.node.as_ref().and_then(|node| node.advice("this host")).or_else(|| {
         let endpoint = found.endpoint.as_ref().filter(|e| e.tried && e.round_trip.is_none())?;
         Some(format!(
             "{} does not answer a ping: look whether its container runs, and whether it may answer",
@@ -144,68 +144,9 @@ fn advice(found: &Found) -> Option<String> {
     })
 }
 
-fn advice_on_node(ping: &api::Ping) -> Option<String> {
-    let api::Ping { node, control_port, data_port, packet_limit, .. } = ping;
-    let closed = |port: String| {
-        Some(format!("{port} does not arrive: open it in firewalls and security groups"))
-    };
-    match ping {
-        api::Ping { control_tcp: None, control_udp: None, .. } => Some(format!(
-            "{node} does not answer: start its daemon, and open TCP and UDP {control_port} in firewalls"
-        )),
-        api::Ping { control_tcp: None, .. } => closed(format!("TCP {control_port} to {node}")),
-        api::Ping { control_udp: None, .. } => {
-            closed(format!("UDP {control_port} between this host and {node}"))
-        }
-        api::Ping { data_there: None, .. } => closed(format!("UDP {data_port} to {node}")),
-        api::Ping { data_back: None, .. } => closed(format!("UDP {data_port} from {node}")),
-        api::Ping { packet, .. } if *packet != Some(*packet_limit) => Some(format!(
-            "packets of {packet_limit} bytes do not arrive at {node}: containers use smaller ones, which are slower; repair the path, or give the interfaces of both hosts the MTU that it takes"
-        )),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn ping() -> api::Ping {
-        let vtep = "192.0.2.2".parse().unwrap();
-        let time = Some(300);
-        api::Ping {
-            node: "h2".into(),
-            vtep,
-            control_port: 7946,
-            data_port: 4789,
-            control_tcp: time,
-            control_udp: time,
-            data_there: time,
-            data_back: time,
-            control_tcp_microseconds: time,
-            control_udp_microseconds: time,
-            data_there_microseconds: time,
-            data_back_microseconds: time,
-            packet: Some(1500),
-            packet_limit: 1500,
-        }
-    }
-
-    #[test]
-    fn advice_names_what_is_closed() {
-        assert_eq!(advice_on_node(&ping()), None);
-        for (found, named) in [
-            (api::Ping { control_tcp: None, control_udp: None, ..ping() }, "start its daemon"),
-            (api::Ping { control_tcp: None, ..ping() }, "TCP 7946 to h2"),
-            (api::Ping { control_udp: None, ..ping() }, "UDP 7946 between"),
-            (api::Ping { data_there: None, ..ping() }, "UDP 4789 to h2"),
-            (api::Ping { data_back: None, ..ping() }, "UDP 4789 from h2"),
-            (api::Ping { packet: Some(1400), ..ping() }, "packets of 1500 bytes"),
-        ] {
-            let advice = advice_on_node(&found).unwrap();
-            assert!(advice.contains(named), "{advice}");
-        }
-    }
 
     #[test]
     fn times_are_short() {

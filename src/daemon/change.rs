@@ -130,6 +130,7 @@ impl Shared {
         self.backends_changed.notify_one();
         self.edge_changed.notify_one();
         self.engine_changed.notify_one();
+        self.names_changed.notify_one();
     }
 
     /// Waits until a change is on the disk. The first thread that waits writes for all.

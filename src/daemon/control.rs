@@ -7,6 +7,7 @@ use super::drain::Drains;
 use super::edge::Edge;
 use super::followed::Followed;
 use super::names::Names;
+use super::observer::Observer;
 use super::state::Shared;
 use crate::host::ciphers::Ability;
 use crate::host::error::Error;
@@ -19,6 +20,7 @@ pub struct Control {
     pub(super) names: Names,
     pub(super) followed: Followed,
     pub(super) drains: Drains,
+    pub(super) observer: Arc<Observer>,
     /// The ciphers that this host can use.
     pub(super) ability: Ability,
     /// Held while `network verify` runs, because two runs would receive each other's frames.
@@ -33,6 +35,7 @@ impl Control {
             names: Names::new(shared.clone()),
             followed: Followed::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
+            observer: Arc::new(Observer::new(shared.clone())?),
             shared,
             ability,
             verifying: Mutex::default(),

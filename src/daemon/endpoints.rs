@@ -1,12 +1,15 @@
 //! Endpoints, as the API lists and shows them.
 
+use std::net::SocketAddr;
+
 use super::state::State;
 use super::{Control, view};
 use crate::api::{self, EndpointFilter, Sandbox};
 use crate::core::node::NamespaceId;
-use crate::core::tables::{Endpoint, Holder, Refusal};
+use crate::core::tables::{Endpoint, Holder, Id, Protocol, Refusal};
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
+use crate::host::sockets;
 
 impl Control {
     /// The endpoints that pass a filter, by network and name.
@@ -49,6 +52,19 @@ impl Control {
             }
             _ => Err(refusal.into()),
         }
+    }
+
+    /// Where a container of this host listens. `None` for a virtual machine. Blocks.
+    pub(super) fn listeners(
+        &self,
+        id: &Id,
+        protocol: Protocol,
+    ) -> Result<Option<Vec<SocketAddr>>, Error> {
+        let place = self.lock().host.attachments.get(id).cloned();
+        let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
+        let place =
+            Some(place.ok_or_else(gone)?).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
+        place.map(|place| sockets::listening_in(&place, protocol)).transpose()
     }
 }
 

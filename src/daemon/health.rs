@@ -2,7 +2,7 @@
 //! [`crate::core::health`] decides when, and which state follows.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,18 +12,17 @@ use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
-use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::state::{Shared, State};
 use crate::core::Now;
 use crate::core::balance::Standing;
 use crate::core::health::{Attempt, Tests};
-use crate::core::node::{Attachment, Sandbox};
+use crate::core::node::Sandbox;
 use crate::core::tables::{self, Backing, Endpoint, Holder, Id, Probe};
 use crate::host::error::{Error, failed};
-use crate::host::netns;
+use crate::host::sockets;
 
 /// How long to wait if no backend is tested.
 const NEVER: Duration = Duration::from_secs(1 << 20);
@@ -160,7 +159,7 @@ async fn test(shared: &Shared, attempt: &Attempt<Id>) -> Result<(), Error> {
     };
     let (Probe::Tcp(port) | Probe::Http { port, .. }) = &attempt.probe;
     let at = SocketAddr::new(ip, *port);
-    let socket = tokio::task::spawn_blocking(move || socket_in(&place, ip))
+    let socket = tokio::task::spawn_blocking(move || sockets::tcp_in(&place, ip))
         .await
         .map_err(failed("the test was not made"))??;
     let tried = async {
@@ -174,20 +173,6 @@ async fn test(shared: &Shared, attempt: &Attempt<Id>) -> Result<(), Error> {
         Ok(result) => result.map_err(failed("it does not answer")),
         Err(_) => Err(Error::Failed("it did not answer in time".to_owned())),
     }
-}
-
-/// An unconnected socket in the backend's namespace.
-fn socket_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
-    let Some(namespace) = netns::find(&place.sandbox, place.namespace)? else {
-        return Err(Error::Failed("its sandbox is gone".to_owned()));
-    };
-    let made = || -> io::Result<Socket> {
-        let socket = Socket::new(Domain::for_address((ip, 0).into()), Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        Ok(socket)
-    };
-    let socket = namespace.run(|| made().map_err(failed("cannot open a socket")))?;
-    Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
 /// Sends an HTTP GET. A status from 200 to 399 is a success.

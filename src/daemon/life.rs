@@ -100,6 +100,8 @@ async fn live(
     tokio::spawn(tend_edge(control.clone()));
     tokio::spawn(tend_disk(control.clone()));
     tokio::spawn(metrics::listener::run(control.clone()));
+    tokio::spawn(control.observer.clone().follow_names());
+    tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
     let questions = control.dataplane.questions();
     tokio::spawn(names::gateway::run(control.shared.clone(), questions));
 
@@ -127,6 +129,7 @@ async fn live(
         Err(_) => Ok(()),
     };
     control.write_the_rest();
+    control.observer.finish(PATIENCE);
     let handover = control.start_handover();
     // From here on, no frames pass until the next start.
     let (flows, taps) = control.dataplane.end();

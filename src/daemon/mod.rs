@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | `state` | the state and its lock, the disk, the data plane |
 //! | `change` | every change of the state: made, stored, undone, published |
-//! | `ask` | requests to other hosts |
+//! | `ask`, `question` | requests to other hosts, and questions about their traffic |
 //! | `seal` | encrypted networks: keys and sessions |
 //!
 //! | part, with state of its own | what it does |
@@ -14,6 +14,7 @@
 //! | `edge::Edge` | the process that connects containers and the outside |
 //! | `names::Names` | which containers have DNS |
 //! | `followed::Followed` | endpoints that come back with their containers |
+//! | `observer::Observer` | the traffic of this host's containers: sums, connections, captures |
 //! | `health::Health`, `drain::Drains` | backends of services: tested, and detached without losing a request |
 //!
 //! | commands of [`Control`], which joins the parts | what they do |
@@ -24,6 +25,7 @@
 //! | [`attach`], `restore`, `endpoints`, `detach` | endpoints: attached, restored, listed, detached from any host |
 //! | [`engine`] | requests of container engines, with ids and addresses of their own |
 //! | `address`, [`watch`], `napi` | this host's address changes; containers that vanish, or receive slowly |
+//! | `traffic`, `explain`, `capture` | who talks to whom on all hosts, why not, and with which frames |
 //! | [`server`] | the API on its unix socket |
 //! | `status`, `problems`, `view` | the state as the API shows it |
 //! | [`events`], `metrics` | what the daemons have logged lately; numbers for Prometheus |
@@ -35,7 +37,7 @@
 //!
 //! | locks, in the order of taking | held |
 //! | --- | --- |
-//! | the turn to write, to tend the edge, to serve names, or to verify | while that work blocks |
+//! | the turn to write, to tend the edge, to serve names, to take a census, or to verify | while that work blocks |
 //! | the state | briefly: never over the disk, the network, a namespace, or another thread's answer |
 //! | the records and findings of a part | briefly |
 //!
@@ -46,6 +48,7 @@
 mod address;
 mod ask;
 pub mod attach;
+mod capture;
 mod change;
 mod cluster;
 mod control;
@@ -55,6 +58,7 @@ mod edge;
 mod endpoints;
 pub mod engine;
 pub mod events;
+mod explain;
 mod extract;
 mod followed;
 mod health;
@@ -64,7 +68,9 @@ mod metrics;
 mod names;
 mod napi;
 mod networks;
+mod observer;
 mod problems;
+mod question;
 mod restore;
 mod seal;
 pub mod server;
@@ -73,6 +79,7 @@ mod state;
 mod status;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod verify;
 mod view;
 pub mod watch;

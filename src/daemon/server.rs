@@ -66,13 +66,19 @@ impl Socket {
     }
 }
 
-/// The process at the other end of a connection, if the daemon sees it.
+/// The process at the other end of a connection.
 #[derive(Clone, Copy, Debug)]
-struct Caller(Option<i32>);
+struct Caller {
+    /// `None` if the daemon does not see the process.
+    pid: Option<i32>,
+    is_root: bool,
+}
 
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Caller {
-        Caller(stream.io().peer_cred().ok().and_then(|peer| peer.pid()))
+        let peer = stream.io().peer_cred().ok();
+        let is_root = peer.is_some_and(|peer| peer.uid() == 0);
+        Caller { pid: peer.and_then(|peer| peer.pid()), is_root }
     }
 }
 
@@ -95,6 +101,10 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/endpoints", get(endpoints).post(attach))
         .route("/v1/endpoints/{endpoint}", get(endpoint).delete(detach))
         .route("/v1/endpoints/{endpoint}/ping", get(ping_endpoint))
+        .route("/v1/endpoints/{endpoint}/capture", post(capture))
+        .route("/v1/traffic", get(traffic))
+        .route("/v1/flows", get(flows))
+        .route("/v1/explain", post(explain))
         .route("/v1/services", get(services).post(create_service))
         .route("/v1/services/{service}", get(service).delete(remove_service))
         .route("/v1/services/{service}/update", post(update_service))
@@ -200,10 +210,10 @@ async fn endpoints(State(control): Daemon, Params(filter): Params<api::EndpointF
 
 async fn attach(
     State(control): Daemon,
-    ConnectInfo(Caller(caller)): ConnectInfo<Caller>,
+    ConnectInfo(caller): ConnectInfo<Caller>,
     Json(request): Json<api::Attach>,
 ) -> Reply {
-    answer(StatusCode::CREATED, move || control.attach(request, caller)).await
+    answer(StatusCode::CREATED, move || control.attach(request, caller.pid)).await
 }
 
 async fn endpoint(State(control): Daemon, Path(endpoint): Path<String>) -> Reply {
@@ -226,6 +236,32 @@ async fn detach(
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(|e| Error::Failed(format!("the request was not carried out: {e}")))??;
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn capture(
+    State(control): Daemon,
+    ConnectInfo(caller): ConnectInfo<Caller>,
+    Path(endpoint): Path<String>,
+    Json(request): Json<api::CaptureRequest>,
+) -> Reply {
+    if !caller.is_root {
+        let message =
+            "only root may capture packets, which show all that a container says: use sudo";
+        return Err(Failure(StatusCode::FORBIDDEN, message.to_owned()));
+    }
+    Ok(Json(control.capture(&endpoint, request).await?).into_response())
+}
+
+async fn traffic(State(control): Daemon) -> Reply {
+    Ok(Json(control.traffic().await?).into_response())
+}
+
+async fn flows(State(control): Daemon, Params(filter): Params<api::FlowFilter>) -> Reply {
+    Ok(Json(control.flows(filter).await?).into_response())
+}
+
+async fn explain(State(control): Daemon, Json(request): Json<api::Explain>) -> Reply {
+    Ok(Json(control.explain(request).await?).into_response())
 }
 
 async fn services(State(control): Daemon) -> Reply {

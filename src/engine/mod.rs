@@ -7,6 +7,7 @@ pub mod features;
 pub mod netavark;
 pub mod podman;
 pub mod steps;
+pub mod wireshark;
 
 use std::sync::Arc;
 

@@ -70,6 +70,22 @@ pub enum Cipher {
     ChaCha20Poly1305,
 }
 
+/// Which frames root on other hosts may capture.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum RemoteCapture {
+    /// None.
+    Off,
+    /// Frames of networks without encryption.
+    #[default]
+    Plain,
+    /// Frames of all networks.
+    All,
+}
+
+/// The most containers with metrics of their own. Each has six series.
+const MOST_WITH_METRICS: usize = 5000;
+
 named! {
     /// How the daemon writes its log.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
@@ -120,6 +136,12 @@ pub struct Settings {
     pub log_format: Option<LogFormat>,
     /// Where Prometheus reads metrics by TCP, as `ADDRESS:PORT`.
     pub metrics: Option<String>,
+    /// How many containers have metrics of their own.
+    pub container_metrics: Option<usize>,
+    /// The file that gets a line for each connection.
+    pub flow_log: Option<PathBuf>,
+    /// Which frames other hosts may capture.
+    pub remote_capture: Option<RemoteCapture>,
     /// Hosts of the cluster to join without a command.
     pub join: Option<Vec<String>>,
     /// The file with the token of that cluster.
@@ -171,6 +193,12 @@ pub struct Options {
     pub log_format: LogFormat,
     /// Where Prometheus reads metrics by TCP.
     pub metrics: Option<SocketAddr>,
+    /// How many containers have metrics of their own.
+    pub container_metrics: usize,
+    /// The file that gets a line for each connection.
+    pub flow_log: Option<PathBuf>,
+    /// Which frames other hosts may capture.
+    pub remote_capture: RemoteCapture,
     /// The cluster that this host joins by itself.
     pub fleet: Option<Fleet>,
     /// How long a host may stay away before the others remove it.
@@ -205,6 +233,9 @@ impl Settings {
             docker: self.docker.or(below.docker),
             log_format: self.log_format.or(below.log_format),
             metrics: self.metrics.or(below.metrics),
+            container_metrics: self.container_metrics.or(below.container_metrics),
+            flow_log: self.flow_log.or(below.flow_log),
+            remote_capture: self.remote_capture.or(below.remote_capture),
             join: self.join.or(below.join),
             token_file: self.token_file.or(below.token_file),
             forget_after: self.forget_after.or(below.forget_after),
@@ -254,6 +285,9 @@ impl Settings {
             docker,
             log_format: self.log_format.unwrap_or_default(),
             metrics: self.metrics.as_deref().map(metrics_address).transpose()?,
+            container_metrics: with_metrics(self.container_metrics.unwrap_or_default())?,
+            flow_log: self.flow_log,
+            remote_capture: self.remote_capture.unwrap_or_default(),
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
             forget_after: self.forget_after.as_deref().map(absence).transpose()?,
         })
@@ -267,6 +301,15 @@ fn absence(text: &str) -> Result<Duration, Error> {
             "hosts cannot be removed after {text:?}: give a time such as 24h, or leave forget-after out"
         ))
     })
+}
+
+fn with_metrics(containers: usize) -> Result<usize, Error> {
+    match containers <= MOST_WITH_METRICS {
+        true => Ok(containers),
+        false => Err(Error::invalid(format!(
+            "{containers} containers cannot have metrics of their own: give container-metrics {MOST_WITH_METRICS} at most"
+        ))),
+    }
 }
 
 fn metrics_address(text: &str) -> Result<SocketAddr, Error> {

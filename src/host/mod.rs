@@ -13,8 +13,10 @@
 //! | [`home`] | containers that have started again |
 //! | [`underlay`], [`arp`] | this host's address, and whether another machine has it too |
 //! | [`names`] | DNS sockets in the containers, resolv.conf, upstream resolvers |
+//! | `sockets` | sockets inside containers |
 //! | [`ping`] | pings of this host |
 //! | `progress` | one line on a terminal that shows how far a command is |
+//! | `http` | serves metrics, and the page of `vxmesh ui` |
 //! | [`stream`] | encrypted connections to other hosts |
 //! | [`bindings`] | published ports, and who has them |
 //! | [`ciphers`] | which ciphers this host can use, and how fast |
@@ -31,6 +33,7 @@ pub mod error;
 pub mod flows;
 pub(crate) mod held;
 pub mod home;
+pub(crate) mod http;
 pub mod interface;
 pub mod names;
 pub mod netlink;
@@ -38,6 +41,7 @@ pub mod netns;
 pub mod ping;
 pub(crate) mod progress;
 pub(crate) mod socket_file;
+pub(crate) mod sockets;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
 pub mod store;

@@ -23,7 +23,7 @@ use crate::core::cluster::secret::token::{Tag, Token};
 const HANDSHAKE: Duration = Duration::from_secs(3);
 /// How long an exchange may take after that.
 const EXCHANGE: Duration = Duration::from_secs(10);
-/// How long an answer may take if other members must agree first.
+/// How long an answer may take if other members must agree or answer first.
 pub(crate) const AGREEMENT: Duration = Duration::from_secs(30);
 
 /// Asks a member whose X25519 key is `exchange`.
@@ -36,7 +36,7 @@ pub(crate) async fn ask(
 ) -> io::Result<Response> {
     let handshake = Handshake::initiate_member(me, exchange, tag, &seed()?);
     let patience = match request {
-        Request::Leave(_) => AGREEMENT,
+        Request::Leave(_) | Request::Question(_) => AGREEMENT,
         _ => EXCHANGE,
     };
     initiate(handshake, Kind::Member, at, request, patience).await

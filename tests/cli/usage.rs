@@ -17,10 +17,12 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["install", "docker"],
     &["install", "podman"],
     &["install", "cni"],
+    &["install", "wireshark"],
     &["uninstall"],
     &["uninstall", "docker"],
     &["uninstall", "podman"],
     &["uninstall", "cni"],
+    &["uninstall", "wireshark"],
     &["node"],
     &["node", "ls"],
     &["node", "inspect"],
@@ -52,6 +54,11 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["ping"],
     &["status"],
     &["events"],
+    &["top"],
+    &["flows"],
+    &["explain"],
+    &["capture"],
+    &["ui"],
     &["doctor"],
     &["demo"],
     &["bench"],
@@ -212,7 +219,7 @@ fn the_example_configuration_holds_what_it_says() {
     let settings = example.lines().filter_map(|line| line.strip_prefix('#'));
     let settings: Vec<&str> =
         settings.filter(|line| line.contains(" = \"") || line.contains("-port = ")).collect();
-    assert_eq!(settings.len(), 15);
+    assert_eq!(settings.len(), 17);
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("vxmesh.toml");
     std::fs::write(&config, settings.join("\n")).unwrap();
@@ -222,6 +229,7 @@ fn the_example_configuration_holds_what_it_says() {
         advertise: None,
         docker: None,
         metrics: None,
+        flow_log: None,
         token_file: None,
         forget_after: None,
         ..settings

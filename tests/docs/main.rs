@@ -40,12 +40,13 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/machines.md", 1),
     ("docs/metrics.md", 3),
     ("docs/simulation.md", 1),
+    ("docs/traffic.md", 1),
     ("docs/upgrades.md", 2),
 ];
 
 fn can_run() -> Result<(), String> {
     ability::root()?;
-    ["unshare", "nsenter", "curl", "dig"].into_iter().try_for_each(ability::tool)
+    ["unshare", "nsenter", "curl", "dig", "python3"].into_iter().try_for_each(ability::tool)
 }
 
 /// Returns README.md and all pages in docs/.
@@ -54,6 +55,7 @@ fn pages() -> Vec<Page> {
     let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> =
         docs.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
+    names.retain(|name| name.ends_with(".md"));
     names.push("README.md".to_owned());
     names.sort();
     names.iter().map(|name| Page::read(root, name)).collect()

@@ -37,6 +37,7 @@
 //! | [`identity`] | hosts that start with copies of one data directory |
 //! | [`cluster_disk`] | a full disk, a damaged state file |
 //! | [`problems`] | faults that `status` and the log name |
+//! | [`sight`] | `top`, `flows`, `explain`, `capture` and the page |
 //! | [`log`] | log lines about the cluster |
 //! | [`slow_disk`] | a disk that hangs |
 //! | [`cluster_strangers`] | strangers on the control port |
@@ -116,6 +117,7 @@ mod rolling;
 mod router;
 mod separation;
 mod services;
+mod sight;
 mod slow_disk;
 mod two_hosts;
 mod unopened;

@@ -45,6 +45,7 @@ fn metrics_count_connections_with_the_outside_in_both_directions() {
     assert!(value(&page, r#"vxmesh_drops_total{reason="egress"}"#) >= 1);
     assert_eq!(value(&page, "vxmesh_endpoints"), 1);
     assert_eq!(value(&page, "vxmesh_nodes_up"), 1);
+    assert!(!page.contains("endpoint=\""), "containers have metrics on request only");
     // The flow of datagrams is open until it has been silent for long.
     wait_until("connections end", || {
         value(&host.metrics(), "vxmesh_outside_connections_open") == 1
@@ -70,7 +71,8 @@ const METRICS: u16 = 9105;
 fn readable_hosts(fabric: &Fabric) -> [Host; 2] {
     let hosts = [1, 2].map(|number| {
         let at = SocketAddr::new(Fabric::vtep(number), METRICS).to_string();
-        Host::start(fabric.plug(number), Fabric::vtep(number), &["--metrics", &at])
+        let options = ["--metrics", &at, "--container-metrics", "1"];
+        Host::start(fabric.plug(number), Fabric::vtep(number), &options)
     });
     hosts[1].join(&hosts[0]);
     wait_members(&hosts.each_ref());
@@ -130,7 +132,15 @@ fn prometheus_reads_traffic_by_network_and_by_peer() {
     wait_until("ten more pings are counted", || {
         value(&page(), &sent) >= value(&before, &sent) + 10
     });
+    let _younger = container(a, "red", "");
+    let of_one =
+        format!("vxmesh_endpoint_sent_bytes_total{{endpoint=\"{}\",network=\"red\"}}", one.name());
+    wait_until("only the older container has metrics", || {
+        let page = page();
+        value(&page, &of_one) >= 10_000 && value(&page, "vxmesh_endpoints_without_metrics") == 1
+    });
     let page = page();
+    assert_eq!(page.matches("\nvxmesh_endpoint_sent_bytes_total").count(), 1);
     let more = |sample: &str| value(&page, sample) - value(&before, sample);
     for counted in ["sent", "received"] {
         let (packets, bytes) =

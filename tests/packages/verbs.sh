@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # The daemon, started by its unit, does everything that needs privileges.
 install -D -t /etc/vxmesh /usr/local/share/doc/vxmesh/vxmesh.toml
+echo 'flow-log = "/var/log/vxmesh/flows.json"' >>/etc/vxmesh/vxmesh.toml
 systemctl daemon-reload
 systemctl enable --now vxmesh
 
@@ -28,6 +29,11 @@ vxmesh service create shop --network blue --publish 8080:80 --health tcp:80,inte
 vxmesh detach web
 vxmesh attach blue --netns web --service shop
 eventually ip netns exec outside curl --silent --fail 198.51.100.1:8080
+
+# Traffic: a container's sockets are read, and connections are logged.
+eventually vxmesh explain db shop:80
+eventually on-b explain db web:80
+eventually grep '"destination_port":80' /var/log/vxmesh/flows.json
 
 # A virtual machine, and a container whose namespace only another user reaches.
 vxmesh attach blue --tap vm0 --name vm

@@ -168,3 +168,24 @@ fn hosts_of_two_versions_are_one_cluster() {
         mixed.wait_same_tables();
     }
 }
+
+#[test]
+fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
+    let released = released!();
+    let mixed = Mixed::new(&released);
+    let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
+    old.ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &mixed.all());
+    let (client, server) = (container(old, "red", ""), container(new, "red", ""));
+    client.ns.ping(server.ip);
+    wait_until("the server's host tells of the old host's client", || {
+        mixed.hosts[3].ok(&format!("flows --from {}", client.name())).contains(server.name())
+    });
+    let why = format!("host {} runs vxmesh 0.1, which does not watch traffic", old.ns.name());
+    let top = new.try_line("top");
+    assert!(top.ok() && top.out.contains(server.name()) && top.err.contains(&why), "{top:?}");
+    for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
+        let refused = new.try_line(&line);
+        assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
+    }
+}

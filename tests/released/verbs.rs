@@ -24,11 +24,17 @@ const ELSEWHERE: &[&str] = &[
     "install cni",
     "install docker",
     "install podman",
+    "install wireshark",
     "uninstall cni",
     "uninstall docker",
     "uninstall podman",
+    "uninstall wireshark",
     "tap-socket",
 ];
+
+/// Verbs that the released version lacks, with their arguments.
+const NEWER: &[(&str, &str)] =
+    &[("capture", "web"), ("explain", "web db:5432"), ("flows", ""), ("top", ""), ("ui", "")];
 
 /// A host whose commands come from another version than its daemon, and two more such hosts.
 struct Talk {
@@ -212,6 +218,7 @@ fn every_verb_works(command_line: &Path, daemon: &Path) {
     talk.members();
     let mut all = BTreeSet::new();
     verbs(&vxmesh::cli::Cli::command(), "", &mut all);
+    talk.used.extend(NEWER.iter().map(|(verb, _)| (*verb).to_owned()));
     let unused = all.iter().filter(|verb| !talk.used.contains(*verb));
     let unused: Vec<_> = unused.filter(|verb| !ELSEWHERE.contains(&verb.as_str())).collect();
     assert!(unused.is_empty(), "use these here, too: {unused:?}");
@@ -227,4 +234,19 @@ fn a_released_command_line_works_at_a_daemon_of_today() {
 fn todays_command_line_works_at_a_released_daemon() {
     let released = released!();
     every_verb_works(VXMESH.as_ref(), &released);
+}
+
+#[test]
+fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
+    let released = released!();
+    let fabric = Fabric::new();
+    let mut host = host_of(&released, &fabric, 1);
+    host.ok("network create red --internal");
+    let web = Netns::new("web");
+    host.ok(&format!("attach red --name web --netns {}", web.name()));
+    host.program = VXMESH.into();
+    for (verb, rest) in NEWER {
+        let told = host.try_line(&format!("{verb} {rest}"));
+        assert!(!told.ok() && told.err.contains("the daemon still runs vxmesh 0.1"), "{told:?}");
+    }
 }

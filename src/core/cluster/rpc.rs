@@ -132,6 +132,8 @@ pub enum Request {
     },
     /// Asks for the destinations of the receiver's own routes. Version 0.1 does not know this request.
     Routes,
+    /// Asks about the traffic of the receiver's containers, in JSON. Version 0.1 does not know this request.
+    Question(String),
 }
 
 impl Request {
@@ -152,6 +154,7 @@ impl Request {
             Request::Detach { .. } => "a request to detach an endpoint",
             Request::Events { .. } => "a request for events",
             Request::Routes => "a question for routes",
+            Request::Question(_) => "a question about traffic",
         }
     }
 
@@ -167,7 +170,14 @@ impl Request {
     /// Whether request and response are free of entries. A node that cannot write its state can still send
     /// such requests.
     pub fn is_without_entries(&self) -> bool {
-        matches!(self, Request::Ping | Request::Start(_) | Request::Events { .. } | Request::Routes)
+        matches!(
+            self,
+            Request::Ping
+                | Request::Start(_)
+                | Request::Events { .. }
+                | Request::Routes
+                | Request::Question(_)
+        )
     }
 }
 
@@ -201,4 +211,6 @@ pub enum Response {
     Waiting(NodeId),
     /// The response to [`Request::Routes`], without default routes.
     Routes(Vec<IpNet>),
+    /// The response to [`Request::Question`], in JSON.
+    Answer(String),
 }

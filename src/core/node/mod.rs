@@ -40,7 +40,7 @@ pub use self::services::{NetworkChange, ServiceUpdate, Target};
 use super::cluster::entry::{Key, NodeId};
 use super::cluster::machine::Machine;
 use super::cluster::replica::Replaced;
-use super::tables::{Endpoint, Id, Refusal, Tables};
+use super::tables::{Endpoint, Holder, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 
 /// What a host knows, and decides.
@@ -102,6 +102,11 @@ impl Host {
     pub fn node_of(&self, endpoint: &Endpoint) -> String {
         let node = self.remote_nodes.get(&endpoint.id);
         node.map(|id| self.machine.name_of(id)).unwrap_or_default()
+    }
+
+    /// An endpoint's node; `None` for a local endpoint.
+    pub fn other_node_of(&self, endpoint: &Endpoint) -> Option<NodeId> {
+        self.remote_nodes.get(&endpoint.id).copied().filter(|_| endpoint.holder != Holder::Here)
     }
 
     /// Fails if the cluster has removed this host.

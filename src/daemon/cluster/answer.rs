@@ -13,12 +13,14 @@ impl Control {
     /// Answers a member, after the effects of its request are stored. If the member leaves, the
     /// answer waits until its removal is decided.
     pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, request: Request) -> Response {
-        use Request::{Detach, Drain, Events, Routes, Share};
+        use Request::{Detach, Drain, Events, Question, Routes, Share};
         let leaves = matches!(request, Request::Leave(_));
         let at_once = tells_nothing(&request);
         // The machine takes the request. These requests leave work for the daemon.
-        let has_work =
-            matches!(request, Share { .. } | Events { .. } | Routes | Drain { .. } | Detach { .. });
+        let has_work = matches!(
+            request,
+            Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. }
+        );
         let work = has_work.then(|| request.clone());
         let (response, removal) = self.take_in(|state| {
             let response = state.host.machine.request(self.now(), peer, request);
@@ -37,6 +39,7 @@ impl Control {
             (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset),
             (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
             (Some(Events { after }), _) => self.tell_events(after).await,
+            (Some(Question(json)), _) => self.answer_question(peer, &json).await,
             (Some(Routes), _) => routes::tell().await,
             (_, Some(removal)) => match tokio::time::timeout(stream::AGREEMENT, removal).await {
                 Ok(Ok(Ok(()))) => Response::Done,

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `mod` | the machine under the state's lock |
 //! | `answer` | requests of other hosts |
+//! | `questions` | other hosts' questions about traffic |
 //! | `identity` | this host's identity, and its keys |
 //! | `driver` | the control port's sockets |
 //! | `catch_up` | networks and services that others may have created a moment ago |
@@ -29,6 +30,7 @@ mod identity;
 mod join;
 mod ping;
 pub(super) mod problems;
+mod questions;
 mod routes;
 mod twins;
 mod unheard;

@@ -1,5 +1,6 @@
 //! The daemon's numbers for Prometheus. `docs/metrics.md` lists them.
 
+mod containers;
 pub(super) mod listener;
 mod text;
 
@@ -78,6 +79,9 @@ impl Control {
         networks(&mut page, &networks_of(&self.lock()));
         peers(&mut page, &self.peers());
         services(&mut page, &self.services());
+        if let most @ 1.. = self.options.container_metrics {
+            containers::write(&mut page, &self.observer.oldest(most), status.endpoints);
+        }
         outside(&mut page, &status);
         traffic(&mut page, &status);
         page.into_text()

@@ -14,7 +14,7 @@ pub(super) mod view;
 use std::time::SystemTime;
 
 use super::Control;
-use super::state::new_id;
+use super::state::{State, new_id};
 use crate::api;
 use crate::core::node::NetworkChange;
 use crate::core::tables::{Id, Service};
@@ -35,6 +35,12 @@ impl Control {
     pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
         let (state, service) = self.find_service(reference, None)?;
         Ok(view::service(self, &state, &view::Survey::new(self, &state), &service))
+    }
+
+    /// The service with exactly this id, if there is one.
+    pub(super) fn shown_service(&self, state: &State, id: &Id) -> Option<api::Service> {
+        let service = state.host.tables.get_service(id)?;
+        Some(view::service(self, state, &view::Survey::new(self, state), service))
     }
 
     /// Creates a service.

@@ -68,6 +68,8 @@ pub struct Shared {
     pub(super) edge_changed: Notify,
     /// Wakes the tasks that serve a container engine, after the tables have changed.
     pub(super) engine_changed: Notify,
+    /// Wakes the task that keeps names for connections, after the tables have changed.
+    pub(super) names_changed: Notify,
     state: Mutex<State>,
 }
 
@@ -173,6 +175,7 @@ impl Shared {
             runtime: tokio::runtime::Handle::current(),
             edge_changed: Notify::new(),
             engine_changed: Notify::new(),
+            names_changed: Notify::new(),
             state: Mutex::new(state),
         })
     }

@@ -9,6 +9,7 @@
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
 //! | `redirect` | leads questions to the sockets, so that they need not hold port 53 |
 //! | `service` | answers from what is published, forwards the rest |
+//! | `lookup` | asks as a container would |
 //! | `upstream` | one exchange with a resolver |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and put back |
 //!
@@ -18,6 +19,7 @@ mod beside;
 mod directory;
 mod file;
 mod iptables;
+mod lookup;
 mod nftables;
 mod redirect;
 mod resolv;
@@ -31,6 +33,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
+pub(crate) use lookup::{Unresolved, look_up};
 use resolv::Written;
 pub(crate) use resolv::place;
 use service::Service;

@@ -57,6 +57,7 @@ fn requests() -> Vec<Sample> {
         Detach: Request::Detach { endpoint: id(4), drain: Some(30) },
         Events: Request::Events { after: Some(9) },
         Routes: Request::Routes,
+        Question: Request::Question("\"traffic\"".to_owned()),
     })
 }
 
@@ -79,6 +80,7 @@ fn responses() -> Vec<Sample> {
         Flows: Response::Flows(12),
         Events: Response::Events("[]".to_owned()),
         Waiting: Response::Waiting(node(1)),
+        Answer: Response::Answer("{}".to_owned()),
         Routes: Response::Routes(vec!["192.168.1.0/24".parse().unwrap()]),
     })
 }

@@ -61,9 +61,9 @@ impl Machine {
             }
             // The caller asks the data plane for the flows.
             Request::Drain { entries, .. } => self.learn(now, peer, entries),
-            // The caller detaches interfaces, and reports events and routes.
+            // The caller detaches interfaces, and reports events, routes and traffic.
             Request::Detach { .. } | Request::Events { .. } | Request::Routes => {}
-            Request::Ping => {}
+            Request::Question(_) | Request::Ping => {}
         }
         Ok(Response::Done)
     }

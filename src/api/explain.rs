@@ -1,0 +1,133 @@
+//! Why a container reaches a destination, or does not.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::core::named;
+use crate::wire::protocol::Protocol;
+
+/// A question for the way from a container to a destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Explain {
+    /// The container: an endpoint's name or id.
+    pub from: String,
+    /// The destination, as [`Destination`] reads it.
+    pub to: String,
+}
+
+/// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp` or `[fd00::7]:80`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Destination {
+    /// A name or an address.
+    pub host: String,
+    /// The port, with TCP or UDP.
+    pub port: Option<(u16, Protocol)>,
+}
+
+impl FromStr for Destination {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Destination, String> {
+        let wrong = || {
+            format!(
+                "{text:?} is no destination: write a name or an address, and a port, such as db:5432, 192.0.2.7:53/udp or [fd00::7]:80"
+            )
+        };
+        let (place, protocol) = text.trim().split_once('/').unwrap_or((text.trim(), "tcp"));
+        let protocol = Protocol::named(&protocol.to_ascii_lowercase());
+        let protocol = protocol.filter(|protocol| *protocol != Protocol::Sctp).ok_or_else(wrong)?;
+        let (host, port) = match (place.parse::<IpAddr>(), place.parse::<SocketAddr>()) {
+            (Ok(ip), _) => (ip.to_string(), None),
+            (_, Ok(at)) => (at.ip().to_string(), Some(at.port())),
+            _ => {
+                let (name, port) =
+                    place.split_once(':').map_or((place, None), |(n, p)| (n, Some(p)));
+                let is_letter = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+                if !(1..=253).contains(&name.len()) || !name.chars().all(is_letter) {
+                    return Err(wrong());
+                }
+                (name.to_owned(), port.map(str::parse).transpose().map_err(|_| wrong())?)
+            }
+        };
+        match port {
+            Some(0) => Err(wrong()),
+            port => Ok(Destination { host, port: port.map(|port| (port, protocol)) }),
+        }
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            None => f.write_str(&self.host),
+            Some((port, protocol)) if self.host.contains(':') => {
+                write!(f, "[{}]:{port}/{protocol}", self.host)
+            }
+            Some((port, protocol)) => write!(f, "{}:{port}/{protocol}", self.host),
+        }
+    }
+}
+
+/// The steps from a container to a destination, up to the first that fails.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Explanation {
+    /// The steps, in the order that a packet takes.
+    pub steps: Vec<Step>,
+    /// The cause and what to do, in one sentence; `None` if all is well.
+    pub problem: Option<String>,
+}
+
+/// One step of the way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// `source`, `name`, `route`, `backend`, `path`, `listener` or `connect`.
+    pub step: String,
+    /// The host that has looked.
+    pub node_name: String,
+    /// How the step has ended.
+    pub result: StepResult,
+    /// What was found.
+    pub found: String,
+}
+
+named! {
+    /// How a step has ended.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum StepResult {
+        /// All is well.
+        Ok = "ok",
+        /// Packets pass, but worse than they should.
+        Impaired = "impaired",
+        /// Packets end here.
+        Failed = "failed",
+        /// The step could not be tried.
+        #[serde(other)]
+        Untried = "untried",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destinations_are_read_as_people_type_them() {
+        for (typed, read) in [
+            ("db", "db"),
+            (" db.blue:5432 ", "db.blue:5432/tcp"),
+            ("192.0.2.7:53/UDP", "192.0.2.7:53/udp"),
+            ("fd00::7", "fd00::7"),
+            ("[fd00:0::7]:80", "[fd00::7]:80/tcp"),
+        ] {
+            assert_eq!(typed.parse::<Destination>().unwrap().to_string(), read);
+        }
+        for wrong in ["", ":80", "db:", "db:0", "db:70000", "db:80/icmp", "http://db", "d b:1"] {
+            assert!(wrong.parse::<Destination>().unwrap_err().contains("db:5432"), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Connections and their traffic. Fields have the names of Hubble's flows where they mean the same.
+//!
+//! Bytes count the data only, without the headers of Ethernet, IP, TCP and UDP.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::core::{named, traffic};
+
+named! {
+    /// The kind of a connection's end.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum PartyKind {
+        /// An endpoint of the cluster.
+        Container = "container",
+        /// A service's virtual IP.
+        Service = "service",
+        /// A host of the cluster, by its own address.
+        Host = "host",
+        /// A network's gateway. Programs of hosts appear with this address, too.
+        Gateway = "gateway",
+        /// An address outside the cluster.
+        Outside = "outside",
+        /// All addresses that a container has too many of to list them.
+        Others = "others",
+        /// Another address of a network, or a kind of a later version.
+        #[serde(other)]
+        Unknown = "unknown",
+    }
+}
+
+/// One end of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Party {
+    /// The kind.
+    pub kind: PartyKind,
+    /// The name, or else the address.
+    pub name: String,
+    /// The id of a container's endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The network's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// The name of a container's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
+    /// The name of a container's service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+}
+
+/// The service that a client has called.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CalledService {
+    /// The service's name.
+    pub name: String,
+}
+
+named! {
+    /// The outcome of a connection.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "UPPERCASE")]
+    pub enum Verdict {
+        /// The packets pass.
+        Forwarded = "forwarded",
+        /// vxmesh drops the packets.
+        Dropped = "dropped",
+        /// The destination, or a router on the way, has refused the connection.
+        Refused = "refused",
+        /// Nobody answers.
+        Unanswered = "unanswered",
+        /// A verdict of a later version.
+        #[serde(other)]
+        Unknown = "unknown",
+    }
+}
+
+/// A verdict with its cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fate {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// The name of the drop reason, as in `vxmesh status`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drop_reason_desc: Option<String>,
+    /// The cause in words; `None` if the packets pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Bytes and packets of both directions. A connection's client is the one that sends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Amounts {
+    /// Bytes sent.
+    pub sent_bytes: u64,
+    /// Bytes received.
+    pub received_bytes: u64,
+    /// Packets sent.
+    pub sent_packets: u64,
+    /// Packets received.
+    pub received_packets: u64,
+}
+
+impl Amounts {
+    /// The bytes of both directions.
+    pub fn bytes(&self) -> u64 {
+        self.sent_bytes.saturating_add(self.received_bytes)
+    }
+}
+
+impl From<traffic::Traffic> for Amounts {
+    fn from(traffic: traffic::Traffic) -> Amounts {
+        Amounts {
+            sent_bytes: traffic.sent.bytes,
+            received_bytes: traffic.received.bytes,
+            sent_packets: traffic.sent.packets,
+            received_packets: traffic.received.packets,
+        }
+    }
+}
+
+/// One connection.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Flow {
+    /// The time of the first packet: RFC 3339, UTC.
+    pub time: String,
+    /// The host that has seen the connection: the client's, if the client is a container.
+    pub node_name: String,
+    /// `EGRESS` if that host's container is the client, else `INGRESS`.
+    pub traffic_direction: String,
+    /// The client.
+    pub source: Party,
+    /// The server: the backend, if a service has chosen one.
+    pub destination: Party,
+    /// The service that the client has called.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_service: Option<CalledService>,
+    /// The addresses.
+    #[serde(rename = "IP")]
+    pub ip: FlowAddresses,
+    /// One key: `TCP`, `UDP`, `SCTP`, `ICMPv4`, `ICMPv6`, or another protocol's number.
+    pub l4: BTreeMap<String, FlowPorts>,
+    /// The connection's outcome.
+    #[serde(flatten)]
+    pub fate: Fate,
+    /// Whether the connection goes on.
+    pub open: bool,
+    /// The time from the first packet to the last.
+    pub duration_seconds: f64,
+    /// The traffic so far.
+    #[serde(flatten)]
+    pub amounts: Amounts,
+}
+
+/// The addresses of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowAddresses {
+    /// The client's address.
+    pub source: IpAddr,
+    /// The address that the client has called, such as a virtual IP. For a client outside, the container's address.
+    pub destination: IpAddr,
+    /// The address of the backend behind `destination`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<IpAddr>,
+    /// `IPv4` or `IPv6`.
+    #[serde(rename = "ipVersion")]
+    pub version: String,
+}
+
+/// The ports of a connection, if its protocol has ports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowPorts {
+    /// The client's port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_port: Option<u16>,
+    /// The port at the destination's address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_port: Option<u16>,
+}
+
+/// The most connections in one answer.
+pub const MOST_FLOWS: usize = 3000;
+
+/// Conditions for connections in a list. All conditions must hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct FlowFilter {
+    /// The client: the name of a container, service or host, an address, or `outside`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The server, likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// Only connections whose packets do not pass.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// Only so many, the latest ones; at most and by default [`MOST_FLOWS`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<usize>,
+    /// [`Flows::next`] of an answer before. Only connections that have ended since, or have turned out to last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<String>,
+}
+
+/// Connections of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Flows {
+    /// The connections, by the time of their first packets.
+    pub flows: Vec<Flow>,
+    /// The number of further connections that fit the filter.
+    pub left_out: u64,
+    /// The value for [`FlowFilter::after`].
+    pub next: String,
+    /// Hosts whose connections are not in the list.
+    pub missing: Vec<MissingNode>,
+}
+
+/// A host without an answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingNode {
+    /// The host's name.
+    pub node_name: String,
+    /// Why not.
+    pub reason: String,
+}
+
+/// The traffic of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// All containers, the busiest first.
+    pub containers: Vec<ContainerTraffic>,
+    /// The traffic of the last minute, the largest first.
+    pub links: Vec<Link>,
+    /// Hosts whose traffic is not in the lists.
+    pub missing: Vec<MissingNode>,
+}
+
+/// An endpoint's traffic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerTraffic {
+    /// The container.
+    #[serde(flatten)]
+    pub container: Party,
+    /// Bytes sent in the last second.
+    pub sent_bytes_per_second: u64,
+    /// Bytes received in the last second.
+    pub received_bytes_per_second: u64,
+    /// The bytes of both directions in the last minute.
+    pub last_minute_bytes: u64,
+    /// The traffic since the attach, or since the daemon's start.
+    #[serde(flatten)]
+    pub amounts: Amounts,
+    /// The container's present connections.
+    pub connections: u64,
+    /// The container's connections of the last minute that have not come about.
+    pub refused: u64,
+}
+
+impl ContainerTraffic {
+    /// Sorts the busiest container first.
+    pub fn order(&self) -> impl Ord + '_ {
+        let rate = self.sent_bytes_per_second.saturating_add(self.received_bytes_per_second);
+        (std::cmp::Reverse((rate, self.last_minute_bytes)), &self.container)
+    }
+}
+
+/// All connections of a minute that differ only in the client's port.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// The client.
+    pub source: Party,
+    /// The server.
+    pub destination: Party,
+    /// The service that the client has called.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_service: Option<CalledService>,
+    /// As [`FlowAddresses::destination`], if the client is a container and the server is not among the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_ip: Option<IpAddr>,
+    /// As the key of [`Flow::l4`]; `None` for the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    /// The server's port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_port: Option<u16>,
+    /// The connections' outcome.
+    #[serde(flatten)]
+    pub fate: Fate,
+    /// The number of new connections.
+    pub connections: u64,
+    /// The traffic.
+    #[serde(flatten)]
+    pub amounts: Amounts,
+}

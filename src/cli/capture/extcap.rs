@@ -1,0 +1,87 @@
+//! Answers Wireshark, which runs a link to this program: each container is an interface (Wireshark's extcap(4)).
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::Parser;
+
+use super::{Reader, open};
+use crate::api;
+use crate::cli::output;
+use crate::client::{Client, path};
+use crate::engine::wireshark::LINK;
+
+/// Wireshark's interfaces are this, and the beginning of an endpoint's id.
+const PREFIX: &str = "vxmesh-";
+
+/// The options that Wireshark gives. Later versions may add others.
+#[derive(Debug, Parser)]
+#[command(ignore_errors = true, disable_help_flag = true)]
+struct Call {
+    #[arg(long)]
+    extcap_interfaces: bool,
+    #[arg(long, num_args = 0..=1, default_missing_value = "")]
+    extcap_version: Option<String>,
+    #[arg(long)]
+    extcap_dlts: bool,
+    #[arg(long)]
+    extcap_config: bool,
+    #[arg(long)]
+    extcap_interface: Option<String>,
+    #[arg(long)]
+    extcap_capture_filter: Option<String>,
+    #[arg(long)]
+    capture: bool,
+    #[arg(long)]
+    fifo: Option<PathBuf>,
+    #[arg(long, env = "VXMESH_SOCKET", default_value = api::DEFAULT_SOCKET)]
+    socket: Option<PathBuf>,
+}
+
+/// Whether the program runs as Wireshark's link.
+pub(in crate::cli) fn is_called(program: &Path) -> bool {
+    program.file_name().is_some_and(|name| name == LINK)
+}
+
+/// Carries out one call of Wireshark.
+pub(in crate::cli) fn run() -> anyhow::Result<()> {
+    let call = Call::parse();
+    let client = Client::new(call.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()))?;
+    if call.extcap_interfaces {
+        return output::print(&interfaces(&client));
+    }
+    if call.extcap_dlts {
+        return output::print("dlt {number=1}{name=EN10MB}{display=Ethernet}\n");
+    }
+    // There is nothing to configure.
+    let (true, Some(fifo)) = (call.capture, call.fifo) else { return Ok(()) };
+    // Wireshark shows an error only after the pipe was opened.
+    let file = open(&fifo)?;
+    anyhow::ensure!(
+        call.extcap_capture_filter.is_none_or(|filter| filter.trim().is_empty()),
+        "containers take no capture filter: use a display filter"
+    );
+    let interface = call.extcap_interface.unwrap_or_default();
+    let endpoint =
+        interface.strip_prefix(PREFIX).with_context(|| format!("{interface:?} is no container"))?;
+    let (reader, interface) = Reader::begin(&client, endpoint, None)?;
+    reader.write(&interface, file)
+}
+
+/// Wireshark asks at each start, also where no daemon runs. The list is empty then.
+fn interfaces(client: &Client) -> String {
+    let patience = std::time::Duration::from_secs(2);
+    let endpoints: Vec<api::Endpoint> =
+        client.get_soon(&path(&["endpoints"]), patience).unwrap_or_default();
+    let line = |endpoint: &api::Endpoint| {
+        let node = match &endpoint.holder {
+            api::Holder::Remote { node, .. } => node,
+            _ => "this host",
+        };
+        let shown = format!("Container {} on {}, {node}", endpoint.name, endpoint.network);
+        let shown = output::visible(&shown).replace(['{', '}'], "_");
+        format!("interface {{value={PREFIX}{}}}{{display={shown}}}\n", output::short(&endpoint.id))
+    };
+    format!("extcap {{version={}}}\n", env!("CARGO_PKG_VERSION"))
+        + &endpoints.iter().map(line).collect::<String>()
+}

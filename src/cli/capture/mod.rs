@@ -1,0 +1,158 @@
+//! `vxmesh capture`: the packets of one container, as text or for Wireshark.
+
+mod describe;
+pub(super) mod extcap;
+
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+
+use self::describe::Names;
+use super::output::{self, Format, FormatArg};
+use crate::api::{self, CaptureRequest, CapturedFrame};
+use crate::client::{Client, path};
+use crate::wire::pcapng;
+
+/// Show the packets of a container, or write them for tcpdump and Wireshark
+///
+/// Packets are as the container sends and receives them, so those of encrypted networks are in clear. Each has names and vxmesh's
+/// verdict. Only root may capture. Containers of encrypted networks can be captured on their own host only, unless its daemon has
+/// `--remote-capture all`. Runs until Ctrl-C.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh capture web
+  vxmesh capture web -c 1000 -w web.pcapng
+  vxmesh capture web -w - | tcpdump -nr - port 5432
+  sudo vxmesh capture web -w - | wireshark -k -i -")]
+pub(super) struct Capture {
+    /// The container, on any host: name, id or unambiguous beginning of an id
+    #[arg(value_name = "ENDPOINT")]
+    endpoint: String,
+    /// Write pcapng to this file; - is stdout
+    #[arg(short, long, value_name = "FILE", conflicts_with = "format")]
+    write: Option<PathBuf>,
+    /// End after so many packets
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+impl Capture {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
+        let (reader, interface) = Reader::begin(client, &self.endpoint, self.count)?;
+        let file = self.write.as_deref().map(open).transpose()?;
+        anstream::eprintln!("capturing on {}", output::visible(&interface));
+        match file {
+            Some(file) => reader.write(&interface, file),
+            None => reader.print(self.output.format),
+        }
+    }
+}
+
+/// A file that only its owner can read, or stdout.
+fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
+    if file == Path::new("-") {
+        ensure!(
+            !io::stdout().is_terminal(),
+            "a terminal cannot show pcapng: add a pipe, or leave -w out"
+        );
+        return Ok(Box::new(io::stdout()));
+    }
+    let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(file);
+    Ok(Box::new(opened.with_context(|| format!("cannot write {}", file.display()))?))
+}
+
+/// A capture that runs.
+struct Reader<'a> {
+    client: &'a Client,
+    path: String,
+    request: CaptureRequest,
+    names: Names<'a>,
+    /// How many more frames are wanted.
+    wanted: u64,
+}
+
+impl<'a> Reader<'a> {
+    /// Returns the reader, and the name of the interface.
+    fn begin(
+        client: &'a Client,
+        endpoint: &str,
+        count: Option<u64>,
+    ) -> anyhow::Result<(Reader<'a>, String)> {
+        let endpoint: api::Endpoint = client.get(&path(&["endpoints", endpoint]))?;
+        let path = path(&["endpoints", &endpoint.id, "capture"]);
+        let begun: api::Capture = client.post(&path, &CaptureRequest::default())?;
+        let (request, wanted) = (CaptureRequest { id: Some(begun.id) }, count.unwrap_or(u64::MAX));
+        Ok((
+            Reader { client, path, request, names: Names::new(client, endpoint), wanted },
+            begun.interface,
+        ))
+    }
+
+    /// The next frames; `None` after the last.
+    fn next(&mut self) -> anyhow::Result<Option<Vec<CapturedFrame>>> {
+        if self.wanted == 0 {
+            return Ok(None);
+        }
+        let api::Capture { mut frames, lost, .. } = self.client.post(&self.path, &self.request)?;
+        frames.truncate(usize::try_from(self.wanted).unwrap_or(usize::MAX));
+        self.wanted -= frames.len() as u64;
+        if lost > 0 && self.wanted > 0 {
+            anstream::eprintln!(
+                "warning: {lost} packets are missing, because they came faster than they were read"
+            );
+        }
+        Ok(Some(frames))
+    }
+
+    fn print(mut self, format: Format) -> anyhow::Result<()> {
+        while let Some(frames) = self.next()? {
+            let line = |frame: &CapturedFrame| match format {
+                Format::Table => Ok(self.names.line(frame) + "\n"),
+                Format::Json => {
+                    serde_json::to_string(frame).map(|line| output::visible(&line) + "\n")
+                }
+            };
+            if !output::write(&frames.iter().map(line).collect::<Result<String, _>>()?)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Each answer is written whole, so Ctrl-C leaves a file that can be read.
+    fn write(mut self, interface: &str, file: Box<dyn Write>) -> anyhow::Result<()> {
+        let mut file = BufWriter::with_capacity(4 << 20, file);
+        let mut blocks =
+            vec![pcapng::header(concat!("vxmesh ", env!("CARGO_PKG_VERSION")), interface)];
+        loop {
+            match blocks
+                .drain(..)
+                .try_for_each(|block| file.write_all(&block))
+                .and_then(|()| file.flush())
+            {
+                Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+                written => written.context("cannot write the packets")?,
+            }
+            let Some(frames) = self.next()? else { return Ok(()) };
+            for frame in frames {
+                let comment = self.names.comment(&frame);
+                blocks.extend(
+                    self.names.take_news().iter().map(|(ip, name)| pcapng::name(*ip, name)),
+                );
+                blocks.push(pcapng::packet(
+                    frame.time_microseconds,
+                    frame.sent,
+                    &frame.bytes,
+                    &comment,
+                ));
+            }
+        }
+    }
+}

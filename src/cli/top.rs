@@ -1,0 +1,88 @@
+//! `vxmesh top`: the containers of all hosts, by their traffic.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::thread::sleep;
+use std::time::Duration;
+
+use clap::Args;
+
+use super::output::{self, Format, FormatArg};
+use super::traffic_text::{Warnings, bytes, count, warning};
+use crate::api::{ContainerTraffic, Traffic};
+use crate::client::{Client, path};
+
+/// The workers report as often.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Moves the cursor to the top, and clears the screen.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// Show the containers of all hosts by their traffic, live
+///
+/// SENT/S and RECV/S are bytes of data in the last second, and TOTAL is their sum since the attach or the daemon's start.
+/// CONNS are the present connections. REFUSED counts the container's failed connections of the last minute. A terminal
+/// shows the table anew each second, until Ctrl-C. Pipes get the table once. JSON is printed once, and also lists who talks to whom.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh top
+  vxmesh top --no-stream
+  vxmesh top --format json | jq '.links[0]'")]
+pub(super) struct Top {
+    /// Print the table once, also on a terminal
+    #[arg(long)]
+    no_stream: bool,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+impl Top {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
+        loop {
+            let traffic: Traffic = client.get(&path(&["traffic"]))?;
+            let terminal =
+                terminal_size::terminal_size_of(io::stdout()).filter(|_| !self.no_stream);
+            let (Format::Table, Some((_, height))) = (self.output.format, terminal) else {
+                Warnings::default().tell(&traffic.missing);
+                return match self.output.format {
+                    Format::Table => output::print(&table(&traffic.containers, usize::MAX)),
+                    Format::Json => output::json(&traffic),
+                };
+            };
+            let warnings = traffic.missing.iter().take(3).map(|missing| warning(missing) + "\n");
+            let warnings: Vec<String> = warnings.collect();
+            // The header, the line about the rest, and the cursor. Warnings may be folded.
+            let rows = usize::from(height.0).saturating_sub(3 + 2 * warnings.len());
+            let screen = table(&traffic.containers, rows) + &warnings.concat();
+            // Without colours, `output` would take the clearing out too.
+            io::Write::write_all(&mut io::stdout(), CLEAR.as_bytes())?;
+            output::print(&screen)?;
+            sleep(INTERVAL);
+        }
+    }
+}
+
+/// The first `most` containers.
+fn table(containers: &[ContainerTraffic], most: usize) -> String {
+    let mut namesakes: BTreeMap<&str, usize> = BTreeMap::new();
+    containers.iter().for_each(|it| *namesakes.entry(&it.container.name).or_default() += 1);
+    let row = |it: &ContainerTraffic| {
+        let (name, network) =
+            (&it.container.name, it.container.network.as_deref().unwrap_or_default());
+        vec![
+            if namesakes[&**name] > 1 { format!("{name}.{network}") } else { name.clone() },
+            it.container.node_name.clone().unwrap_or_default(),
+            bytes(it.sent_bytes_per_second),
+            bytes(it.received_bytes_per_second),
+            bytes(it.amounts.bytes()),
+            count(it.connections),
+            if it.refused > 0 { output::bad(count(it.refused)) } else { count(0) },
+        ]
+    };
+    let header = ["NAME", "NODE", "SENT/S", "RECV/S", "TOTAL", "CONNS", "REFUSED"];
+    let table = output::table(&header, containers.iter().take(most).map(row));
+    match containers.len().saturating_sub(most) {
+        0 => table,
+        rest => format!("{table}and {rest} more: --no-stream shows all\n"),
+    }
+}

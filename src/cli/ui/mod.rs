@@ -1,0 +1,169 @@
+//! `vxmesh ui`: serves one page, and what the page asks the daemon.
+//!
+//! All users of a host reach its loopback address, and so do pages of other sites in a browser there. Every path therefore
+//! begins with a secret.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::Args;
+use data_encoding::HEXLOWER;
+use futures_util::FutureExt;
+use hyper::header::{self, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::output;
+use crate::api;
+use crate::client::{Client, path};
+use crate::host::http::{self, Response};
+
+const PAGE: &str = include_str!("page.html");
+/// Stands in the page where its script and its style have their nonce.
+const NONCE: &str = "@NONCE@";
+/// Longer than an explanation takes.
+const PATIENCE: Duration = Duration::from_secs(40);
+const TEXT: &str = "text/plain; charset=utf-8";
+const JSON: &str = "application/json";
+
+/// Serve a page that shows hosts, containers and their traffic
+///
+/// Prints the page's address, and runs until Ctrl-C. The page is at 127.0.0.1 only, and its address has a secret that is new at each
+/// start. The page changes nothing, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh ui
+  ssh -tL 8047:127.0.0.1:8047 host-a sudo vxmesh ui --port 8047")]
+pub(super) struct Ui {
+    /// The TCP port [default: a free one]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+}
+
+impl Ui {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
+        // Without a daemon that knows traffic, the terminal is the place to say so.
+        client.get::<api::Traffic>(&path(&["traffic"]))?;
+        let port = self.port.unwrap_or_default();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+            .with_context(|| format!("cannot listen at port {port}; give another --port"))?;
+        listener.set_nonblocking(true)?;
+        let site = Arc::new(Site {
+            socket: client.socket().to_owned(),
+            token: secret()?,
+            nonce: secret()?,
+        });
+        output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
+        anstream::eprintln!("Open this address in a browser. Ctrl-C ends the page.");
+        let handler = move |request| {
+            let site = site.clone();
+            let answer = tokio::task::spawn_blocking(move || site.answer(&request));
+            let broken = |_| http::response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "");
+            answer.map(move |answer| answer.unwrap_or_else(broken)).boxed()
+        };
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+            http::serve(tokio::net::TcpListener::from_std(listener)?, PATIENCE, Arc::new(handler))
+                .await;
+            Ok(())
+        })
+    }
+}
+
+fn secret() -> anyhow::Result<String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).context("the system has no random bytes")?;
+    Ok(HEXLOWER.encode(&bytes))
+}
+
+struct Site {
+    socket: PathBuf,
+    token: String,
+    nonce: String,
+}
+
+/// All that the page shows.
+#[derive(Serialize)]
+struct State {
+    node: String,
+    problems: Vec<api::Problem>,
+    nodes: Box<RawValue>,
+    services: Box<RawValue>,
+    traffic: Box<RawValue>,
+}
+
+impl Site {
+    fn answer(&self, request: &Parts) -> Response {
+        let mut parts = request.uri.path().splitn(3, '/').skip(1);
+        let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
+            (true, _) if request.method != Method::GET => http::response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                TEXT,
+                "this page changes nothing: try GET\n",
+            ),
+            (true, None | Some("")) => http::response(
+                StatusCode::OK,
+                "text/html; charset=utf-8",
+                PAGE.replace(NONCE, &self.nonce),
+            ),
+            (true, Some("state")) => json(self.state()),
+            (true, Some("explain")) => json(self.explain(request.uri.query().unwrap_or_default())),
+            _ => http::response(
+                StatusCode::NOT_FOUND,
+                TEXT,
+                "open the whole address that `vxmesh ui` has printed\n",
+            ),
+        };
+        let own = format!("'nonce-{}'", self.nonce);
+        let policy = format!(
+            "default-src 'none'; script-src {own}; style-src {own}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+        );
+        let headers = response.headers_mut();
+        headers.extend(
+            HeaderValue::try_from(policy).map(|policy| (header::CONTENT_SECURITY_POLICY, policy)),
+        );
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        response
+    }
+
+    /// Takes the same time for all wrong tokens of the right length.
+    fn is_token(&self, given: &str) -> bool {
+        let differences =
+            given.bytes().zip(self.token.bytes()).fold(0, |all, (a, b)| all | (a ^ b));
+        given.len() == self.token.len() && std::hint::black_box(differences) == 0
+    }
+
+    fn state(&self) -> anyhow::Result<State> {
+        let client = Client::new(self.socket.clone())?;
+        let status: api::Status = client.get(&path(&["status"]))?;
+        let get = |what| client.get(&path(&[what]));
+        let (nodes, services, traffic) = (get("nodes")?, get("services")?, get("traffic")?);
+        Ok(State { node: status.name, problems: status.problems, nodes, services, traffic })
+    }
+
+    fn explain(&self, query: &str) -> anyhow::Result<api::Explanation> {
+        let given: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).collect();
+        let [from, to] =
+            ["from", "to"].map(|name| given.get(name).map_or("", |it| it.trim()).to_owned());
+        Client::new(self.socket.clone())?.post(&path(&["explain"]), &api::Explain { from, to })
+    }
+}
+
+/// An answer of the daemon, or its refusal as an [`api::Error`].
+fn json(answer: anyhow::Result<impl Serialize>) -> Response {
+    match answer.and_then(|answer| Ok(serde_json::to_vec(&answer)?)) {
+        Ok(body) => http::response(StatusCode::OK, JSON, body),
+        Err(error) => {
+            let body = serde_json::to_vec(&api::Error { message: format!("{error:#}") });
+            http::response(StatusCode::BAD_GATEWAY, JSON, body.unwrap_or_default())
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! `vxmesh capture`: the frames of a container of any host.
+
+use std::sync::Arc;
+
+use super::Control;
+use super::question::Question;
+use crate::api;
+use crate::core::cluster::entry::NodeId;
+use crate::core::connections::Owner;
+use crate::core::tables::{Id, Refusal};
+use crate::host::config::RemoteCapture;
+use crate::host::error::{Error, blocking};
+
+impl Control {
+    /// Begins a capture, or returns its next frames. The caller must be root.
+    pub(super) async fn capture(
+        self: &Arc<Self>,
+        reference: &str,
+        request: api::CaptureRequest,
+    ) -> Result<api::Capture, Error> {
+        let (endpoint, node) = {
+            let host = &self.lock().host;
+            let endpoint = host.endpoint(self.now(), reference)?;
+            (endpoint.id, host.other_node_of(endpoint))
+        };
+        let Some(node) = node else {
+            let control = self.clone();
+            return blocking(move || control.capture_here(endpoint, request, None)).await;
+        };
+        self.inquire(&node, &Question::Capture { endpoint, request }).await
+    }
+
+    /// As [`Control::capture`], for an endpoint of this host. `by` is the other host that asks. Blocks.
+    pub(super) fn capture_here(
+        &self,
+        id: Id,
+        request: api::CaptureRequest,
+        by: Option<NodeId>,
+    ) -> Result<api::Capture, Error> {
+        let state = self.lock();
+        let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
+        let (endpoint, attachment, _) = state.attached(&id).ok_or_else(gone)?;
+        let network = state.host.tables.network_of(&endpoint).ok_or_else(gone)?;
+        let (owner, is_encrypted) =
+            (Owner { vni: network.vni, mac: endpoint.mac }, network.encrypted());
+        let by = by.map(|node| state.host.machine.name_of(&node));
+        drop(state);
+        let (host, captures) = (&self.options.name, &self.observer.captures);
+        let interface = format!("{host}/{}/{}", endpoint.name, attachment.ifname);
+        if let Some(known) = request.id {
+            let (frames, lost) = captures.read(id, &known)?;
+            return Ok(api::Capture { id: known, interface, frames, lost });
+        }
+        let refusal = match (&by, self.options.remote_capture) {
+            (Some(_), RemoteCapture::Off) => Some(("frames", "plain")),
+            (Some(_), RemoteCapture::Plain) if is_encrypted => {
+                Some(("frames of encrypted networks", "all"))
+            }
+            _ => None,
+        };
+        if let Some((frames, value)) = refusal {
+            return Err(Error::conflict(format!(
+                "host {host} gives other hosts no {frames}: capture on {host}, or start its daemon with --remote-capture {value}"
+            )));
+        }
+        let id = captures.begin(self, id, owner)?;
+        tracing::info!(endpoint = endpoint.name, by = by.as_ref().unwrap_or(host), "capture begun");
+        Ok(api::Capture { id, interface, frames: Vec::new(), lost: 0 })
+    }
+}

@@ -1,0 +1,87 @@
+//! `vxmesh explain`: the steps from a container to a destination. The container's host takes them, because it has the
+//! container's names, rules and paths. Only the destination's host knows where a container listens.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `source` | the container and its networks |
+//! | `name`, `route`, `listener` | the judgement of one step each, without I/O |
+//! | `walk` | all steps in their order, with pings, questions and a connection |
+//! | `story` | the steps so far |
+
+mod listener;
+mod name;
+mod route;
+mod source;
+mod story;
+mod walk;
+
+use std::sync::Arc;
+
+use self::source::Source;
+use self::story::Story;
+use self::walk::Walk;
+use super::Control;
+use super::question::Question;
+use crate::api::{self, Destination, Explanation};
+use crate::host::error::Error;
+
+impl Control {
+    /// Explains the way from a container of any host.
+    pub(super) async fn explain(
+        self: &Arc<Self>,
+        request: api::Explain,
+    ) -> Result<Explanation, Error> {
+        request.to.parse::<Destination>().map_err(Error::invalid)?;
+        let (name, node) = {
+            let host = &self.lock().host;
+            let mut away = host.away_endpoints(self.now());
+            match source::find(host, self.now(), &request.from) {
+                Ok(endpoint) => (endpoint.name.clone(), host.other_node_of(endpoint)),
+                Err(refusal) => {
+                    let found = away.find(|(_, e)| e.name.eq_ignore_ascii_case(&request.from));
+                    let (node, endpoint) = found.ok_or(refusal)?;
+                    let why = format!(
+                        "host {node} does not answer: start its daemon, or see `vxmesh status`"
+                    );
+                    return Ok(self.without_source(&endpoint.name, why));
+                }
+            }
+        };
+        let Some(node) = node else { return self.explain_here(&request).await };
+        let answer = self.inquire(&node, &Question::Explain(request)).await;
+        Ok(answer.unwrap_or_else(|why| self.without_source(&name, why.to_string())))
+    }
+
+    /// The explanation for a container whose host does not tell.
+    fn without_source(&self, name: &str, why: String) -> Explanation {
+        let mut story = self.story();
+        story.fail("source", format!("the host of {name} gives no explanation"), why);
+        story.told
+    }
+
+    /// Explains the way from a container of this host.
+    pub(super) async fn explain_here(
+        self: &Arc<Self>,
+        request: &api::Explain,
+    ) -> Result<Explanation, Error> {
+        let to = request.to.parse().map_err(Error::invalid)?;
+        let source = {
+            let host = &self.lock().host;
+            Source::of(host, source::find(host, self.now(), &request.from)?)
+        };
+        let source = source.ok_or_else(|| {
+            Error::conflict(format!(
+                "endpoint {} is not on host {}: try again",
+                request.from, self.options.name
+            ))
+        })?;
+        let mut walk = Walk { control: self, source, to, story: self.story() };
+        // The story has the failure.
+        let _ = walk.run().await;
+        Ok(walk.story.told)
+    }
+
+    fn story(&self) -> Story {
+        Story { here: self.options.name.clone(), told: Explanation::default() }
+    }
+}

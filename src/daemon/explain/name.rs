@@ -1,0 +1,99 @@
+//! Says why a name has no address for a container.
+
+use std::net::IpAddr;
+
+use super::source::Source;
+use super::story::{Stop, Story};
+use crate::core::Now;
+use crate::core::node::Host;
+use crate::core::tables::{Id, Network, Service};
+use crate::host::names::Unresolved;
+
+/// The tables' record for a name without addresses in DNS.
+pub(super) enum Known {
+    /// A service, and its common network with the container.
+    Service(Id, Id),
+    /// A container of a host that does not answer.
+    Away(IpAddr),
+}
+
+/// Looks for a name in the tables. Fails if the container cannot see anything of that name.
+pub(super) fn look_closer(
+    story: &mut Story,
+    (host, now): (&Host, Now),
+    source: &Source,
+    (name, why): (&str, Unresolved),
+) -> Result<Known, Stop> {
+    let tables = &host.tables;
+    let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
+    let bare = bare.strip_prefix("tasks.").unwrap_or(bare);
+    let fits = |own: &str, aliases: &[String], network: &Network| {
+        let is = |own: &str| {
+            [own, &format!("{own}.{}", network.name)].iter().any(|n| n.eq_ignore_ascii_case(bare))
+        };
+        is(own) || aliases.iter().any(|alias| is(alias))
+    };
+    let on = |service: &Service| {
+        service.networks.iter().filter_map(|id| tables.get_network(id)).collect::<Vec<_>>()
+    };
+    let services =
+        tables.services().flat_map(|s| on(s).into_iter().map(move |network| (s, network)));
+    let services: Vec<_> =
+        services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
+    if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
+        story.ok("name", format!("{name} is service {} on {}", service.name, network.name));
+        return Ok(Known::Service(service.id, network.id));
+    }
+    let away: Vec<_> = host.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
+    let endpoints =
+        away.iter().chain(tables.endpoints()).filter_map(|e| Some((e, tables.network_of(e)?)));
+    let endpoints: Vec<_> =
+        endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
+    let seen = endpoints.iter().find(|(_, network)| source.is_on(network));
+    if let Some((ip, network)) =
+        seen.and_then(|(e, network)| Some((*e.addresses.first()?, network)))
+    {
+        story.ok("name", format!("{name} was {ip} on {}", network.name));
+        return Ok(Known::Away(ip));
+    }
+    let elsewhere = services
+        .iter()
+        .map(|(_, network)| *network)
+        .chain(endpoints.iter().map(|(_, n)| *n))
+        .next();
+    Err(match elsewhere {
+        Some(network) => story.fail(
+            "name",
+            format!("{name} is on network {}", network.name),
+            other_network(source, name, network),
+        ),
+        None => story.fail("name", format!("{name} has no address"), unknown(source, name, why)),
+    })
+}
+
+/// The problem of a destination on a network that the container is not on.
+pub(super) fn other_network(source: &Source, destination: &str, network: &Network) -> String {
+    format!(
+        "{destination} is on network {}, and {} is on {}: attach both to one network, or publish a port",
+        network.name,
+        source.name,
+        source.networks()
+    )
+}
+
+fn unknown(source: &Source, name: &str, why: Unresolved) -> String {
+    let inside = format!("no container or service on {} has the name {name}", source.networks());
+    let lists = "`vxmesh endpoint ls` and `vxmesh service ls` show the names";
+    match why {
+        Unresolved::Inside if source.legs.iter().all(|(_, network)| network.internal) => {
+            format!("{inside}, and internal networks have no names of the outside: {lists}")
+        }
+        Unresolved::Inside => format!("{inside}: {lists}"),
+        Unresolved::Outside => {
+            format!("{inside}, and the resolvers outside give no address: {lists}")
+        }
+        Unresolved::Silence => format!(
+            "{inside}, and the resolvers outside do not answer: check the name, and the host's /etc/resolv.conf or `daemon --dns`"
+        ),
+    }
+}

@@ -1,0 +1,176 @@
+//! Follows an address through the tables and the plan, as the switch would: to containers, or to the outside.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::name::other_network;
+use super::source::Source;
+use super::story::{Stop, Story};
+use crate::core::Now;
+use crate::core::cluster::entry::NodeId;
+use crate::core::node::Host;
+use crate::core::plan::{Exit, Plan, Rules};
+use crate::core::tables::{Endpoint, Id, Network};
+use crate::wire::protocol::Protocol;
+
+/// A container that may get the connection.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) id: Id,
+    pub(super) name: String,
+    pub(super) network: Id,
+    pub(super) address: IpAddr,
+    /// `None` for this host.
+    pub(super) node: Option<NodeId>,
+}
+
+impl Target {
+    pub(super) fn new(host: &Host, endpoint: &Endpoint, address: IpAddr) -> Target {
+        let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
+        let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
+        Target {
+            id: endpoint.id,
+            name: endpoint.name.clone(),
+            network: endpoint.network,
+            address,
+            node,
+        }
+    }
+}
+
+/// Where an address leads.
+#[derive(Clone, Debug)]
+pub(super) enum Lead {
+    Container(Target),
+    /// A service, and the network.
+    Service(Id, Id),
+    /// The outside, or a machine that the cluster does not know.
+    Elsewhere,
+}
+
+/// The state that the steps read.
+pub(super) struct Map<'a> {
+    pub(super) host: &'a Host,
+    pub(super) plan: &'a Plan,
+    pub(super) now: Now,
+    pub(super) source: &'a Source,
+}
+
+impl Map<'_> {
+    /// Where the container's packets to an address go, and to which port there.
+    pub(super) fn route(
+        &self,
+        story: &mut Story,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<(Lead, u16), Stop> {
+        let (ip, legs) = (to.ip(), &self.source.legs);
+        let is_near = |network: &Network| {
+            let planned = self.plan.network(network.vni);
+            network.pool_of(ip).is_some() || planned.is_some_and(|network| network.is_shared(ip))
+        };
+        if let Some((_, network)) = legs.iter().find(|(_, network)| is_near(network)) {
+            return Ok((self.within(story, network, ip, "")?, to.port()));
+        }
+        let tables = &self.host.tables;
+        if let Some(network) = tables.networks().find(|network| network.pool_of(ip).is_some()) {
+            let problem = other_network(self.source, &ip.to_string(), network);
+            return Err(story.fail(
+                "route",
+                format!("{ip} is on network {}", network.name),
+                problem,
+            ));
+        }
+        let exit = self.exit(story, ip)?;
+        let entrance = exit.binding(to, protocol.number());
+        let there =
+            entrance.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
+        if let Some((behind, network)) = there {
+            let via = format!("{to} is a published port; ");
+            return Ok((self.within(story, network, behind.ip(), &via)?, behind.port()));
+        }
+        if !exit.rules.allow(to) {
+            return Err(story.fail(
+                "route",
+                format!("{ip} is closed to containers"),
+                closed(story, &exit.rules, to),
+            ));
+        }
+        story.ok("route", format!("{ip} is outside, and open to containers"));
+        Ok((Lead::Elsewhere, to.port()))
+    }
+
+    /// Finds an address of a network.
+    fn within(
+        &self,
+        story: &mut Story,
+        network: &Network,
+        ip: IpAddr,
+        via: &str,
+    ) -> Result<Lead, Stop> {
+        let (host, name) = (self.host, &network.name);
+        if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
+            story.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
+            return Ok(Lead::Service(service.id, network.id));
+        }
+        let has = |e: &Endpoint| e.network == network.id && e.addresses.contains(&ip);
+        let away = || host.away_endpoints(self.now).map(|(_, endpoint)| endpoint).find(has);
+        if let Some(endpoint) = host.tables.endpoints().find(|e| has(e)).cloned().or_else(away) {
+            story.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
+            return Ok(Lead::Container(Target::new(host, &endpoint, ip)));
+        }
+        let planned = self.plan.network(network.vni);
+        if planned.is_some_and(|planned| planned.is_gateway(ip)) {
+            let problem = format!(
+                "{ip} is the gateway of network {name}, which only answers pings and DNS: call a container, or an address of a host"
+            );
+            return Err(story.fail("route", format!("{ip} is the gateway"), problem));
+        }
+        if planned.is_some_and(|planned| planned.is_shared(ip) || !planned.foreign.is_empty()) {
+            story.ok(
+                "route",
+                format!("{ip} is a shared address of {name}, or behind a foreign VTEP"),
+            );
+            return Ok(Lead::Elsewhere);
+        }
+        let problem = format!(
+            "no container on network {name} has the address {ip}: `vxmesh endpoint ls` shows the addresses"
+        );
+        Err(story.fail("route", format!("nobody has {ip}"), problem))
+    }
+
+    /// The exit of the network with the container's default route.
+    fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Exit, Stop> {
+        let Source { name, legs, .. } = self.source;
+        let has_family = |e: &Endpoint| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
+        let open = legs.iter().filter(|(_, network)| !network.internal);
+        let chosen =
+            open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
+        let exit = chosen.and_then(|(_, network)| self.plan.network(network.vni)?.exit.as_deref());
+        let problem = match chosen {
+            _ if open.count() == 0 => format!(
+                "{name} is only on internal networks ({}), which have no way out: attach it to another network too",
+                self.source.networks()
+            ),
+            None => format!(
+                "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update`, and attach the container again"
+            ),
+            Some(_) => format!(
+                "host {} has no way out at present: `vxmesh status` there says why",
+                story.here
+            ),
+        };
+        exit.ok_or_else(|| story.fail("route", format!("no way to {ip}"), problem))
+    }
+}
+
+fn closed(story: &Story, rules: &Rules, to: SocketAddr) -> String {
+    let (ip, here) = (to.ip(), &story.here);
+    match (Rules { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
+        true => format!(
+            "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may reach it"
+        ),
+        false => format!(
+            "host {here} keeps {to} closed to containers, and no option opens it: it is a port of vxmesh, or no single machine has the address"
+        ),
+    }
+}

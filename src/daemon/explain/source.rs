@@ -1,0 +1,64 @@
+//! The container that an explanation begins at.
+
+use crate::core::Now;
+use crate::core::node::{Attachment, Host, Sandbox};
+use crate::core::tables::{Endpoint, Network, Refusal, listed};
+use crate::host::names::Asker;
+
+/// A local container with all its networks.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) name: String,
+    pub(super) place: Attachment,
+    /// Never empty. The endpoint that the user has named comes first.
+    pub(super) legs: Vec<(Endpoint, Network)>,
+}
+
+impl Source {
+    /// The container of a local endpoint.
+    pub(super) fn of(host: &Host, named: &Endpoint) -> Option<Source> {
+        let place = host.attachments.get(&named.id)?.clone();
+        let is_machine = matches!(place.sandbox, Sandbox::Tap(_));
+        let same = host.attachments.iter().filter(|(id, other)| {
+            **id != named.id && !is_machine && other.namespace == place.namespace
+        });
+        let endpoints = same.filter_map(|(id, _)| host.tables.get_endpoint(id));
+        let leg = |e: &Endpoint| Some((e.clone(), host.tables.network_of(e)?.clone()));
+        let legs = [leg(named)?].into_iter().chain(endpoints.filter_map(leg)).collect();
+        Some(Source { name: named.name.clone(), place, legs })
+    }
+
+    pub(super) fn is_machine(&self) -> bool {
+        matches!(self.place.sandbox, Sandbox::Tap(_))
+    }
+
+    /// The container as DNS knows it.
+    pub(super) fn asker(&self) -> Asker {
+        match self.is_machine() {
+            true => Asker::Endpoint(self.legs[0].0.id),
+            false => Asker::Sandbox(self.place.namespace),
+        }
+    }
+
+    pub(super) fn is_on(&self, network: &Network) -> bool {
+        self.legs.iter().any(|(_, own)| own.id == network.id)
+    }
+
+    /// The names of the container's networks.
+    pub(super) fn networks(&self) -> String {
+        listed(self.legs.iter().map(|(_, network)| &network.name))
+    }
+}
+
+/// The endpoint that a user means. A container may have one name on several networks.
+pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a Endpoint, Refusal> {
+    let found = host.endpoint(now, reference);
+    let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));
+    let place = |e: &Endpoint| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));
+    match named.next() {
+        Some(first) if found.is_err() && named.all(|other| place(other) == place(first)) => {
+            Ok(first)
+        }
+        _ => found,
+    }
+}

@@ -1,0 +1,39 @@
+//! The steps of an explanation so far.
+
+use crate::api::{Explanation, Step, StepResult};
+
+/// A step has failed, and no further one is tried.
+#[derive(Debug)]
+pub(super) struct Stop;
+
+/// Collects the steps.
+#[derive(Debug)]
+pub(super) struct Story {
+    /// This host's name.
+    pub(super) here: String,
+    pub(super) told: Explanation,
+}
+
+impl Story {
+    /// Adds a step that another host has looked at.
+    pub(super) fn add(&mut self, step: &str, node: &str, result: StepResult, found: String) {
+        let (step, node_name) = (step.to_owned(), node.to_owned());
+        self.told.steps.push(Step { step, node_name, result, found });
+    }
+
+    /// Adds a step of this host.
+    pub(super) fn note(&mut self, step: &str, result: StepResult, found: impl Into<String>) {
+        self.add(step, &self.here.clone(), result, found.into());
+    }
+
+    pub(super) fn ok(&mut self, step: &str, found: impl Into<String>) {
+        self.note(step, StepResult::Ok, found);
+    }
+
+    /// Adds a failed step, which ends the explanation. `problem` says the cause, and what to do.
+    pub(super) fn fail(&mut self, step: &str, found: impl Into<String>, problem: String) -> Stop {
+        self.note(step, StepResult::Failed, found);
+        self.told.problem = Some(problem);
+        Stop
+    }
+}

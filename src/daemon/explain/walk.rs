@@ -1,0 +1,337 @@
+//! Takes the steps of an explanation, on the host of its container.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::listener;
+use super::name::{self, Known};
+use super::route::{Lead, Map, Target};
+use super::source::Source;
+use super::story::{Stop, Story};
+use crate::api::{self, Destination, StepResult};
+use crate::core::cluster::entry::NodeId;
+use crate::core::tables::{Id, listed};
+use crate::daemon::Control;
+use crate::daemon::question::Question;
+use crate::host::error::{Error, blocking};
+use crate::host::names::{Unresolved, look_up};
+use crate::host::sockets;
+use crate::wire::protocol::Protocol;
+
+/// Most containers behind one destination that are looked at.
+const TARGETS: usize = 8;
+/// How long the resolvers may take, and a connection.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+/// One explanation under way.
+pub(super) struct Walk<'a> {
+    pub(super) control: &'a Arc<Control>,
+    pub(super) source: Source,
+    pub(super) to: Destination,
+    pub(super) story: Story,
+}
+
+impl Walk<'_> {
+    /// Takes all steps, up to the first that fails.
+    pub(super) async fn run(&mut self) -> Result<(), Stop> {
+        let addresses = self.source.legs.iter().map(|(e, network)| {
+            format!("{} on {}", listed(e.addresses.iter().map(IpAddr::to_string)), network.name)
+        });
+        let addresses = addresses.collect::<Vec<_>>().join(", and ");
+        self.story.ok("source", format!("{} has {addresses}", self.source.name));
+        let (port, protocol) = self.to.port.unwrap_or((0, Protocol::Tcp));
+        let (called, leads) = match self.resolve().await? {
+            Ok(addresses) => (addresses.first().copied(), self.route(&addresses, port, protocol)?),
+            Err(Known::Away(ip)) => (None, self.route(&[ip], port, protocol)?),
+            Err(Known::Service(service, network)) => {
+                (None, vec![(Lead::Service(service, network), port)])
+            }
+        };
+        let mut targets = Vec::new();
+        for (lead, port) in leads {
+            targets.extend(self.targets(lead, called)?.into_iter().map(|target| (target, port)));
+        }
+        targets.truncate(TARGETS);
+        self.paths(&targets).await?;
+        if called.is_none() {
+            let problem = format!(
+                "DNS has no address for {} at present, but all else is well: try again",
+                self.to.host
+            );
+            return Err(self.story.fail("name", "no address in DNS", problem));
+        }
+        if port == 0 {
+            self.story.note(
+                "listener",
+                StepResult::Untried,
+                format!("name a port, as in {}:80", self.to.host),
+            );
+            return Ok(());
+        }
+        let connected = match called
+            .filter(|_| protocol == Protocol::Tcp && !self.source.is_machine())
+        {
+            Some(ip) => Some((SocketAddr::new(ip, port), self.connect((ip, port).into()).await)),
+            None => None,
+        };
+        // A container's own firewall may lead a port to another one.
+        let is_served = targets.len() == 1 && matches!(connected, Some((_, Ok(_))));
+        self.listeners(&targets, protocol, is_served).await?;
+        self.tell_connection(connected, targets.first().map(|(target, _)| &*target.name))
+    }
+
+    /// The destination's addresses, or what the tables have under a name without addresses.
+    async fn resolve(&mut self) -> Result<Result<Vec<IpAddr>, Known>, Stop> {
+        let (control, name) = (self.control, &self.to.host);
+        if let Ok(ip) = name.parse() {
+            return Ok(Ok(vec![ip]));
+        }
+        let asker = self.source.asker();
+        let found = look_up(&control.dns.service, (&asker, self.source.place.engine), name);
+        match timeout(PATIENCE, found).await.unwrap_or(Err(Unresolved::Silence)) {
+            Ok(mut addresses) => {
+                addresses.sort_unstable();
+                self.story.ok(
+                    "name",
+                    format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))),
+                );
+                Ok(Ok(addresses))
+            }
+            Err(why) => {
+                let host = &control.lock().host;
+                name::look_closer(&mut self.story, (host, control.now()), &self.source, (name, why))
+                    .map(Err)
+            }
+        }
+    }
+
+    /// Where the addresses lead. A name outside counts with its first address only.
+    fn route(
+        &mut self,
+        addresses: &[IpAddr],
+        port: u16,
+        protocol: Protocol,
+    ) -> Result<Vec<(Lead, u16)>, Stop> {
+        let (state, plan) = (self.control.lock(), self.control.plan.load());
+        let map =
+            Map { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
+        let mut leads = Vec::new();
+        for ip in addresses.iter().take(TARGETS) {
+            leads.push(map.route(&mut self.story, (*ip, port).into(), protocol)?);
+            if matches!(leads.last(), Some((Lead::Elsewhere, _))) {
+                break;
+            }
+        }
+        Ok(leads)
+    }
+
+    /// The containers behind a lead. A service's backends must have the family of the `called` address.
+    fn targets(&mut self, lead: Lead, called: Option<IpAddr>) -> Result<Vec<Target>, Stop> {
+        let (service, network) = match lead {
+            Lead::Container(target) => return Ok(vec![target]),
+            Lead::Elsewhere => return Ok(Vec::new()),
+            Lead::Service(service, network) => (service, network),
+        };
+        let state = self.control.lock();
+        let shown = self.control.shown_service(&state, &service);
+        let (name, mut backends) = shown.map(|s| (s.name, s.backends)).unwrap_or_default();
+        let network = state.host.tables.get_network(&network).map_or("", |network| &network.name);
+        backends.retain(|backend| backend.network == network);
+        let target = |backend: &api::Backend| {
+            let endpoint = state
+                .host
+                .tables
+                .endpoint(&backend.id)
+                .ok()
+                .filter(|_| backend.reason.is_none())?;
+            let fits = |ip: &&IpAddr| called.is_none_or(|called| called.is_ipv4() == ip.is_ipv4());
+            Some(Target::new(&state.host, endpoint, *backend.addresses.iter().find(fits)?))
+        };
+        let ready: Vec<Target> = backends.iter().filter_map(target).take(TARGETS).collect();
+        if ready.is_empty() {
+            let found = format!("0 of {} take connections", backends.len());
+            return Err(self.story.fail("backend", found, no_backend(&name, network, &backends)));
+        }
+        let count = backends.iter().filter(|backend| backend.reason.is_none()).count();
+        let names = listed(ready.iter().map(|target| &target.name));
+        self.story
+            .ok("backend", format!("{count} of {} take connections: {names}", backends.len()));
+        Ok(ready)
+    }
+
+    /// Tries the ways to the targets' hosts.
+    async fn paths(&mut self, targets: &[(Target, u16)]) -> Result<(), Stop> {
+        let nodes = targets.iter().filter_map(|(target, _)| Some((target.node?, target.network)));
+        let nodes: BTreeMap<NodeId, Id> = nodes.collect();
+        if nodes.is_empty() && !targets.is_empty() {
+            self.story.ok("path", "within this host");
+        }
+        let control = self.control;
+        let pings = nodes.keys().map(async |node| control.ping(&node.to_string()).await);
+        for (ping, network) in join_all(pings).await.into_iter().zip(nodes.values()) {
+            let ping =
+                ping.map_err(|e| self.story.fail("path", "cannot be tried", e.to_string()))?;
+            self.tell_path(&ping, network).await?;
+        }
+        Ok(())
+    }
+
+    async fn tell_path(&mut self, ping: &api::Ping, network: &Id) -> Result<(), Stop> {
+        let (node, advice) = (&ping.node, ping.advice(&self.story.here));
+        let (Some(time), Some(_)) = (ping.data_there, ping.data_back) else {
+            let is_dead = ping.control_tcp.is_none() && ping.control_udp.is_none();
+            let found = if is_dead {
+                format!("{node} does not answer")
+            } else {
+                format!("no frames to and from {node}")
+            };
+            return Err(self.story.fail("path", found, advice.unwrap_or_default()));
+        };
+        if let Some(why) = self.lack_of_session(node, network).await {
+            let problem =
+                format!("the network is encrypted, and there is no session with {node}: {why}");
+            return Err(self.story.fail(
+                "path",
+                format!("no encrypted session with {node}"),
+                problem,
+            ));
+        }
+        let size = ping.packet.map_or("no".to_owned(), |size| size.to_string());
+        let found = format!(
+            "to {node} and back in {:.1} ms, {size} of {} bytes",
+            time as f64 / 1000.0,
+            ping.packet_limit
+        );
+        self.story.note(
+            "path",
+            if advice.is_some() { StepResult::Impaired } else { StepResult::Ok },
+            found,
+        );
+        self.story.told.problem = self.story.told.problem.take().or(advice);
+        Ok(())
+    }
+
+    /// Why this host has no session with another one, if a network needs one.
+    async fn lack_of_session(&self, node: &str, network: &Id) -> Option<String> {
+        let control = network.is_encrypted().then(|| self.control.clone())?;
+        let status = blocking(move || Ok(control.status())).await.ok()?;
+        let shown =
+            status.encrypted.networks.into_iter().find(|shown| shown.id == network.to_string())?;
+        shown.unreachable.into_iter().find(|lack| lack.node == node).map(|lack| lack.reason)
+    }
+
+    /// Asks the targets' hosts where their containers listen.
+    async fn listeners(
+        &mut self,
+        targets: &[(Target, u16)],
+        protocol: Protocol,
+        is_served: bool,
+    ) -> Result<(), Stop> {
+        let control = self.control;
+        let asked = targets.iter().map(|(target, _)| sockets_of(control, target, protocol));
+        for ((target, port), sockets) in targets.iter().zip(join_all(asked).await) {
+            let node = target.node.map(|node| control.lock().host.machine.name_of(&node));
+            let checked = |sockets: Vec<_>| {
+                listener::check(&target.name, &sockets, (target.address, *port).into(), protocol)
+            };
+            let (result, found) = match sockets.map(|sockets| sockets.map(checked)) {
+                Ok(Some(Ok(found))) => (StepResult::Ok, found),
+                Ok(Some(Err(_))) if is_served => {
+                    (StepResult::Ok, format!("{} redirects port {port}", target.name))
+                }
+                Ok(Some(Err((found, problem)))) => {
+                    self.story.told.problem = Some(problem);
+                    (StepResult::Failed, found)
+                }
+                Ok(None) => (StepResult::Untried, format!("{} is a virtual machine", target.name)),
+                Err(why) => (StepResult::Untried, why.to_string()),
+            };
+            let node = node.unwrap_or_else(|| self.story.here.clone());
+            self.story.add("listener", &node, result, found);
+            if result == StepResult::Failed {
+                return Err(Stop);
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects from the container's namespace, and closes at once. Returns the time, or the kind of the error.
+    async fn connect(&self, to: SocketAddr) -> Result<Duration, ErrorKind> {
+        let place = self.source.place.clone();
+        let socket = blocking(move || sockets::tcp_in(&place, to.ip())).await;
+        let (socket, start) = (socket.map_err(|_| ErrorKind::Unsupported)?, Instant::now());
+        let connected =
+            timeout(PATIENCE, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?;
+        connected.map(|_| start.elapsed()).map_err(|e| e.kind())
+    }
+
+    fn tell_connection(
+        &mut self,
+        connected: Option<(SocketAddr, Result<Duration, ErrorKind>)>,
+        container: Option<&str>,
+    ) -> Result<(), Stop> {
+        let (story, from) = (&mut self.story, &self.source.name);
+        let (to, kind) = match connected {
+            None | Some((_, Err(ErrorKind::Unsupported))) => {
+                story.note("connect", StepResult::Untried, "only TCP from a container is tried");
+                return Ok(());
+            }
+            Some((to, Ok(time))) => {
+                story.ok(
+                    "connect",
+                    format!("{to} accepts in {:.1} ms", time.as_secs_f64() * 1000.0),
+                );
+                return Ok(());
+            }
+            Some((to, Err(kind))) => (to, kind),
+        };
+        let found = match kind {
+            ErrorKind::ConnectionRefused => format!("{to} refuses the connection"),
+            ErrorKind::TimedOut => format!("{to} does not answer within {} s", PATIENCE.as_secs()),
+            _ => format!("{to} cannot be reached ({kind})"),
+        };
+        let advice = match (container, kind) {
+            (Some(to), _) => format!("look at the firewalls and routes inside {from} and {to}"),
+            (None, ErrorKind::ConnectionRefused) => {
+                "start the server there, or call another port".to_owned()
+            }
+            (None, _) => format!(
+                "see whether host {} itself reaches it, and look at the firewalls on the way",
+                story.here
+            ),
+        };
+        Err(story.fail("connect", &found, format!("{found}: {advice}")))
+    }
+}
+
+async fn sockets_of(
+    control: &Arc<Control>,
+    target: &Target,
+    protocol: Protocol,
+) -> Result<Option<Vec<SocketAddr>>, Error> {
+    let endpoint = target.id;
+    match &target.node {
+        Some(node) => control.inquire(node, &Question::Listeners { endpoint, protocol }).await,
+        None => {
+            let control = control.clone();
+            blocking(move || control.listeners(&endpoint, protocol)).await
+        }
+    }
+}
+
+fn no_backend(service: &str, network: &str, backends: &[api::Backend]) -> String {
+    match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
+        Some((name, reason)) => format!(
+            "no backend of service {service} takes connections ({name}: {reason}): `vxmesh service inspect {service}` shows all"
+        ),
+        None => format!(
+            "service {service} has no backend on network {network}: attach one with --service {service}"
+        ),
+    }
+}

@@ -1,0 +1,29 @@
+//! The metrics of single containers, for `daemon --container-metrics`.
+
+use super::text::{Page, labels};
+use crate::api::ContainerTraffic;
+
+/// `containers` has each chosen container's traffic and refused connections. `endpoints` counts all containers.
+pub(super) fn write(page: &mut Page, containers: &[(ContainerTraffic, u64)], endpoints: usize) {
+    let samples = |value: fn(&ContainerTraffic, u64) -> u64| {
+        containers.iter().map(move |(traffic, refused)| {
+            let network = traffic.container.network.as_deref().unwrap_or_default();
+            let labels = labels(&[("endpoint", &traffic.container.name), ("network", network)]);
+            (labels, value(traffic, *refused))
+        })
+    };
+    let help = "Bytes of data that a container sent.";
+    page.counter("endpoint_sent_bytes", help, samples(|it, _| it.amounts.sent_bytes));
+    let help = "Bytes of data that a container received.";
+    page.counter("endpoint_received_bytes", help, samples(|it, _| it.amounts.received_bytes));
+    let help = "Packets of connections that a container sent.";
+    page.counter("endpoint_sent_packets", help, samples(|it, _| it.amounts.sent_packets));
+    let help = "Packets of connections that a container received.";
+    page.counter("endpoint_received_packets", help, samples(|it, _| it.amounts.received_packets));
+    let help = "Connections that a container began in vain.";
+    page.counter("endpoint_connections_refused", help, samples(|_, refused| refused));
+    let help = "Present connections of a container.";
+    page.gauges("endpoint_connections_open", help, samples(|it, _| it.connections));
+    let help = "Endpoints of this host that are beyond the limit of --container-metrics.";
+    page.gauge("endpoints_without_metrics", help, endpoints.saturating_sub(containers.len()));
+}

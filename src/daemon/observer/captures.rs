@@ -1,0 +1,122 @@
+//! The captures that run on this host. A reader asks for frames again and again, and a capture without a reader ends.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use super::parties::fate;
+use crate::api;
+use crate::core::connections::{Outcome, Owner, Way};
+use crate::core::tables::{Id, Refusal};
+use crate::daemon::state::{Shared, new_id};
+use crate::dataplane::{Capture, Captured};
+use crate::host::error::Error;
+
+/// Most captures at a time.
+const MOST: usize = 8;
+/// A capture ends if its reader is silent for this long.
+const ABANDONED: Duration = Duration::from_secs(10);
+/// A new capture may replace one whose reader is silent for this long.
+const SILENT: Duration = Duration::from_secs(1);
+/// How long an answer waits for frames, and how often it looks.
+const PATIENCE: Duration = Duration::from_millis(250);
+const LOOK: Duration = Duration::from_millis(10);
+/// Bytes of frames in one answer. In Base64, they must fit into a message between hosts.
+const PORTION: usize = 1 << 20;
+
+#[derive(Debug)]
+struct Running {
+    endpoint: Id,
+    capture: Arc<Capture>,
+    asked: Instant,
+}
+
+/// The captures, by their secret ids.
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct Captures {
+    running: Mutex<BTreeMap<String, Running>>,
+    /// Keeps the commands to the workers in order.
+    telling: Mutex<()>,
+}
+
+impl Captures {
+    fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins to capture an endpoint's frames, and returns the capture's id. May wait for the workers.
+    pub(in crate::daemon) fn begin(
+        &self,
+        shared: &Shared,
+        endpoint: Id,
+        owner: Owner,
+    ) -> Result<String, Error> {
+        let id = new_id()?.to_string();
+        let mut running = self.running();
+        if running.len() >= MOST {
+            running.retain(|_, capture| capture.asked.elapsed() < SILENT);
+        }
+        if running.len() >= MOST {
+            return Err(Error::conflict(format!(
+                "{MOST} captures run on host {} already: end one of them",
+                shared.options.name
+            )));
+        }
+        let capture = Arc::new(Capture::new(owner));
+        running.insert(id.clone(), Running { endpoint, capture, asked: Instant::now() });
+        drop(running);
+        self.tell(shared);
+        Ok(id)
+    }
+
+    /// The next frames of a capture, and the number of lost ones. Waits a moment if there are none.
+    pub(in crate::daemon) fn read(
+        &self,
+        endpoint: Id,
+        id: &str,
+    ) -> Result<(Vec<api::CapturedFrame>, u64), Error> {
+        let capture = self.running().get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
+            it.asked = Instant::now();
+            it.capture.clone()
+        });
+        let capture = capture.ok_or_else(|| {
+            Refusal::NotFound(format!(
+                "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: begin another",
+                ABANDONED.as_secs()
+            ))
+        })?;
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let frames = capture.take(PORTION);
+            if !frames.is_empty() || Instant::now() >= end {
+                return Ok((frames.into_iter().map(show).collect(), capture.take_lost()));
+            }
+            // Workers wake nobody for a frame.
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    /// Ends the captures without a reader. May wait for the workers.
+    pub(super) fn tidy(&self, shared: &Shared) {
+        let abandoned = |_: &String, it: &mut Running| it.asked.elapsed() >= ABANDONED;
+        if self.running().extract_if(.., abandoned).count() > 0 {
+            self.tell(shared);
+        }
+    }
+
+    fn tell(&self, shared: &Shared) {
+        let _turn = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        let all: Vec<_> = self.running().values().map(|it| it.capture.clone()).collect();
+        shared.dataplane.capture(&all);
+    }
+}
+
+fn show(Captured { time, way, dropped, frame }: Captured) -> api::CapturedFrame {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    api::CapturedFrame {
+        time_microseconds: since.as_micros() as u64,
+        sent: way == Way::Sent,
+        fate: fate(dropped.map_or(Outcome::Forwarded, Outcome::Dropped)),
+        bytes: frame,
+    }
+}

@@ -1,0 +1,215 @@
+//! Keeps the workers' reports as sums, links of the last minute, and the latest connections. Each container has its own
+//! share of these, so a busy container cannot push out another's past.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::directory::{Directory, Named, bare};
+use super::parties::{NamedFlow, Parties};
+use crate::api::{self, PartyKind};
+use crate::core::Now;
+use crate::core::connections::{Link, Outcome, Report, Share, Stage};
+use crate::core::traffic::Traffic;
+
+/// Links count in slots of this length.
+const SLOT: Duration = Duration::from_secs(5);
+/// The slots of a minute.
+const SLOTS: u64 = 12;
+/// A container without a report for this long has no traffic.
+const STALE: Duration = Duration::from_secs(3);
+/// Most kept connections, for each container and in total.
+const FLOWS_OF_CONTAINER: usize = 4000;
+const FLOWS: usize = 16_000;
+/// How long a connection is kept after its report.
+const KEPT: Duration = Duration::from_secs(3600);
+/// How long a container counts as one with too many connections.
+const CROWDED: Duration = Duration::from_secs(10);
+
+/// A link's traffic by the number of the slot, the oldest first.
+#[derive(Debug, Default)]
+struct Minute(VecDeque<(u64, Share)>);
+
+impl Minute {
+    fn add(&mut self, share: Share, now: Now) {
+        match self.0.back_mut() {
+            Some((slot, sum)) if *slot == slot_of(now) => *sum += share,
+            _ => self.0.push_back((slot_of(now), share)),
+        }
+    }
+
+    /// Forgets what is older than a minute. Returns whether anything is left.
+    fn age(&mut self, now: Now) -> bool {
+        self.0.retain(|(slot, _)| slot + SLOTS >= slot_of(now));
+        !self.0.is_empty()
+    }
+
+    fn sum(&self) -> Share {
+        let mut sum = Share::default();
+        self.0.iter().for_each(|(_, share)| sum += *share);
+        sum
+    }
+}
+
+fn slot_of(now: Now) -> u64 {
+    now.as_secs() / SLOT.as_secs()
+}
+
+/// A connection in the order of the reports.
+#[derive(Debug)]
+pub(super) struct Kept {
+    pub(super) number: u64,
+    at: Now,
+    pub(super) flow: NamedFlow,
+}
+
+/// The past of one container.
+#[derive(Debug, Default)]
+struct Past {
+    total: Traffic,
+    /// Connections that the container has begun in vain.
+    refused: u64,
+    /// The last report's traffic, span, and time of arrival.
+    latest: (Traffic, Duration, Now),
+    open: usize,
+    links: HashMap<(Parties, Link), Minute>,
+    flows: VecDeque<Kept>,
+    /// When packets have last found no room in the table.
+    crowded: Option<Now>,
+}
+
+impl Past {
+    fn add(&mut self, parties: Parties, link: Link, share: Share, now: Now) {
+        self.total += share.traffic;
+        self.latest.0 += share.traffic;
+        self.refused += if is_refused(&link) { share.connections } else { 0 };
+        let mut key = (parties, link);
+        if !share.deserves_link(link.outcome, self.links.len()) && !self.links.contains_key(&key) {
+            key = (key.0.with_others(), Link::of_others(link.outgoing, link.outcome));
+        }
+        self.links.entry(key).or_default().add(share, now);
+    }
+
+    fn show(&self, container: &Named, now: Now) -> api::ContainerTraffic {
+        let (latest, span, at) = self.latest;
+        let is_present = now < at + STALE && !span.is_zero();
+        let rate =
+            |bytes: u64| if is_present { bytes as f64 / span.as_secs_f64() } else { 0.0 } as u64;
+        let links = || self.links.iter().map(|((_, link), minute)| (link, minute.sum()));
+        api::ContainerTraffic {
+            container: container.party.clone(),
+            sent_bytes_per_second: rate(latest.sent.bytes),
+            received_bytes_per_second: rate(latest.received.bytes),
+            last_minute_bytes: links().map(|(_, sum)| sum.traffic.bytes()).sum(),
+            amounts: self.total.into(),
+            connections: self.open as u64,
+            refused: links().filter(|(link, _)| is_refused(link)).map(|(_, s)| s.connections).sum(),
+        }
+    }
+}
+
+fn is_refused(link: &Link) -> bool {
+    link.outgoing && link.outcome != Outcome::Forwarded
+}
+
+/// The past of present and departed containers.
+#[derive(Debug)]
+pub(super) struct History {
+    pub(super) directory: Directory,
+    /// By the endpoint's id.
+    containers: HashMap<Option<String>, Past>,
+    /// The number of the last connection that was kept.
+    pub(super) number: u64,
+}
+
+impl History {
+    /// Connections get numbers above `number`.
+    pub(super) fn new(number: u64) -> History {
+        History { directory: Directory::default(), containers: HashMap::new(), number }
+    }
+
+    /// Takes a report. `ended` hears of each connection that has ended.
+    pub(super) fn take(&mut self, report: Report, now: Now, ended: &mut dyn FnMut(&NamedFlow)) {
+        // The last report of a container may come after the census without it.
+        let at = now.saturating_sub(if report.span.is_zero() { STALE / 3 } else { Duration::ZERO });
+        let own = self.directory.owner(report.owner, at).cloned().unwrap_or_else(|| {
+            let party = bare(PartyKind::Unknown, report.owner.mac.to_string());
+            Arc::new(Named { party, is_watched: true })
+        });
+        let past = self.containers.entry(own.party.id.clone()).or_default();
+        (past.latest, past.open) = ((Traffic::default(), report.span, now), report.open);
+        past.crowded = if report.unrecorded > 0 { Some(now) } else { past.crowded };
+        for (link, share) in report.links {
+            let parties = Parties::find(&self.directory, &own, report.owner.vni, &link, at);
+            past.add(parties, link, share, now);
+        }
+        let named = |connection| NamedFlow::new(&self.directory, &own, connection);
+        for flow in report.connections.into_iter().filter_map(named) {
+            if flow.connection.stage != Stage::Open {
+                ended(&flow);
+            }
+            if past.flows.len() == FLOWS_OF_CONTAINER {
+                past.flows.pop_front();
+            }
+            self.number += 1;
+            past.flows.push_back(Kept { number: self.number, at: now, flow });
+        }
+    }
+
+    /// Forgets what is too old, or too much.
+    pub(super) fn tidy(&mut self, now: Now) {
+        let mut kept: usize = self.containers.values().map(|past| past.flows.len()).sum();
+        let age = |past: &Past| std::cmp::Reverse(past.flows.front().map(|kept| kept.number));
+        while kept > FLOWS
+            && let Some(most) = self.containers.values_mut().max_by_key(|p| (p.flows.len(), age(p)))
+        {
+            kept -= most.flows.drain(..most.flows.len().div_ceil(4)).count();
+        }
+        let local: HashSet<_> = self.directory.local.iter().map(|named| &named.party.id).collect();
+        self.containers.retain(|id, past| {
+            past.links.retain(|_, minute| minute.age(now));
+            past.flows.drain(..past.flows.partition_point(|kept| kept.at + KEPT < now));
+            past.flows.shrink_to(past.flows.len() * 2);
+            local.contains(id) || !past.links.is_empty() || !past.flows.is_empty()
+        });
+    }
+
+    /// This host's containers, the oldest first, each with all connections that it has begun in vain.
+    pub(super) fn containers(
+        &self,
+        now: Now,
+    ) -> impl Iterator<Item = (api::ContainerTraffic, u64)> {
+        self.directory.local.iter().map(move |named| match self.containers.get(&named.party.id) {
+            Some(past) => (past.show(named, now), past.refused),
+            None => (Past::default().show(named, now), 0),
+        })
+    }
+
+    /// At most `most` large links of the last minute that no other host reports, and as many refused ones.
+    pub(super) fn links(&self, most: usize) -> Vec<api::Link> {
+        let all = self.containers.values().flat_map(|past| &past.links);
+        let all = all.filter(|((parties, _), _)| !parties.is_second());
+        let mut all: Vec<_> = all.map(|(key, minute)| (key, minute.sum())).collect();
+        all.sort_unstable_by_key(|(_, sum)| {
+            std::cmp::Reverse((sum.traffic.bytes(), sum.connections))
+        });
+        let with = |passes: bool| {
+            all.iter().filter(move |((_, link), _)| (link.outcome == Outcome::Forwarded) == passes)
+        };
+        let chosen = with(true).take(most).chain(with(false).take(most));
+        chosen.map(|((parties, link), sum)| parties.link(link, *sum)).collect()
+    }
+
+    /// The latest connections, in no order.
+    pub(super) fn flows(&self) -> impl Iterator<Item = &Kept> {
+        self.containers.values().flat_map(|past| &past.flows)
+    }
+
+    /// The names of containers whose connections have not all got a record lately.
+    pub(super) fn crowded(&self, now: Now) -> Vec<String> {
+        let is_crowded = |past: &Past| past.crowded.is_some_and(|at| now < at + CROWDED);
+        let local = self.directory.local.iter().map(|named| &named.party);
+        let crowded = local.filter(|party| self.containers.get(&party.id).is_some_and(is_crowded));
+        crowded.map(|party| party.name.clone()).collect()
+    }
+}

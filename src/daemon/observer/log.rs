@@ -1,0 +1,191 @@
+//! `daemon --flow-log`: a file with a line of JSON for each connection. A separate thread writes the file, because a slow
+//! disk must hold up nothing else.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::{Duration, Instant, SystemTime};
+
+use super::parties::NamedFlow;
+use crate::host::error::{Error, failed};
+
+/// A file of this size is renamed to `FILE.1`, and replaces the one before.
+const LARGEST: u64 = 64 << 20;
+/// Most connections that wait for the disk.
+const WAITING: usize = 100_000;
+/// Each line begins so. A file that begins otherwise is somebody else's.
+const BEGINNING: &[u8] = br#"{"time":"#;
+/// How often a file is tried again without new lines, and how long `status` names lost lines.
+const RETRY: Duration = Duration::from_secs(5);
+
+enum Job {
+    Write(Vec<NamedFlow>, SystemTime),
+    Tell(mpsc::Sender<()>),
+}
+
+/// The daemon's end of the log.
+#[derive(Debug)]
+pub(super) struct FlowLog {
+    path: PathBuf,
+    jobs: mpsc::Sender<Job>,
+    state: Arc<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    waiting: AtomicUsize,
+    failure: Mutex<Option<String>>,
+    /// When lines were last left out.
+    behind: Mutex<Option<Instant>>,
+}
+
+impl FlowLog {
+    /// Starts the thread. A file that cannot be written is a problem, and no error.
+    pub(super) fn start(path: PathBuf) -> Result<FlowLog, Error> {
+        let ((jobs, taken), state) = (mpsc::channel(), Arc::new(State::default()));
+        let log = FlowLog { path: path.clone(), jobs, state: state.clone() };
+        let thread = std::thread::Builder::new().name("vxmesh-flow-log".to_owned());
+        thread
+            .spawn(move || work(&path, &taken, &state))
+            .map_err(failed("cannot start a thread"))?;
+        log.add(Vec::new(), 0, SystemTime::UNIX_EPOCH);
+        Ok(log)
+    }
+
+    /// Appends connections. `left_out` others were too many for their reports.
+    pub(super) fn add(&self, flows: Vec<NamedFlow>, left_out: u64, epoch: SystemTime) {
+        let has_room = self.state.waiting.load(Relaxed) < WAITING;
+        if left_out > 0 || !has_room {
+            *self.state.behind.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(Instant::now());
+        }
+        if has_room {
+            self.state.waiting.fetch_add(flows.len(), Relaxed);
+            // The thread only ends with this value.
+            let _ = self.jobs.send(Job::Write(flows, epoch));
+        }
+    }
+
+    /// Waits until all lines are written, or `patience` is over.
+    pub(super) fn finish(&self, patience: Duration) {
+        let (tell, told) = mpsc::channel();
+        let _ = self.jobs.send(Job::Tell(tell));
+        let _ = told.recv_timeout(patience);
+    }
+
+    /// Why lines are missing at present.
+    pub(super) fn problem(&self) -> Option<String> {
+        let path = self.path.display();
+        let failure = self.state.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let behind = *self.state.behind.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = failure.map(|why| {
+            format!("connections cannot be written to {path}: {why}; mend that, or give another --flow-log")
+        });
+        failed.or_else(|| {
+            behind.filter(|at| at.elapsed() < RETRY).map(|_| {
+                format!("{path} lacks connections, which end faster than they can be written: `vxmesh top` shows whose they are")
+            })
+        })
+    }
+}
+
+fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
+    loop {
+        let (flows, epoch) = match jobs.recv_timeout(RETRY) {
+            Ok(Job::Write(flows, epoch)) => (flows, epoch),
+            Ok(Job::Tell(tell)) => {
+                let _ = tell.send(());
+                continue;
+            }
+            Err(mpsc::RecvTimeoutError::Timeout) => (Vec::new(), SystemTime::UNIX_EPOCH),
+            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        };
+        let lines =
+            flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
+        let failure = append(path, LARGEST, lines).err().map(|e| e.to_string());
+        let mut known = state.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        // A full disk takes no lines, but lets the file be opened.
+        if !flows.is_empty()
+            || failure.is_some()
+            || !path.metadata().is_ok_and(|file| file.len() > 0)
+        {
+            *known = failure;
+        }
+        state.waiting.fetch_sub(flows.len(), Relaxed);
+    }
+}
+
+/// Opens the file anew for each call, since logrotate may have moved it.
+fn append(path: &Path, largest: u64, lines: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+    let (mut file, mut len) = open(path)?;
+    for line in lines {
+        if len + line.len() as u64 >= largest {
+            file.flush()?;
+            let earlier = PathBuf::from(format!("{}.1", path.display()));
+            check_own(&earlier)?;
+            fs::rename(path, earlier)?;
+            (file, len) = open(path)?;
+        }
+        file.write_all(&line).and_then(|()| file.write_all(b"\n"))?;
+        len += line.len() as u64 + 1;
+    }
+    file.flush()
+}
+
+fn open(path: &Path) -> io::Result<(BufWriter<File>, u64)> {
+    check_own(path)?;
+    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    let len = file.metadata()?.len();
+    Ok((BufWriter::with_capacity(64 << 10, file), len))
+}
+
+/// Fails for a file that is no flow log.
+fn check_own(path: &Path) -> io::Result<()> {
+    let mut beginning = Vec::new();
+    match path.symlink_metadata() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Ok(file) if !file.is_file() => beginning.push(0),
+        _ => drop(File::open(path)?.take(BEGINNING.len() as u64).read_to_end(&mut beginning)?),
+    }
+    match BEGINNING.starts_with(&beginning) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("vxmesh has not made {}", path.display()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(numbers: std::ops::Range<u32>) -> impl Iterator<Item = Vec<u8>> {
+        numbers.map(|n| format!(r#"{{"time":{n:03}}}"#).into_bytes())
+    }
+
+    #[test]
+    fn two_files_keep_the_latest_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("flows");
+        append(&path, 40, lines(0..4)).unwrap();
+        append(&path, 40, lines(4..8)).unwrap();
+        let read = |name| fs::read(dir.path().join(name)).unwrap();
+        let text = |numbers| lines(numbers).flat_map(|l| [l, b"\n".to_vec()]).flatten().collect();
+        assert_eq!((read("flows.1"), read("flows")), (text(3..6), text(6..8)));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn files_of_others_stay_as_they_are() {
+        let dir = tempfile::tempdir().unwrap();
+        for (other, log) in [("a", "a"), ("b.1", "b")] {
+            fs::write(dir.path().join(other), "mine").unwrap();
+            let error = append(&dir.path().join(log), 40, lines(0..8)).unwrap_err();
+            assert!(error.to_string().starts_with("vxmesh has not made "), "{error}");
+            assert_eq!(fs::read_to_string(dir.path().join(other)).unwrap(), "mine");
+        }
+        std::os::unix::fs::symlink(dir.path().join("new"), dir.path().join("link")).unwrap();
+        assert!(append(&dir.path().join("link"), 40, lines(0..1)).is_err());
+    }
+}

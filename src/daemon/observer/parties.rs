@@ -1,0 +1,256 @@
+//! Gives connections their names, and the form that the API has.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use super::directory::{Directory, Named, bare};
+use crate::api::{self, Fate, Party, PartyKind, Verdict};
+use crate::core::Now;
+use crate::core::connections::{Connection, Link, Outcome, Share, Stage};
+use crate::core::drops::Reason;
+use crate::wire::frame::protocol;
+use crate::wire::protocol::Protocol;
+use crate::wire::vxlan::Vni;
+
+/// The other end of a container's connection.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Other {
+    Named(Arc<Named>),
+    Address(PartyKind, IpAddr),
+    Many,
+}
+
+/// The ends of a link or a connection, with their names.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Parties {
+    own: Arc<Named>,
+    peer: Other,
+    backend: Option<Other>,
+    outgoing: bool,
+}
+
+impl Parties {
+    /// The ends of a link of the container `own`, as they were at a time.
+    pub(super) fn find(
+        directory: &Directory,
+        own: &Arc<Named>,
+        vni: Vni,
+        link: &Link,
+        at: Now,
+    ) -> Parties {
+        let other = |ip| match directory.find(vni, ip, at) {
+            Ok(named) => Other::Named(named.clone()),
+            Err(kind) => Other::Address(kind, ip),
+        };
+        let (peer, backend) = (link.peer.map_or(Other::Many, other), link.backend.map(other));
+        Parties { own: own.clone(), peer, backend, outgoing: link.outgoing }
+    }
+
+    /// The same container, with all others.
+    pub(super) fn with_others(self) -> Parties {
+        Parties { peer: Other::Many, backend: None, ..self }
+    }
+
+    /// Whether the client's host reports the connection, so that the server's host leaves it out.
+    pub(super) fn is_second(&self) -> bool {
+        !self.outgoing && matches!(&self.peer, Other::Named(named) if named.is_watched)
+    }
+
+    fn client_and_server(&self) -> (Party, Party) {
+        let (own, other) = (self.own.party.clone(), self.backend.as_ref().unwrap_or(&self.peer));
+        if self.outgoing { (own, other.party()) } else { (other.party(), own) }
+    }
+
+    /// The service that the client has called, by its virtual IP or by a published port.
+    fn service(&self) -> Option<api::CalledService> {
+        let name = match (&self.peer, &self.backend) {
+            (Other::Named(called), _) if called.party.kind == PartyKind::Service => {
+                Some(&called.party.name)
+            }
+            (_, Some(Other::Named(backend))) => backend.party.service.as_ref(),
+            (Other::Address(PartyKind::Outside, _), _) if !self.outgoing => {
+                self.own.party.service.as_ref()
+            }
+            _ => None,
+        };
+        name.map(|name| api::CalledService { name: name.clone() })
+    }
+
+    /// A link of the last minute.
+    pub(super) fn link(&self, link: &Link, share: Share) -> api::Link {
+        let (source, destination) = self.client_and_server();
+        api::Link {
+            source,
+            destination,
+            destination_service: self.service(),
+            destination_ip: link.peer.filter(|_| self.outgoing),
+            protocol: (self.peer != Other::Many).then(|| protocol_name(link.protocol)),
+            destination_port: Some(link.port).filter(|port| *port != 0),
+            fate: fate(link.outcome),
+            connections: share.connections,
+            amounts: if self.outgoing { share.traffic } else { share.traffic.reversed() }.into(),
+        }
+    }
+}
+
+impl Other {
+    fn party(&self) -> Party {
+        match self {
+            Other::Named(named) => named.party.clone(),
+            Other::Address(kind, ip) => bare(*kind, ip.to_string()),
+            Other::Many => bare(PartyKind::Others, "others".to_owned()),
+        }
+    }
+
+    fn is(&self, wanted: &Wanted) -> bool {
+        match self {
+            Other::Named(named) => wanted.names(&named.party),
+            Other::Address(kind, _) => kind.name() == wanted.text,
+            Other::Many => false,
+        }
+    }
+}
+
+/// A connection with its names.
+#[derive(Clone, Debug)]
+pub(super) struct NamedFlow {
+    pub(super) connection: Connection,
+    parties: Parties,
+}
+
+impl NamedFlow {
+    /// `None` if another host reports the connection.
+    pub(super) fn new(
+        directory: &Directory,
+        own: &Arc<Named>,
+        connection: Connection,
+    ) -> Option<NamedFlow> {
+        let (vni, link) = (connection.owner.vni, connection.link());
+        let parties = Parties::find(directory, own, vni, &link, connection.last);
+        (!parties.is_second()).then_some(NamedFlow { connection, parties })
+    }
+
+    /// The connection as users see it. `epoch` is the time at which the workers' clock began.
+    pub(super) fn show(&self, epoch: SystemTime) -> api::Flow {
+        let Connection { protocol, own, peer, outgoing, traffic, began, last, .. } =
+            self.connection;
+        let (client, server) = if outgoing { (own, peer) } else { (peer, own) };
+        let (source, destination) = self.parties.client_and_server();
+        let port = |port| Protocol::numbered(protocol).map(|_| port);
+        let ports = api::FlowPorts {
+            source_port: port(client.port()),
+            destination_port: port(server.port()),
+        };
+        api::Flow {
+            time: humantime::format_rfc3339_millis((epoch + began).max(SystemTime::UNIX_EPOCH))
+                .to_string(),
+            node_name: self.parties.own.party.node_name.clone().unwrap_or_default(),
+            traffic_direction: if outgoing { "EGRESS" } else { "INGRESS" }.to_owned(),
+            source,
+            destination,
+            destination_service: self.parties.service(),
+            ip: api::FlowAddresses {
+                source: client.ip(),
+                destination: server.ip(),
+                backend: self.connection.backend,
+                version: if own.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned(),
+            },
+            l4: [(protocol_name(protocol), ports)].into(),
+            fate: fate(self.connection.outcome),
+            open: self.connection.stage == Stage::Open,
+            duration_seconds: last.saturating_sub(began).as_micros() as f64 / 1e6,
+            amounts: if outgoing { traffic } else { traffic.reversed() }.into(),
+        }
+    }
+}
+
+/// A user's word for one end of connections.
+struct Wanted {
+    text: String,
+    address: Option<IpAddr>,
+}
+
+impl Wanted {
+    fn names(&self, party: &Party) -> bool {
+        let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
+        // Shorter beginnings of ids could be names, such as `db`.
+        let is_id = |id: &String| self.text.len() >= 12 && id.starts_with(&self.text);
+        names.into_iter().flatten().any(|name| name.eq_ignore_ascii_case(&self.text))
+            || party.id.as_ref().is_some_and(is_id)
+    }
+}
+
+/// Chooses connections by a user's filter.
+pub(super) struct Sieve {
+    from: Option<Wanted>,
+    to: Option<Wanted>,
+    refused: bool,
+}
+
+impl Sieve {
+    pub(super) fn new(filter: &api::FlowFilter) -> Sieve {
+        let wanted =
+            |text: &String| Wanted { text: text.to_ascii_lowercase(), address: text.parse().ok() };
+        let (from, to) = (filter.from.as_ref().map(wanted), filter.to.as_ref().map(wanted));
+        Sieve { from, to, refused: filter.refused }
+    }
+
+    pub(super) fn passes(&self, NamedFlow { connection, parties }: &NamedFlow) -> bool {
+        let is_own = |wanted: &Wanted| {
+            wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip())
+        };
+        let is_other = |wanted: &Wanted| {
+            let addresses = [Some(connection.peer.ip()), connection.backend];
+            [Some(&parties.peer), parties.backend.as_ref()]
+                .iter()
+                .flatten()
+                .any(|end| end.is(wanted))
+                || wanted.address.is_some() && addresses.contains(&wanted.address)
+        };
+        let (own, other) =
+            if connection.outgoing { (&self.from, &self.to) } else { (&self.to, &self.from) };
+        (!self.refused || connection.outcome != Outcome::Forwarded)
+            && own.as_ref().is_none_or(is_own)
+            && other.as_ref().is_none_or(is_other)
+    }
+}
+
+fn protocol_name(number: u8) -> String {
+    match (number, Protocol::numbered(number)) {
+        (_, Some(protocol)) => protocol.to_string().to_ascii_uppercase(),
+        (protocol::ICMP, _) => "ICMPv4".to_owned(),
+        (protocol::ICMPV6, _) => "ICMPv6".to_owned(),
+        _ => number.to_string(),
+    }
+}
+
+/// An outcome in words.
+pub(super) fn fate(outcome: Outcome) -> Fate {
+    let (verdict, reason) = match outcome {
+        Outcome::Forwarded => (Verdict::Forwarded, None),
+        Outcome::Refused => (Verdict::Refused, Some("the port is closed")),
+        Outcome::Unreachable => {
+            (Verdict::Refused, Some("a router or a firewall has sent the packet back"))
+        }
+        Outcome::Unanswered => (Verdict::Unanswered, Some("nobody answers")),
+        Outcome::Dropped(reason) => (Verdict::Dropped, Some(cause(reason))),
+    };
+    let drop_reason_desc = match outcome {
+        Outcome::Dropped(reason) => Some(reason.name().to_owned()),
+        _ => None,
+    };
+    Fate { verdict, drop_reason_desc, reason: reason.map(str::to_owned) }
+}
+
+/// The usual reasons have words about the connection. The others keep those about the frame.
+fn cause(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
+        Reason::NoRoute => "the destination is on another network, or the network is internal",
+        Reason::HostUnreachable | Reason::UnknownUnicast => "no container has this address",
+        Reason::NoBackend => "the service has no backend that takes connections",
+        Reason::BackendGone => "the backend is gone",
+        _ => reason.explain().trim(),
+    }
+}

@@ -1,0 +1,78 @@
+//! Questions about traffic that hosts ask each other. Questions and answers are JSON, so they can grow as the API does.
+
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::state::Shared;
+use crate::api;
+use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::release::Release;
+use crate::core::cluster::rpc::{Request, Response};
+use crate::core::tables::Id;
+use crate::host::error::Error;
+use crate::wire::protocol::Protocol;
+
+/// A question about the receiver's own containers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Question {
+    /// The answer is [`api::Traffic`].
+    Traffic,
+    /// The answer is the host's part of [`api::Flows`].
+    Flows { filter: api::FlowFilter, after: Option<u64> },
+    /// The answer is [`api::Explanation`].
+    Explain(api::Explain),
+    /// The answer is the addresses at which the container listens, or `None` for a virtual machine.
+    Listeners { endpoint: Id, protocol: Protocol },
+    /// The answer is [`api::Capture`].
+    Capture { endpoint: Id, request: api::CaptureRequest },
+}
+
+impl Question {
+    /// How long the answer may take. A slow host must not hold up the lists of all others.
+    fn patience(&self) -> Duration {
+        Duration::from_secs(match self {
+            Question::Traffic => 2,
+            Question::Explain(_) => 25,
+            _ => 5,
+        })
+    }
+}
+
+impl Shared {
+    /// Asks another host. The error says in a few words why there is no answer, or has the host's own refusal.
+    pub(super) async fn inquire<T: DeserializeOwned>(
+        &self,
+        node: &NodeId,
+        question: &Question,
+    ) -> Result<T, Error> {
+        let json = self.inquire_for_json(node, question).await.map_err(Error::Failed)?;
+        serde_json::from_str(&json)
+            .map_err(|e| Error::Failed(format!("the host's answer makes no sense: {e}")))
+    }
+
+    async fn inquire_for_json(&self, node: &NodeId, question: &Question) -> Result<String, String> {
+        let (name, release, contact) = {
+            let machine = &self.lock().host.machine;
+            let contact = machine.contact(node).filter(|_| machine.down_since(node).is_none());
+            (machine.name_of(node), machine.release_of(node), contact)
+        };
+        let silent = || format!("host {name} does not answer: see `vxmesh status`");
+        let (exchange, at) = contact.ok_or_else(silent)?;
+        if release == Release::FIRST {
+            return Err(format!(
+                "host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"
+            ));
+        }
+        let request =
+            Request::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
+        match timeout(question.patience(), self.ask(&exchange, at, &request)).await {
+            Ok(Ok(Response::Answer(json))) => Ok(json),
+            Ok(Ok(Response::Refused(why))) => Err(why),
+            _ => Err(silent()),
+        }
+    }
+}

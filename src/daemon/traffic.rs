@@ -1,0 +1,131 @@
+//! `vxmesh top` and `vxmesh flows`: asks all hosts at once, and joins their answers.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use serde::de::DeserializeOwned;
+
+use super::Control;
+use super::observer::HostFlows;
+use super::question::Question;
+use crate::api;
+use crate::core::cluster::entry::NodeId;
+use crate::host::error::{Error, blocking};
+
+/// Most hosts that are asked at a time.
+const AT_ONCE: usize = 64;
+/// Most large links in an answer, and most refused ones.
+const LINKS: usize = 1000;
+
+/// Another host's answer.
+struct Told<T> {
+    node: NodeId,
+    name: String,
+    answer: T,
+}
+
+impl Control {
+    /// The traffic of all hosts.
+    pub(super) async fn traffic(self: &Arc<Self>) -> Result<api::Traffic, Error> {
+        let observer = self.observer.clone();
+        let here = blocking(move || Ok(observer.traffic()));
+        let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| Question::Traffic));
+        let mut all = api::Traffic { missing, ..here? };
+        for Told::<api::Traffic> { name, mut answer, .. } in told {
+            // A host speaks for its own containers only.
+            answer.containers.iter_mut().for_each(|c| c.container.node_name = Some(name.clone()));
+            let is_its = |party: &api::Party| party.node_name.as_ref() == Some(&name);
+            answer.links.retain(|link| is_its(&link.source) || is_its(&link.destination));
+            all.containers.extend(answer.containers);
+            all.links.extend(answer.links);
+        }
+        all.containers.sort_unstable_by(|a, b| a.order().cmp(&b.order()));
+        all.links.sort_unstable_by_key(|link| Reverse((link.amounts.bytes(), link.connections)));
+        let mut counts = [0, 0];
+        all.links.retain(|link| {
+            let count = &mut counts[usize::from(link.fate.verdict == api::Verdict::Forwarded)];
+            *count += 1;
+            *count <= LINKS
+        });
+        Ok(all)
+    }
+
+    /// The connections of all hosts that pass a filter.
+    pub(super) async fn flows(
+        self: &Arc<Self>,
+        mut filter: api::FlowFilter,
+    ) -> Result<api::Flows, Error> {
+        let mut cursors = filter.after.take().map(|text| read_cursors(&text)).transpose()?;
+        // A follower hears all of a host that has joined meanwhile.
+        let after =
+            |node: &NodeId| cursors.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at));
+        let me = self.lock().host.machine.me();
+        let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
+        let here = blocking(move || Ok(observer.flows(&own, own_after)));
+        let question =
+            |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
+        let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&question));
+        told.push(Told { node: me, name: self.options.name.clone(), answer: here? });
+        let (mut all, cursors) =
+            (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
+        for Told::<HostFlows> { node, name, mut answer } in told {
+            answer.flows.iter_mut().for_each(|flow| flow.node_name.clone_from(&name));
+            all.flows.extend(answer.flows);
+            all.left_out = all.left_out.saturating_add(answer.left_out);
+            cursors.insert(key(&node), answer.next);
+        }
+        all.flows.sort_unstable_by(|a, b| a.time.cmp(&b.time));
+        let most = filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS);
+        let earlier = all.flows.drain(..all.flows.len().saturating_sub(most)).count();
+        all.left_out = all.left_out.saturating_add(earlier as u64);
+        all.next =
+            cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
+        Ok(all)
+    }
+
+    /// Asks all other members. Returns their answers, and those without one.
+    async fn ask_others<T: DeserializeOwned>(
+        &self,
+        question: &(dyn Fn(&NodeId) -> Question + Sync),
+    ) -> (Vec<Told<T>>, Vec<api::MissingNode>) {
+        let others: Vec<(NodeId, String)> = {
+            let machine = &self.lock().host.machine;
+            let others = machine.replica().members().filter(|node| *node != machine.me());
+            others.map(|node| (node, machine.name_of(&node))).collect()
+        };
+        let ask =
+            |(node, name)| async move { (node, name, self.inquire(&node, &question(&node)).await) };
+        let mut answers = stream::iter(others).map(ask).buffer_unordered(AT_ONCE);
+        let (mut told, mut missing) = (Vec::new(), Vec::new());
+        while let Some((node, name, answer)) = answers.next().await {
+            match answer {
+                Ok(answer) => told.push(Told { node, name, answer }),
+                Err(why) => {
+                    missing.push(api::MissingNode { node_name: name, reason: why.to_string() })
+                }
+            }
+        }
+        missing.sort_unstable_by(|a, b| a.node_name.cmp(&b.node_name));
+        (told, missing)
+    }
+}
+
+/// A node in the text of [`api::Flows::next`].
+fn key(node: &NodeId) -> String {
+    format!("{:.12}", node.to_string())
+}
+
+/// The number of the last known connection of each node.
+fn read_cursors(text: &str) -> Result<BTreeMap<String, u64>, Error> {
+    let read = |part: &str| {
+        let (node, at) = part.split_once('-')?;
+        Some((node.to_owned(), at.parse().ok()?))
+    };
+    text.split('.').map(read).collect::<Option<_>>().ok_or_else(|| {
+        Error::invalid(format!(
+            "there are no flows after {text:?}: give the field `next` of an answer"
+        ))
+    })
+}

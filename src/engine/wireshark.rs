@@ -1,0 +1,60 @@
+//! `vxmesh install wireshark`: a link by which Wireshark lists containers as interfaces.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::Context;
+
+use super::steps::{Steps, is_own_link, link, remove};
+
+/// The name of the link. The program answers Wireshark if it runs under this name.
+pub const LINK: &str = "vxmesh-extcap";
+
+/// Makes the link, unless it is there.
+pub fn install(steps: &Steps<'_>) -> anyhow::Result<()> {
+    link(&place()?, steps)
+}
+
+/// Removes the link.
+pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
+    let link = place()?;
+    if is_own_link(&link) {
+        steps.take(&format!("{} removed", link.display()), false, || remove(&link))?;
+    }
+    Ok(())
+}
+
+/// The link's place in the directory that Wireshark names for all users.
+fn place() -> anyhow::Result<PathBuf> {
+    let said = Command::new("tshark").args(["-G", "folders"]).output();
+    let said =
+        said.context("cannot run tshark, which knows Wireshark's directories: install it first")?;
+    let directory = directory(&String::from_utf8_lossy(&said.stdout));
+    Ok(directory
+        .context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?
+        .join(LINK))
+}
+
+fn directory(folders: &str) -> Option<PathBuf> {
+    let path = |line: &str| {
+        line.trim_start_matches("Global ").strip_prefix("Extcap path:").map(|it| it.trim().into())
+    };
+    folders.lines().find_map(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_directory_is_that_of_all_users() {
+        let later =
+            "Personal Extcap path:\t/root/extcap\nGlobal Extcap path:\t/usr/libexec/extcap\n";
+        assert_eq!(directory(later), Some("/usr/libexec/extcap".into()));
+        assert_eq!(
+            directory("Temp: \t/tmp\nExtcap path:   \t/usr/lib/extcap\n"),
+            Some("/usr/lib/extcap".into())
+        );
+        assert_eq!(directory("Temp: \t/tmp\n"), None);
+    }
+}

@@ -1,0 +1,62 @@
+//! HTTP at a TCP port. Anybody who reaches the port can connect, so connections are few and short.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+/// Open connections. The oldest makes room for the latest.
+const CONNECTIONS: usize = 32;
+
+pub(crate) type Response = hyper::Response<Full<Bytes>>;
+
+/// Answers the head of a request. Bodies are not read.
+pub(crate) type Handler = Arc<dyn Fn(Parts) -> BoxFuture<'static, Response> + Send + Sync>;
+
+/// Serves one request on each connection, until the runtime ends. A connection may last for `patience`.
+pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Handler) {
+    let mut open: VecDeque<AbortHandle> = VecDeque::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            // Most likely no descriptors are left. Wait until some are closed.
+            sleep(Duration::from_millis(50)).await;
+            continue;
+        };
+        open.retain(|connection| !connection.is_finished());
+        if open.len() >= CONNECTIONS
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+        }
+        let handler = handler.clone();
+        let answer =
+            move |request: Request<_>| handler(request.into_parts().0).map(Ok::<_, Infallible>);
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(stream), service_fn(answer));
+        // An error means that the client has gone, or has not sent HTTP.
+        open.push_back(tokio::spawn(timeout(patience, connection)).abort_handle());
+    }
+}
+
+/// An answer with a body of this media type.
+pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}

@@ -1,0 +1,97 @@
+//! Sockets inside a container: new ones for tests, and those at which its programs listen.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpSocket;
+
+use super::error::{Error, failed};
+use super::netns::{self, Namespace};
+use crate::core::node::Attachment;
+use crate::wire::protocol::Protocol;
+
+/// Most sockets of one family that are read. A container can have as many as it likes.
+const MOST: usize = 10_000;
+
+/// An unconnected TCP socket in a container's namespace, for the family of `ip`. Blocks.
+pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
+    let made = || -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address((ip, 0).into()), Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    };
+    let socket = namespace(place)?.run(|| made().map_err(failed("cannot open a socket")))?;
+    Ok(TcpSocket::from_std_stream(socket.into()))
+}
+
+/// The addresses at which programs of a container listen, sorted. Blocks.
+pub(crate) fn listening_in(
+    place: &Attachment,
+    protocol: Protocol,
+) -> Result<Vec<SocketAddr>, Error> {
+    namespace(place)?.run(|| {
+        let mut found = Vec::new();
+        for family in ["", "6"] {
+            match File::open(format!("/proc/thread-self/net/{protocol}{family}")) {
+                Ok(file) => found.extend(listening(BufReader::new(file), protocol)),
+                // The kernel has no IPv6.
+                Err(e) if e.kind() == io::ErrorKind::NotFound && family == "6" => {}
+                Err(e) => return Err(failed("cannot read the container's sockets")(e)),
+            }
+        }
+        found.sort_unstable();
+        found.dedup();
+        Ok(found)
+    })
+}
+
+fn namespace(place: &Attachment) -> Result<Namespace, Error> {
+    let found = netns::find(&place.sandbox, place.namespace)?;
+    found.ok_or_else(|| Error::Failed("its sandbox is gone".to_owned()))
+}
+
+/// Reads a table of /proc/net. TCP's listeners come first there, and unconnected sockets of UDP count as closed.
+fn listening(table: impl BufRead, protocol: Protocol) -> impl Iterator<Item = SocketAddr> {
+    let wanted = if protocol == Protocol::Tcp { "0A" } else { "07" };
+    let rows = table.lines().skip(1).take(MOST).map_while(Result::ok).map(move |line| {
+        let mut columns = line.split_whitespace().skip(1);
+        let (local, state) = (columns.next()?, columns.nth(1)?);
+        address(local).filter(|_| state == wanted)
+    });
+    rows.take_while(move |row| row.is_some() || protocol != Protocol::Tcp).flatten()
+}
+
+/// The kernel prints an address as words of 32 bits in its own byte order.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let word = |at| Some(u32::from_str_radix(words.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let bytes = (0..words.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
+    Some((ip.to_canonical(), u16::from_str_radix(port, 16).ok()?).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, UdpSocket};
+
+    use super::*;
+
+    #[test]
+    fn the_kernels_tables_name_who_listens() {
+        let table = |protocol| {
+            let file = File::open(format!("/proc/thread-self/net/{protocol}")).unwrap();
+            listening(BufReader::new(file), protocol).collect::<Vec<_>>()
+        };
+        let server = TcpListener::bind("127.0.0.7:0").unwrap();
+        let client = std::net::TcpStream::connect(server.local_addr().unwrap()).unwrap();
+        assert!(table(Protocol::Tcp).contains(&server.local_addr().unwrap()));
+        assert!(!table(Protocol::Tcp).contains(&client.local_addr().unwrap()));
+        let [server, client] = [0; 2].map(|_| UdpSocket::bind("127.0.0.7:0").unwrap());
+        client.connect(server.local_addr().unwrap()).unwrap();
+        assert!(table(Protocol::Udp).contains(&server.local_addr().unwrap()));
+        assert!(!table(Protocol::Udp).contains(&client.local_addr().unwrap()));
+    }
+}

@@ -1,0 +1,144 @@
+//! Headless Chromium, driven by WebDriver.
+
+use std::path::Path;
+use std::process::Command;
+
+use data_encoding::BASE64;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::Running;
+use crate::common::netns::{Netns, Output};
+use crate::common::{SOON, holds_within};
+
+/// WebDriver's codes of keys.
+pub(super) const TAB: &str = "\u{e004}";
+pub(super) const ENTER: &str = "\u{e007}";
+
+/// A browser in a namespace that has nothing but its loopback.
+pub(super) struct Browser<'a> {
+    ns: &'a Netns,
+    session: String,
+    _driver: Running,
+    _profile: TempDir,
+}
+
+impl Browser<'_> {
+    pub(super) fn start(ns: &Netns) -> Browser<'_> {
+        let profile = tempfile::tempdir().unwrap();
+        let driver = ns.enter(|| {
+            let mut driver = Command::new("chromedriver");
+            Running::start(
+                driver.arg("--port=9515").env("HOME", profile.path()).env("TMPDIR", profile.path()),
+            )
+        });
+        driver.line_with("started successfully");
+        // These tests run as root, for whom Chromium has no sandbox.
+        let args = [
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-background-networking",
+            "--hide-scrollbars",
+        ];
+        let wanted =
+            json!({"goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"}});
+        let mut browser =
+            Browser { ns, session: String::new(), _driver: driver, _profile: profile };
+        let begun = browser.call("", &json!({"capabilities": {"alwaysMatch": wanted}}));
+        browser.session = format!("/{}", begun["sessionId"].as_str().unwrap());
+        browser
+    }
+
+    fn curl(&self, what: &str, arguments: &[&str]) -> Output {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--max-time", "120"]).args(arguments);
+        curl.arg(format!("http://127.0.0.1:9515/session{}{what}", self.session));
+        self.ns.enter(|| Output::of(&mut curl))
+    }
+
+    fn call(&self, what: &str, body: &Value) -> Value {
+        let answer = self.curl(what, &["--json", &body.to_string()]);
+        let mut answer: Value =
+            serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{what}: {e}"));
+        assert!(answer["value"]["error"].is_null(), "{what} {body}: {answer}");
+        answer["value"].take()
+    }
+
+    fn devtools(&self, cmd: &str, params: Value) -> Value {
+        self.call("/goog/cdp/execute", &json!({"cmd": cmd, "params": params}))
+    }
+
+    pub(super) fn open(&self, url: &str) {
+        self.call("/url", &json!({"url": url}));
+    }
+
+    /// Sets the screen's size, and `light` or `dark`.
+    pub(super) fn screen(&self, (width, height): (u32, u32), scheme: &str) {
+        let metrics =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.devtools("Emulation.setDeviceMetricsOverride", metrics);
+        self.devtools(
+            "Emulation.setEmulatedMedia",
+            json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]}),
+        );
+    }
+
+    /// The value of an expression of JavaScript.
+    pub(super) fn value(&self, expression: &str) -> Value {
+        self.call("/execute/sync", &json!({"script": format!("return {expression}"), "args": []}))
+    }
+
+    /// The visible text of the first element that a selector finds.
+    pub(super) fn text(&self, selector: &str) -> String {
+        let text = self.value(&format!("document.querySelector({selector:?})?.innerText"));
+        text.as_str().unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn count(&self, selector: &str) -> u64 {
+        self.value(&format!("document.querySelectorAll({selector:?}).length")).as_u64().unwrap()
+    }
+
+    pub(super) fn wait_text(&self, selector: &str, words: &str) {
+        let is_shown = holds_within(SOON, || self.text(selector).contains(words));
+        assert!(
+            is_shown,
+            "{selector} has no {words:?}:\n{}\n{:?}",
+            self.text("body"),
+            self.complaints()
+        );
+    }
+
+    /// Presses keys, one after the other.
+    pub(super) fn press(&self, keys: &str) {
+        let press =
+            |key: char| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
+        let actions: Vec<Value> = keys.chars().flat_map(press).collect();
+        self.call(
+            "/actions",
+            &json!({"actions": [{"type": "key", "id": "keys", "actions": actions}]}),
+        );
+    }
+
+    /// Errors of scripts, and requests that have failed or were forbidden, since the last call.
+    pub(super) fn complaints(&self) -> Vec<Value> {
+        serde_json::from_value(self.call("/se/log", &json!({"type": "browser"}))).unwrap()
+    }
+
+    /// Saves a picture of the screen, if VXMESH_PICTURES names a directory.
+    pub(super) fn picture(&self, name: &str) {
+        let Some(directory) = std::env::var_os("VXMESH_PICTURES") else { return };
+        let data = self.devtools("Page.captureScreenshot", json!({}))["data"].take();
+        let picture = BASE64.decode(data.as_str().unwrap().as_bytes()).unwrap();
+        std::fs::write(Path::new(&directory).join(format!("{name}.png")), picture).unwrap();
+    }
+}
+
+impl Drop for Browser<'_> {
+    fn drop(&mut self) {
+        self.curl("", &["--request", "DELETE"]);
+        for process in self.ns.processes() {
+            let _ = nix::sys::signal::kill(process, nix::sys::signal::SIGKILL);
+        }
+    }
+}
