@@ -105,6 +105,7 @@ fn each_page_about_an_engine_has_a_test() {
     let files = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> =
         files.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
+    names.retain(|name| name.ends_with(".md"));
     names.retain(|name| read(name).blocks.iter().any(|block| block.kind == Kind::Engine));
     names.sort();
     assert_eq!(names, PAGES);
