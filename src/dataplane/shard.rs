@@ -238,7 +238,11 @@ impl Shard {
             Command::RestoreFlows(flows, elapsed, asker) => {
                 answer(&asker, forwarder.switch.restore_flows(&flows, elapsed, now));
             }
-            Command::SetEdge(link) => self.set_edge(link),
+            Command::SetEdge(link) => {
+                // The daemon may have noticed the end of the process first. Its connections must still be reset.
+                self.hear_edge(plan);
+                self.set_edge(link);
+            }
             Command::Halt(asker) => {
                 self.halted = true;
                 answer(&asker, ());

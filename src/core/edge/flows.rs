@@ -51,8 +51,8 @@ pub enum Phase {
     Open,
     /// The flow has ended at this time.
     Ended(Now),
-    /// The edge process has ended at this time, and with it the connection. The container does not
-    /// know yet.
+    /// The edge process has ended at this time, and with it the connection. The container's
+    /// segments get resets.
     Lost(Now),
 }
 
@@ -171,7 +171,7 @@ impl Flows {
         live.into_iter().for_each(|flow| self.remove(flow));
     }
 
-    /// Whether the edge process has lost a flow, and its container does not know yet.
+    /// Whether the edge process has lost a flow.
     pub fn is_lost(&self, flow: Flow) -> bool {
         self.lost > 0 && self.get(flow).is_some_and(|(_, phase)| matches!(phase, Phase::Lost(_)))
     }

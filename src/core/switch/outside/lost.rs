@@ -59,10 +59,10 @@ impl Translator<'_> {
         }
     }
 
-    /// Resets a container's connection that the edge process has lost.
+    /// Resets a container's connection that the edge process has lost. The flow stays: the process's last data may
+    /// have crossed this segment, and then only the reset for a later one counts.
     pub(super) fn reset_lost(&mut self, arrival: Arrival, frame: &[u8], flow: Flow) -> Verdict {
         self.close(flow);
-        self.outside.flows.remove(flow);
         self.inside.replies.reset_always(arrival, frame, Reason::NoFlow)
     }
 }

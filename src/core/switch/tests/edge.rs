@@ -383,12 +383,15 @@ fn connections_that_the_edge_process_has_lost_are_reset() {
         assert_eq!(ends(question), (SocketAddr::new(server(v6), 80), container));
         assert_eq!(View::parse(question).unwrap().dst, a().mac);
 
-        let answer = Packet { flags: flag::ACK, ack: 77, ..syn() };
-        let mut answer = lab.sent(v6, answer, Sum::Complete);
-        assert_eq!(lab.port(A, &mut answer), Verdict::Reply(Some(Reason::NoFlow)));
-        let reset = lab.switch.reply();
-        let tcp = &reset[View::parse(reset).unwrap().l4..];
-        assert_eq!((&tcp[4..8], tcp[13] & flag::RST), (&[0, 0, 0, 77][..], flag::RST));
+        // The process's last byte crosses the first answer, so the container ignores the first reset.
+        for ack in [77, 78] {
+            let answer = Packet { flags: flag::ACK, ack: ack.into(), ..syn() };
+            let mut answer = lab.sent(v6, answer, Sum::Complete);
+            assert_eq!(lab.port(A, &mut answer), Verdict::Reply(Some(Reason::NoFlow)));
+            let reset = lab.switch.reply();
+            let tcp = &reset[View::parse(reset).unwrap().l4..];
+            assert_eq!((&tcp[4..8], tcp[13] & flag::RST), (&[0, 0, 0, ack][..], flag::RST));
+        }
         // The container may connect again from the same port.
         assert_ne!(lab.connect(v6), flow);
     }
