@@ -96,15 +96,14 @@ impl Captures {
         }
     }
 
-    /// Ends the captures without a reader. May wait for the workers.
-    pub(super) fn tidy(&self, shared: &Shared) {
+    /// Ends the captures without a reader. Returns whether there were any; [`Captures::tell`] must follow then.
+    pub(super) fn end_abandoned(&self) -> bool {
         let abandoned = |_: &String, it: &mut Running| it.asked.elapsed() >= ABANDONED;
-        if self.running().extract_if(.., abandoned).count() > 0 {
-            self.tell(shared);
-        }
+        self.running().extract_if(.., abandoned).count() > 0
     }
 
-    fn tell(&self, shared: &Shared) {
+    /// Tells the workers which captures run. May wait for them.
+    pub(super) fn tell(&self, shared: &Shared) {
         let _turn = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
         let all: Vec<_> = self.running().values().map(|it| it.capture.clone()).collect();
         shared.dataplane.capture(&all);

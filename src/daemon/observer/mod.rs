@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::Receiver;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use self::captures::Captures;
@@ -34,7 +35,7 @@ use crate::api;
 use crate::core::connections::{MOST_OF_CONTAINER, MOST_OF_HOST, Report, Stage};
 use crate::core::plan::Plan;
 use crate::core::tables::listed;
-use crate::host::error::{Error, blocking};
+use crate::host::error::Error;
 
 /// After a census, the next one waits this many times as long as it has taken. A census holds the state's lock.
 const REST: u32 = 30;
@@ -82,27 +83,31 @@ impl Observer {
     /// Keeps the names up to date, until the runtime ends. Containers may be gone before their connections are reported.
     pub(super) async fn follow_names(self: Arc<Self>) {
         loop {
-            let observer = self.clone();
-            match blocking(move || Ok(observer.take_census())).await {
-                Ok(Some(later)) => sleep_until(later).await,
-                Ok(None) => self.shared.names_changed.notified().await,
-                Err(_) => return,
+            match self.take_census() {
+                Some(later) => sleep_until(later).await,
+                None => self.shared.names_changed.notified().await,
             }
         }
     }
 
-    /// Takes the workers' reports, until the runtime ends.
+    /// Takes the workers' reports, until the runtime ends. Short work stays on the runtime's thread, because each
+    /// further thread of the pool keeps memory of its own.
     pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<Report>>) {
         let mut tidy = interval(TIDY);
         tidy.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let taken = tokio::select! {
-                Some(taken) = reports.recv() => Some(taken),
-                _ = tidy.tick() => None,
-            };
             let observer = self.clone();
-            let work = move || taken.map_or_else(|| observer.tidy(), |taken| observer.take(taken));
-            if tokio::task::spawn_blocking(work).await.is_err() {
+            let work = tokio::select! {
+                Some(taken) = reports.recv() => spawn_blocking(move || observer.take(taken)),
+                _ = tidy.tick() => {
+                    self.tidy();
+                    if !self.captures.end_abandoned() {
+                        continue;
+                    }
+                    spawn_blocking(move || observer.captures.tell(&observer.shared))
+                }
+            };
+            if work.await.is_err() {
                 return;
             }
         }
@@ -145,7 +150,6 @@ impl Observer {
         self.history().tidy(now);
         let crowded = self.history().crowded(now);
         *self.crowded.lock().unwrap_or_else(PoisonError::into_inner) = crowded;
-        self.captures.tidy(&self.shared);
     }
 
     /// When the workers' clock began, by the clock of now.
