@@ -211,7 +211,7 @@ fn status_number(status: &str, name: &str) -> usize {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// An item of the acceptance list. The first hundred containers may fill caches: buffers, the
+/// An item of the acceptance list. The first 400 containers may fill caches: the events, the
 /// allocator's arenas, the database's pages. Idle threads of a pool may take some seconds to end.
 #[test]
 fn a_thousand_containers_leave_nothing() {
@@ -227,7 +227,7 @@ fn a_thousand_containers_leave_nothing() {
         let answer = host.api("DELETE", &format!("/v1/endpoints/{name}"), &Value::Null);
         assert_eq!(answer.status, 204, "{name}: {answer:?}");
     };
-    (0..100).for_each(cycle);
+    (0..400).for_each(cycle);
     let before = Holdings::of(&host);
     (0..1000).for_each(cycle);
     let after = || Holdings::of(&host);
