@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 
-use super::message::Request;
+use super::message::{Request, Transport};
 use crate::core::Now;
 
 /// Most questions that wait for upstream resolvers.
@@ -265,6 +265,11 @@ impl<C: Clone + Ord> Default for Forwarder<C> {
 }
 
 impl<C> Question<C> {
+    /// Shortens an answer to the length that the client takes.
+    pub fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
+        Request::read(&self.message).map(|r| r.fit(transport, answer)).unwrap_or_default()
+    }
+
     /// The answer for the client if no resolver is left: the first error from a resolver, or
     /// SERVFAIL. A name without a dot does not exist then. Many resolvers, such as systemd-resolved, never
     /// look for one and answer with an error, after which clients would wait or ask again.

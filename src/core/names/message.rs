@@ -176,6 +176,33 @@ impl Request {
         encode(&message)
     }
 
+    /// Shortens a resolver's answer that is too long for the client. Some resolvers compress no names, or ignore the
+    /// limit, and musl would read the first 512 bytes only.
+    pub(super) fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
+        let limit = self.limit(transport);
+        if answer.len() <= limit {
+            return answer;
+        }
+        let Ok(mut reply) = Message::from_vec(&answer) else {
+            return self.refuse(ResponseCode::ServFail);
+        };
+        reply.additionals.clear();
+        loop {
+            let bytes = encode(&reply);
+            if bytes.len() <= limit {
+                return bytes;
+            }
+            if reply.answers.is_empty() {
+                return self.reply(transport, Vec::new(), Vec::new(), false);
+            }
+            // Clients need no authorities beside answers.
+            if std::mem::take(&mut reply.authorities).is_empty() {
+                reply.answers.truncate(reply.answers.len() * limit / bytes.len());
+                reply.metadata.truncation = matches!(transport, Transport::Datagram(_));
+            }
+        }
+    }
+
     fn head(&self, code: ResponseCode) -> Message {
         let mut reply = Message::response(self.metadata.id, self.metadata.op_code);
         reply.metadata = Metadata::response_from_request(&self.metadata);

@@ -116,7 +116,7 @@ impl Pending<'_> {
             let judge = |answer| service.forwarder().heard(&mut self.question, answer);
             let exchange = upstream::exchange(transport, &attempt, judge);
             match timeout_at(deadline.into(), exchange).await {
-                Ok(Ok(Heard::Answer(answer))) => return answer,
+                Ok(Ok(Heard::Answer(answer))) => return self.question.fit(transport, answer),
                 Ok(Ok(Heard::Next)) => {}
                 Ok(Ok(Heard::Noise) | Err(_)) | Err(_) => {
                     service.forwarder().failed(service.now(), &self.question);

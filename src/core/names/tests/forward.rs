@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use hickory_proto::rr::Record;
+use hickory_proto::rr::rdata::{A, CNAME};
+use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
+
 use super::super::forward::*;
 use super::*;
 
@@ -54,6 +58,44 @@ fn an_answer_comes_back_under_the_clients_id_and_letters() {
     assert_eq!(answer[12..], message()[12..]);
     f.end(&question);
     assert_eq!(f.in_flight(), 0);
+}
+
+/// An answer to [`message`] in which no name is compressed: a chain of aliases, and addresses.
+fn long_answer(aliases: u8, addresses: u8) -> Vec<u8> {
+    let name = |n| Name::from_ascii(format!("{n}.{}.example.com.", "a".repeat(40))).unwrap();
+    let alias = |n| Record::from_rdata(name(n), 60, RData::CNAME(CNAME(name(n + 1))));
+    let address = |n| Record::from_rdata(name(aliases), 60, RData::A(A::new(192, 0, 2, n)));
+    let mut answer = reply(|_| {});
+    answer[7] = aliases + addresses;
+    for record in (0..aliases).map(alias).chain((0..addresses).map(address)) {
+        let mut bytes = Vec::new();
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_canonical_form(true);
+        record.emit(&mut encoder.with_name_encoding(NameEncoding::Uncompressed)).unwrap();
+        answer.extend(bytes);
+    }
+    answer
+}
+
+#[test]
+fn an_answer_that_is_too_long_for_the_client_is_compressed_or_cut() {
+    let question = forwarder(1).begin(ms(0), 1, message()).unwrap();
+    let fitted = |transport, answer: Vec<u8>| {
+        assert!(answer.len() > 512);
+        let bytes = question.fit(transport, answer);
+        assert!(bytes.len() <= 512);
+        let Message { answers, metadata, .. } = Message::from_vec(&bytes).unwrap();
+        (answers.len(), metadata.truncation, metadata.response_code)
+    };
+    let datagram = Transport::Datagram(4096);
+    assert_eq!(fitted(datagram, long_answer(9, 1)), (10, false, ResponseCode::NoError));
+    assert!(matches!(fitted(datagram, long_answer(0, 50)), (24..=27, true, _)));
+    let gateway = Transport::DatagramOnly(1400);
+    assert!(matches!(fitted(gateway, long_answer(0, 50)), (24..=27, false, _)));
+    let broken = long_answer(0, 50)[..1000].to_vec();
+    assert_eq!(fitted(datagram, broken), (0, false, ResponseCode::ServFail));
+    assert_eq!(question.fit(datagram, long_answer(1, 1)), long_answer(1, 1));
+    assert_eq!(question.fit(Transport::Tcp, long_answer(0, 50)), long_answer(0, 50));
 }
 
 #[test]
