@@ -82,6 +82,8 @@ fn networks() {
     }
     let long = "n".repeat(64);
     refuse(&host, &format!("network create {long}"), &long);
+    let subnets: String = (0..65).map(|n| format!(" --subnet 10.3.{n}.0/24")).collect();
+    refuse(&host, &format!("network create new{subnets}"), "more than 64 subnets");
 }
 
 /// Correct HTTP with requests that the API must refuse.

@@ -31,6 +31,7 @@ impl Tables {
         if let Some(vni) = new.vni {
             self.check_vni(vni)?;
         }
+        check_count(&new.name, new.subnets.len())?;
         self.pools(new, host_routes)?;
         self.underlay.requested_mtu(new)?;
         Ok(())
@@ -114,15 +115,10 @@ impl Tables {
         gateways: &[IpAddr],
         host_routes: &[IpNet],
     ) -> Result<Vec<Pool>, Refusal> {
+        check_count(&network.name, network.pools.len() + subnets.len())?;
         let (subnets, gateways) = (subnets.to_vec(), gateways.to_vec());
         let pools =
             self.pools(&NewNetwork { subnets, gateways, ..NewNetwork::default() }, host_routes)?;
-        if network.pools.len() + pools.len() > MOST_POOLS {
-            return Err(Refusal::Invalid(format!(
-                "network {} would have more than {MOST_POOLS} subnets: create another network",
-                network.name
-            )));
-        }
         // Running containers keep the MTU that they have.
         let mtu = self.underlay.widest_mtu(network);
         let smallest = smallest_mtu(pools.iter().any(|p| p.gateway.is_ipv6()));
@@ -170,6 +166,15 @@ impl Tables {
             None => Ok(()),
         }
     }
+}
+
+fn check_count(network: &str, subnets: usize) -> Result<(), Refusal> {
+    if subnets > MOST_POOLS {
+        return Err(Refusal::Invalid(format!(
+            "network {network} would have more than {MOST_POOLS} subnets: create another network"
+        )));
+    }
+    Ok(())
 }
 
 fn check_subnet(net: IpNet) -> Result<(), Refusal> {
