@@ -216,9 +216,9 @@ async fn tend_disk(control: Arc<Control>) {
         let keep = move || {
             keeper.keep(&control.dataplane, &control.options.data_dir);
             let dir = &control.options.data_dir;
-            let (is_full, is_exposed) = (store::is_full(dir), store::is_writable_for_others(dir));
+            let (is_full, exposure) = (store::is_full(dir), store::exposure(dir));
             let mut state = control.lock();
-            (state.problems.is_disk_full, state.problems.is_data_exposed) = (is_full, is_exposed);
+            (state.problems.is_disk_full, state.problems.exposure) = (is_full, exposure);
             drop(state);
             keeper
         };

@@ -69,9 +69,9 @@ fn of_disk(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
         )),
         (false, false) => None,
     };
-    let exposed = state.problems.is_data_exposed.then(|| {
+    let exposed = state.problems.exposure.as_ref().map(|command| {
         format!(
-            "other users of this host can write to {data}, which has the keys of this host and the cluster: run `chmod 700 {data}`"
+            "other users of this host can write to {data}, which has the keys of this host and the cluster: run `{command}`"
         )
     });
     unwritten.into_iter().chain(exposed).map(move |what| Fault::of("disk", &data, what))

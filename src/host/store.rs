@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
@@ -315,9 +315,13 @@ pub fn is_full(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < ROOM)
 }
 
-/// Whether other users may put files of their own into a directory, as the one with the cluster's keys.
-pub fn is_writable_for_others(dir: &Path) -> bool {
-    fs::metadata(dir).is_ok_and(|dir| dir.permissions().mode() & 0o022 != 0)
+/// If other users may put files of their own into a directory, returns the command that ends this.
+pub fn exposure(dir: &Path) -> Option<String> {
+    let (found, user) = (fs::metadata(dir).ok()?, nix::unistd::geteuid().as_raw());
+    match [0, user].contains(&found.uid()) {
+        true => (found.mode() & 0o022 != 0).then(|| format!("chmod 700 {}", dir.display())),
+        false => Some(format!("chown -R {user} {}", dir.display())),
+    }
 }
 
 /// Locks the data directory with flock(2): the kernel releases the lock when the process ends.

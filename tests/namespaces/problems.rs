@@ -52,6 +52,11 @@ fn a_data_directory_that_others_can_write_to_is_a_problem() {
     wait_named(&host, "run `chmod 700 ");
     open_to(0o755);
     wait_over(&host, "run `chmod 700 ");
+    let give_to = |user| std::os::unix::fs::chown(host.data_dir(), Some(user), None).unwrap();
+    give_to(65534);
+    wait_named(&host, "run `chown -R 0 ");
+    give_to(0);
+    wait_over(&host, "run `chown -R 0 ");
 }
 
 /// Two hosts of a cluster, each with a container on a network.

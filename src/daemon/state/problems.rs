@@ -48,8 +48,8 @@ pub(in crate::daemon) struct Problems {
     pub(in crate::daemon) address: Option<String>,
     /// Whether the disk has no room for changes.
     pub(in crate::daemon) is_disk_full: bool,
-    /// Whether other users of this host can write to the data directory.
-    pub(in crate::daemon) is_data_exposed: bool,
+    /// The command that keeps other users from writing to the data directory, if they can.
+    pub(in crate::daemon) exposure: Option<String>,
     /// Problems between this host's container engine and the daemon, a sentence each.
     pub(in crate::daemon) engine: Vec<String>,
     /// The reason why metrics cannot be read over TCP.
