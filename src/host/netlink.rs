@@ -18,7 +18,6 @@ use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkMessage, NetlinkPayload,
 };
-use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
@@ -29,6 +28,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
 };
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use tokio::runtime::Runtime;
 
@@ -85,7 +85,7 @@ pub struct Address {
     pub global: bool,
 }
 
-/// A unicast route of the main table.
+/// A unicast route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The destination; of length 0 for a default route.
@@ -206,23 +206,28 @@ impl Netlink {
 
     /// The unicast routes of the main table, both families.
     pub fn routes(&self) -> Result<Vec<Route>, Error> {
+        self.routes_in(|table| table == RouteHeader::RT_TABLE_MAIN)
+    }
+
+    /// The unicast routes of all tables. VPNs such as Tailscale keep theirs out of the main table.
+    pub fn all_routes(&self) -> Result<Vec<Route>, Error> {
+        self.routes_in(|_| true)
+    }
+
+    /// `wanted` gets 252 for all tables above 255.
+    fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<Route>, Error> {
         let mut routes = Vec::new();
-        let families = [
-            RouteMessageBuilder::<std::net::Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<std::net::Ipv6Addr>::new().build(),
-        ];
-        for family in families {
-            let unspecified: IpAddr = match family.header.address_family {
-                rtnetlink::packet_route::AddressFamily::Inet => [0; 4].into(),
-                _ => [0u8; 16].into(),
-            };
-            let all = self.dump(&RouteNetlinkMessage::GetRoute(family));
-            routes.extend(all.map_err(refused("cannot list routes"))?.iter().filter_map(
-                |message| match message {
-                    RouteNetlinkMessage::NewRoute(message) => route(message, unspecified),
-                    _ => None,
-                },
-            ));
+        for any in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
+            let mut question = RouteMessage::default();
+            question.header.address_family = family(any);
+            let all = self.dump(&RouteNetlinkMessage::GetRoute(question));
+            for message in all.map_err(refused("cannot list routes"))? {
+                if let RouteNetlinkMessage::NewRoute(message) = message
+                    && wanted(message.header.table)
+                {
+                    routes.extend(route(&message, any));
+                }
+            }
         }
         Ok(routes)
     }
@@ -555,13 +560,9 @@ fn link(message: LinkMessage) -> Link {
 }
 
 fn route(message: &RouteMessage, unspecified: IpAddr) -> Option<Route> {
-    let main = message.attributes.iter().all(|a| match a {
-        RouteAttribute::Table(table) => *table == u32::from(RouteHeader::RT_TABLE_MAIN),
-        _ => true,
-    });
-    if !main
-        || message.header.table != RouteHeader::RT_TABLE_MAIN
-        || message.header.kind != RouteType::Unicast
+    // A kernel without IPv6 answers with the routes of all other families.
+    if message.header.kind != RouteType::Unicast
+        || message.header.address_family != family(unspecified)
     {
         return None;
     }
@@ -579,6 +580,10 @@ fn route(message: &RouteMessage, unspecified: IpAddr) -> Option<Route> {
     }
     let destination = IpNet::new(to, message.header.destination_prefix_length).ok()?;
     Some(Route { destination, index, source, metric })
+}
+
+fn family(ip: IpAddr) -> AddressFamily {
+    if ip.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet }
 }
 
 fn ip(address: &RouteAddress) -> Option<IpAddr> {

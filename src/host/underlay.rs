@@ -55,11 +55,19 @@ pub fn follow(
 /// The destinations of this host's own routes, without default routes. After the loss of the daemon's state, routes to
 /// its networks are still there, and must not prevent that these are created again.
 pub fn host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
-    let ours = netlink.links()?.into_iter().filter(Link::is_ours).map(|link| link.index);
-    let ours: Vec<u32> = ours.collect();
-    let routes = netlink.routes()?.into_iter();
-    let routes = routes.filter(|route| route.index.is_none_or(|index| !ours.contains(&index)));
-    Ok(routes.map(|route| route.destination).filter(|net| net.prefix_len() > 0).collect())
+    destinations(netlink, netlink.routes()?)
+}
+
+/// As [`host_routes`], for all routing tables.
+pub fn all_host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
+    destinations(netlink, netlink.all_routes()?)
+}
+
+fn destinations(netlink: &Netlink, mut routes: Vec<Route>) -> Result<Vec<IpNet>, Error> {
+    for ours in netlink.links()?.into_iter().filter(Link::is_ours) {
+        routes.retain(|route| route.index != Some(ours.index));
+    }
+    Ok(routes.iter().map(|route| route.destination).filter(|net| net.prefix_len() > 0).collect())
 }
 
 impl Interfaces {

@@ -58,6 +58,18 @@ fn a_new_network_gets_no_subnet_that_another_host_has_a_route_to() {
     assert_ne!(subnet(), first);
     // Somebody who asks for the subnet gets it.
     hosts[0].ok(&format!("network create third --subnet {first}"));
+    // A VPN has its routes in a table of its own, on this host or another.
+    for (host, table) in hosts.iter().zip([52, 51820]) {
+        let create = || {
+            hosts[0].ok("network create a");
+            let subnet = subnet();
+            hosts[0].ok("network rm a");
+            subnet
+        };
+        let free = create();
+        host.ns.run(&format!("ip route add {free} dev {UNDERLAY} table {table}"));
+        assert_ne!(create(), free);
+    }
 }
 
 /// The first item of the acceptance list: `daemon` and `join` are enough.

@@ -37,7 +37,8 @@ impl Control {
             (others, machine.pools().map(|pools| pools.pools.clone()).unwrap_or_default())
         };
         let mut taken = self.host_routes()?;
-        let elsewhere = self.runtime.block_on(self.ask_for_routes(&others));
+        let mut elsewhere = self.own.run(|| underlay::all_host_routes(&Netlink::open()?))?;
+        elsewhere.extend(self.runtime.block_on(self.ask_for_routes(&others)));
         // A company's route to 10.0.0.0/8 would leave no subnet.
         let covers = |net: &IpNet| pools.iter().any(|pool| net.contains(&IpNet::from(*pool)));
         taken.extend(elsewhere.into_iter().filter(|net| !covers(net)));
@@ -57,7 +58,7 @@ impl Control {
 
 /// Answers another host.
 pub(super) async fn tell() -> Response {
-    let read = || Namespace::own()?.run(|| underlay::host_routes(&Netlink::open()?));
+    let read = || Namespace::own()?.run(|| underlay::all_host_routes(&Netlink::open()?));
     match blocking(read).await {
         Ok(mut routes) => {
             routes.truncate(MOST);

@@ -6,11 +6,10 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::RouteHeader;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::{Link, Netlink, default_route, errno, reason};
+use super::{Link, Netlink, default_route, errno, family, reason};
 
 /// The priority of the first rule. The kernel's rule for the main table has 32766.
 const PRIORITY: u32 = 32_700;
@@ -52,8 +51,7 @@ impl Netlink {
 fn rules(link: &Link, from: IpAddr) -> [RuleMessage; 2] {
     let rule = |priority, table| {
         let mut rule = RuleMessage::default();
-        rule.header.family =
-            if from.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
+        rule.header.family = family(from);
         rule.header.src_len = IpNet::from(from).prefix_len();
         rule.header.action = RuleAction::ToTable;
         rule.attributes = vec![
