@@ -16,7 +16,7 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
 use crate::host::error::{Error, blocking};
 
-/// How long another host may take for a detach, beside the drain.
+/// How long a detach may take, beside the drain.
 const MARGIN: Duration = Duration::from_secs(10);
 /// The time between two looks at the cluster's tables.
 const PACE: Duration = Duration::from_millis(20);
@@ -78,7 +78,7 @@ impl Control {
     fn begin_drain(&self, id: &Id, drain: Option<u32>) -> Result<Option<Duration>, Error> {
         self.followed.forget(id)?;
         match self.drains.begin(id, drain) {
-            None => self.detach_local(id).map(|()| None),
+            None => self.detach_in_turn(id).map(|()| None),
             patience => Ok(patience),
         }
     }
@@ -86,7 +86,20 @@ impl Control {
     /// Detaches an endpoint when no host has flows to it any more, or else when `patience` is over.
     async fn end_drain(self: Arc<Self>, id: Id, patience: Duration) -> Result<(), Error> {
         self.drains.finish(&id, patience).await;
-        blocking(move || self.detach_local(&id)).await
+        blocking(move || self.detach_in_turn(&id)).await
+    }
+
+    /// Detaches an endpoint of this host after other work on it: its attach, or its release because the container has ended.
+    fn detach_in_turn(&self, id: &Id) -> Result<(), Error> {
+        let end = Instant::now() + MARGIN;
+        loop {
+            match self.detach_local(id) {
+                Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => {
+                    std::thread::sleep(PACE)
+                }
+                done => return done,
+            }
+        }
     }
 
     /// Finds an endpoint. If the endpoint is unknown here, this host asks the other hosts first:

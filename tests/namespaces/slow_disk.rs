@@ -1,6 +1,7 @@
 //! A hanging disk delays only commands that write.
 
 use std::fs;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -14,7 +15,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::Netns;
-use crate::common::{tool, wait_until};
+use crate::common::{http, tool, wait_until};
 
 /// Replaces the C library's functions in the daemon: a sync waits while a file exists, for half
 /// a minute at most.
@@ -106,6 +107,32 @@ fn a_disk_that_hangs_delays_nobody_else() {
 }
 
 #[test]
+fn a_detach_waits_for_the_attach_that_still_runs() {
+    need!(dns::can());
+    need!(tool("cc"));
+    let (disk, fabric) = (Disk::new(), Fabric::new());
+    let host = disk.host(&fabric);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let _first = container(&host, "red", "");
+    let late = Netns::new("late");
+    disk.hold();
+    thread::scope(|scope| {
+        let attach = scope.spawn(|| host.try_attach("red", &late, "late"));
+        wait_until("it is listed", || host.endpoints().iter().any(|e| e.name == "late"));
+        let mut detach = http::connect(&host.socket());
+        let request = "DELETE /v1/endpoints/late HTTP/1.1\r\nHost: v\r\nConnection: close\r\n\r\n";
+        detach.write_all(request.as_bytes()).unwrap();
+        // The daemon has read the earlier request by the time it answers this one.
+        assert_eq!(host.status().endpoints, 2);
+        disk.release();
+        assert_eq!(http::answer(detach).unwrap().status, 204);
+        attach.join().unwrap();
+    });
+    assert_eq!(host.status().endpoints, 1);
+    assert!(!late.run("ip link").contains("eth0"));
+}
+
+#[test]
 fn a_host_is_killed_while_its_disk_hangs() {
     need!(dns::can());
     need!(tool("cc"));
@@ -121,7 +148,7 @@ fn a_host_is_killed_while_its_disk_hangs() {
     let (socket, name) = (host.socket(), late.name().to_owned());
     let attach = thread::spawn(move || {
         let body = serde_json::json!({ "network": "red", "sandbox": { "netns": name } });
-        crate::common::http::try_request(&socket, "POST", "/v1/endpoints", &body)
+        http::try_request(&socket, "POST", "/v1/endpoints", &body)
     });
     disk.wait_reached();
     host.kill_9();
