@@ -34,7 +34,7 @@ fn names_are_found_beside_rules_of_iptables() {
     if let Err(why) = lab::can_run() {
         return ability::skip(&why);
     }
-    exercise(&[]);
+    exercise(|_| {});
 }
 
 #[test]
@@ -42,18 +42,32 @@ fn names_are_found_beside_rules_of_nftables_without_any_program() {
     if let Err(why) = lab::can_run().and_then(|()| ability::tool("nft")) {
         return ability::skip(&why);
     }
-    exercise(&[("iptables", AS_DOCKER_29), ("vxmesh", WITHOUT_PROGRAMS)]);
+    let host = exercise(|host| {
+        replace(host, "vxmesh", WITHOUT_PROGRAMS);
+        if host.run("dockerd --help").contains("--firewall-backend") {
+            host.run(r#"sed -i 's/^{/{"firewall-backend": "nftables", /' /etc/docker/daemon.json"#);
+            host.run("sysctl -qw net.ipv4.ip_forward=1");
+        } else {
+            replace(host, "iptables", AS_DOCKER_29);
+        }
+    });
+    let inside = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";
+    host.run(&format!("{inside} nft list table ip docker-dns"));
 }
 
-/// Only vxmesh knows the name `far`, and only Docker knows `near`. Docker's host gets scripts in place of programs.
-fn exercise(scripts: &[(&str, &str)]) {
+/// Puts a script in the place of a program.
+fn replace(host: &Host, program: &str, script: &str) {
+    // The kernel does not run a file that a child of another test has inherited open.
+    fs::write(host.file("/run/script"), script).unwrap();
+    host.run(&format!("install /run/script /run/bin/{program}"));
+}
+
+/// Only vxmesh knows the name `far`, and only Docker knows `near`. Returns Docker's host.
+fn exercise(prepare: impl Fn(&Host)) -> Host {
     let underlay = Underlay::new();
     let [a, b] = [1, 2].map(|number| Host::without_engine(&underlay, number));
-    for (name, text) in scripts {
-        // The kernel does not run a file that a child of another test has inherited open.
-        fs::write(a.file("/run/script"), text).unwrap();
-        a.run(&format!("install /run/script /run/bin/{name}"));
-    }
+    a.choose_docker();
+    prepare(&a);
     a.start_docker();
     a.run("tar -c -C /run/image . | docker import - busybox");
     a.start_vxmesh();
@@ -75,4 +89,5 @@ fn exercise(scripts: &[(&str, &str)]) {
     a.run("docker network disconnect blue box");
     wait_until("the container has left", || !a.run("vxmesh endpoint ls").contains("box"));
     finds("near");
+    a
 }

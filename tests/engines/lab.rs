@@ -175,10 +175,7 @@ impl Host {
     /// Starts `host-NUMBER` with the address 192.0.2.NUMBER, dockerd and the image `busybox`.
     pub(crate) fn start(underlay: &Underlay, number: u8) -> Host {
         let host = Host::without_engine(underlay, number);
-        let later = later_docker(number).filter(|directory| directory.exists());
-        if let Some(directory) = later {
-            host.run(&format!("ln -s {}/usr/*bin/docker* /run/bin/", directory.display()));
-        }
+        host.choose_docker();
         host.start_docker();
         host.run("tar -c -C /run/image . | docker import --change 'CMD [\"sh\"]' - busybox");
         host.run("rm -r /run/image");
@@ -241,6 +238,13 @@ impl Host {
         self.underlay.run(&format!("ip link add {port} type veth peer name {name} netns {host}"));
         self.underlay.run(&format!("ip link set {port} master br0 up"));
         self.run(&format!("ip address add {address} dev {name}; ip link set {name} up"));
+    }
+
+    /// Puts this host's version of Docker first in the path.
+    pub(crate) fn choose_docker(&self) {
+        if let Some(directory) = later_docker(self.number).filter(|directory| directory.exists()) {
+            self.run(&format!("ln -s {}/usr/*bin/docker* /run/bin/", directory.display()));
+        }
     }
 
     /// Starts dockerd, and waits until it answers.
