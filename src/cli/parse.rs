@@ -1,12 +1,12 @@
 //! Parses values of options into the types that the API uses. A mistake is a usage error that says
 //! how to write the value.
 
-use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use ipnet::{IpNet, Ipv4Net};
 use nix::unistd::User;
 
+pub(super) use crate::host::config::{address, host};
 use crate::wire::vxlan::Vni;
 
 /// `10.1.0.0/24`.
@@ -20,30 +20,6 @@ pub(super) fn subnet(text: &str) -> Result<IpNet, String> {
 pub(super) fn pool(text: &str) -> Result<Ipv4Net, String> {
     text.parse().map_err(|_| {
         "not an IPv4 pool: write an address and a prefix length, such as 10.0.0.0/8".into()
-    })
-}
-
-/// `host-a`, `192.0.2.1:7946`, `fd00::1` or `[fd00::1]:7946`.
-pub(super) fn host(text: &str) -> Result<String, String> {
-    let address = text.parse::<IpAddr>().is_ok()
-        || text.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
-    let (name, port) = text.split_once(':').unwrap_or((text, "7946"));
-    let letter = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    let named = !name.is_empty()
-        && name.chars().all(letter)
-        && port.parse::<u16>().is_ok_and(|port| port != 0);
-    if address || named {
-        return Ok(text.into());
-    }
-    Err("not a host: write its name or address and, after a colon, a port if it is not 7946; \
-         an IPv6 address with a port stands in brackets, [fd00::1]:7946"
-        .into())
-}
-
-/// `10.1.0.2`.
-pub(super) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| {
-        "not an IP address: write it without a prefix length, 10.1.0.2 or fd00:1::2".into()
     })
 }
 

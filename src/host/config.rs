@@ -11,6 +11,7 @@
 //! ```
 
 mod mistake;
+mod settings;
 mod workers;
 
 use std::net::{IpAddr, SocketAddr};
@@ -18,14 +19,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer};
 
 use super::error::{Error, failed};
 use super::text;
 use crate::api::DEFAULT_SOCKET;
-use crate::core::named;
 use crate::wire::vxlan;
+pub use settings::{Cipher, LogFormat, Mode, RemoteCapture, Settings};
+pub(crate) use settings::{address, destination, host};
 pub use workers::Workers;
 
 /// The default data directory.
@@ -42,113 +42,8 @@ pub(crate) fn default_ports(beside_docker: bool) -> (u16, u16) {
     if beside_docker { (4790, 7947) } else { (vxlan::PORT, DEFAULT_GOSSIP_PORT) }
 }
 
-/// Whether a fast path is used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// If the kernel supports it.
-    #[default]
-    Auto,
-    /// Never.
-    Off,
-}
-
-/// The allowed ciphers for encrypted networks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-pub enum Cipher {
-    /// The faster one that both hosts support.
-    #[default]
-    #[serde(rename = "auto")]
-    Auto,
-    /// AES-256-GCM only.
-    #[serde(rename = "aes-256-gcm")]
-    #[value(name = "aes-256-gcm")]
-    Aes256Gcm,
-    /// ChaCha20-Poly1305 only.
-    #[serde(rename = "chacha20-poly1305")]
-    #[value(name = "chacha20-poly1305")]
-    ChaCha20Poly1305,
-}
-
-/// Which frames root on other hosts may capture.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum RemoteCapture {
-    /// None.
-    Off,
-    /// Frames of networks without encryption.
-    #[default]
-    Plain,
-    /// Frames of all networks.
-    All,
-}
-
 /// The most containers with metrics of their own. Each has six series.
 const MOST_WITH_METRICS: usize = 5000;
-
-named! {
-    /// How the daemon writes its log.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-    #[serde(rename_all = "lowercase")]
-    pub enum LogFormat {
-        /// For people.
-        #[default]
-        Text = "text",
-        /// One JSON object a line.
-        Json = "json",
-    }
-}
-
-/// Settings from flags, or from the configuration file: a TOML table with these keys in kebab case.
-/// Unknown keys are refused.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub struct Settings {
-    /// The data directory.
-    pub data_dir: Option<PathBuf>,
-    /// The socket of the API.
-    pub socket: Option<PathBuf>,
-    /// The node's name.
-    pub name: Option<String>,
-    /// The VTEP: an address of this host, or an interface that has one.
-    pub advertise: Option<String>,
-    /// The VXLAN port.
-    pub data_port: Option<u16>,
-    /// The port of control traffic, UDP and TCP.
-    pub gossip_port: Option<u16>,
-    /// TAPs with virtio headers and super-frames.
-    pub offload: Option<Mode>,
-    /// UDP_SEGMENT on the underlay.
-    pub udp_gso: Option<Mode>,
-    /// The threads that carry frames.
-    pub workers: Option<Workers>,
-    /// The resolvers for names outside the cluster, in order.
-    pub dns: Option<Vec<IpAddr>>,
-    /// The allowed ciphers for encrypted networks.
-    pub cipher: Option<Cipher>,
-    /// Destinations that containers may reach although they are refused by default.
-    #[serde(default, deserialize_with = "destinations")]
-    pub allow_egress: Option<Vec<IpNet>>,
-    /// The address of Docker's API, as `unix://PATH`, if vxmesh is the network of this host's
-    /// Docker.
-    pub docker: Option<String>,
-    /// How the log is written.
-    pub log_format: Option<LogFormat>,
-    /// Where Prometheus reads metrics by TCP, as `ADDRESS:PORT`.
-    pub metrics: Option<String>,
-    /// How many containers have metrics of their own.
-    pub container_metrics: Option<usize>,
-    /// The file that gets a line for each connection.
-    pub flow_log: Option<PathBuf>,
-    /// Which frames other hosts may capture.
-    pub remote_capture: Option<RemoteCapture>,
-    /// Hosts of the cluster to join without a command.
-    pub join: Option<Vec<String>>,
-    /// The file with the token of that cluster.
-    pub token_file: Option<PathBuf>,
-    /// How long a host may stay away before the others remove it, such as `24h`.
-    pub forget_after: Option<String>,
-}
 
 /// The cluster that a host joins, or sets up, without a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,33 +108,6 @@ impl Settings {
         let wrong = |why| Error::invalid(format!("{}, {why}", path.display()));
         let text = text::decode(&bytes).map_err(wrong)?;
         toml::from_str(&text).map_err(|error| wrong(mistake::explain(&text, &error)))
-    }
-
-    /// These settings. Missing ones come from `below`.
-    pub fn over(self, below: Settings) -> Settings {
-        Settings {
-            data_dir: self.data_dir.or(below.data_dir),
-            socket: self.socket.or(below.socket),
-            name: self.name.or(below.name),
-            advertise: self.advertise.or(below.advertise),
-            data_port: self.data_port.or(below.data_port),
-            gossip_port: self.gossip_port.or(below.gossip_port),
-            offload: self.offload.or(below.offload),
-            udp_gso: self.udp_gso.or(below.udp_gso),
-            workers: self.workers.or(below.workers),
-            dns: self.dns.or(below.dns),
-            cipher: self.cipher.or(below.cipher),
-            allow_egress: self.allow_egress.or(below.allow_egress),
-            docker: self.docker.or(below.docker),
-            log_format: self.log_format.or(below.log_format),
-            metrics: self.metrics.or(below.metrics),
-            container_metrics: self.container_metrics.or(below.container_metrics),
-            flow_log: self.flow_log.or(below.flow_log),
-            remote_capture: self.remote_capture.or(below.remote_capture),
-            join: self.join.or(below.join),
-            token_file: self.token_file.or(below.token_file),
-            forget_after: self.forget_after.or(below.forget_after),
-        }
     }
 
     /// The options, with defaults for missing settings.
@@ -342,20 +210,6 @@ pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
             "Docker's API cannot be at {host:?}: give the socket of this host's dockerd, such as {DEFAULT_DOCKER}"
         ))),
     }
-}
-
-/// An address or a subnet.
-pub(crate) fn destination(text: &str) -> Result<IpNet, String> {
-    let address = || text.parse::<IpAddr>().map(IpNet::from);
-    text.parse().or_else(|_| address()).map_err(|_| {
-        format!("{text:?} is not an address or subnet: write 192.0.2.1 or 192.0.2.0/24")
-    })
-}
-
-fn destinations<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Vec<IpNet>>, D::Error> {
-    let texts = Vec::<String>::deserialize(value)?;
-    let all: Result<Vec<IpNet>, String> = texts.iter().map(|text| destination(text)).collect();
-    all.map(Some).map_err(D::Error::custom)
 }
 
 #[cfg(test)]

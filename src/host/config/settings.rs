@@ -1,0 +1,209 @@
+//! What the daemon's flags and its configuration file can say. One field is both a flag and a key.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+use super::workers::Workers;
+use crate::core::named;
+
+/// Settings from flags, or from a TOML table with these keys in kebab case. Unknown keys are refused.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::Args)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[allow(rustdoc::broken_intra_doc_links)] // the fields' comments are the help, with defaults in brackets
+pub struct Settings {
+    /// Keep the state in this directory [default: /var/lib/vxmesh]
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// The socket of the API. On the command line, this is a global option.
+    #[arg(skip)]
+    pub socket: Option<PathBuf>,
+    /// The node's name [default: the host's]
+    #[arg(long)]
+    pub name: Option<String>,
+    /// The VTEP, where VXLAN is sent from and received at [default: the default route's interface]
+    #[arg(long, value_name = "IP|IFACE")]
+    pub advertise: Option<String>,
+    /// The UDP port of VXLAN, here and at every peer [default: 4789]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub data_port: Option<u16>,
+    /// The UDP and TCP port of this host for control traffic [default: 7946]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub gossip_port: Option<u16>,
+    /// Super-frames and checksum offload at the containers' TAPs [default: auto]
+    #[arg(long, value_enum, value_name = "MODE")]
+    pub offload: Option<Mode>,
+    /// UDP segmentation offload on the underlay [default: auto]
+    #[arg(long, value_enum, value_name = "MODE")]
+    pub udp_gso: Option<Mode>,
+    /// Threads that carry frames, 1 to 15; auto is 1 up to 3 cores, then a quarter of the cores,
+    /// from 2 to 8 [default: auto]
+    #[arg(long, value_name = "N|auto", env = "VXMESH_WORKERS", hide_env_values = true)]
+    pub workers: Option<Workers>,
+    /// A resolver for names outside the cluster; repeat for more [default: the host's]
+    #[arg(long, value_name = "IP", value_parser = address)]
+    pub dns: Option<Vec<IpAddr>>,
+    /// The cipher of encrypted networks; auto is the faster one [default: auto]
+    #[arg(long, value_enum, value_name = "CIPHER")]
+    pub cipher: Option<Cipher>,
+    /// Let containers reach this address or subnet, though refused by default (the host's own
+    /// addresses, link-local ones, the cloud's metadata); repeat for more
+    #[arg(long, value_name = "CIDR", value_parser = destination)]
+    #[serde(default, deserialize_with = "destinations")]
+    pub allow_egress: Option<Vec<IpNet>>,
+    /// Serve this host's Docker at this socket [default: $DOCKER_HOST, or
+    /// unix:///var/run/docker.sock]. The default ports are then 4790 and 7947
+    #[arg(long, value_name = "SOCKET")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    pub docker: Option<String>,
+    /// Let Prometheus read /metrics at this address of the host, such as 192.0.2.1:9105
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub metrics: Option<String>,
+    /// Give this many containers metrics of their own, the oldest first [default: 0]
+    #[arg(long, value_name = "N")]
+    pub container_metrics: Option<usize>,
+    /// Append a line of JSON for each connection of this host's containers; at 64 MiB the file becomes FILE.1
+    #[arg(long, value_name = "FILE")]
+    pub flow_log: Option<PathBuf>,
+    /// The networks whose frames root on other hosts may capture here [default: plain]
+    #[arg(long, value_enum, value_name = "NETWORKS")]
+    pub remote_capture: Option<RemoteCapture>,
+    /// How to write the log: for people, or as one JSON object a line [default: text]
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    pub log_format: Option<LogFormat>,
+    /// Join the cluster of this host at every start, unless this host is a member; repeat for more.
+    /// The first host of the list sets the cluster up once more than half of the list answers
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = host)]
+    pub join: Option<Vec<String>>,
+    /// The file with the token to join with, from `vxmesh cluster token --new`
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Remove hosts from the cluster that stay away for this long, such as 24h [default: never].
+    /// A removed host that comes back joins as a new node
+    #[arg(long, value_name = "TIME")]
+    pub forget_after: Option<String>,
+}
+
+impl Settings {
+    /// These settings. Missing ones come from `below`.
+    pub fn over(self, below: Settings) -> Settings {
+        Settings {
+            data_dir: self.data_dir.or(below.data_dir),
+            socket: self.socket.or(below.socket),
+            name: self.name.or(below.name),
+            advertise: self.advertise.or(below.advertise),
+            data_port: self.data_port.or(below.data_port),
+            gossip_port: self.gossip_port.or(below.gossip_port),
+            offload: self.offload.or(below.offload),
+            udp_gso: self.udp_gso.or(below.udp_gso),
+            workers: self.workers.or(below.workers),
+            dns: self.dns.or(below.dns),
+            cipher: self.cipher.or(below.cipher),
+            allow_egress: self.allow_egress.or(below.allow_egress),
+            docker: self.docker.or(below.docker),
+            log_format: self.log_format.or(below.log_format),
+            metrics: self.metrics.or(below.metrics),
+            container_metrics: self.container_metrics.or(below.container_metrics),
+            flow_log: self.flow_log.or(below.flow_log),
+            remote_capture: self.remote_capture.or(below.remote_capture),
+            join: self.join.or(below.join),
+            token_file: self.token_file.or(below.token_file),
+            forget_after: self.forget_after.or(below.forget_after),
+        }
+    }
+}
+
+/// Whether a fast path is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// If the kernel supports it.
+    #[default]
+    Auto,
+    /// Never.
+    Off,
+}
+
+/// The allowed ciphers for encrypted networks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+pub enum Cipher {
+    /// The faster one that both hosts support.
+    #[default]
+    #[serde(rename = "auto")]
+    Auto,
+    /// AES-256-GCM only.
+    #[serde(rename = "aes-256-gcm")]
+    #[value(name = "aes-256-gcm")]
+    Aes256Gcm,
+    /// ChaCha20-Poly1305 only.
+    #[serde(rename = "chacha20-poly1305")]
+    #[value(name = "chacha20-poly1305")]
+    ChaCha20Poly1305,
+}
+
+/// Which frames root on other hosts may capture.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum RemoteCapture {
+    /// None.
+    Off,
+    /// Frames of networks without encryption.
+    #[default]
+    Plain,
+    /// Frames of all networks.
+    All,
+}
+
+named! {
+    /// How the daemon writes its log.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+    #[serde(rename_all = "lowercase")]
+    pub enum LogFormat {
+        /// For people.
+        #[default]
+        Text = "text",
+        /// One JSON object a line.
+        Json = "json",
+    }
+}
+
+/// `host-a`, `192.0.2.1:7946`, `fd00::1` or `[fd00::1]:7946`.
+pub(crate) fn host(text: &str) -> Result<String, String> {
+    let address = text.parse::<IpAddr>().is_ok()
+        || text.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
+    let (name, port) = text.split_once(':').unwrap_or((text, "7946"));
+    let letter = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    let named = !name.is_empty()
+        && name.chars().all(letter)
+        && port.parse::<u16>().is_ok_and(|port| port != 0);
+    if address || named {
+        return Ok(text.into());
+    }
+    Err("not a host: write its name or address and, after a colon, a port if it is not 7946; \
+         an IPv6 address with a port stands in brackets, [fd00::1]:7946"
+        .into())
+}
+
+/// `10.1.0.2`.
+pub(crate) fn address(text: &str) -> Result<IpAddr, String> {
+    text.parse().map_err(|_| {
+        "not an IP address: write it without a prefix length, 10.1.0.2 or fd00:1::2".into()
+    })
+}
+
+/// An address or a subnet.
+pub(crate) fn destination(text: &str) -> Result<IpNet, String> {
+    let address = || text.parse::<IpAddr>().map(IpNet::from);
+    text.parse().or_else(|_| address()).map_err(|_| {
+        format!("{text:?} is not an address or subnet: write 192.0.2.1 or 192.0.2.0/24")
+    })
+}
+
+fn destinations<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Vec<IpNet>>, D::Error> {
+    let texts = Vec::<String>::deserialize(value)?;
+    let all: Result<Vec<IpNet>, String> = texts.iter().map(|text| destination(text)).collect();
+    all.map(Some).map_err(D::Error::custom)
+}
