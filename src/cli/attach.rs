@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use clap::Args;
 use ipnet::IpNet;
 
-use super::output::{self, Format, FormatArg};
+use super::output::FormatArg;
 use super::parse;
 use super::ports::{PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, ports};
 use crate::api;
@@ -143,9 +143,6 @@ impl Attach {
         for warning in &endpoint.warnings {
             anstream::eprintln!("warning: {warning}");
         }
-        match self.output.format {
-            Format::Table => output::print(&(endpoint.id + "\n")),
-            Format::Json => output::json(&endpoint),
-        }
+        self.output.line(&endpoint, &endpoint.id)
     }
 }

@@ -73,10 +73,7 @@ impl Bench {
             fs::write(file, plot::svg(&report))
                 .with_context(|| format!("cannot write {}", file.display()))?;
         }
-        match self.output.format {
-            Format::Table => output::print(&page(&report)),
-            Format::Json => output::json(&report),
-        }
+        self.output.show(&report, &page(&report))
     }
 }
 

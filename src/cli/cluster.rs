@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use ipnet::Ipv4Net;
 
 use super::node;
-use super::output::{self, Format, FormatArg, JsonFormatArg};
+use super::output::{self, Format, FormatArg, JsonFormatArg, row};
 use super::parse;
 use crate::api;
 use crate::client::{Client, path};
@@ -184,18 +184,6 @@ impl Cluster {
     }
 }
 
-/// The cluster as JSON, or `sentence` about it.
-fn print(
-    format: Format,
-    cluster: &api::Cluster,
-    sentence: impl FnOnce(&api::Cluster) -> String,
-) -> anyhow::Result<()> {
-    match format {
-        Format::Table => output::print(&(sentence(cluster) + "\n")),
-        Format::Json => output::json(cluster),
-    }
-}
-
 impl Init {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::ClusterInit {
@@ -270,10 +258,10 @@ fn new_token() -> anyhow::Result<String> {
 impl RotateKey {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let cluster: api::Cluster = client.ask(&path(&["cluster", "key", "rotate"]))?;
-        print(self.output.format, &cluster, |c| {
-            let key = c.next_key.unwrap_or(c.key);
-            format!("Key {key} will protect control traffic as soon as all nodes have it.")
-        })
+        let key = cluster.next_key.unwrap_or(cluster.key);
+        let sentence =
+            format!("Key {key} will protect control traffic as soon as all nodes have it.");
+        self.output.line(&cluster, &sentence)
     }
 }
 
@@ -284,9 +272,9 @@ impl Join {
         let request = api::ClusterJoin { token, hosts: self.hosts };
         let cluster: api::Cluster =
             output::meanwhile(&what, || client.post(&path(&["cluster", "join"]), &request))?;
-        print(self.output.format, &cluster, |c| {
-            format!("This host is in cluster {} now, one of {} nodes.", c.id, c.nodes.len())
-        })
+        let (id, nodes) = (&cluster.id, cluster.nodes.len());
+        let sentence = format!("This host is in cluster {id} now, one of {nodes} nodes.");
+        self.output.line(&cluster, &sentence)
     }
 }
 
@@ -334,12 +322,7 @@ impl Leave {
         output::meanwhile("Leaving the cluster", || {
             client.tell(&path(&["cluster", "leave"]), &request)
         })?;
-        match self.output.format {
-            Format::Table => {
-                output::print(&format!("This host has left cluster {}.\n", cluster.id))
-            }
-            Format::Json => output::names(&[cluster.id], Format::Json),
-        }
+        self.output.line(&[&cluster.id], &format!("This host has left cluster {}.", cluster.id))
     }
 }
 
@@ -348,36 +331,30 @@ impl Recover {
         let lost: Vec<String> = output::meanwhile("Recovering the cluster", || {
             client.ask(&path(&["cluster", "recover"]))
         })?;
-        match self.output.format {
-            Format::Table => output::print(&format!(
-                "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
-                output::visible(&lost.join(", ")),
-                node::OLD_TOKEN
-            )),
-            Format::Json => output::names(&lost, Format::Json),
-        }
+        let text = format!(
+            "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
+            output::visible(&lost.join(", ")),
+            node::OLD_TOKEN
+        );
+        self.output.show(&lost, &text)
     }
 }
 
 impl Inspect {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
-        match self.output.format {
-            Format::Table => output::print(&summary(&cluster)),
-            Format::Json => output::json(&cluster),
-        }
+        FormatArg { format: self.output.format }.show(&cluster, &summary(&cluster))
     }
 }
 
 /// A cluster on a few lines, its nodes below.
 fn summary(c: &api::Cluster) -> String {
-    let row = |key: &str, value: String| vec![key.to_owned(), value];
     let rows = vec![
-        row("ID", c.id.clone()),
-        row("DEFAULT POOLS", output::list(&c.default_addr_pool)),
-        row("SUBNETS OF THEM", format!("/{}", c.default_addr_pool_mask_length)),
-        row("KEY", c.key.to_string()),
-        row("LEVEL", c.level.clone()),
+        row(["ID", &c.id]),
+        row(["DEFAULT POOLS", &output::list(&c.default_addr_pool)]),
+        row(["SUBNETS OF THEM", &format!("/{}", c.default_addr_pool_mask_length)]),
+        row(["KEY", &c.key.to_string()]),
+        row(["LEVEL", &c.level]),
     ];
     format!("{}\n{}", output::columns("", rows), node::table(&c.nodes, output::short))
 }

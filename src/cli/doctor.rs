@@ -7,7 +7,7 @@ use anstyle::AnsiColor;
 use clap::Args;
 use serde::Serialize;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg};
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::features::{self, Engine, Failure};
@@ -63,10 +63,7 @@ impl Doctor {
         let obstacles = config.into_iter().chain(obstacles(&kernel, &ports)).collect();
         let report = Findings { works: None, obstacles, kernel, engines, failures, ports };
         let report = Findings { works: works(&report), ..report };
-        match self.output.format {
-            Format::Table => output::print(&page(&report)),
-            Format::Json => output::json(&report),
-        }
+        self.output.show(&report, &page(&report))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 
-use super::output::{self, Format, FormatArg, JsonFormatArg};
+use super::objects::{self, Listing};
+use super::output::{self, JsonFormatArg, row};
 use super::{parse, ports};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
 use crate::client::{Client, encode, path};
@@ -40,14 +41,8 @@ pub(super) struct Ls {
     /// List also endpoints on hosts that do not answer
     #[arg(short, long, conflicts_with = "here")]
     all: bool,
-    /// Print ids only
-    #[arg(short, long)]
-    quiet: bool,
-    /// Print whole ids
-    #[arg(long)]
-    no_trunc: bool,
     #[command(flatten)]
-    output: FormatArg,
+    listing: Listing,
 }
 
 /// Show endpoints in full, as a JSON array
@@ -68,45 +63,26 @@ impl Endpoint {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Endpoint::Ls(verb) => verb.run(client),
-            Endpoint::Inspect(verb) => verb.run(client),
+            Endpoint::Inspect(Inspect { endpoints, output }) => {
+                objects::inspect(client, "endpoints", &endpoints, output.format, summary)
+            }
         }
     }
 }
 
 impl Ls {
     fn run(self, client: &Client) -> anyhow::Result<()> {
-        let Ls { network, netns, here, all, .. } = &self;
-        let filter = EndpointFilter {
-            network: network.clone(),
-            netns: netns.clone(),
-            here: *here,
-            away: *all,
-        };
-        let endpoints = list(client, &filter)?;
-        let id = |id: &str| if self.no_trunc { id.to_owned() } else { output::short(id) };
-        if self.quiet {
-            let ids: Vec<String> = endpoints.iter().map(|e| id(&e.id)).collect();
-            return output::names(&ids, self.output.format);
-        }
-        if self.output.format == Format::Json {
-            return output::json(&endpoints);
-        }
-        output::print(&output::table(
-            &["ENDPOINT ID", "NAME", "NETWORK", "SERVICE", "ADDRESSES", "HELD BY"],
-            endpoints.iter().map(|e| {
-                vec![
-                    id(&e.id),
-                    e.name.clone(),
-                    e.network.clone(),
-                    output::list(e.service.iter().map(|s| &s.name)),
-                    output::list(e.addresses.iter().map(|address| address.addr())),
-                    match e.away {
-                        true => output::bad(short_place(&e.holder) + ", away"),
-                        false => short_place(&e.holder),
-                    },
-                ]
-            }),
-        ))
+        let Ls { network, netns, here, all, listing } = self;
+        let endpoints = list(client, &EndpointFilter { network, netns, here, away: all })?;
+        let rows = endpoints.iter().map(|e| {
+            let service = output::list(e.service.iter().map(|s| &s.name));
+            let addresses = output::list(e.addresses.iter().map(|address| address.addr()));
+            let place = short_place(&e.holder);
+            let place = if e.away { output::bad(place + ", away") } else { place };
+            row([&listing.id(&e.id), &e.name, &e.network, &service, &addresses, &place])
+        });
+        let header = ["ENDPOINT ID", "NAME", "NETWORK", "SERVICE", "ADDRESSES", "HELD BY"];
+        listing.show(&endpoints, |e| &e.id, || Ok(output::table(&header, rows)))
     }
 }
 
@@ -151,39 +127,32 @@ fn place(holder: &Holder) -> String {
     }
 }
 
-impl Inspect {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let inspected = output::each(&self.endpoints, |endpoint| {
-            client.get::<api::Endpoint>(&path(&["endpoints", endpoint]))
-        });
-        output::inspected(self.output.format, inspected, summary)
-    }
-}
-
 /// An endpoint on a few lines.
 fn summary(e: &api::Endpoint) -> String {
-    let row = |key: &str, value: String| vec![key.to_owned(), value];
     let mut rows = vec![
-        row("NAME", e.name.clone()),
-        row("ID", e.id.clone()),
-        row("NETWORK", e.network.clone()),
-        row("CREATED", e.created.clone()),
-        row("MAC", e.mac.to_string()),
-        row("ADDRESSES", output::list(&e.addresses)),
-        row("GATEWAYS", output::list(&e.gateways)),
-        row("ALIASES", output::list(&e.aliases)),
-        row("PORTS", ports::shown(&e.published, &e.closed)),
-        row("HELD BY", place(&e.holder) + if e.away { ", away" } else { "" }),
+        row(["NAME", &e.name]),
+        row(["ID", &e.id]),
+        row(["NETWORK", &e.network]),
+        row(["CREATED", &e.created]),
+        row(["MAC", &e.mac.to_string()]),
+        row(["ADDRESSES", &output::list(&e.addresses)]),
+        row(["GATEWAYS", &output::list(&e.gateways)]),
+        row(["ALIASES", &output::list(&e.aliases)]),
+        row(["PORTS", &ports::shown(&e.published, &e.closed)]),
+        row(["HELD BY", &(place(&e.holder) + if e.away { ", away" } else { "" })]),
     ];
     if !e.allowed.is_empty() {
-        rows.push(row("ALLOWED", output::list(&e.allowed)));
+        rows.push(row(["ALLOWED", &output::list(&e.allowed)]));
     }
     if let Some(s) = &e.service {
-        rows.push(row("SERVICE", format!("{}, weight {}, {}", s.name, s.weight, s.state.name())));
+        rows.push(row([
+            "SERVICE",
+            &format!("{}, weight {}, {}", s.name, s.weight, s.state.name()),
+        ]));
     }
     if let Holder::Local { tap, .. } = &e.holder {
-        rows.push(row("TAP", tap.clone()));
+        rows.push(row(["TAP", tap]));
     }
-    rows.extend(e.warnings.iter().map(|w| row("WARNING", w.clone())));
+    rows.extend(e.warnings.iter().map(|w| row(["WARNING", w])));
     output::columns("", rows)
 }

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg};
 use crate::api::{self, Destination, Explanation, StepResult};
 use crate::client::{Client, path};
 
@@ -34,13 +34,10 @@ impl Explain {
         let request = api::Explain { from: self.from, to: self.to.to_string() };
         let told: Explanation =
             output::meanwhile("Trying", || client.post(&path(&["explain"]), &request))?;
-        match self.output.format {
-            Format::Table => output::print(&output::table(
-                &["STEP", "NODE", "RESULT", "FOUND"],
-                told.steps.iter().map(row),
-            ))?,
-            Format::Json => output::json(&told)?,
-        }
+        self.output.show(
+            &told,
+            &output::table(&["STEP", "NODE", "RESULT", "FOUND"], told.steps.iter().map(row)),
+        )?;
         match told.problem {
             // The sentence comes from another host, which must not write lines of its own.
             Some(problem) => bail!(problem.replace('\n', " ")),

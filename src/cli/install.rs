@@ -20,9 +20,47 @@ Examples:
   vxmesh install cni web")]
 pub(super) enum Install {
     Docker(Docker),
-    Podman(Podman),
-    Cni(Cni),
-    Wireshark(Wireshark),
+    /// Make vxmesh available to Podman
+    ///
+    /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all hosts.
+    /// Older ones get the network that is named here. On the next host, run the same command after
+    /// `vxmesh cluster join`.
+    #[command(after_help = "\
+Examples:
+  vxmesh install podman
+  vxmesh install podman web
+  vxmesh install podman web --dry-run")]
+    Podman {
+        /// The network's name; created if there is none. Podman up to 4.4 needs one
+        network: Option<String>,
+        #[command(flatten)]
+        how: How,
+    },
+    /// Make a network available to containerd, cri-o, Nomad and Podman 4
+    ///
+    /// Puts the CNI plug-in vxmesh-cni where engines look for it, and writes the network's configuration. On the
+    /// next host, run the same command after `vxmesh cluster join`.
+    #[command(after_help = "\
+Examples:
+  vxmesh install cni web
+  vxmesh install cni web --allow blue --allow green
+  vxmesh install cni web --dry-run")]
+    Cni {
+        /// The network's name; created if there is none
+        network: String,
+        /// Let pods choose this network too, by the annotation vxmesh/network; repeat for more
+        #[arg(long, value_name = "NETWORK")]
+        allow: Vec<String>,
+        #[command(flatten)]
+        how: How,
+    },
+    /// Add the containers of all hosts to Wireshark's list of interfaces
+    ///
+    /// Puts a link to this program where Wireshark and tshark look for such interfaces. Only root may capture there.
+    #[command(after_help = "\
+Examples:
+  vxmesh install wireshark")]
+    Wireshark(How),
 }
 
 /// Undo what `vxmesh install` has done
@@ -33,10 +71,33 @@ Examples:
   vxmesh uninstall podman
   vxmesh uninstall cni")]
 pub(super) enum Uninstall {
-    Docker(NoDocker),
-    Podman(NoPodman),
-    Cni(NoCni),
-    Wireshark(NoWireshark),
+    /// Remove vxmesh from this host's Docker
+    ///
+    /// Refuses while Docker has networks of vxmesh. The host stays in its cluster.
+    #[command(after_help = "\
+Examples:
+  vxmesh uninstall docker
+  vxmesh uninstall docker --dry-run")]
+    Docker(How),
+    /// Remove vxmesh from this host's Podman
+    ///
+    /// Containers that run keep their interfaces until they end.
+    #[command(after_help = "\
+Examples:
+  vxmesh uninstall podman")]
+    Podman(How),
+    /// Remove the CNI plug-in and its configurations
+    ///
+    /// Containers that run keep their interfaces until they end.
+    #[command(after_help = "\
+Examples:
+  vxmesh uninstall cni")]
+    Cni(How),
+    /// Remove the containers from Wireshark's list of interfaces
+    #[command(after_help = "\
+Examples:
+  vxmesh uninstall wireshark")]
+    Wireshark(How),
 }
 
 /// Make vxmesh the network of this host's Docker
@@ -52,9 +113,8 @@ Examples:
   vxmesh install docker --overlay
   vxmesh install docker --join 192.0.2.1:7947 --token -")]
 pub(super) struct Docker {
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    how: How,
     /// Make a Docker context, vxmesh, in which `-d overlay` means vxmesh
     #[arg(long)]
     overlay: bool,
@@ -73,120 +133,30 @@ impl std::fmt::Debug for Docker {
     }
 }
 
-/// Remove vxmesh from this host's Docker
-///
-/// Refuses while Docker has networks of vxmesh. The host stays in its cluster.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh uninstall docker
-  vxmesh uninstall docker --dry-run")]
-pub(super) struct NoDocker {
+pub(super) struct How {
     /// Print what would be done, and do nothing
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Make vxmesh available to Podman
-///
-/// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all hosts.
-/// Older ones get the network that is named here. On the next host, run the same command after
-/// `vxmesh cluster join`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh install podman
-  vxmesh install podman web
-  vxmesh install podman web --dry-run")]
-pub(super) struct Podman {
-    /// The network's name; created if there is none. Podman up to 4.4 needs one
-    network: Option<String>,
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// Remove vxmesh from this host's Podman
-///
-/// Containers that run keep their interfaces until they end.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh uninstall podman")]
-pub(super) struct NoPodman {
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// Make a network available to containerd, cri-o, Nomad and Podman 4
-///
-/// Puts the CNI plug-in vxmesh-cni where engines look for it, and writes the network's configuration. On the
-/// next host, run the same command after `vxmesh cluster join`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh install cni web
-  vxmesh install cni web --allow blue --allow green
-  vxmesh install cni web --dry-run")]
-pub(super) struct Cni {
-    /// The network's name; created if there is none
-    network: String,
-    /// Let pods choose this network too, by the annotation vxmesh/network; repeat for more
-    #[arg(long, value_name = "NETWORK")]
-    allow: Vec<String>,
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// Remove the CNI plug-in and its configurations
-///
-/// Containers that run keep their interfaces until they end.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh uninstall cni")]
-pub(super) struct NoCni {
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// Add the containers of all hosts to Wireshark's list of interfaces
-///
-/// Puts a link to this program where Wireshark and tshark look for such interfaces. Only root may capture there.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh install wireshark")]
-pub(super) struct Wireshark {
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// Remove the containers from Wireshark's list of interfaces
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh uninstall wireshark")]
-pub(super) struct NoWireshark {
-    /// Print what would be done, and do nothing
-    #[arg(long)]
-    dry_run: bool,
+impl How {
+    fn steps(&self) -> Steps<'static> {
+        // A closed output does not stop the steps.
+        Steps { dry_run: self.dry_run, say: &|line| drop(output::print(&format!("{line}\n"))) }
+    }
 }
 
 impl Install {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Install::Docker(verb) => verb.run(client),
-            Install::Podman(verb) => {
-                podman::install(client, verb.network.as_deref(), &steps(verb.dry_run))
+            Install::Podman { network, how } => {
+                podman::install(client, network.as_deref(), &how.steps())
             }
-            Install::Wireshark(verb) => wireshark::install(&steps(verb.dry_run)),
-            Install::Cni(verb) => {
-                cni::install(client, &verb.network, &verb.allow, &steps(verb.dry_run))
+            Install::Wireshark(how) => wireshark::install(&how.steps()),
+            Install::Cni { network, allow, how } => {
+                cni::install(client, &network, &allow, &how.steps())
             }
         }
     }
@@ -195,10 +165,10 @@ impl Install {
 impl Uninstall {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Uninstall::Docker(verb) => install::uninstall(&host(client), &steps(verb.dry_run)),
-            Uninstall::Podman(verb) => podman::uninstall(&steps(verb.dry_run)),
-            Uninstall::Wireshark(verb) => wireshark::uninstall(&steps(verb.dry_run)),
-            Uninstall::Cni(verb) => cni::uninstall(&steps(verb.dry_run)),
+            Uninstall::Docker(how) => install::uninstall(&host(client), &how.steps()),
+            Uninstall::Podman(how) => podman::uninstall(&how.steps()),
+            Uninstall::Wireshark(how) => wireshark::uninstall(&how.steps()),
+            Uninstall::Cni(how) => cni::uninstall(&how.steps()),
         }
     }
 }
@@ -211,8 +181,8 @@ impl Docker {
             }
             None => None,
         };
-        install::install(&host(client), join.as_ref(), self.overlay, &steps(self.dry_run))?;
-        if self.dry_run {
+        install::install(&host(client), join.as_ref(), self.overlay, &self.how.steps())?;
+        if self.how.dry_run {
             return Ok(());
         }
         output::print(&next(&client.get(&path(&["cluster", "token"]))?, self.overlay))
@@ -222,11 +192,6 @@ impl Docker {
 fn host(daemon: &Client) -> Target<'_> {
     let docker = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
     Target { daemon, docker }
-}
-
-fn steps(dry_run: bool) -> Steps<'static> {
-    // A closed output does not stop the steps.
-    Steps { dry_run, say: &|line| drop(output::print(&format!("{line}\n"))) }
 }
 
 /// The commands that come next.

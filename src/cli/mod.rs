@@ -38,6 +38,7 @@ mod log;
 mod man;
 mod network;
 mod node;
+mod objects;
 mod output;
 mod parse;
 mod ping;

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
 
-use super::output::{self, Format, FormatArg, JsonFormatArg};
+use super::objects::{self, Listing};
+use super::output::{self, FormatArg, JsonFormatArg, row};
 use super::parse;
 use super::verify::Verify;
 use crate::api;
@@ -124,14 +125,8 @@ Examples:
   vxmesh network ls --format json
   vxmesh network ls -q --no-trunc")]
 pub(super) struct Ls {
-    /// Print ids only
-    #[arg(short, long)]
-    quiet: bool,
-    /// Print whole ids
-    #[arg(long)]
-    no_trunc: bool,
     #[command(flatten)]
-    output: FormatArg,
+    listing: Listing,
 }
 
 /// Show networks in full, in the JSON of `docker network inspect`
@@ -183,8 +178,12 @@ impl Network {
             Network::Update(verb) => verb.run(client),
             Network::Ls(verb) => verb.run(client),
             Network::Verify(verb) => verb.run(client),
-            Network::Inspect(verb) => verb.run(client),
-            Network::Rm(verb) => verb.run(client),
+            Network::Inspect(Inspect { names, output }) => {
+                objects::inspect(client, "networks", &names, output.format, summary)
+            }
+            Network::Rm(Rm { names, output }) => {
+                objects::remove(client, "networks", &names, output.format)
+            }
             Network::Prune(verb) => verb.run(client),
         }
     }
@@ -205,10 +204,7 @@ impl Create {
             ..Default::default()
         };
         let network: api::Network = client.post(&path(&["networks"]), &request)?;
-        match self.output.format {
-            Format::Table => output::print(&(network.id + "\n")),
-            Format::Json => output::json(&network),
-        }
+        self.output.line(&network, &network.id)
     }
 }
 
@@ -222,87 +218,53 @@ impl Update {
         };
         let path = path(&["networks", &self.network, "update"]);
         let network: api::Network = client.post(&path, &request)?;
-        match self.output.format {
-            Format::Table => output::print(&(network.name + "\n")),
-            Format::Json => output::json(&network),
-        }
+        self.output.line(&network, &network.name)
     }
 }
 
 impl Ls {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let networks: Vec<api::Network> = client.get(&path(&["networks"]))?;
-        let id = |id: &str| if self.no_trunc { id.to_owned() } else { output::short(id) };
-        if self.quiet {
-            let ids: Vec<String> = networks.iter().map(|n| id(&n.id)).collect();
-            return output::names(&ids, self.output.format);
-        }
-        if self.output.format == Format::Json {
-            return output::json(&networks);
-        }
-        let endpoints: Vec<api::Endpoint> = client.get(&path(&["endpoints"]))?;
-        let count = |network: &str| endpoints.iter().filter(|e| e.network_id == network).count();
-        output::print(&output::table(
-            &["NETWORK ID", "NAME", "VNI", "SUBNETS", "MTU", "ENDPOINTS"],
-            networks.iter().map(|n| {
-                vec![
-                    id(&n.id),
-                    n.name.clone(),
-                    n.vni.to_string(),
-                    output::list(n.ipam.config.iter().map(|c| c.subnet)),
-                    n.mtu.to_string(),
-                    count(&n.id).to_string(),
-                ]
-            }),
-        ))
+        self.listing.show(&networks, |n| &n.id, || self.table(client, &networks))
     }
-}
 
-impl Inspect {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let inspected = output::each(&self.names, |name| {
-            client.get::<api::Network>(&path(&["networks", name]))
+    fn table(&self, client: &Client, networks: &[api::Network]) -> anyhow::Result<String> {
+        let endpoints: Vec<api::Endpoint> = client.get(&path(&["endpoints"]))?;
+        let rows = networks.iter().map(|n| {
+            let subnets = output::list(n.ipam.config.iter().map(|c| c.subnet));
+            let count = endpoints.iter().filter(|e| e.network_id == n.id).count();
+            let [vni, mtu, count] = [n.vni.to_string(), n.mtu.to_string(), count.to_string()];
+            vec![self.listing.id(&n.id), n.name.clone(), vni, subnets, mtu, count]
         });
-        output::inspected(self.output.format, inspected, summary)
+        Ok(output::table(&["NETWORK ID", "NAME", "VNI", "SUBNETS", "MTU", "ENDPOINTS"], rows))
     }
 }
 
 /// A network on a few lines, its local endpoints below.
 fn summary(n: &api::Network) -> String {
-    let row = |key: &str, value: String| vec![key.to_owned(), value];
     let mut rows = vec![
-        row("NAME", n.name.clone()),
-        row("ID", n.id.clone()),
-        row("CREATED", n.created.clone()),
-        row("VNI", n.vni.to_string()),
-        row("MTU", n.mtu.to_string()),
-        row("SUBNETS", output::list(n.ipam.config.iter().map(|c| c.subnet))),
-        row("GATEWAYS", output::list(n.ipam.config.iter().map(|c| c.gateway))),
-        row("INTERNAL", n.internal.to_string()),
-        row("OPTIONS", pairs(&n.options)),
-        row("LABELS", pairs(&n.labels)),
-        row("PEERS", output::list(n.peers.iter().map(|p| p.ip))),
+        row(["NAME", &n.name]),
+        row(["ID", &n.id]),
+        row(["CREATED", &n.created]),
+        row(["VNI", &n.vni.to_string()]),
+        row(["MTU", &n.mtu.to_string()]),
+        row(["SUBNETS", &output::list(n.ipam.config.iter().map(|c| c.subnet))]),
+        row(["GATEWAYS", &output::list(n.ipam.config.iter().map(|c| c.gateway))]),
+        row(["INTERNAL", &n.internal.to_string()]),
+        row(["OPTIONS", &pairs(&n.options)]),
+        row(["LABELS", &pairs(&n.labels)]),
+        row(["PEERS", &output::list(n.peers.iter().map(|p| p.ip))]),
     ];
     rows.extend(n.containers.values().map(|c| {
         let ips = [&c.ipv4_address, &c.ipv6_address];
         let ips = output::list(ips.into_iter().filter(|ip| !ip.is_empty()));
-        row("ENDPOINT", format!("{} {} {ips}", c.name, c.mac_address))
+        row(["ENDPOINT", &format!("{} {} {ips}", c.name, c.mac_address)])
     }));
     output::columns("", rows)
 }
 
 fn pairs(map: &BTreeMap<String, String>) -> String {
     output::list(map.iter().map(|(k, v)| format!("{k}={v}")))
-}
-
-impl Rm {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (removed, result) = output::each(&self.names, |name| {
-            client.delete(&path(&["networks", name])).map(|()| name.to_owned())
-        });
-        output::names(&removed, self.output.format)?;
-        result
-    }
 }
 
 impl Prune {

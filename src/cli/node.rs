@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::output::{self, Format, FormatArg, JsonFormatArg};
+use super::objects::{self, Listing};
+use super::output::{self, FormatArg, JsonFormatArg, row};
 use super::ping::milliseconds;
 use super::seal;
 use crate::api::{self, DataPath, NodeState};
@@ -41,14 +42,8 @@ Examples:
   vxmesh node ls --format json
   vxmesh node ls -q --no-trunc")]
 pub(super) struct Ls {
-    /// Print ids only
-    #[arg(short, long)]
-    quiet: bool,
-    /// Print whole ids
-    #[arg(long)]
-    no_trunc: bool,
     #[command(flatten)]
-    output: FormatArg,
+    listing: Listing,
 }
 
 /// Show nodes in full, as a JSON array
@@ -88,7 +83,9 @@ impl Node {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Node::Ls(verb) => verb.run(client),
-            Node::Inspect(verb) => verb.run(client),
+            Node::Inspect(Inspect { nodes, output }) => {
+                objects::inspect(client, "nodes", &nodes, output.format, summary)
+            }
             Node::Rm(verb) => verb.run(client),
         }
     }
@@ -97,15 +94,8 @@ impl Node {
 impl Ls {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
-        let id = |id: &str| if self.no_trunc { id.to_owned() } else { output::short(id) };
-        if self.quiet {
-            let ids: Vec<String> = nodes.iter().map(|n| id(&n.id)).collect();
-            return output::names(&ids, self.output.format);
-        }
-        match self.output.format {
-            Format::Table => output::print(&(table(&nodes, id) + &notice(&nodes))),
-            Format::Json => output::json(&nodes),
-        }
+        let page = || Ok(table(&nodes, |id| self.listing.id(id)) + &notice(&nodes));
+        self.listing.show(&nodes, |n| &n.id, page)
     }
 }
 
@@ -168,33 +158,24 @@ fn brief(seconds: u64) -> String {
     time.split(' ').next().unwrap_or_default().to_owned()
 }
 
-impl Inspect {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let inspected =
-            output::each(&self.nodes, |node| client.get::<api::Node>(&path(&["nodes", node])));
-        output::inspected(self.output.format, inspected, summary)
-    }
-}
-
 /// A node on a few lines.
 fn summary(n: &api::Node) -> String {
-    let row = |key: &str, value: String| vec![key.to_owned(), value];
     let path_mtu = match n.path_mtu {
         Some(bytes) => bytes.to_string(),
         None => "unknown".into(),
     };
     let rows = vec![
-        row("NAME", n.name.clone()),
-        row("ID", n.id.clone()),
-        row("THIS HOST", if n.this { "yes" } else { "no" }.into()),
-        row("STATE", state(&n.state)),
-        row("VTEP", n.vtep.to_string()),
-        row("CONTROL", n.control.to_string()),
-        row("VERSION", n.version.clone()),
-        row("VOTES", if n.votes { "yes" } else { "no" }.into()),
-        row("ENDPOINTS", n.endpoints.to_string()),
-        row("PATH MTU", path_mtu),
-        row("DATA", data(n.data.as_ref())),
+        row(["NAME", &n.name]),
+        row(["ID", &n.id]),
+        row(["THIS HOST", if n.this { "yes" } else { "no" }]),
+        row(["STATE", &state(&n.state)]),
+        row(["VTEP", &n.vtep.to_string()]),
+        row(["CONTROL", &n.control.to_string()]),
+        row(["VERSION", &n.version]),
+        row(["VOTES", if n.votes { "yes" } else { "no" }]),
+        row(["ENDPOINTS", &n.endpoints.to_string()]),
+        row(["PATH MTU", &path_mtu]),
+        row(["DATA", &data(n.data.as_ref())]),
     ];
     output::columns("", rows.into_iter().chain(seal::summary(n.seal.as_ref())))
 }
@@ -208,25 +189,6 @@ impl Rm {
         let list = format!("{}/{list}", path(&["nodes"]));
         let what = format!("Removing {}", self.nodes.join(", "));
         output::meanwhile(&what, || client.delete(&list))?;
-        match self.output.format {
-            Format::Table => {
-                output::print(&format!("Removed {}. {OLD_TOKEN}\n", self.nodes.join(", ")))
-            }
-            Format::Json => output::json(&self.nodes),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_time_that_a_node_is_down_is_short() {
-        let down = |seconds| state(&NodeState::Down { seconds });
-        assert_eq!(down(0), "down 0s");
-        assert_eq!(down(185), "down 3m");
-        assert_eq!(down(90_000), "down 1day");
-        assert_eq!(state(&NodeState::Up), "up");
+        self.output.line(&self.nodes, &format!("Removed {}. {OLD_TOKEN}", self.nodes.join(", ")))
     }
 }

@@ -31,6 +31,21 @@ pub(super) struct FormatArg {
     pub(super) format: Format,
 }
 
+impl FormatArg {
+    /// Prints `text` for people, or `value` for programs.
+    pub(super) fn show(&self, value: &impl Serialize, text: &str) -> anyhow::Result<()> {
+        match self.format {
+            Format::Table => print(text),
+            Format::Json => json(value),
+        }
+    }
+
+    /// As [`FormatArg::show`], for one line without its end.
+    pub(super) fn line(&self, value: &impl Serialize, line: &str) -> anyhow::Result<()> {
+        self.show(value, &format!("{line}\n"))
+    }
+}
+
 /// The option of the verbs that print JSON unless told otherwise.
 #[derive(Debug, Args)]
 pub(super) struct JsonFormatArg {
@@ -79,6 +94,11 @@ pub(super) fn names(names: &[String], format: Format) -> anyhow::Result<()> {
         Format::Table => print(&names.iter().map(|name| visible(name) + "\n").collect::<String>()),
         Format::Json => json(&names),
     }
+}
+
+/// A row of [`columns`].
+pub(super) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+    cells.map(String::from).into()
 }
 
 /// Columns under capitals, without lines, as `docker … ls` draws them.
@@ -252,20 +272,6 @@ pub(super) fn say(failure: &str) {
     let sentence = failure.lines().map(visible).collect::<Vec<_>>().join("\n");
     // If stderr is closed, the sentence is lost.
     let _ = writeln!(anstream::stderr().lock(), "vxmesh: {sentence}");
-}
-
-/// Prints the objects that were found, as JSON or as a summary of each. Fails if some were not
-/// found.
-pub(super) fn inspected<T: Serialize>(
-    format: Format,
-    (found, result): (Vec<T>, anyhow::Result<()>),
-    summary: fn(&T) -> String,
-) -> anyhow::Result<()> {
-    match format {
-        Format::Json => json(&found)?,
-        Format::Table => print(&found.iter().map(summary).collect::<Vec<_>>().join("\n"))?,
-    }
-    result
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg};
 use crate::api::{self, EndpointPing, Holder};
 use crate::client::{Client, Unknown, path};
 use crate::host::ping::ping;
@@ -39,10 +39,7 @@ struct Found {
 impl Ping {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let found = output::meanwhile("Trying", || self.find(client))?;
-        match self.output.format {
-            Format::Table => output::print(&output::columns("", rows(&found)))?,
-            Format::Json => output::json(&found)?,
-        }
+        self.output.show(&found, &output::columns("", rows(&found)))?;
         match advice(&found) {
             Some(advice) => bail!(advice),
             None => Ok(()),

@@ -2,14 +2,10 @@
 
 use std::time::Duration;
 
-use super::output;
+use super::output::{self, row};
 use crate::api;
 
 type Rows = Vec<Vec<String>>;
-
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
-    cells.map(String::from).into()
-}
 
 /// The ciphers that this host offers.
 pub(super) fn ciphers(e: &api::Encrypted) -> Rows {

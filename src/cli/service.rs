@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 
-use super::output::{self, Format, FormatArg, JsonFormatArg};
+use super::objects::{self, Listing};
+use super::output::{self, FormatArg, JsonFormatArg, row};
 use super::parse;
 use super::ports::{self, PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, Targets, ports, targets};
 use super::service_text::{self as text, affinity, health, off};
@@ -145,14 +146,8 @@ Examples:
   vxmesh service ls --format json
   vxmesh service ls -q --no-trunc")]
 pub(super) struct Ls {
-    /// Print ids only
-    #[arg(short, long)]
-    quiet: bool,
-    /// Print whole ids
-    #[arg(long)]
-    no_trunc: bool,
     #[command(flatten)]
-    output: FormatArg,
+    listing: Listing,
 }
 
 /// Show services in full, as a JSON array
@@ -192,8 +187,12 @@ impl Service {
             Service::Create(verb) => verb.run(client),
             Service::Update(verb) => verb.run(client),
             Service::Ls(verb) => verb.run(client),
-            Service::Inspect(verb) => verb.run(client),
-            Service::Rm(verb) => verb.run(client),
+            Service::Inspect(Inspect { services, output }) => {
+                objects::inspect(client, "services", &services, output.format, summary)
+            }
+            Service::Rm(Rm { services, output }) => {
+                objects::remove(client, "services", &services, output.format)
+            }
         }
     }
 }
@@ -217,10 +216,7 @@ impl Create {
             let why = Closed::Protocol(range.first.protocol);
             anstream::eprintln!("warning: published port {range} is closed: {why}");
         }
-        match self.output.format {
-            Format::Table => output::print(&(service.id + "\n")),
-            Format::Json => output::json(&service),
-        }
+        self.output.line(&service, &service.id)
     }
 }
 
@@ -242,38 +238,22 @@ impl Update {
         };
         let path = path(&["services", &self.service, "update"]);
         let service: api::Service = client.post(&path, &request)?;
-        match self.output.format {
-            Format::Table => output::print(&(service.name + "\n")),
-            Format::Json => output::json(&service),
-        }
+        self.output.line(&service, &service.name)
     }
 }
 
 impl Ls {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let services: Vec<api::Service> = client.get(&path(&["services"]))?;
-        let id = |id: &str| if self.no_trunc { id.to_owned() } else { output::short(id) };
-        if self.quiet {
-            let ids: Vec<String> = services.iter().map(|s| id(&s.id)).collect();
-            return output::names(&ids, self.output.format);
-        }
-        if self.output.format == Format::Json {
-            return output::json(&services);
-        }
-        let table = output::table(
-            &["ID", "NAME", "BACKENDS", "VIRTUAL IPS", "NETWORKS", "PORTS"],
-            services.iter().map(|s| {
-                vec![
-                    id(&s.id),
-                    s.name.clone(),
-                    ready(s),
-                    output::list(s.networks.iter().flat_map(|n| &n.vips)),
-                    output::list(s.networks.iter().map(|n| &n.name)),
-                    ports::open(&s.published, &s.closed),
-                ]
-            }),
-        );
-        output::print(&(table + &closed(&services)))
+        let rows = services.iter().map(|s| {
+            let vips = output::list(s.networks.iter().flat_map(|n| &n.vips));
+            let networks = output::list(s.networks.iter().map(|n| &n.name));
+            let ports = ports::open(&s.published, &s.closed);
+            vec![self.listing.id(&s.id), s.name.clone(), ready(s), vips, networks, ports]
+        });
+        let header = ["ID", "NAME", "BACKENDS", "VIRTUAL IPS", "NETWORKS", "PORTS"];
+        let page = || Ok(output::table(&header, rows) + &closed(&services));
+        self.listing.show(&services, |s| &s.id, page)
     }
 }
 
@@ -296,40 +276,30 @@ fn ready(s: &api::Service) -> String {
     if s.ready < s.backends.len() { output::bad(ready) } else { ready }
 }
 
-impl Inspect {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let inspected = output::each(&self.services, |service| {
-            client.get::<api::Service>(&path(&["services", service]))
-        });
-        output::inspected(self.output.format, inspected, summary)
-    }
-}
-
 /// A service on a few lines, its endpoints below.
 fn summary(s: &api::Service) -> String {
-    let row = |key: &str, value: String| vec![key.to_owned(), value];
     let mut rows = vec![
-        row("NAME", s.name.clone()),
-        row("ID", s.id.clone()),
-        row("CREATED", s.created.clone()),
-        row("MODE", s.mode.show(|mode| mode.name().to_owned())),
+        row(["NAME", &s.name]),
+        row(["ID", &s.id]),
+        row(["CREATED", &s.created]),
+        row(["MODE", &s.mode.show(|mode| mode.name().to_owned())]),
     ];
     if s.mode == api::Mode::Vip {
         let affinity = s.affinity.map_or("-".to_owned(), |a| format!("client-ip:{a}"));
         let scheduler = s.scheduler.show(|scheduler| text::scheduler(*scheduler).to_owned());
-        rows.push(row("SCHEDULER", scheduler));
-        rows.push(row("AFFINITY", affinity));
+        rows.push(row(["SCHEDULER", &scheduler]));
+        rows.push(row(["AFFINITY", &affinity]));
     }
     rows.extend([
-        row("HEALTH", s.health.as_ref().map_or("-".to_owned(), |h| h.show(text::health_check))),
-        row("DRAIN", format!("{} s", s.drain)),
-        row("ALIASES", output::list(&s.aliases)),
-        row("PORTS", ports::shown(&s.published, &s.closed)),
+        row(["HEALTH", &s.health.as_ref().map_or("-".to_owned(), |h| h.show(text::health_check))]),
+        row(["DRAIN", &format!("{} s", s.drain)]),
+        row(["ALIASES", &output::list(&s.aliases)]),
+        row(["PORTS", &ports::shown(&s.published, &s.closed)]),
     ]);
     let network = |n: &api::ServiceNetwork| format!("{} {}", n.name, output::list(&n.vips));
-    rows.extend(s.networks.iter().map(|n| row("NETWORK", network(n))));
-    rows.push(row("BACKENDS", ready(s)));
-    rows.extend(s.warnings.iter().map(|w| row("WARNING", w.clone())));
+    rows.extend(s.networks.iter().map(|n| row(["NETWORK", &network(n)])));
+    rows.push(row(["BACKENDS", &ready(s)]));
+    rows.extend(s.warnings.iter().map(|w| row(["WARNING", w])));
     let page = output::columns("", rows);
     if s.backends.is_empty() {
         return page;
@@ -352,14 +322,4 @@ fn summary(s: &api::Service) -> String {
         ]
     });
     page + "\n" + &output::table(&header, backends)
-}
-
-impl Rm {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (removed, result) = output::each(&self.services, |service| {
-            client.delete(&path(&["services", service])).map(|()| service.to_owned())
-        });
-        output::names(&removed, self.output.format)?;
-        result
-    }
 }

@@ -6,7 +6,7 @@ use anstyle::{AnsiColor, Style};
 use anyhow::ensure;
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg, row};
 use super::seal;
 use crate::api;
 use crate::client::{Client, path};
@@ -32,10 +32,7 @@ pub(super) struct Status {
 impl Status {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let status: api::Status = client.get(&path(&["status"]))?;
-        match self.output.format {
-            Format::Table => output::print(&page(&status, self.all))?,
-            Format::Json => output::json(&status)?,
-        }
+        self.output.show(&status, &page(&status, self.all))?;
         let found = status.problems.len();
         ensure!(!self.check || found == 0, "there is something to do: {}", verdict(found));
         Ok(())
@@ -95,10 +92,6 @@ fn details(s: &api::Status) -> [(&'static str, Rows); 8] {
         ("Traffic", traffic(s)),
         ("Drops", drops(s)),
     ]
-}
-
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
-    cells.map(String::from).into()
 }
 
 fn node(s: &api::Status) -> Rows {

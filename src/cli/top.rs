@@ -44,10 +44,7 @@ impl Top {
                 terminal_size::terminal_size_of(io::stdout()).filter(|_| !self.no_stream);
             let (Format::Table, Some((_, height))) = (self.output.format, terminal) else {
                 Warnings::default().tell(&traffic.missing);
-                return match self.output.format {
-                    Format::Table => output::print(&table(&traffic.containers, usize::MAX)),
-                    Format::Json => output::json(&traffic),
-                };
+                return self.output.show(&traffic, &table(&traffic.containers, usize::MAX));
             };
             let warnings = traffic.missing.iter().take(3).map(|missing| warning(missing) + "\n");
             let warnings: Vec<String> = warnings.collect();

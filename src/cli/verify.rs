@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg};
 use crate::api::{self, Verification};
 use crate::client::{Client, path};
 
@@ -33,10 +33,7 @@ impl Verify {
         let at = path(&["networks", &self.network, "verify"]);
         let request = api::Verify { node: self.node };
         let found: Verification = output::meanwhile("verifying", || client.post(&at, &request))?;
-        match self.output.format {
-            Format::Table => output::print(&table(&found))?,
-            Format::Json => output::json(&found)?,
-        }
+        self.output.show(&found, &table(&found))?;
         if !found.passed {
             bail!(
                 "network {} did not pass: look at `vxmesh status`, and do not trust it until it does",
