@@ -12,9 +12,11 @@ use axum::extract::{ConnectInfo, DefaultBodyLimit, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post, put};
+use axum::routing::{delete, get, post, put};
 use axum::serve::IncomingStream;
-use serde::Deserialize;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use super::extract::{BODY_LIMIT, Failure, Json, Params, Path};
@@ -89,35 +91,37 @@ type Reply = Result<Response, Failure>;
 pub fn router(control: Arc<Control>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
-        .route("/v1/status", get(status))
+        .route("/v1/status", get(whole(|c| Ok(c.status()))))
         .route("/v1/events", get(events))
-        .route("/v1/networks", get(networks).post(create_network))
-        .route("/v1/networks/prune", post(prune))
-        .route("/v1/networks/{network}", get(network).delete(remove_network))
+        .route("/v1/networks", get(whole(|c| Ok(c.networks()))).post(create_network))
+        .route("/v1/networks/prune", post(whole(Control::prune)))
+        .route("/v1/networks/{network}", get(named(Control::network)))
+        .route("/v1/networks/{network}", delete(removal(Control::remove_network)))
         .route("/v1/networks/{network}/update", post(update_network))
         .route("/v1/networks/{network}/verify", post(verify))
-        .route("/v1/networks/{network}/vteps", get(vteps))
+        .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
-        .route("/v1/endpoints/{endpoint}", get(endpoint).delete(detach))
-        .route("/v1/endpoints/{endpoint}/ping", get(ping_endpoint))
+        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint)).delete(detach))
+        .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
         .route("/v1/explain", post(explain))
-        .route("/v1/services", get(services).post(create_service))
-        .route("/v1/services/{service}", get(service).delete(remove_service))
+        .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
+        .route("/v1/services/{service}", get(named(Control::service)))
+        .route("/v1/services/{service}", delete(removal(Control::remove_service)))
         .route("/v1/services/{service}/update", post(update_service))
-        .route("/v1/cluster", get(cluster))
+        .route("/v1/cluster", get(whole(Control::cluster)))
         .route("/v1/cluster/init", post(cluster_init))
-        .route("/v1/cluster/token", get(cluster_token))
-        .route("/v1/cluster/token/rotate", post(rotate_token))
-        .route("/v1/cluster/key/rotate", post(rotate_key))
+        .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
+        .route("/v1/cluster/token/rotate", post(whole(|c| c.cluster_token(true))))
+        .route("/v1/cluster/key/rotate", post(whole(Control::cluster_rotate_key)))
         .route("/v1/cluster/join", post(join))
         .route("/v1/cluster/leave", post(leave))
-        .route("/v1/cluster/recover", post(recover))
-        .route("/v1/nodes", get(nodes))
-        .route("/v1/nodes/{node}", get(node).delete(remove_node))
+        .route("/v1/cluster/recover", post(whole(Control::cluster_recover)))
+        .route("/v1/nodes", get(whole(Control::nodes)))
+        .route("/v1/nodes/{node}", get(named(Control::node)).delete(removal(Control::remove_nodes)))
         .route("/v1/nodes/{node}/ping", get(ping))
         .route("/v1/nodes/{node}/events", get(node_events))
         .fallback(unknown_path)
@@ -126,8 +130,27 @@ pub fn router(control: Arc<Control>) -> Router {
         .with_state(control)
 }
 
-async fn status(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || Ok(control.status())).await
+/// A handler that answers with the result of a method.
+fn whole<T: Serialize + Send + 'static>(
+    method: fn(&Control) -> Result<T, Error>,
+) -> impl Fn(Daemon) -> BoxFuture<'static, Reply> + Clone {
+    move |State(control)| answer(StatusCode::OK, move || method(&control)).boxed()
+}
+
+/// As [`whole`], for a method that takes the name in the path.
+fn named<T: Serialize + Send + 'static>(
+    method: fn(&Control, &str) -> Result<T, Error>,
+) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
+    move |State(control), Path(name)| {
+        answer(StatusCode::OK, move || method(&control, &name)).boxed()
+    }
+}
+
+/// As [`named`], for an answer without content.
+fn removal(
+    method: fn(&Control, &str) -> Result<(), Error>,
+) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
+    move |State(control), Path(name)| done(move || method(&control, &name)).boxed()
 }
 
 async fn metrics(State(control): Daemon) -> Reply {
@@ -154,20 +177,8 @@ async fn node_events(
     Ok(Json(control.events_of(&node, after).await?).into_response())
 }
 
-async fn networks(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || Ok(control.networks())).await
-}
-
 async fn create_network(State(control): Daemon, Json(request): Json<api::NetworkCreate>) -> Reply {
     answer(StatusCode::CREATED, move || control.create_network(request)).await
-}
-
-async fn prune(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.prune()).await
-}
-
-async fn network(State(control): Daemon, Path(network): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.network(&network)).await
 }
 
 async fn update_network(
@@ -178,20 +189,12 @@ async fn update_network(
     answer(StatusCode::OK, move || control.update_network(&network, &request)).await
 }
 
-async fn remove_network(State(control): Daemon, Path(network): Path<String>) -> Reply {
-    done(move || control.remove_network(&network)).await
-}
-
 async fn verify(
     State(control): Daemon,
     Path(network): Path<String>,
     Json(request): Json<api::Verify>,
 ) -> Reply {
     answer(StatusCode::OK, move || control.verify(&network, request.node.as_deref())).await
-}
-
-async fn vteps(State(control): Daemon, Path(network): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.vteps(&network)).await
 }
 
 async fn add_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
@@ -214,10 +217,6 @@ async fn attach(
     Json(request): Json<api::Attach>,
 ) -> Reply {
     answer(StatusCode::CREATED, move || control.attach(request, caller.pid)).await
-}
-
-async fn endpoint(State(control): Daemon, Path(endpoint): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.endpoint(&endpoint)).await
 }
 
 /// For how many seconds a detach may wait.
@@ -264,16 +263,8 @@ async fn explain(State(control): Daemon, Json(request): Json<api::Explain>) -> R
     Ok(Json(control.explain(request).await?).into_response())
 }
 
-async fn services(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || Ok(control.services())).await
-}
-
 async fn create_service(State(control): Daemon, Json(request): Json<api::ServiceCreate>) -> Reply {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
-}
-
-async fn service(State(control): Daemon, Path(service): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.service(&service)).await
 }
 
 async fn update_service(
@@ -284,32 +275,8 @@ async fn update_service(
     answer(StatusCode::OK, move || control.update_service(&service, &request)).await
 }
 
-async fn remove_service(State(control): Daemon, Path(service): Path<String>) -> Reply {
-    done(move || control.remove_service(&service)).await
-}
-
-async fn cluster(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.cluster()).await
-}
-
 async fn cluster_init(State(control): Daemon, Json(request): Json<api::ClusterInit>) -> Reply {
     answer(StatusCode::OK, move || control.cluster_init(request)).await
-}
-
-async fn cluster_token(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.cluster_token(false)).await
-}
-
-async fn rotate_token(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.cluster_token(true)).await
-}
-
-async fn recover(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.cluster_recover()).await
-}
-
-async fn rotate_key(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.cluster_rotate_key()).await
 }
 
 async fn join(State(control): Daemon, Json(request): Json<api::ClusterJoin>) -> Reply {
@@ -320,24 +287,8 @@ async fn leave(State(control): Daemon, Json(request): Json<api::ClusterLeave>) -
     done(move || control.cluster_leave(&request)).await
 }
 
-async fn nodes(State(control): Daemon) -> Reply {
-    answer(StatusCode::OK, move || control.nodes()).await
-}
-
-async fn node(State(control): Daemon, Path(node): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.node(&node)).await
-}
-
 async fn ping(State(control): Daemon, Path(node): Path<String>) -> Reply {
     Ok(Json(control.ping(&node).await?).into_response())
-}
-
-async fn ping_endpoint(State(control): Daemon, Path(endpoint): Path<String>) -> Reply {
-    answer(StatusCode::OK, move || control.ping_endpoint(&endpoint)).await
-}
-
-async fn remove_node(State(control): Daemon, Path(nodes): Path<String>) -> Reply {
-    done(move || control.remove_nodes(&nodes)).await
 }
 
 async fn unknown_path(uri: Uri) -> Failure {
@@ -356,7 +307,7 @@ fn address(text: &str) -> Result<IpAddr, Error> {
     })
 }
 
-async fn answer<T: serde::Serialize + Send + 'static>(
+async fn answer<T: Serialize + Send + 'static>(
     status: StatusCode,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Reply {
