@@ -29,7 +29,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkGetRequest, LinkUnspec, RouteMessageBuilder};
 use tokio::runtime::Runtime;
 
 use super::error::{Error, failed};
@@ -139,21 +139,19 @@ impl Netlink {
 
     /// Finds an interface by its name.
     pub fn link(&self, name: &str) -> Result<Option<Link>, Error> {
-        let request = self.handle.link().get().match_name(name).execute();
-        match self.wait(request.try_collect::<Vec<_>>()) {
-            Ok(found) => Ok(found.into_iter().next().map(link)),
-            Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-            Err(e) => Err(refused(format!("cannot look for interface {name}"))(e)),
-        }
+        self.find(self.handle.link().get().match_name(name), name)
     }
 
     /// Finds an interface by its index.
     pub fn link_at(&self, index: u32) -> Result<Option<Link>, Error> {
-        let request = self.handle.link().get().match_index(index).execute();
-        match self.wait(request.try_collect::<Vec<_>>()) {
+        self.find(self.handle.link().get().match_index(index), &index.to_string())
+    }
+
+    fn find(&self, request: LinkGetRequest, which: &str) -> Result<Option<Link>, Error> {
+        match self.wait(request.execute().try_collect::<Vec<_>>()) {
             Ok(found) => Ok(found.into_iter().next().map(link)),
             Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
-            Err(e) => Err(refused(format!("cannot look for interface {index}"))(e)),
+            Err(e) => Err(refused(format!("cannot look for interface {which}"))(e)),
         }
     }
 
@@ -447,17 +445,19 @@ pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
     all.into_iter().map(Into::into).filter(|net| ipv6 || net.addr().is_ipv4()).collect()
 }
 
+/// A route through a gateway of the destination's family.
+fn via(link: &Link, to: IpNet, gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
+    let mut route = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index);
+    let message = route.get_mut();
+    message.header.address_family = family(gateway);
+    message.header.destination_prefix_length = to.prefix_len();
+    message.attributes.push(RouteAttribute::Destination(to.network().into()));
+    message.attributes.push(RouteAttribute::Gateway(gateway.into()));
+    route
+}
+
 fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMessage {
-    match gateway {
-        IpAddr::V4(ip) => {
-            let to = RouteMessageBuilder::<std::net::Ipv4Addr>::new();
-            to.gateway(ip).output_interface(link.index).table_id(table).build()
-        }
-        IpAddr::V6(ip) => {
-            let to = RouteMessageBuilder::<std::net::Ipv6Addr>::new();
-            to.gateway(ip).output_interface(link.index).table_id(table).build()
-        }
-    }
+    via(link, IpNet::new_assert(gateway, 0), gateway).table_id(table).build()
 }
 
 /// How often a table is read again because it has changed meanwhile. A table that never rests is taken as it is.
@@ -486,20 +486,9 @@ fn whole(
 /// Makes a route through a gateway that does not exist. Without a gateway, each neighbour would
 /// take a place in the kernel's small table.
 fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
-    match to {
-        IpNet::V4(to) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
-            .destination_prefix(to.network(), to.prefix_len())
-            .gateway(edge::GATEWAY_V4)
-            .output_interface(link.index)
-            .onlink()
-            .build(),
-        IpNet::V6(to) => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
-            .destination_prefix(to.network(), to.prefix_len())
-            .gateway(edge::GATEWAY_V6)
-            .output_interface(link.index)
-            .onlink()
-            .build(),
-    }
+    let gateway =
+        if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
+    via(link, to, gateway).onlink().build()
 }
 
 /// The metrics of a route. IPv6 packets have the interface's MTU, which is never below their minimum.

@@ -36,7 +36,7 @@ pub(super) fn veth(wire: Wire) -> io::Result<Lane> {
         link::add_address(&peer.namespace, IFNAME, net(peer.ip)?)?;
         to.push(peer);
     }
-    Ok(Lane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held: Vec::new() })
+    Ok(Lane::new(from, to, Vec::new()))
 }
 
 /// One container on the first host, two on the second.
@@ -52,14 +52,7 @@ pub(super) fn vxlan(underlay: &Underlay) -> io::Result<Lane> {
     let [a, b] = [0, 1].map(|n: usize| &underlay.sites[n].namespace);
     let from = container(a, 11, INNER_MTU)?;
     let to = vec![container(b, 21, INNER_MTU)?, container(b, 22, INNER_MTU)?];
-    Ok(Lane {
-        from: from.namespace.into(),
-        to,
-        daemons: Vec::new(),
-        tenant: None,
-        pairs: Vec::new(),
-        _held: vec![a.clone(), b.clone()],
-    })
+    Ok(Lane::new(from.namespace.into(), to, vec![a.clone(), b.clone()]))
 }
 
 /// Three containers on one host's bridge.
@@ -68,14 +61,7 @@ pub(super) fn bridge() -> io::Result<Lane> {
     bridged(&host, LOCAL_MTU)?;
     let from = container(&host, 11, LOCAL_MTU)?;
     let to = vec![container(&host, 21, LOCAL_MTU)?, container(&host, 22, LOCAL_MTU)?];
-    Ok(Lane {
-        from: from.namespace.into(),
-        to,
-        daemons: Vec::new(),
-        tenant: None,
-        pairs: Vec::new(),
-        _held: vec![host],
-    })
+    Ok(Lane::new(from.namespace.into(), to, vec![host]))
 }
 
 /// A bridge whose frames do not pass iptables, which would slow the kernel down. vxmesh is compared

@@ -177,6 +177,17 @@ pub(super) struct Lane {
     pub(super) _held: Vec<Arc<Namespace>>,
 }
 
+impl Lane {
+    /// A lane without daemons.
+    pub(super) fn new(
+        from: Arc<Namespace>,
+        to: Vec<Counterpart>,
+        _held: Vec<Arc<Namespace>>,
+    ) -> Lane {
+        Lane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held }
+    }
+}
+
 /// Builds a lane. An error of kind [`io::ErrorKind::Unsupported`] somewhere in
 /// its chain says that this kernel cannot do that.
 pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result<Lane> {

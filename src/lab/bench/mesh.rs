@@ -178,8 +178,8 @@ pub(super) fn lane(
     daemons: Vec<Host>,
     under: Underlay,
 ) -> anyhow::Result<Lane> {
-    let _held = under.sites.into_iter().map(|site| site.namespace).collect();
-    Ok(Lane { from: from.namespace.into(), to, daemons, tenant: None, pairs: Vec::new(), _held })
+    let held = under.sites.into_iter().map(|site| site.namespace).collect();
+    Ok(Lane { daemons, ..Lane::new(from.namespace.into(), to, held) })
 }
 
 /// Starts the daemon of a host.

@@ -47,15 +47,7 @@ impl Bare {
 }
 
 fn lane(from: Counterpart, to: Counterpart, host: Arc<Namespace>) -> io::Result<Lane> {
-    let from = from.namespace.into();
-    let lane = Lane {
-        from,
-        to: vec![to],
-        daemons: Vec::new(),
-        tenant: None,
-        pairs: Vec::new(),
-        _held: vec![host],
-    };
+    let lane = Lane::new(from.namespace.into(), vec![to], vec![host]);
     super::answering(lane).map_err(|e| unsupported(format!("requests are not answered: {e}")))
 }
 
