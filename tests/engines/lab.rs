@@ -216,6 +216,7 @@ impl Host {
         self.underlay.run(&format!("ip link delete p{} 2>&1 || true", self.number));
         self.holder = boot(&self.disk, self.number);
         self.connect();
+        self.choose_docker();
     }
 
     fn connect(&self) {
