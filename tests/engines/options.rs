@@ -140,6 +140,7 @@ fn options_of_swarms_networks_work_or_are_refused_by_name() {
     a.refuses(&format!("{context} --opt encrypt typo"), "no option \"encrypt\"");
     let router = "--subnet 10.70.0.0/24 --aux-address router=10.70.0.2";
     a.refuses(&format!("{context} {router} routed"), "give an --ip-range");
+    a.refuses(&format!("{context} --ipv6 --subnet fd00:6::/64 six"), "without --ipv6");
     a.run(&format!("docker {create} --opt encrypt typo"));
     b.refuses("docker run --rm --network typo busybox true", "no option \"encrypt\"");
     eventually(&a, "vxmesh status | grep 'network typo of Docker'");

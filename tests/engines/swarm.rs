@@ -125,8 +125,11 @@ fn a_tutorial_runs_as_typed() {
     }
     eventually(a, "vxmesh network inspect secret | grep encrypted");
     a.run("docker network create -d vxmesh:swarm --attachable --ipv6 --subnet fd00:6::/64 six");
-    let refused = a.try_run("docker run --network six busybox true").stderr;
-    assert!(String::from_utf8_lossy(&refused).contains("create the network without --ipv6"));
+    // Since Docker 29, Swarm itself fails at the subnet, before it asks a driver.
+    let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "29";
+    let why =
+        if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
+    a.refuses("docker run --network six busybox true", why);
 
     // Services: a virtual IP or several addresses, and ports on every host.
     let create = "docker service create --detach --no-resolve-image --network my-net";

@@ -26,6 +26,13 @@ pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option
     })
 }
 
+/// Refuses IPv6 on a network of Swarm. Each dockerd counts from the subnet's first address.
+pub(super) fn check_family(ip: IpAddr) -> Result<(), Refusal> {
+    let why =
+        "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6";
+    if ip.is_ipv6() { Err(Refusal::Invalid(why.to_owned())) } else { Ok(()) }
+}
+
 /// Refuses an `--aux-address` that a container could get. Containers get addresses of `range`.
 pub(super) fn check_auxiliary(name: &str, ip: IpAddr, range: IpNet) -> Result<(), Refusal> {
     if !range.contains(&ip) {

@@ -1,6 +1,5 @@
 //! The calls of dockerd to its network plug-in.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
@@ -206,11 +205,8 @@ impl Docker {
         };
         let by_docker = self.has_bridge(scope);
         let addresses = interface.addresses();
-        if scope == Scope::Swarm && addresses.iter().any(IpAddr::is_ipv6) {
-            // Each dockerd counts from the subnet's first address.
-            return Err(Error::invalid(
-                "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6",
-            ));
+        if scope == Scope::Swarm {
+            addresses.iter().copied().try_for_each(options::check_family)?;
         }
         let plug = Plug {
             id: ids::endpoint(&endpoint.id),

@@ -2,12 +2,13 @@
 //! to the client.
 
 use hyper::StatusCode;
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::networks::DRIVER;
 use super::refusal::Refusal;
 use crate::core::tables;
-use crate::engine::docker::options::{check_auxiliary, translate};
+use crate::engine::docker::options::{check_auxiliary, check_family, translate};
 
 /// Checks a network that is about to be created.
 pub(super) fn check(network: &Value) -> Result<(), Refusal> {
@@ -21,10 +22,11 @@ pub(super) fn check(network: &Value) -> Result<(), Refusal> {
         .map_err(|why| Refusal(StatusCode::BAD_REQUEST, why.to_string()))
 }
 
-/// Swarm forgets auxiliary addresses, with every driver.
+/// With every driver, Swarm forgets auxiliary addresses, and since Docker 29 cannot allocate a subnet of IPv6.
 fn check_subnet(subnet: &Value) -> Result<(), tables::Refusal> {
-    let prefix = |field: &str| subnet[field].as_str()?.parse().ok();
+    let prefix = |field: &str| subnet[field].as_str()?.parse::<IpNet>().ok();
     let Some(range) = prefix("IPRange").or_else(|| prefix("Subnet")) else { return Ok(()) };
+    check_family(range.addr())?;
     let named = subnet["AuxiliaryAddresses"].as_object().into_iter().flatten();
     let mut addresses = named.filter_map(|(name, ip)| Some((name, ip.as_str()?.parse().ok()?)));
     addresses.try_for_each(|(name, ip)| check_auxiliary(name, ip, range))
