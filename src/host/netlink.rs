@@ -5,6 +5,7 @@
 //! opened.
 
 mod answers;
+mod routes;
 
 use std::fs;
 use std::io;
@@ -18,23 +19,20 @@ use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkMessage, NetlinkPayload,
 };
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use rtnetlink::packet_route::link::{
     InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State,
 };
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
-};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{Handle, LinkGetRequest, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkGetRequest, LinkUnspec};
 use tokio::runtime::Runtime;
 
 use super::error::{Error, failed};
-use crate::core::edge;
 use crate::wire::mac::Mac;
+pub use routes::Route;
 
 /// The alias of interfaces that vxmesh has made. `ip link` shows it.
 const ALIAS: &str = "vxmesh";
@@ -83,19 +81,6 @@ pub struct Address {
     pub net: IpNet,
     /// Whether other hosts can reach the address: its scope is global.
     pub global: bool,
-}
-
-/// A unicast route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// The destination; of length 0 for a default route.
-    pub destination: IpNet,
-    /// The interface that the route leads to.
-    pub index: Option<u32>,
-    /// The address that packets are sent from, if the route says.
-    pub source: Option<IpAddr>,
-    /// The metric. The route with the lowest one is used.
-    pub metric: u32,
 }
 
 /// The configuration of a container's interface.
@@ -202,34 +187,6 @@ impl Netlink {
         Ok(all.map_err(refused("cannot list addresses"))?.into_iter().filter_map(one).collect())
     }
 
-    /// The unicast routes of the main table, both families.
-    pub fn routes(&self) -> Result<Vec<Route>, Error> {
-        self.routes_in(|table| table == RouteHeader::RT_TABLE_MAIN)
-    }
-
-    /// The unicast routes of all tables. VPNs such as Tailscale keep theirs out of the main table.
-    pub fn all_routes(&self) -> Result<Vec<Route>, Error> {
-        self.routes_in(|_| true)
-    }
-
-    /// `wanted` gets 252 for all tables above 255.
-    fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<Route>, Error> {
-        let mut routes = Vec::new();
-        for any in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
-            let mut question = RouteMessage::default();
-            question.header.address_family = family(any);
-            let all = self.dump(&RouteNetlinkMessage::GetRoute(question));
-            for message in all.map_err(refused("cannot list routes"))? {
-                if let RouteNetlinkMessage::NewRoute(message) = message
-                    && wanted(message.header.table)
-                {
-                    routes.extend(route(&message, any));
-                }
-            }
-        }
-        Ok(routes)
-    }
-
     /// Configures an interface, which keeps up to `queue` frames for the worker, and sets it up.
     /// Call this on a thread in the interface's namespace, because sysctls are the thread's own.
     pub fn configure(&self, setup: &Setup, queue: u32) -> Result<(), Error> {
@@ -276,12 +233,6 @@ impl Netlink {
         Ok(link)
     }
 
-    /// Adds default routes through an interface, one for each family. A family that has a default
-    /// route keeps it.
-    pub fn add_default_routes(&self, link: &Link, gateways: &[IpAddr]) -> Result<(), Error> {
-        gateways.iter().try_for_each(|gateway| self.add_default_route(link, *gateway).map(drop))
-    }
-
     /// Removes the queueing discipline. A TAP's own ring holds the frames, and never tells a qdisc
     /// to wait, so a qdisc would only cost memory and time. Call this before the interface is up:
     /// the kernel then makes no qdisc.
@@ -323,30 +274,6 @@ impl Netlink {
         set("ipv6/conf/*/disable_ipv6")
     }
 
-    /// Adds a route to a subnet through an interface of the switch. IPv4 packets have at most `mtu`
-    /// bytes there.
-    pub fn add_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
-        let mut route = to_switch(link, to);
-        route.attributes.extend(metrics(to, mtu, None));
-        self.put_route(route).map_err(failed(format!("cannot lead {to} to {}", link.name)))
-    }
-
-    /// As [`Netlink::add_route`], and TCP connections over the route use cubic if the kernel has
-    /// it. BBR, the default of many hosts, would be paced by timers.
-    pub fn add_unpaced_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
-        let mut route = to_switch(link, to);
-        let cubic = RouteMetric::CcAlgo("cubic".to_owned());
-        route.attributes.extend(metrics(to, mtu, Some(cubic)));
-        self.put_route(route).or_else(|_| self.add_route(link, to, mtu))
-    }
-
-    /// Removes a route that [`Netlink::add_route`] has added.
-    pub fn remove_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
-        let request = self.handle.route().del(to_switch(link, to)).execute();
-        self.wait(request)
-            .map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
-    }
-
     /// Makes an interface.
     pub fn add_link(&self, message: LinkMessage) -> io::Result<()> {
         let request = self.handle.link().add(message).execute();
@@ -386,11 +313,6 @@ impl Netlink {
         self.wait(request).map_err(refused(format!("cannot delete interface {}", link.name)))
     }
 
-    /// Adds a route as it is.
-    pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {
-        self.wait(self.handle.route().add(route).execute()).map_err(reason)
-    }
-
     /// Changes an interface. An error begins with `what`.
     pub fn change(&self, message: LinkMessage, what: impl std::fmt::Display) -> Result<(), Error> {
         self.wait(self.handle.link().change(message).execute()).map_err(refused(what))
@@ -419,19 +341,6 @@ impl Netlink {
         self.wait(request.execute())
             .map_err(refused(format!("cannot give address {address} to {}", link.name)))
     }
-
-    /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the first
-    /// network.
-    fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<bool, Error> {
-        let route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
-        match self.wait(self.handle.route().add(route).execute()) {
-            Err(e) if errno(&e) != Some(libc::EEXIST) => Err(refused(format!(
-                "cannot set the default route of {} to {gateway}",
-                link.name
-            ))(e)),
-            added => Ok(added.is_ok()),
-        }
-    }
 }
 
 /// Whether the kernel has IPv6. Hardened hosts often boot with `ipv6.disable=1`.
@@ -443,21 +352,6 @@ pub fn has_ipv6() -> bool {
 pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
     let ipv6 = has_ipv6();
     all.into_iter().map(Into::into).filter(|net| ipv6 || net.addr().is_ipv4()).collect()
-}
-
-/// A route through a gateway of the destination's family.
-fn via(link: &Link, to: IpNet, gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index);
-    let message = route.get_mut();
-    message.header.address_family = family(gateway);
-    message.header.destination_prefix_length = to.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(to.network().into()));
-    message.attributes.push(RouteAttribute::Gateway(gateway.into()));
-    route
-}
-
-fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMessage {
-    via(link, IpNet::new_assert(gateway, 0), gateway).table_id(table).build()
 }
 
 /// How often a table is read again because it has changed meanwhile. A table that never rests is taken as it is.
@@ -481,21 +375,6 @@ fn whole(
         _ => None,
     };
     answers.into_iter().filter_map(content).collect()
-}
-
-/// Makes a route through a gateway that does not exist. Without a gateway, each neighbour would
-/// take a place in the kernel's small table.
-fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
-    let gateway =
-        if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
-    via(link, to, gateway).onlink().build()
-}
-
-/// The metrics of a route. IPv6 packets have the interface's MTU, which is never below their minimum.
-fn metrics(to: IpNet, mtu: u16, other: Option<RouteMetric>) -> Option<RouteAttribute> {
-    let mtu = matches!(to, IpNet::V4(_)).then_some(RouteMetric::Mtu(mtu.into()));
-    let metrics: Vec<_> = mtu.into_iter().chain(other).collect();
-    (!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics))
 }
 
 /// Configures IPv6 on a container's interface: our addresses and no others. Changes nothing where
@@ -546,41 +425,6 @@ fn link(message: LinkMessage) -> Link {
         }
     }
     link
-}
-
-fn route(message: &RouteMessage, unspecified: IpAddr) -> Option<Route> {
-    // A kernel without IPv6 answers with the routes of all other families.
-    if message.header.kind != RouteType::Unicast
-        || message.header.address_family != family(unspecified)
-    {
-        return None;
-    }
-    let (mut to, mut index, mut source, mut metric) = (unspecified, None, None, 0);
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Destination(destination) => to = ip(destination)?,
-            RouteAttribute::Oif(oif) => index = Some(*oif),
-            // The kernel spreads connections over these ways. All are equal, so the first one will do.
-            RouteAttribute::MultiPath(ways) => index = ways.first().map(|way| way.interface_index),
-            RouteAttribute::PrefSource(address) => source = ip(address),
-            RouteAttribute::Priority(priority) => metric = *priority,
-            _ => {}
-        }
-    }
-    let destination = IpNet::new(to, message.header.destination_prefix_length).ok()?;
-    Some(Route { destination, index, source, metric })
-}
-
-fn family(ip: IpAddr) -> AddressFamily {
-    if ip.is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet }
-}
-
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
-    match address {
-        RouteAddress::Inet(ip) => Some((*ip).into()),
-        RouteAddress::Inet6(ip) => Some((*ip).into()),
-        _ => None,
-    }
 }
 
 fn errno(e: &rtnetlink::Error) -> Option<i32> {

@@ -9,7 +9,8 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::route::RouteHeader;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::{Link, Netlink, default_route, errno, family, reason};
+use super::routes::{default_route, family};
+use super::{Link, Netlink, errno, reason};
 
 /// The priority of the first rule. The kernel's rule for the main table has 32766.
 const PRIORITY: u32 = 32_700;
