@@ -21,8 +21,6 @@ use crate::host::interface::{Made, adjust, reopen};
 const THREADS: usize = 16;
 /// Interfaces that are opened before their frames flow.
 const BATCH: usize = 128;
-/// Endpoints without interface that have a sentence each; one more sentence counts the others.
-const NAMED: usize = 10;
 
 impl Control {
     /// Starts the process that holds the interfaces while this host has no daemon.
@@ -165,14 +163,11 @@ fn in_threads(ids: &[Id], work: impl Fn(&Id) + Sync) {
 /// Sentences about endpoints whose interfaces cannot be opened.
 pub(super) fn unopened(state: &State) -> Vec<Fault> {
     let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
-    let failed: Vec<_> = failed.collect();
-    let sentence = |(id, why): &(&Id, &String)| {
+    let sentence = |(id, why): (&Id, &String)| {
         let name = state.host.tables.get_endpoint(id).map(|e| e.name.as_str()).unwrap_or_default();
         let what =
             format!("endpoint {name} has no network until its interface can be opened: {why}");
         Fault::of("endpoint", name, what)
     };
-    let others = failed.len().saturating_sub(NAMED);
-    let others = (others > 0).then(|| format!("{others} more endpoints have no network either"));
-    failed.iter().take(NAMED).map(sentence).chain(Fault::about("endpoint", others)).collect()
+    Fault::few("endpoint", failed.map(sentence), "endpoints have no network either")
 }

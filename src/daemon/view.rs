@@ -91,9 +91,6 @@ pub(super) fn network_problems(state: &State) -> Vec<Fault> {
     too_large(state).into_iter().chain(displaced).chain(namesakes(state)).collect()
 }
 
-/// The most pairs of names that `status` lists.
-const NAMED: usize = 10;
-
 /// Names that differ only in case.
 fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
     let tables = &state.host.tables;
@@ -110,7 +107,7 @@ fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
         );
         Fault::of("endpoint", other, what)
     });
-    networks.chain(endpoints).take(NAMED)
+    networks.chain(endpoints).take(Fault::NAMED)
 }
 
 /// Networks whose MTU the underlay no longer carries.

@@ -11,9 +11,6 @@ use crate::core::tables::{self, Id};
 use crate::daemon::Control;
 use crate::daemon::state::{Fault, State};
 
-/// Nodes with the same problem that have a sentence each; one more sentence counts the others.
-const NAMED: usize = 10;
-
 /// The problems of the cluster.
 pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
     // A removed host gets no messages, so it knows no other problems.
@@ -52,7 +49,7 @@ fn claims(machine: &Machine) -> Vec<Fault> {
         );
         Fault::of("node", &name, what)
     };
-    others.take(NAMED).map(sentence).collect()
+    others.take(Fault::NAMED).map(sentence).collect()
 }
 
 /// Nodes whose names differ only in case.
@@ -65,7 +62,7 @@ fn namesakes(machine: &Machine) -> Vec<Fault> {
         );
         Fault::of("node", other, what)
     };
-    pairs.into_iter().take(NAMED).map(sentence).collect()
+    pairs.into_iter().take(Fault::NAMED).map(sentence).collect()
 }
 
 /// A sentence if the rules of this version refuse entries on this host's disk.
@@ -133,7 +130,7 @@ fn replaced(machine: &Machine, id: &NodeId) -> Option<String> {
     };
     let back: BTreeSet<(Id, &str)> = held_by(new).collect();
     let lost = held_by(*id).filter(|container| !back.contains(container));
-    let names: Vec<&str> = lost.map(|(_, name)| name).take(NAMED).collect();
+    let names: Vec<&str> = lost.map(|(_, name)| name).take(Fault::NAMED).collect();
     Some(match names.is_empty() {
         true => String::new(),
         false => format!("attach its containers there again ({}), and ", names.join(", ")),
@@ -142,25 +139,24 @@ fn replaced(machine: &Machine, id: &NodeId) -> Option<String> {
 
 /// Sentences about endpoints here that a restored backup does not have.
 fn strays(state: &State) -> Vec<Fault> {
-    let strays: Vec<_> = state.host.strays().collect();
-    let sentence = |(network, _, body): &(Id, Id, &EndpointBody)| {
-        let network = state.host.tables.get_network(network).map_or("", |n| &n.name);
+    let sentence = |(network, _, body): (Id, Id, &EndpointBody)| {
+        let network = state.host.tables.get_network(&network).map_or("", |n| &n.name);
         let what = format!(
             "endpoint {0} has no network, since this host's state is older: attach its container to {network} again, or remove it with `vxmesh detach {0}`",
             body.name
         );
         Fault::of("endpoint", &body.name, what)
     };
-    let others = strays.len().saturating_sub(NAMED);
-    let others = (others > 0).then(|| format!("{others} more endpoints are to be attached again"));
-    strays.iter().take(NAMED).map(sentence).chain(Fault::about("endpoint", others)).collect()
+    let strays = state.host.strays().map(sentence);
+    Fault::few("endpoint", strays, "endpoints are to be attached again")
 }
 
 /// A sentence if address ranges of removed nodes wait for members that are down.
 fn unsettled(machine: &Machine) -> Option<String> {
     let mut waits = machine.unsettled();
     waits.retain(|id| *id != machine.me() && !machine.is_up(id));
-    let names: Vec<String> = waits.iter().take(NAMED).map(|id| machine.name_of(id)).collect();
+    let names: Vec<String> =
+        waits.iter().take(Fault::NAMED).map(|id| machine.name_of(id)).collect();
     (!names.is_empty()).then(|| {
         format!(
             "address ranges of removed nodes cannot be used again before these nodes answer: {}; start their daemons, or remove them too with `vxmesh node rm`",
@@ -217,10 +213,6 @@ fn few(
     sentence: impl Fn(NodeId) -> String,
     what: &str,
 ) -> Vec<Fault> {
-    let others = nodes.len().saturating_sub(NAMED);
-    let named = nodes.into_iter().take(NAMED);
-    let named = named.map(|id| Fault::of("node", &machine.name_of(&id), sentence(id)));
-    let others =
-        (others > 0).then(|| format!("{others} more nodes {what}: `vxmesh node ls` shows them"));
-    named.chain(Fault::about("node", others)).collect()
+    let all = nodes.into_iter().map(|id| Fault::of("node", &machine.name_of(&id), sentence(id)));
+    Fault::few("node", all, &format!("nodes {what}: `vxmesh node ls` shows them"))
 }

@@ -28,8 +28,23 @@ pub(in crate::daemon) struct Fault {
 }
 
 impl Fault {
+    /// Most objects that are named for one kind of problem.
+    pub(in crate::daemon) const NAMED: usize = 10;
+
     pub(in crate::daemon) fn of(kind: &'static str, object: &str, what: String) -> Fault {
         Fault { kind, object: Some(object.to_owned()), what }
+    }
+
+    /// The first problems of many, and one that counts the others: "3 more", and `others`.
+    pub(in crate::daemon) fn few(
+        kind: &'static str,
+        mut all: impl Iterator<Item = Fault>,
+        others: &str,
+    ) -> Vec<Fault> {
+        let mut named: Vec<Fault> = all.by_ref().take(Fault::NAMED).collect();
+        let more = all.count();
+        named.extend(Fault::about(kind, (more > 0).then(|| format!("{more} more {others}"))));
+        named
     }
 
     /// Problems without a single object.
