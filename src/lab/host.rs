@@ -1,6 +1,7 @@
 //! Hosts of the laboratory. Each has a namespace, and a real daemon as a child process.
 
 use std::fs::{self, File};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use nix::sys::signal::Signal;
 
 use super::custody::{Custody, until};
 use super::underlay::Site;
-use crate::api::{Cluster, ClusterJoin, Status, Token};
+use crate::api::{Cluster, ClusterJoin, Published, Service, ServiceCreate, Status, Token};
 use crate::client::Client;
 
 /// Long enough for a daemon on a busy machine.
@@ -131,6 +132,20 @@ impl Host {
     /// The daemon's process id, while it has one.
     pub fn pid(&self) -> Option<u32> {
         self.pid
+    }
+
+    /// Creates a service, and returns its virtual IP.
+    pub fn serve(
+        &self,
+        name: &str,
+        network: &str,
+        published: Vec<Published>,
+    ) -> anyhow::Result<IpAddr> {
+        let (name, networks) = (name.to_owned(), vec![network.to_owned()]);
+        let create = ServiceCreate { name, networks, published, ..ServiceCreate::default() };
+        let service: Service = self.api.post("/v1/services", &create)?;
+        let vip = service.networks.iter().flat_map(|n| &n.vips).next();
+        vip.copied().context("the service has no virtual IP")
     }
 
     /// The last lines of the daemon's log.

@@ -52,7 +52,7 @@ pub enum Route {
 
 /// Why a client's packet is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FlowRefusal {
     /// The transport header is cut short.
     Short,
     /// The transport is not balanced.
@@ -165,15 +165,15 @@ impl Balancer {
         called: Called,
         port: PortId,
         packet: &Packet,
-    ) -> Result<Route, Refusal> {
+    ) -> Result<Route, FlowRefusal> {
         let (ports, segment, piece) = match packet {
             Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
             Packet::Later(piece) => return self.later_out(context, *piece),
-            Packet::Short => return Err(Refusal::Short),
-            Packet::Other => return Err(Refusal::Transport),
+            Packet::Short => return Err(FlowRefusal::Short),
+            Packet::Other => return Err(FlowRefusal::Transport),
         };
         if ports.0 == 0 || ports.1 == 0 {
-            return Err(Refusal::PortZero);
+            return Err(FlowRefusal::PortZero);
         }
         let tuple = Tuple::new(context.network.vni, context.protocol, context.addresses, ports);
         let version = called.service.map_or(0, |(version, _)| version);
@@ -202,7 +202,7 @@ impl Balancer {
         port: PortId,
         tuple: &Tuple,
         segment: Option<&Segment>,
-    ) -> Result<Option<Route>, Refusal> {
+    ) -> Result<Option<Route>, FlowRefusal> {
         let Context { network, now, .. } = context;
         let opens = segment.is_some_and(Segment::opens);
         let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
@@ -221,18 +221,18 @@ impl Balancer {
                 FlowFate::Keep(version) => {
                     self.flows.confirm(id, version, neighbor, Some(port));
                 }
-                FlowFate::Wait => return Err(Refusal::BackendGone),
+                FlowFate::Wait => return Err(FlowRefusal::BackendGone),
                 FlowFate::Forget => {
                     self.flows.remove(id);
                     return Ok(None);
                 }
                 FlowFate::Reset => {
                     self.reset_flow(network, id);
-                    return Err(Refusal::BackendGone);
+                    return Err(FlowRefusal::BackendGone);
                 }
             }
         }
-        let Some(neighbor) = neighbor else { return Err(Refusal::BackendGone) };
+        let Some(neighbor) = neighbor else { return Err(FlowRefusal::BackendGone) };
         self.flows.see(id, sender, segment, now);
         Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
     }
@@ -285,11 +285,11 @@ impl Balancer {
         Some(ends)
     }
 
-    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, Refusal> {
+    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, FlowRefusal> {
         let client = context.addresses.0;
         match self.fragments.find(client, &context.key(piece), context.now) {
             Some(Treatment::Out(route)) => Ok(route),
-            Some(Treatment::In(_)) | None => Err(Refusal::LostFragment),
+            Some(Treatment::In(_)) | None => Err(FlowRefusal::LostFragment),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::balancer::{Balancer, Called, Context, Refusal, Route};
+use super::balancer::{Balancer, Called, Context, FlowRefusal, Route};
 use super::conntrack::{Full, Sender};
 use super::flow::{Flow, Opening};
 use super::packet::Segment;
@@ -36,17 +36,17 @@ impl Balancer {
         port: PortId,
         ports: (u16, u16),
         segment: Option<&Segment>,
-    ) -> Result<Route, Refusal> {
+    ) -> Result<Route, FlowRefusal> {
         let Context { network, now, addresses: (client, address), protocol } = context;
         if segment.is_some_and(|segment| !segment.opens()) {
-            return Err(Refusal::NoFlow);
+            return Err(FlowRefusal::NoFlow);
         }
         let service = called.service.map(|(_, vip)| vip);
         if service.is_some_and(Vip::is_down) {
-            return Err(Refusal::NoBackend(segment.copied()));
+            return Err(FlowRefusal::NoBackend(segment.copied()));
         }
         if !self.openings.take(port, now, 1) {
-            return Err(Refusal::Rate);
+            return Err(FlowRefusal::Rate);
         }
         let (vni, port) = (network.vni, Some(port));
         let opening = Opening { vni, port, protocol, client, called: address, ports };
@@ -61,11 +61,11 @@ impl Balancer {
         opening: &Opening,
         segment: Option<&Segment>,
         refused: &[IpAddr],
-    ) -> Result<Route, Refusal> {
+    ) -> Result<Route, FlowRefusal> {
         let Context { network, now, .. } = context;
         let Chosen { flow, neighbor } = self.choose(context, called, opening, segment, refused)?;
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
-        let id = self.flows.insert(flow, now).map_err(|Full| Refusal::Full)?;
+        let id = self.flows.insert(flow, now).map_err(|Full| FlowRefusal::Full)?;
         self.flows.see(id, Sender::Client, segment, now);
         let service = called.service.map(|(_, vip)| vip);
         if let Some((vip, patience)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
@@ -82,7 +82,7 @@ impl Balancer {
         opening: &Opening,
         segment: Option<&Segment>,
         refused: &[IpAddr],
-    ) -> Result<Chosen, Refusal> {
+    ) -> Result<Chosen, FlowRefusal> {
         let Context { network, now, .. } = context;
         let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
         let service = called.service.map(|(_, vip)| vip);
@@ -110,7 +110,8 @@ impl Balancer {
         let mut avoided = avoided.into_iter();
         let chosen =
             avoided.find_map(|at| self.flow_to(context, called, opening, at.1, &mut clash));
-        let refusal = if clash { Refusal::Clash } else { Refusal::NoBackend(segment.copied()) };
+        let refusal =
+            if clash { FlowRefusal::Clash } else { FlowRefusal::NoBackend(segment.copied()) };
         chosen.ok_or(refusal)
     }
 

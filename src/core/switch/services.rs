@@ -3,7 +3,7 @@
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError};
 use super::inside::Inside;
-use crate::core::balance::{Called, Ends, Packet, Refusal, Route, Vip};
+use crate::core::balance::{Called, Ends, FlowRefusal, Packet, Route, Vip};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
 use crate::wire::frame::{Net, View, protocol};
@@ -57,23 +57,25 @@ impl Inside {
         }
     }
 
-    fn refuse(&mut self, arrival: Arrival, frame: &[u8], refusal: Refusal) -> Verdict {
+    fn refuse(&mut self, arrival: Arrival, frame: &[u8], refusal: FlowRefusal) -> Verdict {
         let reason = match refusal {
-            Refusal::Short => arrival.malformed(),
-            Refusal::PortZero => Reason::PortZero,
-            Refusal::BackendGone => Reason::BackendGone,
-            Refusal::LostFragment => Reason::LostFragment,
-            Refusal::Clash => Reason::FlowClash,
-            Refusal::Full => Reason::FlowTableFull,
-            Refusal::Rate => Reason::FlowRate,
-            Refusal::NoFlow => return self.replies.reset(arrival, frame, Reason::NoFlow),
-            Refusal::NoBackend(Some(_)) => {
+            FlowRefusal::Short => arrival.malformed(),
+            FlowRefusal::PortZero => Reason::PortZero,
+            FlowRefusal::BackendGone => Reason::BackendGone,
+            FlowRefusal::LostFragment => Reason::LostFragment,
+            FlowRefusal::Clash => Reason::FlowClash,
+            FlowRefusal::Full => Reason::FlowTableFull,
+            FlowRefusal::Rate => Reason::FlowRate,
+            FlowRefusal::NoFlow => return self.replies.reset(arrival, frame, Reason::NoFlow),
+            FlowRefusal::NoBackend(Some(_)) => {
                 return self.replies.reset(arrival, frame, Reason::NoBackend);
             }
-            Refusal::NoBackend(None) => {
+            FlowRefusal::NoBackend(None) => {
                 return self.unreachable(arrival, frame, Reason::NoBackend);
             }
-            Refusal::Transport => return self.unreachable(arrival, frame, Reason::VipTransport),
+            FlowRefusal::Transport => {
+                return self.unreachable(arrival, frame, Reason::VipTransport);
+            }
         };
         Verdict::Drop(reason)
     }

@@ -101,16 +101,15 @@ impl fmt::Display for Published {
 }
 
 impl Published {
-    /// A port of TCP on every host.
+    /// A port on all addresses of every host. Without a number, vxmesh chooses one.
+    pub fn new(published: Option<u16>, target: u16, protocol: Protocol) -> Published {
+        Published { published, target, protocol, mode: PublishMode::Ingress, bind: None }
+    }
+
+    /// Such a port of TCP.
     #[cfg(test)]
     pub(crate) fn tcp(published: impl Into<Option<u16>>, target: u16) -> Published {
-        Published {
-            published: published.into(),
-            target,
-            protocol: Protocol::Tcp,
-            mode: PublishMode::Ingress,
-            bind: None,
-        }
+        Published::new(published.into(), target, Protocol::Tcp)
     }
 
     /// Checks the numbers.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::answer::{self, Problem, VERSIONS};
-use crate::api::{self, Bind, Origin, PublishMode, Published, Sandbox};
+use crate::api::{self, Bind, Origin, Published, Sandbox};
 use crate::engine::containers;
 use crate::wire::mac::Mac;
 
@@ -337,13 +337,10 @@ impl Config {
                 containers::protocol(protocol).ok_or_else(|| wrong("the protocol", protocol))?;
             let at = get("hostIP").and_then(Value::as_str).filter(|text| !text.is_empty());
             let at: Option<IpAddr> = parsed(at.map(str::to_owned).as_ref(), "hostIP")?;
-            Ok(Some(Published {
-                published: Some(number("hostPort")?),
-                target: number("containerPort")?,
-                protocol,
-                mode: PublishMode::Ingress,
-                bind: at.filter(|ip| !ip.is_unspecified()).map(Bind::Address),
-            }))
+            let port =
+                Published::new(Some(number("hostPort")?), number("containerPort")?, protocol);
+            let bind = at.filter(|ip| !ip.is_unspecified()).map(Bind::Address);
+            Ok(Some(Published { bind, ..port }))
         };
         self.runtime.port_mappings.iter().filter_map(|mapping| port(mapping).transpose()).collect()
     }

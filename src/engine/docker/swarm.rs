@@ -300,11 +300,5 @@ impl Record {
 }
 
 fn published(published: u16, target: u16, protocol: Protocol) -> Published {
-    Published {
-        published: Some(published).filter(|port| *port != 0),
-        target,
-        protocol,
-        mode: PublishMode::Ingress,
-        bind: None,
-    }
+    Published::new(Some(published).filter(|port| *port != 0), target, protocol)
 }

@@ -8,9 +8,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use super::lanes::Lane;
 use super::load::Counterpart;
-use crate::api::{
-    Attach, Endpoint, Network, NetworkCreate, Published, Sandbox, Service, ServiceCreate,
-};
+use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox};
 use crate::host::descriptors;
 use crate::lab::custody::Custody;
 use crate::lab::host::Host;
@@ -81,7 +79,7 @@ pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow:
     let hosts =
         (0..2).map(|n| start(&underlay, n, &[], custody)).collect::<anyhow::Result<Vec<_>>>()?;
     create(&hosts[0], Secrecy::Clear)?;
-    let vip = serve(&hosts[0], NETWORK, Vec::new())?;
+    let vip = hosts[0].serve(SERVICE, NETWORK, Vec::new())?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1 && s.services == 1)?;
     let from = container(&hosts[0], 11)?;
@@ -98,7 +96,7 @@ pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::
         (0..2).map(|n| start(&underlay, n, &[], custody)).collect::<anyhow::Result<Vec<_>>>()?;
     create(&hosts[0], Secrecy::Clear)?;
     create_network(&hosts[0], TENANT, 78, Some("multicast"))?;
-    let IpAddr::V4(vip) = serve(&hosts[0], TENANT, Vec::new())? else {
+    let IpAddr::V4(vip) = hosts[0].serve(SERVICE, TENANT, Vec::new())? else {
         bail!("the service's virtual IP is not of IPv4");
     };
     hosts[1].join(&hosts[0])?;
@@ -119,23 +117,6 @@ pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::
     hosts[0].await_status(|s| s.remote_endpoints == 2)?;
     hosts[1].await_status(|s| s.remote_endpoints == 3)?;
     Ok(Lane { tenant: Some(tenant), ..lane(from, to, hosts, underlay)? })
-}
-
-/// Creates the service [`SERVICE`], and returns its virtual IP.
-pub(super) fn serve(
-    host: &Host,
-    network: &str,
-    published: Vec<Published>,
-) -> anyhow::Result<IpAddr> {
-    let request = ServiceCreate {
-        name: SERVICE.to_owned(),
-        networks: vec![network.to_owned()],
-        published,
-        ..ServiceCreate::default()
-    };
-    let service: Service = host.api.post("/v1/services", &request)?;
-    let vip = service.networks.iter().flat_map(|n| &n.vips).next();
-    vip.copied().context("the service has no virtual IP")
 }
 
 /// Waits until both hosts know of all containers.

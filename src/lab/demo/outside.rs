@@ -12,7 +12,7 @@ use super::calls::{self, PORT, Server};
 use super::cast::{DB_1, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3, WEB_1};
 use super::report::Checks;
 use super::world::World;
-use crate::api::{Protocol, PublishMode, Published, Service, ServiceUpdate};
+use crate::api::{Protocol, Published, Service, ServiceUpdate};
 use crate::host::netns::Namespace;
 use crate::lab::custody::until;
 
@@ -62,13 +62,7 @@ fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
         HOSTS[0],
         format_args!("vxmesh service update {name} --publish-add {PORT}:{PORT}"),
     );
-    let port = Published {
-        published: Some(PORT),
-        target: PORT,
-        protocol: Protocol::Tcp,
-        mode: PublishMode::Ingress,
-        bind: None,
-    };
+    let port = Published::new(Some(PORT), PORT, Protocol::Tcp);
     let update = ServiceUpdate { published_add: vec![port], ..ServiceUpdate::default() };
     let _: Service = world.hosts[0].api.post(&format!("/v1/services/{name}/update"), &update)?;
     Ok(())

@@ -144,7 +144,7 @@ pub(super) fn create(
             &first.name,
             format_args!("vxmesh service create {name} --network {}", segment.name),
         );
-        let vip = world.create_service(first, segment, name);
+        let vip = first.serve(name, segment.name, Vec::new());
         report.check(format_args!("{name} has a virtual IP"), vip);
         for host in &world.hosts {
             host.await_status(|s| s.services == 1)?;

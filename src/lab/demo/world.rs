@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, ensure};
 
 use super::cast::{self, HOSTS, Role, Segment};
-use crate::api::{
-    Attach, Endpoint, Network, NetworkCreate, Sandbox, Service, ServiceCreate, Status,
-};
+use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
 use crate::core::drops::Reason;
 use crate::host::netns::Namespace;
 use crate::lab::bulk::{Bulk, Limit};
@@ -89,23 +87,6 @@ impl World {
             ..NetworkCreate::default()
         };
         host.api.post("/v1/networks", &create)
-    }
-
-    /// Creates a service through one host, and returns its virtual IP.
-    pub(super) fn create_service(
-        &self,
-        host: &Host,
-        segment: &Segment,
-        name: &str,
-    ) -> anyhow::Result<IpAddr> {
-        let create = ServiceCreate {
-            name: name.to_owned(),
-            networks: vec![segment.name.to_owned()],
-            ..ServiceCreate::default()
-        };
-        let service: Service = host.api.post("/v1/services", &create)?;
-        let vip = service.networks.iter().flat_map(|n| &n.vips).next();
-        vip.copied().context("it has no virtual IP")
     }
 
     /// Attaches a container on its host, and returns the endpoint.

@@ -9,7 +9,7 @@ use hyper::body::Bytes;
 use hyper::header::{CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
 use serde_json::Value;
 
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 
 /// The longest answer that is changed, in bytes. Other answers are never read whole.
 pub(super) const ANSWER: usize = 16 << 20;
@@ -28,18 +28,18 @@ pub(super) fn json(value: &Value) -> Body {
 }
 
 /// Reads JSON of at most `most` bytes. Errors begin with `whose`.
-pub(super) async fn read(body: Body, most: usize, whose: &str) -> Result<Value, Refusal> {
+pub(super) async fn read(body: Body, most: usize, whose: &str) -> Result<Value, ApiError> {
     let failed = |error: Box<dyn Error + Send + Sync>| {
         if error.is::<LengthLimitError>() {
             let most = most >> 20;
             let message = format!("{whose} is longer than {most} MB: use dockerd's own socket");
-            return Refusal(StatusCode::PAYLOAD_TOO_LARGE, message);
+            return ApiError(StatusCode::PAYLOAD_TOO_LARGE, message);
         }
-        Refusal(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))
+        ApiError(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))
     };
     let bytes = Limited::new(body, most).collect().await.map_err(failed)?.to_bytes();
     serde_json::from_slice(&bytes)
-        .map_err(|e| Refusal(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
+        .map_err(|e| ApiError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
 }
 
 /// Forgets the length of a body that has been replaced.

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::body::{self, ANSWER, Body};
 use super::dockerd::Dockerd;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::{Client, early, ingress, networks, options, relay, services};
 
 /// The longest request that is changed, in bytes. Other requests are never read whole.
@@ -58,7 +58,7 @@ fn without_version(path: &str) -> &str {
 pub(super) async fn answer(
     client: Arc<Client>,
     mut request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let dockerd = &client.dockerd;
     let call = Call::of(request.method(), request.uri().path());
     match call {
@@ -82,7 +82,7 @@ pub(super) async fn answer(
 async fn change_service(
     dockerd: &Dockerd,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let (head, typed) = read(request).await?;
     let mut spec = typed.clone();
     let ports = services::take_ports(&mut spec)?;
@@ -105,7 +105,7 @@ async fn show(
     client: &Client,
     call: Call,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let version = version_of(request.uri().path()).to_owned();
     let answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
     if answer.status() != StatusCode::OK {
@@ -139,7 +139,7 @@ fn show_each(shown: &mut Value, change: fn(&mut Value)) {
 }
 
 /// Reads a request whose body is about to change.
-async fn read(request: Request<Incoming>) -> Result<(Parts, Value), Refusal> {
+async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ApiError> {
     let (mut head, body) = request.into_parts();
     let json = body::read(early::Request::boxed(body), REQUEST, "the request").await?;
     body::forget_length(&mut head.headers);

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use super::body::{self, ANSWER, Body};
 use super::early::Writer;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 
 /// dockerd, behind its socket.
 pub(super) struct Dockerd {
@@ -32,7 +32,7 @@ impl Dockerd {
 
     /// Sends a request on a new connection. The connection is closed with the answer's body, so a
     /// client that goes away ends its call at dockerd too.
-    pub(super) async fn ask(&self, request: Request<Body>) -> Result<Response<Body>, Refusal> {
+    pub(super) async fn ask(&self, request: Request<Body>) -> Result<Response<Body>, ApiError> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.unreachable(&e))?;
         let (from_dockerd, to_dockerd) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(from_dockerd, Writer(to_dockerd)));
@@ -50,7 +50,7 @@ impl Dockerd {
     }
 
     /// Reads what is at a path, in a version of the API such as `/v1.41`.
-    pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, Refusal> {
+    pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, ApiError> {
         self.call(Request::get(format!("{version}{path}")), body::full("")).await
     }
 
@@ -60,25 +60,25 @@ impl Dockerd {
         version: &str,
         path: &str,
         value: &Value,
-    ) -> Result<Value, Refusal> {
+    ) -> Result<Value, ApiError> {
         let head = Request::post(format!("{version}{path}"));
         self.call(head.header(CONTENT_TYPE, "application/json"), body::json(value)).await
     }
 
     /// A refusal has dockerd's own words.
-    async fn call(&self, head: request::Builder, body: Body) -> Result<Value, Refusal> {
+    async fn call(&self, head: request::Builder, body: Body) -> Result<Value, ApiError> {
         let request = head.header(HOST, "docker").body(body);
-        let request = request.map_err(|e| Refusal(StatusCode::BAD_REQUEST, e.to_string()))?;
+        let request = request.map_err(|e| ApiError(StatusCode::BAD_REQUEST, e.to_string()))?;
         let answer = self.ask(request).await?;
         let status = answer.status();
         let json = body::read(answer.into_body(), ANSWER, "dockerd's answer").await?;
         if status.is_success() {
             return Ok(json);
         }
-        Err(Refusal(status, json["message"].as_str().unwrap_or_default().to_owned()))
+        Err(ApiError(status, json["message"].as_str().unwrap_or_default().to_owned()))
     }
 
-    fn unreachable(&self, error: &io::Error) -> Refusal {
+    fn unreachable(&self, error: &io::Error) -> ApiError {
         let socket = self.socket.display();
         let message = match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
@@ -88,12 +88,12 @@ impl Dockerd {
             }
             _ => format!("vxmesh cannot connect to dockerd at {socket}: {error}"),
         };
-        Refusal(StatusCode::SERVICE_UNAVAILABLE, message)
+        ApiError(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    fn lost(&self, error: &hyper::Error) -> Refusal {
+    fn lost(&self, error: &hyper::Error) -> ApiError {
         let socket = self.socket.display();
         let message = format!("dockerd at {socket} broke off ({error}): look at its log");
-        Refusal(StatusCode::BAD_GATEWAY, message)
+        ApiError(StatusCode::BAD_GATEWAY, message)
     }
 }

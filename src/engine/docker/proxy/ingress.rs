@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::dockerd::Dockerd;
 use super::fields::{at, object};
 use super::networks::{self, DRIVER};
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 
 /// The network's name.
 const NAME: &str = "vxmesh-ingress";
@@ -38,7 +38,7 @@ pub(super) async fn join(
     dockerd: &Dockerd,
     version: &str,
     spec: &mut Value,
-) -> Result<bool, Refusal> {
+) -> Result<bool, ApiError> {
     let known = dockerd.read(version, "/networks").await?;
     let known = known.as_array().map_or(&[][..], Vec::as_slice);
     match way(spec, known) {
@@ -66,11 +66,11 @@ fn stand_in(known: &[Value]) -> Value {
     json!({ "Name": name, "Driver": "overlay", "CheckDuplicate": true, "Options": options })
 }
 
-async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<Value, Refusal> {
+async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<Value, ApiError> {
     networks::create(&mut network);
     match dockerd.post(version, "/networks/create", &network).await {
         // Another manager was faster.
-        Err(Refusal(StatusCode::CONFLICT, _)) => {
+        Err(ApiError(StatusCode::CONFLICT, _)) => {
             let name = network["Name"].as_str().unwrap_or_default();
             Ok(dockerd.read(version, &format!("/networks/{name}")).await?["Id"].take())
         }

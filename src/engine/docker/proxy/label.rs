@@ -1,6 +1,6 @@
 //! The label that publishes a service's ports.
 
-use crate::core::tables::{Protocol, PublishMode, Published};
+use crate::core::tables::{Protocol, Published};
 
 /// A service's published ports, such as `8080:80/tcp,5353:53/udp`.
 pub const LABEL: &str = "vxmesh.publish";
@@ -23,13 +23,7 @@ fn one(port: &str) -> Option<Published> {
     let (numbers, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
     let (published, target) = numbers.split_once(':')?;
     let number = |text: &str| text.parse().ok().filter(|number| *number != 0);
-    Some(Published {
-        published: Some(number(published)?),
-        target: number(target)?,
-        protocol: Protocol::named(protocol)?,
-        mode: PublishMode::Ingress,
-        bind: None,
-    })
+    Some(Published::new(Some(number(published)?), number(target)?, Protocol::named(protocol)?))
 }
 
 #[cfg(test)]

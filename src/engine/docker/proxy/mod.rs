@@ -106,6 +106,6 @@ impl Client {
     }
 
     async fn answer(self: Arc<Client>, request: Request<Incoming>) -> Response<Body> {
-        call::answer(self, request).await.unwrap_or_else(refusal::Refusal::into_response)
+        call::answer(self, request).await.unwrap_or_else(refusal::ApiError::into_response)
     }
 }

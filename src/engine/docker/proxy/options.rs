@@ -6,12 +6,12 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use super::networks::DRIVER;
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::core::tables;
 use crate::engine::docker::options::{check_auxiliary, check_family, translate};
 
 /// Checks a network that is about to be created.
-pub(super) fn check(network: &Value) -> Result<(), Refusal> {
+pub(super) fn check(network: &Value) -> Result<(), ApiError> {
     if network["Driver"] != DRIVER {
         return Ok(());
     }
@@ -19,7 +19,7 @@ pub(super) fn check(network: &Value) -> Result<(), Refusal> {
     let mut subnets = network["IPAM"]["Config"].as_array().into_iter().flatten();
     translate(&mut options)
         .and_then(|_| subnets.try_for_each(check_subnet))
-        .map_err(|why| Refusal(StatusCode::BAD_REQUEST, why.to_string()))
+        .map_err(|why| ApiError(StatusCode::BAD_REQUEST, why.to_string()))
 }
 
 /// With every driver, Swarm forgets auxiliary addresses, and since Docker 29 cannot allocate a subnet of IPv6.

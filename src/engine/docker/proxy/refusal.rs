@@ -8,9 +8,9 @@ use super::body::{self, Body};
 
 /// Why a call was not passed on, or has no answer.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
+pub(super) struct ApiError(pub(super) StatusCode, pub(super) String);
 
-impl Refusal {
+impl ApiError {
     pub(super) fn into_response(self) -> Response<Body> {
         let mut response = Response::new(body::full(json!({ "message": self.1 }).to_string()));
         *response.status_mut() = self.0;

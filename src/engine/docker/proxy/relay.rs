@@ -12,7 +12,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncWriteExt, copy, split};
 
 use super::body::{self, Body};
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use super::{Client, early};
 
 /// Between two looks whether a client that sends nothing more still listens.
@@ -22,7 +22,7 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(super) async fn pass_on(
     client: Arc<Client>,
     mut request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let upgraded = upgrade::on(&mut request);
     let mut answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 use super::fields::{at, object};
 use super::ingress;
 use super::label::{self, LABEL, published};
-use super::refusal::Refusal;
+use super::refusal::ApiError;
 use crate::core::tables::{CHOSEN, Protocol, PublishMode, Published};
 
 /// Takes the ports of the routing mesh out of a service's specification, and the ports of a label
 /// that the user wrote. Ports that dockerd will refuse stay where they are.
-pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, Refusal> {
+pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ApiError> {
     if spec["EndpointSpec"]["Mode"] == "dnsrr" {
         return Ok(Vec::new());
     }
     let mut taken = take_label(spec).unwrap_or_default();
     if let Some(label) = spec["Labels"].get(LABEL) {
-        return Err(Refusal(
+        return Err(ApiError(
             StatusCode::BAD_REQUEST,
             format!("the label {LABEL}={label} has no ports: write it as in {LABEL}=8080:80/tcp"),
         ));
@@ -42,7 +42,7 @@ pub(super) fn put_label(
     spec: &mut Value,
     mut ports: Vec<Published>,
     services: &[Value],
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     settle(&mut ports, &spec["Name"], services)?;
     if let Some(labels) = at(spec, &["Labels"]).and_then(object) {
         labels.insert(LABEL.to_owned(), label::value(&ports).into());
@@ -67,7 +67,7 @@ pub(super) fn show(service: &mut Value) {
 }
 
 /// Chooses missing numbers, and checks that the given numbers are free.
-fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), Refusal> {
+fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), ApiError> {
     let (own, others): (Vec<&Value>, Vec<&Value>) =
         services.iter().partition(|service| service["Spec"]["Name"] == *name);
     let mut taken: BTreeMap<(Protocol, Option<u16>), &Value> = BTreeMap::new();
@@ -99,8 +99,8 @@ fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(
     Ok(())
 }
 
-fn conflict(message: String) -> Refusal {
-    Refusal(StatusCode::CONFLICT, message)
+fn conflict(message: String) -> ApiError {
+    ApiError(StatusCode::CONFLICT, message)
 }
 
 /// A service's ports of the routing mesh.

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 
-use crate::api::{Protocol, PublishMode, Published};
+use crate::api::{Protocol, Published};
 use crate::lab::bench::lanes::Lane;
 use crate::lab::bench::mesh::{self, NETWORK, SERVICE, Secrecy};
 use crate::lab::custody::Custody;
@@ -29,14 +29,8 @@ pub(in crate::lab::bench) fn published(
     let hosts = (0..hosts).map(|n| mesh::start(&underlay, n, &[], custody));
     let hosts = hosts.collect::<anyhow::Result<Vec<_>>>()?;
     mesh::create(&hosts[0], Secrecy::Clear)?;
-    let port = |protocol| Published {
-        published: Some(super::PORT),
-        target: super::PORT,
-        protocol,
-        mode: PublishMode::Ingress,
-        bind: None,
-    };
-    mesh::serve(&hosts[0], NETWORK, vec![port(Protocol::Tcp), port(Protocol::Udp)])?;
+    let port = |protocol| Published::new(Some(super::PORT), super::PORT, protocol);
+    hosts[0].serve(SERVICE, NETWORK, vec![port(Protocol::Tcp), port(Protocol::Udp)])?;
     for host in &hosts[1..] {
         host.join(&hosts[0])?;
         host.await_status(|s| s.networks == 1 && s.services == 1)?;
