@@ -19,6 +19,7 @@ use crate::core::balance::Standing;
 use crate::core::cluster::entry::{Key, NodeId};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Id};
+use crate::host::error::blocking;
 
 /// How often hosts are asked for their remaining flows.
 const PACE: Duration = Duration::from_millis(200);
@@ -85,7 +86,7 @@ impl Drains {
             let Some(request) = request(&state, endpoint, reset) else { return false };
             (request, contacts(&state, done))
         };
-        let mut all = self.flows_to(id, reset) == 0;
+        let mut all = self.flows_to(id, reset).await == 0;
         let ask =
             async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
         for (node, answer) in join_all(contacts.into_iter().map(ask)).await {
@@ -100,26 +101,30 @@ impl Drains {
     }
 
     /// The number of this host's flows to an endpoint. With `reset`, ends them and returns 0.
-    fn flows_to(&self, id: &Id, reset: bool) -> u64 {
+    async fn flows_to(&self, id: &Id, reset: bool) -> u64 {
         let found = {
             let state = self.shared.lock();
             let endpoint = state.host.tables.get_endpoint(id);
             endpoint.and_then(|e| Some((state.host.tables.network_of(e)?.vni, e.addresses.clone())))
         };
         let Some((vni, addresses)) = found else { return 0 };
-        if reset {
-            self.shared.dataplane.reset_flows(vni, &addresses);
-            return 0;
-        }
-        self.shared.dataplane.flows(vni, &addresses)
+        let shared = self.shared.clone();
+        let ask_workers = move || {
+            if reset {
+                shared.dataplane.reset_flows(vni, &addresses);
+                return Ok(0);
+            }
+            Ok(shared.dataplane.flows(vni, &addresses))
+        };
+        blocking(ask_workers).await.unwrap_or_default()
     }
 
     /// Answers the request of a host that drains an endpoint. The tables already have the request's
     /// entries.
-    pub(super) fn answer(&self, peer: NodeId, id: Id, reset: bool) -> Response {
+    pub(super) async fn answer(&self, peer: NodeId, id: Id, reset: bool) -> Response {
         let holder = self.shared.lock().host.remote_nodes.get(&id).copied();
         match holder {
-            Some(holder) if holder == peer => Response::Flows(self.flows_to(&id, reset)),
+            Some(holder) if holder == peer => Response::Flows(self.flows_to(&id, reset).await),
             Some(_) => Response::Refused("another host holds that endpoint".to_owned()),
             // The endpoint is unknown here, or hidden, so this host sends nothing to it.
             None => Response::Flows(0),

@@ -153,6 +153,16 @@ impl Control {
         }
     }
 
+    /// The names and addresses of the cluster's hosts.
+    pub fn member_names(&self) -> BTreeSet<String> {
+        let state = self.lock();
+        let replica = state.host.machine.replica();
+        let nodes = replica.members().filter_map(|id| replica.node(&id));
+        nodes
+            .flat_map(|n| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()])
+            .collect()
+    }
+
     /// Whether the host has an interface called `name`.
     pub fn has_interface(&self, name: &str) -> bool {
         self.own.run(|| Netlink::open()?.link(name)).is_ok_and(|link| link.is_some())

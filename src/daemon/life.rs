@@ -20,7 +20,7 @@ use super::state::{self, Shared};
 use super::{Control, address, change, metrics, names};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
-use crate::dataplane::{self, Dataplane, Event};
+use crate::dataplane::{self, Dataplane, Event, NoWaiting};
 use crate::host::ciphers::Ability;
 use crate::host::config::{Mode, Options};
 use crate::host::descriptors;
@@ -114,10 +114,13 @@ async fn live(
     }));
     engines(&control)?;
     ready(&control);
+    // This one thread serves gossip, DNS and the API.
+    let rule = NoWaiting::begin();
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+    drop(rule);
     notify("STOPPING=1");
     drop(ended);
     // Log this after the server was told to end: the event ends requests that wait for events, and

@@ -288,10 +288,14 @@ async fn only_the_host_that_holds_an_endpoint_drains_it() {
     let [holder, other] = [NodeId([1; 32]), NodeId([2; 32])];
     control.lock().host.remote_nodes.insert(Id([7; 32]), holder);
     for reset in [false, true] {
-        assert_eq!(control.drains.answer(holder, Id([7; 32]), reset), Response::Flows(0));
-        let refused = control.drains.answer(other, Id([7; 32]), reset);
+        assert_eq!(control.drains.answer(holder, Id([7; 32]), reset).await, Response::Flows(0));
+        let refused = control.drains.answer(other, Id([7; 32]), reset).await;
         assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
-        assert_eq!(control.drains.answer(other, Id([8; 32]), reset), Response::Flows(0), "unknown");
+        assert_eq!(
+            control.drains.answer(other, Id([8; 32]), reset).await,
+            Response::Flows(0),
+            "unknown"
+        );
     }
 }
 

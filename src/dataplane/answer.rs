@@ -1,7 +1,7 @@
 //! Answers of the worker.
 //!
 //! The worker may need long for one, because containers can keep it busy. A waiting thread must therefore hold no lock
-//! that others need. In builds for tests, [`NoWaiting`] in such a lock's guard checks this rule.
+//! that others need, and must not be the daemon's runtime. In builds for tests, [`NoWaiting`] checks both rules.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -21,7 +21,11 @@ pub struct Answer<T>(pub(super) Receiver<T>);
 impl<T: Default> Answer<T> {
     /// Waits for the answer. The answer of a worker that has ended is the default.
     pub fn wait(self) -> T {
-        debug_assert_eq!(FORBIDDEN.get(), 0, "this thread waits for the worker, and holds a lock");
+        debug_assert_eq!(
+            FORBIDDEN.get(),
+            0,
+            "this thread waits for the worker, and holds a lock or runs all tasks"
+        );
         self.0.recv().unwrap_or_default()
     }
 }

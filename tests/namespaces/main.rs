@@ -40,6 +40,7 @@
 //! | [`sight`] | `top`, `flows`, `explain`, `capture` and the page |
 //! | [`log`] | log lines about the cluster |
 //! | [`slow_disk`] | a disk that hangs |
+//! | [`slow_worker`] | commands beside a worker that stands still |
 //! | [`cluster_strangers`] | strangers on the control port |
 //! | [`cluster_scale`] | many daemons on one machine |
 //! | [`extensions`] | entries of a later version |
@@ -119,5 +120,6 @@ mod separation;
 mod services;
 mod sight;
 mod slow_disk;
+mod slow_worker;
 mod two_hosts;
 mod unopened;

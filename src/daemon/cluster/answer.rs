@@ -36,7 +36,9 @@ impl Control {
         };
         match (work, removal) {
             _ if response != Response::Done => response,
-            (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset),
+            (Some(Drain { endpoint, reset, .. }), _) => {
+                self.drains.answer(peer, endpoint, reset).await
+            }
             (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
             (Some(Events { after }), _) => self.tell_events(after).await,
             (Some(Question(json)), _) => self.answer_question(peer, &json).await,

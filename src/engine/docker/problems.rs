@@ -1,7 +1,6 @@
 //! Problems between dockerd and this daemon, for `vxmesh status` and the log.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,7 +95,7 @@ impl Docker {
             ));
         }
         if swarm.control_available && self.has_swarm_networks() {
-            let strangers = strangers(self.api.get("/nodes").await?, &self.members());
+            let strangers = strangers(self.api.get("/nodes").await?, &self.control.member_names());
             problems.extend(sentence(&strangers));
         }
         Ok(problems)
@@ -112,19 +111,6 @@ impl Docker {
 
     fn has_swarm_networks(&self) -> bool {
         self.control.all_networks().iter().any(|network| network.allocator == Allocator::Engine)
-    }
-
-    /// The names and addresses of the cluster's hosts.
-    fn members(&self) -> BTreeSet<String> {
-        let nodes = self.control.nodes().unwrap_or_default();
-        let addresses = |node: &crate::api::Node| [node.vtep, node.control.ip()];
-        nodes
-            .into_iter()
-            .flat_map(|node| {
-                let [one, other] = addresses(&node).map(|ip: IpAddr| ip.to_string());
-                [node.name, one, other]
-            })
-            .collect()
     }
 }
 
