@@ -4,6 +4,7 @@
 //! | module | what it is for |
 //! | --- | --- |
 //! | `complete` | names that a shell offers |
+//! | `objects` | the common steps of `ls`, `inspect` and `rm` |
 //! | `output` | tables and JSON on stdout, failures on stderr |
 //! | `parse` | values of options into the types that the API uses |
 //! | `ports` | published ports, as users write and read them |

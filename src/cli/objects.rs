@@ -1,4 +1,4 @@
-//! What `ls`, `inspect` and `rm` do alike for nodes, networks, endpoints and services.
+//! The verbs `ls`, `inspect` and `rm` share these steps for nodes, networks, endpoints and services.
 
 use clap::Args;
 use serde::Serialize;

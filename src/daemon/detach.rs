@@ -89,7 +89,7 @@ impl Control {
         blocking(move || self.detach_in_turn(&id)).await
     }
 
-    /// Detaches an endpoint of this host after other work on it: its attach, or its release because the container has ended.
+    /// Detaches an endpoint of this host. Waits if an attach still runs, or the daemon is releasing the endpoint.
     fn detach_in_turn(&self, id: &Id) -> Result<(), Error> {
         let end = Instant::now() + MARGIN;
         loop {

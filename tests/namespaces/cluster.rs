@@ -58,7 +58,7 @@ fn a_new_network_gets_no_subnet_that_another_host_has_a_route_to() {
     assert_ne!(subnet(), first);
     // Somebody who asks for the subnet gets it.
     hosts[0].ok(&format!("network create third --subnet {first}"));
-    // A VPN has its routes in a table of its own, on this host or another.
+    // VPNs keep their routes in other tables. Both hosts get such a route.
     for (host, table) in hosts.iter().zip([52, 51820]) {
         let create = || {
             hosts[0].ok("network create a");

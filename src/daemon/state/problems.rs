@@ -28,14 +28,14 @@ pub(in crate::daemon) struct Fault {
 }
 
 impl Fault {
-    /// Most objects that are named for one kind of problem.
+    /// How many objects `status` names for one kind of problem.
     pub(in crate::daemon) const NAMED: usize = 10;
 
     pub(in crate::daemon) fn of(kind: &'static str, object: &str, what: String) -> Fault {
         Fault { kind, object: Some(object.to_owned()), what }
     }
 
-    /// The first problems of many, and one that counts the others: "3 more", and `others`.
+    /// Keeps the first problems of many. A last sentence counts the rest: "3 more", followed by `others`.
     pub(in crate::daemon) fn few(
         kind: &'static str,
         mut all: impl Iterator<Item = Fault>,

@@ -1,4 +1,4 @@
-//! What the daemon's flags and its configuration file can say. One field is both a flag and a key.
+//! The daemon's settings. Each field is both a flag, and a key of the configuration file.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
