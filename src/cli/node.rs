@@ -192,3 +192,17 @@ impl Rm {
         self.output.line(&self.nodes, &format!("Removed {}. {OLD_TOKEN}", self.nodes.join(", ")))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_that_a_node_is_down_is_short() {
+        let down = |seconds| state(&NodeState::Down { seconds });
+        assert_eq!(down(0), "down 0s");
+        assert_eq!(down(185), "down 3m");
+        assert_eq!(down(90_000), "down 1day");
+        assert_eq!(state(&NodeState::Up), "up");
+    }
+}
