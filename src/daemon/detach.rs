@@ -97,7 +97,8 @@ impl Control {
                 Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => {
                     std::thread::sleep(PACE)
                 }
-                done => return done,
+                // An attach with `--follow` may have ended meanwhile.
+                done => return done.and_then(|()| self.followed.forget(id)),
             }
         }
     }

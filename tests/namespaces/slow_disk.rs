@@ -117,7 +117,9 @@ fn a_detach_waits_for_the_attach_that_still_runs() {
     let late = Netns::new("late");
     disk.hold();
     thread::scope(|scope| {
-        let attach = scope.spawn(|| host.try_attach("red", &late, "late"));
+        let line = format!("attach red --netns {} --name late --follow", late.name());
+        let host = &host;
+        let attach = scope.spawn(move || host.try_line(&line));
         wait_until("it is listed", || host.endpoints().iter().any(|e| e.name == "late"));
         let mut detach = http::connect(&host.socket());
         let request = "DELETE /v1/endpoints/late HTTP/1.1\r\nHost: v\r\nConnection: close\r\n\r\n";
@@ -130,6 +132,8 @@ fn a_detach_waits_for_the_attach_that_still_runs() {
     });
     assert_eq!(host.status().endpoints, 1);
     assert!(!late.run("ip link").contains("eth0"));
+    let again = host.api("DELETE", "/v1/endpoints/late", &serde_json::Value::Null);
+    assert_eq!(again.status, 404, "the endpoint waits to be attached again");
 }
 
 #[test]
