@@ -33,9 +33,10 @@ impl Netlink {
         self.routes_in(|table| table == RouteHeader::RT_TABLE_MAIN)
     }
 
-    /// The unicast routes of all tables. VPNs such as Tailscale keep theirs out of the main table.
+    /// The unicast routes of all tables, the main table first. VPNs such as Tailscale have a table of their own.
     pub fn all_routes(&self) -> Result<Vec<Route>, Error> {
-        self.routes_in(|_| true)
+        let others = self.routes_in(|table| table != RouteHeader::RT_TABLE_MAIN)?;
+        Ok([self.routes()?, others].concat())
     }
 
     /// `wanted` gets 252 for all tables above 255.
