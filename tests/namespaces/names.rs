@@ -177,6 +177,9 @@ fn the_rest_is_asked_upstream() {
     for question in ["printer", "-x 192.168.7.7 A"] {
         assert_eq!(data(&container, question), [ELSEWHERE], "{question}");
     }
+    let cut = dig(&container, "+noedns +ignore many.example.com");
+    assert!(cut.contains(" tc ") && cut.contains("ANSWER: 29,"), "{cut}");
+    assert!(dig(&container, "+noedns many.example.com").contains("ANSWER: 50,"), "again by TCP");
     for n in 0..20 {
         data(&container, &format!("n{n}.example.com"));
     }

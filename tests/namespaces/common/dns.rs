@@ -192,7 +192,8 @@ fn end_of_question(message: &[u8]) -> usize {
     12 + message[12..].iter().position(|b| *b == 0).unwrap() + 5
 }
 
-/// Returns the answer to a question: the header and the question back, with one address.
+/// Returns the answer to a question: the header and the question back, with one address. Names that begin with
+/// `many` have it 50 times.
 fn answer(question: &[u8]) -> Vec<u8> {
     let mut answer = question[..end_of_question(question)].to_vec();
     answer[2] |= 0x80;
@@ -201,5 +202,10 @@ fn answer(question: &[u8]) -> Vec<u8> {
     let ip: Ipv4Addr = ELSEWHERE.parse().unwrap();
     answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
     answer.extend(ip.octets());
+    if question[12..].starts_with(b"\x04many") {
+        // More than 512 bytes, whatever the client takes.
+        answer[7] = 50;
+        answer.extend(answer[answer.len() - 16..].repeat(49));
+    }
     answer
 }
