@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::ability;
-use crate::lab::{self, Host, Underlay};
+use crate::lab::{self, Host, Underlay, wait_until};
 
 /// Returns the names of Docker's plug-ins, and whether each is enabled.
 fn plugins(host: &Host) -> String {
@@ -90,4 +90,19 @@ fn docker_starts_and_goes_on_while_the_daemon_is_away() {
     host.start_vxmesh();
     host.start_docker();
     assert_eq!(host.run(&hello("before")), "hello");
+}
+
+#[test]
+fn a_running_swarm_knows_the_plugin_when_the_installation_ends() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    let host = Host::start(&Underlay::new(), 1);
+    host.start_vxmesh();
+    host.run("docker swarm init");
+    let plugins =
+        || host.run("docker node inspect self --format '{{.Description.Engine.Plugins}}'");
+    wait_until("Swarm knows Docker's own plug-ins", || plugins().contains("overlay"));
+    host.run("vxmesh install docker");
+    assert!(plugins().contains("vxmesh:swarm"));
 }

@@ -15,11 +15,14 @@ mod managed;
 mod systemd;
 
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use serde_json::Value;
 
 use self::dockerd::Dockerd;
-use super::sockets;
+use super::{DRIVER, sockets};
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::cluster::secret::token::Token;
@@ -29,6 +32,8 @@ use crate::host::socket_file;
 
 /// The ports that Docker's Swarm needs on each host.
 const PORTS_OF_SWARM: [u16; 2] = [4789, 7946];
+/// How long Swarm may take to notice a plug-in.
+const NOTICED: Duration = Duration::from_secs(45);
 
 /// The host that is set up.
 pub struct Target<'a> {
@@ -73,10 +78,32 @@ pub fn install(
         join_cluster(host.daemon, request, steps)?;
     }
     managed::install(&dockerd, &sockets::managed(&data_dir), steps)?;
+    if !steps.dry_run {
+        await_swarm(&dockerd, steps);
+    }
     if overlay {
         context::install(&sockets::proxy(host.daemon.socket(), &socket), steps)?;
     }
     Ok(())
+}
+
+/// Waits until Swarm knows that this host has the plug-in. Swarm starts no task on its networks here before that.
+fn await_swarm(dockerd: &Dockerd, steps: &Steps<'_>) {
+    // Only a manager can read its node.
+    let is_missing = || {
+        let info: Value = dockerd.find("/info").ok()??;
+        let id = info["Swarm"]["NodeID"].as_str().filter(|id| !id.is_empty())?;
+        let node: Value = dockerd.find(&format!("/nodes/{id}")).ok()??;
+        let plugins = node["Description"]["Engine"]["Plugins"].as_array()?;
+        plugins.iter().all(|plugin| plugin["Name"] != DRIVER).then_some(())
+    };
+    if is_missing().is_some() {
+        steps.note("waiting for Swarm, which looks for new plug-ins every 20 seconds");
+        let end = Instant::now() + NOTICED;
+        while is_missing().is_some() && Instant::now() < end {
+            thread::sleep(Duration::from_millis(250));
+        }
+    }
 }
 
 /// Takes back what [`install`] has done. The host stays in its cluster.
