@@ -49,48 +49,34 @@ impl Inbox {
             self.0.chunks_mut(SLOT).map(|slot| [IoSliceMut::new(slot)]).collect();
         let flags = MsgFlags::MSG_DONTWAIT;
         let messages = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slots, flags, None)?;
-        let heads: Vec<_> = messages.map(|message| Head::of(&message)).collect();
+        let heads: Vec<_> = messages.map(|message| (head(&message), message.bytes)).collect();
         let arrivals = heads.into_iter().zip(self.0.chunks(SLOT));
-        Ok(arrivals.filter_map(|(head, slot)| Some(head?.with(slot))).collect())
+        let filled = arrivals
+            .filter_map(|((head, length), slot)| Some(Arrival { bytes: &slot[..length], ..head? }));
+        Ok(filled.collect())
     }
 }
 
-/// The headers of a message.
-struct Head {
-    from: SocketAddr,
-    length: usize,
-    size: usize,
-    hop_limit: Option<u8>,
-    called: Option<IpAddr>,
-}
-
-impl Head {
-    fn of(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Option<Head> {
-        let from = address(message.address.as_ref()?)?;
-        let length = message.bytes;
-        let mut head = Head { from, length, size: length, hop_limit: None, called: None };
-        for control in message.cmsgs().ok()? {
-            match control {
-                ControlMessageOwned::UdpGroSegments(size @ 1..) => head.size = size as usize,
-                ControlMessageOwned::Ipv4Ttl(hops) | ControlMessageOwned::Ipv6HopLimit(hops) => {
-                    head.hop_limit = u8::try_from(hops).ok();
-                }
-                ControlMessageOwned::Ipv4PacketInfo(info) => {
-                    head.called = Some(info.ipi_addr.s_addr.to_ne_bytes().into());
-                }
-                ControlMessageOwned::Ipv6PacketInfo(info) => {
-                    head.called = Some(info.ipi6_addr.s6_addr.into());
-                }
-                _ => {}
+/// What the headers of a message say. The bytes are missing, because the message still borrows them.
+fn head(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Option<Arrival<'static>> {
+    let from = address(message.address.as_ref()?)?;
+    let mut head = Arrival { from, bytes: &[], size: message.bytes, hop_limit: None, called: None };
+    for control in message.cmsgs().ok()? {
+        match control {
+            ControlMessageOwned::UdpGroSegments(size @ 1..) => head.size = size as usize,
+            ControlMessageOwned::Ipv4Ttl(hops) | ControlMessageOwned::Ipv6HopLimit(hops) => {
+                head.hop_limit = u8::try_from(hops).ok();
             }
+            ControlMessageOwned::Ipv4PacketInfo(info) => {
+                head.called = Some(info.ipi_addr.s_addr.to_ne_bytes().into());
+            }
+            ControlMessageOwned::Ipv6PacketInfo(info) => {
+                head.called = Some(info.ipi6_addr.s6_addr.into());
+            }
+            _ => {}
         }
-        Some(head)
     }
-
-    fn with(self, slot: &[u8]) -> Arrival<'_> {
-        let Head { from, length, size, hop_limit, called } = self;
-        Arrival { from, bytes: &slot[..length], size, hop_limit, called }
-    }
+    Some(head)
 }
 
 /// The address in a message's header.
