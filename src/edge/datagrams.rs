@@ -103,8 +103,7 @@ impl Datagrams {
             own.extend(others);
         }
         own.sort_unstable_by_key(|(last, flow, _)| (*last, *flow));
-        let oldest: Vec<Flow> = own.iter().map(|f| f.1).take(own.len() / 16 + 1).collect();
-        oldest.into_iter().for_each(|flow| self.end(flow, shared));
+        own.iter().take(own.len() / 16 + 1).for_each(|(_, flow, _)| self.end(*flow, shared));
     }
 
     /// Whether the flow of a container's datagram is known.
@@ -269,10 +268,8 @@ impl Datagrams {
     /// Takes a flow from the old process.
     pub(super) fn take(&mut self, given: handover::Datagrams, shared: &mut Shared) {
         let handover::Datagrams { flow, origin, port, to, source, idle, answered } = given;
-        let user = User::of(&origin);
         self.ports.hold(port);
-        self.shares.keep(user);
-        self.shares.opened(user);
+        self.shares.keep(User::of(&origin), false);
         shared.numbers.take(flow);
         let way = Way { to, source, hop_limit: None };
         self.peers.insert((port, to, source), flow);

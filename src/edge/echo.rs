@@ -41,11 +41,8 @@ pub(super) fn parse(v6: bool, received: &[u8]) -> Option<Heard<'_>> {
         u32::from(word(message, 6)?) | if v6 { u32::from(word(message, 4)?) << 16 } else { 0 };
     let failure = failure::of_icmp(v6, kind, code, mtu)?;
     let (to, request) = quoted(v6, &message[HEADER..])?;
-    (request.first()? == if v6 { &128 } else { &8 }).then_some(Heard::Error {
-        identifier: word(request, 4)?,
-        to,
-        failure,
-    })
+    let identifier = word(request, 4)?;
+    (request[0] == if v6 { 128 } else { 8 }).then_some(Heard::Error { identifier, to, failure })
 }
 
 /// Reads the packet inside an error: its destination, and its ICMP message.

@@ -3,22 +3,17 @@
 //! The old process sends copies of its descriptors. If the new process fails, the old process can
 //! therefore continue.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, Shutdown, recv, recvmsg, send, sendmsg, shutdown,
-};
+use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
 
 use super::process::Identity;
 use super::run::Edge;
-use super::{Place, inside};
-use crate::core::edge::handover::{DESCRIPTORS, Item, READY, TAKEN};
+use super::{Place, inside, socket};
+use crate::core::edge::handover::{Item, READY, TAKEN};
 use crate::core::edge::message::{decode, encode};
 
 /// How long each process waits for the other. The connections stand still meanwhile.
@@ -45,30 +40,12 @@ impl Line {
     pub(super) fn give(&self, item: &Item, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut message = Vec::new();
         encode(item, &mut message);
-        let pieces = [IoSlice::new(&message)];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !descriptors.is_empty() {
-            control.push(SendAncillaryMessage::ScmRights(descriptors));
-        }
-        let flags = SendFlags::NOSIGNAL;
-        retry_on_intr(|| sendmsg(&self.socket, &pieces, &mut control, flags))?;
-        Ok(())
+        Ok(socket::send(&self.socket, &message, descriptors)?)
     }
 
     /// The next item with its descriptors.
     pub(super) fn take(&mut self) -> io::Result<(Item, Vec<OwnedFd>)> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut pieces = [IoSliceMut::new(&mut self.buffer)];
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        let length =
-            retry_on_intr(|| recvmsg(&self.socket, &mut pieces, &mut control, flags))?.bytes;
-        let descriptors = control.drain().filter_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
-            _ => None,
-        });
-        let descriptors = descriptors.flatten().collect();
+        let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
         let item = decode(&self.buffer[..length]).next();
         Ok((item.ok_or_else(wrong)?, descriptors))
     }

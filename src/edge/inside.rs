@@ -16,9 +16,10 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvTtl, Ipv6RecvHopLimit, UdpGroSegment};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
+use rustix::net::{SocketType, bind, listen, sockopt};
 
 use super::process::{Identity, drop_privileges};
+use super::socket;
 use super::tcp::prepare;
 use crate::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, PORT};
 
@@ -159,9 +160,7 @@ fn supply(address: IpAddr, batches: &SyncSender<Vec<OwnedFd>>) {
 
 /// A socket at the edge's address, which the daemon gives to an interface later.
 fn bound(address: IpAddr, port: u16, kind: SocketType) -> io::Result<OwnedFd> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(family, kind, flags, None)?;
+    let socket = socket::open(address.is_ipv6(), kind)?;
     match address {
         IpAddr::V4(_) => sockopt::set_ip_freebind(&socket, true)?,
         IpAddr::V6(_) => sockopt::set_ipv6_freebind(&socket, true)?,

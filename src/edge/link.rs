@@ -3,8 +3,7 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -12,11 +11,11 @@ use std::path::Path;
 use nix::sys::stat::{Mode, umask};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind,
-    connect, listen, recvmsg, sendmsg, socket_with,
+    AddressFamily, SendFlags, SocketAddrUnix, SocketType, accept_with, bind, connect, listen,
+    socket_with,
 };
 
+use super::socket::{self, FLAGS};
 use crate::core::edge::message::{MAX, Order, Report, decode, encode};
 
 /// Reports that a daemon has not read, in messages. Above this the connection is closed: the
@@ -41,10 +40,9 @@ impl Link {
     /// Listens at a path that only root may connect to. A socket that an earlier process has left
     /// is replaced.
     pub(super) fn open(path: &Path) -> io::Result<OwnedFd> {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+        let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
         let address = SocketAddrUnix::new(path)?;
-        let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+        let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
         // The kernel also refuses connections to other kinds of files.
         let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && connect(&probe, &address) == Err(Errno::CONNREFUSED) {
@@ -72,8 +70,7 @@ impl Link {
 
     /// Takes the newest daemon that has connected, and greets it. Returns whether there is one.
     pub(super) fn accept(&mut self) -> bool {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let waiting = std::iter::from_fn(|| accept_with(&self.listener, flags).ok());
+        let waiting = std::iter::from_fn(|| accept_with(&self.listener, FLAGS).ok());
         let Some(daemon) = waiting.last() else { return false };
         self.hang_up();
         if let Err(e) = greet(&daemon, &self.namespace) {
@@ -146,19 +143,9 @@ impl Link {
     /// The orders of the next message, with the socket that came with them. `None` when there
     /// is no message; a daemon that has closed the connection is forgotten.
     pub(super) fn read(&mut self) -> Option<(Vec<Order>, Option<OwnedFd>)> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let mut pieces = [IoSliceMut::new(&mut self.buffer)];
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        let daemon = self.daemon.as_ref()?;
-        let received = retry_on_intr(|| recvmsg(daemon, &mut pieces, &mut control, flags));
-        match received {
-            Ok(message) if message.bytes > 0 => {
-                let socket = control.drain().find_map(|message| match message {
-                    RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
-                    _ => None,
-                });
-                Some((decode(&self.buffer[..message.bytes]).collect(), socket))
+        match socket::receive(self.daemon.as_ref()?, &mut self.buffer) {
+            Ok((length @ 1.., sockets)) => {
+                Some((decode(&self.buffer[..length]).collect(), sockets.into_iter().next()))
             }
             Err(Errno::AGAIN) => None,
             Ok(_) | Err(_) => {
@@ -176,10 +163,5 @@ fn greet(daemon: &OwnedFd, namespace: &File) -> io::Result<()> {
     encode(&Report::Hello, &mut message);
     let version = env!("CARGO_PKG_VERSION").to_owned();
     encode(&Report::Program { version }, &mut message);
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    let namespace = [namespace.as_fd()];
-    control.push(SendAncillaryMessage::ScmRights(&namespace));
-    sendmsg(daemon, &[IoSlice::new(&message)], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
+    Ok(socket::send(daemon, &message, &[namespace.as_fd()])?)
 }

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
-use mio::unix::SourceFd;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use rustix::net::{SocketFlags, acceptfrom_with, getsockname};
+use rustix::net::acceptfrom_with;
 
 use super::handover::Line;
 use super::inside::Inside;
 use super::shared::{Shared, Source};
+use super::socket;
 use super::tcp::{Client, Tcp, prepare};
 use crate::core::edge::handover::Item;
 use crate::core::edge::message::Report;
@@ -55,8 +55,7 @@ impl Listeners {
     /// Takes over a socket that is bound and listens.
     pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &Shared) {
         self.close(number, shared);
-        let at = getsockname(&socket).ok().and_then(|at| SocketAddr::try_from(at).ok());
-        let Some(at) = at else {
+        let Some(at) = socket::address(&socket) else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
         let ready =
@@ -72,9 +71,7 @@ impl Listeners {
 
     pub(super) fn close(&mut self, number: u32, shared: &Shared) {
         if let Some(listener) = self.all.remove(&number) {
-            // The daemon may still hold the socket, so that closing it here is not enough.
-            let descriptor = listener.socket.as_raw_fd();
-            let _ = shared.registry.deregister(&mut SourceFd(&descriptor));
+            shared.unwatch(&listener.socket);
         }
     }
 
@@ -143,8 +140,7 @@ impl Listeners {
 
 impl Listener {
     fn accept(&mut self, number: u32) -> Option<Client> {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let (socket, peer) = match acceptfrom_with(&self.socket, flags) {
+        let (socket, peer) = match acceptfrom_with(&self.socket, socket::FLAGS) {
             Ok(accepted) => accepted,
             Err(Errno::INTR | Errno::CONNABORTED) => return None,
             Err(e) => {
@@ -167,7 +163,6 @@ impl Listener {
         if !self.at.ip().is_unspecified() {
             return Some(self.at.ip());
         }
-        let at = SocketAddr::try_from(getsockname(socket).ok()?).ok()?;
-        Some(at.ip().to_canonical())
+        Some(socket::address(socket)?.ip().to_canonical())
     }
 }

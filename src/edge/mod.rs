@@ -18,6 +18,7 @@
 //! | `orders` | the daemon's orders |
 //! | `handover` | the change from one edge process to the next |
 //! | `shared` | state that TCP, UDP and ping use together |
+//! | `socket` | calls that several kinds of sockets need |
 //! | `numbers` | numbers of flows from outside |
 //! | `shares` | how many flows each may have |
 //! | `tcp` | TCP connections: how they begin and end |
@@ -57,6 +58,7 @@ mod returned;
 mod run;
 mod shared;
 mod shares;
+mod socket;
 mod tcp;
 
 use std::fs::File;

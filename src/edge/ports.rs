@@ -1,17 +1,16 @@
 //! UDP sockets outside: one for each port of a container, and one for each published port.
 
 use std::io;
-use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
-use mio::unix::SourceFd;
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, getsockname, socket_with};
+use rustix::net::SocketType;
 
 use super::handover::Line;
 use super::shared::{Shared, Source};
 use super::shares::User;
+use super::socket::{self, address};
 use crate::core::edge::handover::{Item, Owner};
 use crate::core::edge::message::{Container, Report};
 use crate::core::map::{Map, map};
@@ -59,45 +58,45 @@ impl Ports {
         let user = User::Container(from.at.ip());
         shared.shares.add(user).ok()?;
         shared.shares.opened(user);
-        let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = socket_with(family, SocketType::DGRAM, flags, None).ok();
-        let number = socket.and_then(|s| self.open(s, v6, Owner::Container(from), shared));
-        match number {
-            Some(number) => drop(self.containers.insert(from, number)),
-            None => shared.shares.remove(user, false),
+        let socket = socket::open(v6, SocketType::DGRAM).ok();
+        let port =
+            socket.map(|socket| Port { socket, owner: Owner::Container(from), v6, flows: 0 });
+        let number = port.and_then(|port| self.open(port, v6, shared));
+        if number.is_none() {
+            shared.shares.remove(user, false);
         }
         number
     }
 
     /// Takes over a socket that is bound to a published port.
     pub(super) fn listen(&mut self, listener: u32, socket: OwnedFd, v6: bool, shared: &Shared) {
-        let owner = Owner::Listener(listener);
-        match address(&socket) {
-            Some(at) => {
-                let number = self.open(socket, at.is_ipv6(), owner, shared);
-                if let Some(port) = number.and_then(|number| self.ports.get_mut(&number)) {
-                    port.v6 = v6;
-                }
-            }
-            None => tracing::warn!("listener {listener} is no socket of UDP"),
-        }
+        let Some(at) = address(&socket) else {
+            return tracing::warn!("listener {listener} is no socket of UDP");
+        };
+        let port = Port { socket, owner: Owner::Listener(listener), v6, flows: 0 };
+        self.open(port, at.is_ipv6(), shared);
     }
 
-    fn open(&mut self, socket: OwnedFd, v6: bool, owner: Owner, shared: &Shared) -> Option<u32> {
+    /// Gives a new socket its options and its number. `outside_v6` is the socket's own family.
+    fn open(&mut self, port: Port, outside_v6: bool, shared: &Shared) -> Option<u32> {
         let number = self.next;
-        let ready = prepare(&socket, v6, matches!(owner, Owner::Listener(_)));
-        let watched = shared.watch(&socket, Source::Port(number));
+        let ready = prepare(&port.socket, outside_v6, matches!(port.owner, Owner::Listener(_)));
+        let watched = shared.watch(&port.socket, Source::Port(number));
         if let Err(e) = ready.map_err(Into::into).and(watched) {
             tracing::warn!("cannot relay datagrams: {e}");
             return None;
         }
         self.next = self.next.wrapping_add(1);
-        if let Owner::Listener(listener) = owner {
-            self.listeners.insert(listener, number);
-        }
-        self.ports.insert(number, Port { socket, owner, v6, flows: 0 });
+        self.insert(number, port);
         Some(number)
+    }
+
+    fn insert(&mut self, number: u32, port: Port) {
+        match port.owner {
+            Owner::Container(container) => self.containers.insert(container, number),
+            Owner::Listener(listener) => self.listeners.insert(listener, number),
+        };
+        self.ports.insert(number, port);
     }
 
     /// The number of a published port's socket.
@@ -133,8 +132,7 @@ impl Ports {
             if let Owner::Listener(listener) = port.owner {
                 self.listeners.remove(&listener);
             }
-            // The daemon may still hold the socket, so that closing it here is not enough.
-            let _ = shared.registry.deregister(&mut SourceFd(&port.socket.as_raw_fd()));
+            shared.unwatch(&port.socket);
         }
     }
 
@@ -157,16 +155,10 @@ impl Ports {
     ) -> Option<()> {
         shared.watch(&socket, Source::Port(number)).ok()?;
         if let Owner::Container(container) = owner {
-            self.containers.insert(container, number);
-            let user = User::Container(container.at.ip());
-            shared.shares.keep(user);
-            shared.shares.opened(user);
-        }
-        if let Owner::Listener(listener) = owner {
-            self.listeners.insert(listener, number);
+            shared.shares.keep(User::Container(container.at.ip()), false);
         }
         self.next = self.next.max(number.wrapping_add(1));
-        self.ports.insert(number, Port { socket, owner, v6, flows: 0 });
+        self.insert(number, Port { socket, owner, v6, flows: 0 });
         Some(())
     }
 
@@ -178,10 +170,6 @@ impl Ports {
             }
         }
     }
-}
-
-fn address(socket: &OwnedFd) -> Option<SocketAddr> {
-    getsockname(socket).ok()?.try_into().ok()
 }
 
 /// Sets a socket's options: datagrams of one sender arrive joined, and errors of the network are

@@ -59,16 +59,13 @@ pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
 }
 
 fn meaning(error: &libc::sock_extended_err) -> Option<Failure> {
+    let of_icmp = |v6| failure::of_icmp(v6, error.ee_type, error.ee_code, error.ee_info);
     match error.ee_origin {
         libc::SO_EE_ORIGIN_LOCAL if error.ee_errno == libc::EMSGSIZE as u32 => {
             Some(Failure::TooBig(error.ee_info.min(u32::from(u16::MAX)) as u16))
         }
-        libc::SO_EE_ORIGIN_ICMP => {
-            failure::of_icmp(false, error.ee_type, error.ee_code, error.ee_info)
-        }
-        libc::SO_EE_ORIGIN_ICMP6 => {
-            failure::of_icmp(true, error.ee_type, error.ee_code, error.ee_info)
-        }
+        libc::SO_EE_ORIGIN_ICMP => of_icmp(false),
+        libc::SO_EE_ORIGIN_ICMP6 => of_icmp(true),
         _ => None,
     }
 }

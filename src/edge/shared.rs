@@ -85,6 +85,11 @@ impl Shared {
         self.registry.register(&mut SourceFd(&descriptor.as_raw_fd()), source.token(), all)
     }
 
+    /// Ends the watch of a published port. The daemon may still hold the socket, so that closing it here is not enough.
+    pub(super) fn unwatch(&self, socket: &impl AsRawFd) {
+        let _ = self.registry.deregister(&mut SourceFd(&socket.as_raw_fd()));
+    }
+
     /// Watches for orders only: a daemon that reads a report would wake this process each time.
     pub(super) fn watch_orders(&self, daemon: &impl AsRawFd) -> io::Result<()> {
         let descriptor = daemon.as_raw_fd();

@@ -113,24 +113,20 @@ impl Shares {
     /// Counts a new flow, which is half-open. An error names who has too many flows.
     pub(super) fn add(&mut self, user: User) -> Result<(), Counted> {
         let side = user.side();
-        match user.counted().find(|who| !self.takes(side, *who)) {
-            Some(who) => {
-                self.refused[side as usize] = true;
-                Err(who)
-            }
-            None => {
-                self.keep(user);
-                Ok(())
-            }
+        if let Some(who) = user.counted().find(|who| !self.takes(side, *who)) {
+            self.refused[side as usize] = true;
+            return Err(who);
         }
+        self.keep(user, true);
+        Ok(())
     }
 
-    /// Counts a half-open flow that exists already.
-    pub(super) fn keep(&mut self, user: User) {
+    /// Counts a flow that exists already, half-open or not.
+    pub(super) fn keep(&mut self, user: User, half_open: bool) {
         for who in user.counted() {
             let share = self.of.entry(who).or_default();
             share.flows += 1;
-            share.half_open += 1;
+            share.half_open += usize::from(half_open);
         }
         self.count[user.side() as usize] += 1;
     }

@@ -7,10 +7,7 @@ use std::time::{Duration, Instant};
 
 use mio::event::Event;
 use rustix::io::Errno;
-use rustix::net::{
-    AddressFamily, SocketAddrAny, SocketFlags, SocketType, acceptfrom_with, connect, socket_with,
-    sockopt,
-};
+use rustix::net::{SocketAddrAny, SocketType, acceptfrom_with, connect, sockopt};
 
 use super::connection::{Connection, Outcome};
 use super::failure::of_errno;
@@ -19,6 +16,7 @@ use super::inside::Inside;
 use super::relay::{End, Tools};
 use super::shared::{Shared, Source};
 use super::shares::User;
+use super::socket;
 use crate::core::edge::handover::{self, Item, Stage};
 use crate::core::edge::message::{Container, Failure, Origin, Placement, Report};
 use crate::core::edge::{Flow, PORT};
@@ -83,9 +81,8 @@ impl Tcp {
 
     /// Takes the connections that have arrived from containers.
     pub(super) fn arrive(&mut self, listener: &OwnedFd, shared: &mut Shared) {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         loop {
-            match acceptfrom_with(listener, flags) {
+            match acceptfrom_with(listener, socket::FLAGS) {
                 Ok((socket, peer)) => self.arrived(socket, peer, shared),
                 Err(Errno::INTR | Errno::CONNABORTED) => {}
                 Err(Errno::AGAIN) => return,
@@ -243,11 +240,7 @@ impl Tcp {
         if let Some(inner) = &connection.inner {
             shared.watch(&inner.socket, Source::Inner(flow)).ok()?;
         }
-        let user = User::of(&connection.origin);
-        shared.shares.keep(user);
-        if connection.stage == Stage::Open {
-            shared.shares.opened(user);
-        }
+        shared.shares.keep(User::of(&connection.origin), connection.stage != Stage::Open);
         shared.numbers.take(flow);
         self.connections.insert(flow, connection);
         Some(())
@@ -263,9 +256,7 @@ impl Tcp {
 
 /// A socket outside that has begun to connect.
 fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
-    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = socket_with(family, SocketType::STREAM, flags, None)?;
+    let socket = socket::open(to.is_ipv6(), SocketType::STREAM)?;
     prepare(&socket)?;
     match connect(&socket, &to) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
