@@ -18,7 +18,7 @@ const MOST: usize = 8192;
 const AFTERLIFE: Duration = Duration::from_secs(60);
 
 /// Ports that are tried for a client whose own is taken.
-const TRIES: usize = 64;
+pub(super) const TRIES: usize = 64;
 
 /// Both ends of a flow, as the container's packets name them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -37,6 +37,11 @@ impl Ends {
     /// Whether these are the ends of TCP or UDP, and not of a ping.
     pub fn is_connection(&self) -> bool {
         matches!(self.protocol, protocol::TCP | protocol::UDP)
+    }
+
+    /// The other end, as a client of whatever container.
+    pub(super) fn client(&self) -> Client {
+        (self.vni, self.protocol, self.outside)
     }
 }
 
@@ -104,7 +109,7 @@ impl Flow {
 }
 
 /// A client's network, protocol and address.
-type Client = (Vni, u8, SocketAddr);
+pub(super) type Client = (Vni, u8, SocketAddr);
 
 #[derive(Debug)]
 struct Entry {
@@ -156,19 +161,21 @@ impl Flows {
     /// The edge process has ended. Returns the TCP connections that are lost. All other flows are
     /// forgotten, because their next packet begins a new one.
     pub fn lose_all(&mut self, now: Now) -> Vec<Flow> {
-        let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
-        let live: Vec<_> = live.map(|(flow, entry)| (*flow, entry.is_connected())).collect();
-        let (lost, others): (Vec<_>, Vec<_>) = live.into_iter().partition(|(_, lost)| *lost);
-        others.into_iter().for_each(|(flow, _)| self.remove(flow));
-        let lost = lost.into_iter().map(|(flow, _)| flow);
-        lost.inspect(|flow| self.finish(*flow, Phase::Lost(now), now)).collect()
+        let lost = self.live_flows(Entry::is_connected);
+        lost.iter().for_each(|flow| self.finish(*flow, Phase::Lost(now), now));
+        self.forget_live();
+        lost
     }
 
     /// Forgets the flows that are not over. The edge process will report them again.
     pub fn forget_live(&mut self) {
-        let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
-        let live: Vec<Flow> = live.map(|(flow, _)| *flow).collect();
-        live.into_iter().for_each(|flow| self.remove(flow));
+        self.live_flows(|_| true).into_iter().for_each(|flow| self.remove(flow));
+    }
+
+    /// The wanted ones of the flows that are not over.
+    fn live_flows(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Flow> {
+        let found = self.entries.iter().filter(|(_, entry)| is_live(entry) && is_wanted(entry));
+        found.map(|(flow, _)| *flow).collect()
     }
 
     /// Whether the edge process has lost a flow.
@@ -204,8 +211,8 @@ impl Flows {
     }
 
     /// Whether a client outside has a live flow, to whatever container.
-    pub fn has_client(&self, Ends { vni, protocol, outside, .. }: &Ends) -> bool {
-        self.clients.contains_key(&(*vni, *protocol, *outside))
+    pub fn has_client(&self, ends: &Ends) -> bool {
+        self.clients.contains_key(&ends.client())
     }
 
     /// Both ends and the phase of a flow.
@@ -275,22 +282,17 @@ impl Flows {
         *self.live.entry((ends.vni, ends.inside.ip(), begun)).or_default() += 1;
         match begun {
             Begun::Here => self.begun_here += 1,
-            Begun::Outside => {
-                *self.clients.entry((ends.vni, ends.protocol, ends.outside)).or_default() += 1;
-            }
+            Begun::Outside => *self.clients.entry(ends.client()).or_default() += 1,
         }
     }
 
     /// The edge has connected: the SYN that can go on now.
     pub fn connected(&mut self, flow: Flow) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&flow)?;
-        match std::mem::replace(&mut entry.phase, Phase::Open) {
-            Phase::Connecting(syn) => Some(syn),
-            phase => {
-                entry.phase = phase;
-                None
-            }
-        }
+        let Phase::Connecting(syn) = &mut entry.phase else { return None };
+        let syn = std::mem::take(syn);
+        entry.phase = Phase::Open;
+        Some(syn)
     }
 
     /// Notes that a container has taken the flow. Returns whether that is news. With `anew`, the
@@ -344,9 +346,7 @@ impl Flows {
         if self.live.keys().all(|(vni, ip, _)| is_there(*vni, *ip)) {
             return Vec::new();
         }
-        let live = self.entries.iter().filter(|(_, entry)| is_live(entry));
-        let gone = live.filter(|(_, e)| !is_there(e.ends.vni, e.ends.inside.ip()));
-        gone.map(|(flow, _)| *flow).collect()
+        self.live_flows(|entry| !is_there(entry.ends.vni, entry.ends.inside.ip()))
     }
 
     /// Notes that a flow is over. A container's datagrams and pings may begin a new flow at once.
@@ -386,9 +386,7 @@ impl Flows {
         count_down(&mut self.live, &(ends.vni, ends.inside.ip(), begun));
         match begun {
             Begun::Here => self.begun_here -= 1,
-            Begun::Outside => {
-                count_down(&mut self.clients, &(ends.vni, ends.protocol, ends.outside));
-            }
+            Begun::Outside => count_down(&mut self.clients, &ends.client()),
         }
     }
 

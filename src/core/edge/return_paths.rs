@@ -9,12 +9,11 @@ use std::hash::Hash;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::flows::Ends;
+use super::flows::{Client, Ends, TRIES};
 use crate::core::Now;
 use crate::core::balance::Segment;
 use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
-use crate::wire::vxlan::Vni;
 
 /// All connections at a time.
 const MOST: usize = 65_536;
@@ -24,8 +23,6 @@ const DATAGRAMS: Duration = Duration::from_secs(5 * 60);
 const CLOSED: Duration = Duration::from_secs(60);
 /// Old connections are looked for this often at most.
 const PURGE: Duration = Duration::from_secs(1);
-/// Ports that are tried for a client whose own is taken.
-const TRIES: usize = 64;
 
 #[derive(Debug)]
 struct Path<V> {
@@ -48,8 +45,6 @@ pub struct ReturnPaths<V> {
     clients: Map<Client, Ends>,
     purged: Now,
 }
-
-type Client = (Vni, u8, SocketAddr);
 
 const CLIENT: u8 = 1;
 const CONTAINER: u8 = 2;
@@ -113,8 +108,8 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     }
 
     /// Whether a connection of this client is not over.
-    pub fn has_client(&self, Ends { vni, protocol, outside, .. }: &Ends, now: Now) -> bool {
-        let ends = self.clients.get(&(*vni, *protocol, *outside));
+    pub fn has_client(&self, ends: &Ends, now: Now) -> bool {
+        let ends = self.clients.get(&ends.client());
         let found = ends.and_then(|ends| Some((ends, self.paths.get(ends)?)));
         found.is_some_and(|(ends, path)| path.ends != BOTH && !is_over(ends, path, now))
     }
@@ -139,7 +134,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         if room {
             let path = Path { by, seen: now, ends: marks(segment, CLIENT), begun: opens };
             self.paths.insert(ends, path);
-            self.clients.insert((ends.vni, ends.protocol, ends.outside), ends);
+            self.clients.insert(ends.client(), ends);
         }
         room
     }
@@ -206,6 +201,7 @@ mod tests {
 
     use super::*;
     use crate::wire::testing::flag;
+    use crate::wire::vxlan::Vni;
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
     const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
