@@ -41,9 +41,8 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
         }
         socket.set_read_timeout(Some(left))?;
         let len = match socket.read(&mut frame) {
-            Ok(len) => len,
             Err(e) if nothing_came(&e) => continue,
-            Err(e) => return Err(e),
+            read => read?,
         };
         // This host's other interfaces on the link answer too.
         let is_own = |mac: &EthernetAddress| links.iter().any(|(_, l)| l.addr() == Some(mac.0));

@@ -77,7 +77,7 @@ pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
     let mut taken = Vec::new();
     let received = connect(&path).and_then(|line| {
         while let Some((ids, descriptors)) = receive(&line)? {
-            let ids = ids.chunks_exact(ID).filter_map(|id| id.try_into().ok().map(Id));
+            let ids = ids.as_chunks().0.iter().copied().map(Id);
             taken.extend(ids.zip(descriptors));
         }
         Ok(())

@@ -147,17 +147,13 @@ pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &Endpoint, tap
     }
     let delete = || {
         let netlink = Netlink::open()?;
-        match own_link(&netlink, attachment, endpoint)? {
-            Some(link) => {
-                // An interface that is down has no receivers: the kernel soon finishes the
-                // frames that still wait, and the TAP closes at once.
-                netlink.set_down(&link)?;
-                netlink.unroute_answers(&link, &endpoint.addresses);
-                drop(tap);
-                if closes { Ok(()) } else { netlink.delete(&link) }
-            }
-            None => Ok(()),
-        }
+        let Some(link) = own_link(&netlink, attachment, endpoint)? else { return Ok(()) };
+        // An interface that is down has no receivers: the kernel soon finishes the
+        // frames that still wait, and the TAP closes at once.
+        netlink.set_down(&link)?;
+        netlink.unroute_answers(&link, &endpoint.addresses);
+        drop(tap);
+        if closes { Ok(()) } else { netlink.delete(&link) }
     };
     let namespace = netns::of(attachment);
     if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(delete))) {

@@ -37,6 +37,8 @@ pub use routes::Route;
 /// The alias of interfaces that vxmesh has made. `ip link` shows it.
 const ALIAS: &str = "vxmesh";
 
+type Answer = NetlinkMessage<RouteNetlinkMessage>;
+
 /// A connection to the kernel's tables.
 #[derive(Debug)]
 pub struct Netlink {
@@ -155,13 +157,18 @@ impl Netlink {
         &self,
         question: &RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
-        let mut request = NetlinkMessage::from(question.clone());
-        request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-        whole(|| {
-            self.wait(async {
-                Ok(self.handle.clone().request(request.clone())?.collect::<Vec<_>>().await)
-            })
-        })
+        whole(|| self.ask(question.clone(), NLM_F_DUMP))
+    }
+
+    /// Sends a request for which rtnetlink has no method, and returns all answers.
+    fn ask(
+        &self,
+        message: RouteNetlinkMessage,
+        flags: u16,
+    ) -> Result<Vec<Answer>, rtnetlink::Error> {
+        let mut request = NetlinkMessage::from(message);
+        request.header.flags = NLM_F_REQUEST | flags;
+        self.wait(async { Ok(self.handle.clone().request(request)?.collect().await) })
     }
 
     /// All addresses.
@@ -240,14 +247,9 @@ impl Netlink {
         let mut message = TcMessage::with_index(link.index as i32);
         message.header.parent = TcHandle::ROOT;
         message.attributes.push(TcAttribute::Kind("noqueue".to_owned()));
-        let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
-        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        self.wait(async {
-            // After a refusal the kernel uses its default, which works too.
-            if let Ok(mut answers) = self.handle.clone().request(request) {
-                while answers.next().await.is_some() {}
-            }
-        });
+        let request = RouteNetlinkMessage::NewQueueDiscipline(message);
+        // After a refusal the kernel uses its default, which works too.
+        let _ = self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE);
     }
 
     /// Switches off ARP on an interface, because all frames go to the switch.
@@ -360,7 +362,7 @@ const READS: usize = 10;
 /// Asks for a table until the answer is whole. If the table changes while the kernel writes the answer, entries may
 /// be missing, and the kernel marks the answer.
 fn whole(
-    mut ask: impl FnMut() -> Result<Vec<NetlinkMessage<RouteNetlinkMessage>>, rtnetlink::Error>,
+    mut ask: impl FnMut() -> Result<Vec<Answer>, rtnetlink::Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
     let mut answers = ask()?;
     for _ in 1..READS {
@@ -369,7 +371,7 @@ fn whole(
         }
         answers = ask()?;
     }
-    let content = |answer: NetlinkMessage<RouteNetlinkMessage>| match answer.payload {
+    let content = |answer: Answer| match answer.payload {
         NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
         NetlinkPayload::Error(e) => Some(Err(rtnetlink::Error::NetlinkError(e))),
         _ => None,

@@ -179,11 +179,9 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
             )))
         }
         Sandbox::Netns(name) => {
-            let found = ["/run/netns", "/var/run/netns"].iter().map(|d| Path::new(d).join(name));
+            let [first, second] = ["/run/netns", "/var/run/netns"].map(|d| Path::new(d).join(name));
             // Where neither exists, the first makes the better error.
-            Ok(Some(
-                found.clone().find(|p| p.exists()).unwrap_or(Path::new("/run/netns").join(name)),
-            ))
+            Ok(Some(if !first.exists() && second.exists() { second } else { first }))
         }
     }
 }

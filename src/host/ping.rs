@@ -59,7 +59,9 @@ impl Echo {
 
     /// Sends a request, and waits for its answer.
     pub(crate) fn one(&mut self, sequence: u16, timeout: Duration) -> io::Result<Outcome> {
-        let request = self.request(sequence);
+        let v6 = self.to.is_ipv6();
+        let payload: [u8; PAYLOAD] = std::array::from_fn(|i| i as u8);
+        let request = echo::request(v6, self.id, sequence, &payload);
         let start = Instant::now();
         match self.socket.send_to(&request, &SocketAddr::new(self.to, 0).into()) {
             Err(e) if is_unreachable(&e) => return Ok(Outcome::Refused),
@@ -76,7 +78,6 @@ impl Echo {
                 Err(e) if nothing_came(&e) => continue,
                 read => read?,
             };
-            let v6 = self.to.is_ipv6();
             let Some(message) = echo::message(v6, &buffer[..length]) else { continue };
             if echo::answers(v6, message, &request) {
                 return Ok(Outcome::Answered(start.elapsed()));
@@ -85,11 +86,6 @@ impl Echo {
                 return Ok(Outcome::Refused);
             }
         }
-    }
-
-    fn request(&self, sequence: u16) -> Vec<u8> {
-        let payload: [u8; PAYLOAD] = std::array::from_fn(|i| i as u8);
-        echo::request(self.to.is_ipv6(), self.id, sequence, &payload)
     }
 
     /// "Destination unreachable" about our request, which it quotes.

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
-use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
 
 use super::error::{Error, failed};
@@ -17,13 +16,8 @@ const MOST: usize = 10_000;
 
 /// An unconnected TCP socket in a container's namespace, for the family of `ip`. Blocks.
 pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
-    let made = || -> io::Result<Socket> {
-        let socket = Socket::new(Domain::for_address((ip, 0).into()), Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        Ok(socket)
-    };
-    let socket = namespace(place)?.run(|| made().map_err(failed("cannot open a socket")))?;
-    Ok(TcpSocket::from_std_stream(socket.into()))
+    let open = if ip.is_ipv6() { TcpSocket::new_v6 } else { TcpSocket::new_v4 };
+    namespace(place)?.run(|| open().map_err(failed("cannot open a socket")))
 }
 
 /// The addresses at which programs of a container listen, sorted. Blocks.

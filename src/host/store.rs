@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageError,
-    TableDefinition, WriteTransaction,
+    TableDefinition, TableHandle, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -134,7 +134,7 @@ impl Store {
             for record in records.iter().map_err(unread)? {
                 let (key, value) = record.map_err(unread)?;
                 let value = serde_json::from_slice(value.value()).map_err(|e| {
-                    unread(format!("record {} of {}: {e}", key.value(), table_name(table)))
+                    unread(format!("record {} of {}: {e}", key.value(), table.name()))
                 })?;
                 out.push((key.value().to_owned(), value));
             }
@@ -174,11 +174,8 @@ impl Changes<'_> {
     fn check_format(&self, dir: &Path) -> Result<(), Error> {
         let is_new = self.0.open_table(NODE).map_err(unwritten)?.is_empty().map_err(unread)?;
         let mut formats = self.0.open_table(FORMATS).map_err(unwritten)?;
-        let known = {
-            let format = formats.get("state").map_err(unread)?;
-            format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=WITH_EXTENSIONS]))
-        };
-        if known {
+        let format = formats.get("state").map_err(unread)?;
+        if format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=WITH_EXTENSIONS])) {
             return Ok(());
         }
         if !is_new {
@@ -289,10 +286,6 @@ fn open_private(path: &Path) -> io::Result<File> {
         options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     Ok(file)
-}
-
-fn table_name(table: Table) -> String {
-    redb::TableHandle::name(&table).to_owned()
 }
 
 fn unread(why: impl std::fmt::Display) -> Error {

@@ -4,13 +4,12 @@ use std::borrow::Cow;
 
 /// The text of a file in UTF-8 or, after a byte order mark, UTF-16. The error says what else the file is.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    let text = match bytes {
-        [0xef, 0xbb, 0xbf, text @ ..] => utf8(text)?,
-        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes)?,
-        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes)?,
-        text => utf8(text)?,
-    };
-    Ok(text)
+    match bytes {
+        [0xef, 0xbb, 0xbf, text @ ..] => utf8(text),
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        text => utf8(text),
+    }
 }
 
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, String> {

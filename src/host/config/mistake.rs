@@ -1,7 +1,5 @@
 //! Says what is wrong in a configuration file, and what to write instead.
 
-use std::ops::Range;
-
 use super::Settings;
 
 /// The commented file that the packages install. Each of its keys stands there as `#KEY = VALUE`.
@@ -11,7 +9,7 @@ const LIKENESS: f64 = 0.7;
 
 /// A sentence about the first mistake in `text`. `error` is what the parser says.
 pub(super) fn explain(text: &str, error: &toml::de::Error) -> String {
-    let at = error.span().unwrap_or(Range { start: 0, end: 0 }).start;
+    let at = error.span().map_or(0, |span| span.start);
     let before = text.get(..at).unwrap_or_default();
     let number = 1 + before.matches('\n').count();
     let lines: Vec<&str> = text.lines().take(number).collect();

@@ -206,12 +206,11 @@ impl NameServer {
         wanted: &BTreeMap<NamespaceId, Wanted>,
     ) -> BTreeMap<NamespaceId, String> {
         let Served { servers, ruled, .. } = served;
-        let old = servers.keys().filter(|sandbox| !wanted.contains_key(sandbox));
-        for sandbox in old.copied().collect::<Vec<NamespaceId>>() {
+        for (sandbox, server) in servers.extract_if(.., |id, _| !wanted.contains_key(id)) {
             if let Some(place) = ruled.remove(&sandbox) {
                 withdraw_rule(&place, sandbox);
             }
-            servers.remove(&sandbox).into_iter().for_each(Server::close);
+            server.close();
         }
         let mut unserved = BTreeMap::new();
         for (identity, wanted) in wanted {

@@ -120,10 +120,7 @@ pub(crate) fn write(
     let unwritten = || failed(format!("{} does not name {ADDRESS}", path.display()));
     let before = file::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
     // Without a file of its own, the sandbox has used the host's.
-    let seen = match &before {
-        Some(before) => before.clone(),
-        None => hosts_text(),
-    };
+    let seen = before.clone().unwrap_or_else(hosts_text);
     let made_directory = directory::of(path).is_some_and(|dir| !dir.exists());
     let written = Written { before, text: text(&seen), made_directory };
     let key = path.to_string_lossy();
@@ -194,25 +191,18 @@ impl Written {
 /// | others | the last `ndots` | as it is, then in the search domains |
 fn text(seen: &str) -> String {
     // The last line with search domains counts, as in the C library.
-    let search = seen
-        .lines()
-        .filter_map(|line| {
-            words(line, "search")
-                .map(Vec::from_iter)
-                .or_else(|| words(line, "domain").map(Vec::from_iter))
-        })
-        .next_back()
-        .filter(|domains| !domains.is_empty())
+    let last = seen.lines().rev().find_map(|line| words(line, "search").or(words(line, "domain")));
+    let mut domains: Vec<&str> = last.into_iter().flatten().collect();
+    let (mut search, mut options) = (String::new(), vec!["ndots:0"]);
+    if !domains.is_empty() {
         // The host may itself be a container.
-        .map(|domains| domains.into_iter().filter(|domain| *domain != DOMAIN).collect::<Vec<_>>())
-        .map(|domains| format!("search {DOMAIN} {}\n", domains.join(" ")))
-        .unwrap_or_default();
-    let first = if search.is_empty() { None } else { Some("ndots:1") };
-    let options = seen.lines().filter_map(|line| words(line, "options")).flatten();
-    let options: Vec<&str> = options.filter(|o| !o.starts_with("ndots:")).collect();
-    let options: Vec<&str> = first.into_iter().chain(["ndots:0"]).chain(options).collect();
-    let options = options.join(" ");
-    format!("{HEADER}\nnameserver {ADDRESS}\n{search}options {options}\n")
+        domains.retain(|domain| *domain != DOMAIN);
+        search = format!("search {DOMAIN} {}\n", domains.join(" "));
+        options.insert(0, "ndots:1");
+    }
+    let given = seen.lines().filter_map(|line| words(line, "options")).flatten();
+    options.extend(given.filter(|option| !option.starts_with("ndots:")));
+    format!("{HEADER}\nnameserver {ADDRESS}\n{search}options {}\n", options.join(" "))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub(crate) async fn exchange(
 ) -> io::Result<Heard> {
     match transport {
         Transport::Datagram(_) | Transport::DatagramOnly(_) => by_datagram(attempt, judge).await,
-        Transport::Tcp => by_connection(attempt, judge).await,
+        Transport::Tcp => by_connection(attempt).await.map(judge),
     }
 }
 
@@ -41,23 +41,19 @@ async fn by_datagram(
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(attempt.upstream).await?;
     socket.send(&attempt.message).await?;
-    let mut heard = Heard::Noise;
     for _ in 0..MOST_NOISE {
         let mut answer = Vec::with_capacity(LARGEST);
         socket.recv_buf(&mut answer).await?;
-        heard = judge(answer);
+        let heard = judge(answer);
         if heard != Heard::Noise {
-            break;
+            return Ok(heard);
         }
     }
-    Ok(heard)
+    Ok(Heard::Noise)
 }
 
-async fn by_connection(
-    attempt: &Attempt,
-    mut judge: impl FnMut(Vec<u8>) -> Heard,
-) -> io::Result<Heard> {
+async fn by_connection(attempt: &Attempt) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(attempt.upstream).await?;
     write_message(&mut stream, &attempt.message).await?;
-    Ok(judge(read_message(&mut stream, usize::from(u16::MAX)).await?))
+    read_message(&mut stream, usize::from(u16::MAX)).await
 }
