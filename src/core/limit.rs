@@ -10,13 +10,27 @@ use crate::core::map::{self, Map};
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Rate {
     interval: Duration,
-    burst: u32,
+    pub(in crate::core) burst: u32,
 }
 
 impl Rate {
     /// `tokens` a second, and a bucket that holds `burst` of them.
     pub(in crate::core) const fn per_second(tokens: u32, burst: u32) -> Rate {
         Rate { interval: Duration::from_nanos(1_000_000_000 / tokens as u64), burst }
+    }
+
+    /// Takes tokens from the bucket that is full again at `full_at`. Returns `false`, and takes
+    /// none, if the bucket holds fewer. More tokens than the bucket can ever hold count as a full
+    /// bucket.
+    #[inline(always)]
+    pub(in crate::core) fn take(&self, full_at: &mut Now, now: Now, tokens: u32) -> bool {
+        let tokens = tokens.min(self.burst);
+        let after = (*full_at).max(now).saturating_add(self.interval * tokens);
+        let allowed = after.saturating_sub(now) <= self.interval * self.burst;
+        if allowed {
+            *full_at = after;
+        }
+        allowed
     }
 }
 
@@ -38,20 +52,12 @@ impl<K: Hash + Eq> Limiter<K> {
         Limiter { rate, full_at: map::map(seed) }
     }
 
-    /// Takes tokens from the key's bucket. Returns `false`, and takes none, if the bucket holds
-    /// fewer. More tokens than the bucket can ever hold count as a full bucket.
+    /// As [`Rate::take`], from the key's bucket.
     pub(in crate::core) fn take(&mut self, key: K, now: Now, tokens: u32) -> bool {
         if self.full_at.len() >= SWEEP && !self.full_at.contains_key(&key) {
             self.full_at.retain(|_, at| *at > now);
         }
-        let full_at = self.full_at.entry(key).or_insert(now);
-        let tokens = tokens.min(self.rate.burst);
-        let after = (*full_at).max(now).saturating_add(self.rate.interval * tokens);
-        let allowed = after.saturating_sub(now) <= self.rate.interval * self.rate.burst;
-        if allowed {
-            *full_at = after;
-        }
-        allowed
+        self.rate.take(self.full_at.entry(key).or_insert(now), now, tokens)
     }
 }
 

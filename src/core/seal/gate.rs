@@ -25,18 +25,19 @@ use blake2::digest::{FixedOutput, KeyInit, Mac};
 use chacha20poly1305::{AeadInOut, XChaCha20Poly1305};
 use zeroize::Zeroizing;
 
-use super::noise::{COOKIE, MAC, NONCE, SEALED};
+use super::noise::{MAC, NONCE, SEALED};
 use crate::core::Now;
 use crate::core::cluster::entry::Secret;
 use crate::core::cluster::secret::derive;
+use crate::core::limit::Rate;
 use crate::wire::sealed;
 
 /// Rate of initiations without a cookie.
-pub(super) const FREE: Rate = Rate { every: Duration::from_millis(10), burst: 100 };
+pub(super) const FREE: Rate = Rate::per_second(100, 100);
 /// Rate of initiations from all proven addresses.
-pub(super) const SHOWN: Rate = Rate { every: Duration::from_millis(5), burst: 200 };
+pub(super) const SHOWN: Rate = Rate::per_second(200, 200);
 /// Rate of initiations from one proven address.
-const ADDRESS: Rate = Rate { every: Duration::from_millis(200), burst: 10 };
+const ADDRESS: Rate = Rate::per_second(5, 10);
 /// Most addresses that are remembered. Clusters are meant to have half as many nodes.
 const ADDRESSES: usize = 1_024;
 /// How long a cookie is valid.
@@ -101,13 +102,7 @@ impl RingKey {
         let tag = key
             .encrypt_inout_detached((&nonce).into(), mac1, (&mut cookie[..]).into())
             .expect("only fails for 256 GiB");
-        let mut message = Vec::with_capacity(COOKIE);
-        message.push(sealed::COOKIE);
-        message.extend(receiver);
-        message.extend(nonce);
-        message.extend(cookie);
-        message.extend(tag);
-        message
+        [&[sealed::COOKIE][..], &receiver, &nonce, &cookie, &tag].concat()
     }
 }
 
@@ -150,16 +145,16 @@ pub(super) enum Verdict {
 pub(super) struct Gate {
     secret: Zeroizing<[u8; 32]>,
     changed: Now,
-    free: Bucket,
-    shown: Bucket,
-    addresses: BTreeMap<IpAddr, Bucket>,
+    /// When the bucket of each rate is full again.
+    free: Now,
+    shown: Now,
+    addresses: BTreeMap<IpAddr, Now>,
 }
 
 impl Gate {
     /// `secret` must be random.
     pub(super) fn new(now: Now, secret: Zeroizing<[u8; 32]>) -> Gate {
-        let (free, shown) = Default::default();
-        Gate { secret, changed: now, free, shown, addresses: BTreeMap::new() }
+        Gate { secret, changed: now, free: Now::ZERO, shown: Now::ZERO, addresses: BTreeMap::new() }
     }
 
     /// Whether the secret must change.
@@ -181,12 +176,12 @@ impl Gate {
         initiation: &[u8],
         nonce: &[u8; 32],
     ) -> Verdict {
-        if self.free.take(now, FREE) {
+        if FREE.take(&mut self.free, now, 1) {
             return Verdict::Admit;
         }
         let cookie = self.cookie(source);
         if cookie.verify(initiation) {
-            let admitted = self.take(now, source.ip()) && self.shown.take(now, SHOWN);
+            let admitted = self.take(now, source.ip()) && SHOWN.take(&mut self.shown, now, 1);
             return if admitted { Verdict::Admit } else { Verdict::Refuse };
         }
         let [_, _, _, _, _, i0, i1, i2, i3, ..] = *initiation else { return Verdict::Refuse };
@@ -206,38 +201,12 @@ impl Gate {
     /// Counts an initiation against an address's rate.
     fn take(&mut self, now: Now, address: IpAddr) -> bool {
         if !self.addresses.contains_key(&address) && self.addresses.len() >= ADDRESSES {
-            self.addresses.retain(|_, bucket| bucket.full > now);
+            self.addresses.retain(|_, full_at| *full_at > now);
             if self.addresses.len() >= ADDRESSES {
                 return false;
             }
         }
-        self.addresses.entry(address).or_default().take(now, ADDRESS)
-    }
-}
-
-/// Allows `burst` events at once, and one more `every` period.
-#[derive(Clone, Copy)]
-pub(super) struct Rate {
-    pub(super) every: Duration,
-    pub(super) burst: u32,
-}
-
-/// The state of a rate.
-#[derive(Default)]
-struct Bucket {
-    /// When the whole burst is available again.
-    full: Now,
-}
-
-impl Bucket {
-    /// Takes one event from the bucket. `false` if none is left.
-    fn take(&mut self, now: Now, rate: Rate) -> bool {
-        let full = self.full.max(now) + rate.every;
-        let left = full - now <= rate.every * rate.burst;
-        if left {
-            self.full = full;
-        }
-        left
+        ADDRESS.take(self.addresses.entry(address).or_default(), now, 1)
     }
 }
 
@@ -250,6 +219,6 @@ impl Gate {
 
     /// Uses up the rate of initiations without a cookie.
     pub(super) fn fill(&mut self, now: Now) {
-        while self.free.take(now, FREE) {}
+        while FREE.take(&mut self.free, now, 1) {}
     }
 }
