@@ -11,3 +11,11 @@ pub trait Aead: Send {
     /// Decrypts `text` in place. `false` if the tag is wrong: then the text must not be used.
     fn open(&self, number: u64, header: &[u8], text: &mut [u8], tag: &[u8; TAG]) -> bool;
 }
+
+/// The nonce for a datagram's number.
+#[inline]
+pub(super) fn nonce(number: u64) -> [u8; 12] {
+    let mut nonce = [0; 12];
+    nonce[4..].copy_from_slice(&number.to_le_bytes());
+    nonce
+}

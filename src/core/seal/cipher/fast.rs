@@ -7,7 +7,7 @@
 use ring::aead::{AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use super::Aead;
+use super::aead::{Aead, nonce};
 use super::wiped::Wiped;
 use crate::wire::sealed::TAG;
 
@@ -26,9 +26,10 @@ fn key(algorithm: &'static Algorithm, key: &[u8; 32]) -> Box<dyn Aead> {
 
 impl Aead for Wiped<LessSafeKey> {
     fn seal(&self, number: u64, header: &[u8], text: &mut [u8]) -> [u8; TAG] {
+        let nonce = Nonce::assume_unique_for_key(nonce(number));
         let tag = self
             .get()
-            .seal_in_place_separate_tag(nonce(number), Aad::from(header), text)
+            .seal_in_place_separate_tag(nonce, Aad::from(header), text)
             .expect("only fails for 64 GiB, and a frame has less than 64 KiB");
         let mut bytes = [0; TAG];
         bytes.copy_from_slice(tag.as_ref());
@@ -36,15 +37,9 @@ impl Aead for Wiped<LessSafeKey> {
     }
 
     fn open(&self, number: u64, header: &[u8], text: &mut [u8], tag: &[u8; TAG]) -> bool {
-        let (nonce, header) = (nonce(number), Aad::from(header));
+        let (nonce, header) = (Nonce::assume_unique_for_key(nonce(number)), Aad::from(header));
         self.get().open_in_place_separate_tag(nonce, header, (*tag).into(), text, 0..).is_ok()
     }
-}
-
-fn nonce(number: u64) -> Nonce {
-    let mut nonce = [0; 12];
-    nonce[4..].copy_from_slice(&number.to_le_bytes());
-    Nonce::assume_unique_for_key(nonce)
 }
 
 #[cfg(test)]
