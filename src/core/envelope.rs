@@ -71,9 +71,7 @@ impl Envelope {
             field.copy_from_slice(&sum.to_be_bytes());
         }
     }
-}
 
-impl Envelope {
     /// As [`Envelope::write`], for a UDP datagram. `ports` are the sender's and the receiver's.
     pub fn write_datagram(&self, out: &mut Vec<u8>, ports: (u16, u16), message: &[u8]) {
         // `write` leaves out what is longer than a datagram can be.

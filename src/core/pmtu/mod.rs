@@ -224,8 +224,7 @@ impl<K: Copy + Ord> Prober<K> {
         let Some(peer) = self.peers.get(&id) else { return };
         match (peer.state, peer.confirmed) {
             (State::Rest, Some(known)) if known < peer.ceiling => {
-                let ceiling = peer.ceiling;
-                self.probe(now, id, State::Raise, ceiling);
+                self.probe(now, id, State::Raise, peer.ceiling);
             }
             (State::Rest, Some(known)) => self.probe(now, id, State::Confirm, known),
             (State::Base { .. }, _) if now >= peer.sent_at + timeout => self.send(now, id),
@@ -340,10 +339,7 @@ impl<K: Copy + Ord> Prober<K> {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let State::Search { refused } = peer.state else { return };
         match between(peer.confirmed.unwrap_or(0), refused) {
-            Some(size) => {
-                let state = peer.state;
-                self.probe(now, id, state, size);
-            }
+            Some(size) => self.probe(now, id, State::Search { refused }, size),
             None => {
                 peer.raise = now + self.settings.raise;
                 self.rest(now, id);

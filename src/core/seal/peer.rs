@@ -182,7 +182,7 @@ impl Link {
         self.peer = peer;
         if !wanted {
             self.begin_at = None;
-            self.pending.take().into_iter().for_each(|pending| self.retired.push(pending.index));
+            self.forget_pending();
         } else if moved || self.begin_at.is_none() {
             let delay = if self.higher { Now::ZERO } else { delay };
             self.begin_at = Some(match &self.current {
@@ -301,8 +301,8 @@ impl Link {
         self.attempts = self.attempts.saturating_add(1);
         self.begun = Some(now);
         self.begin_at = self.peer.wanted.then(|| now + wait + Duration::from_millis(jitter.into()));
-        let before = std::mem::replace(&mut self.pending, pending);
-        self.retired.extend(before.map(|pending| pending.index));
+        self.forget_pending();
+        self.pending = pending;
     }
 
     /// Keeps a cookie for the next initiations, and sends the next one soon.
