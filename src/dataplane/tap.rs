@@ -289,8 +289,7 @@ fn open_plain(name: &str) -> io::Result<tun_tap::Iface> {
 pub(super) fn open_as_monitor(name: &str) -> io::Result<File> {
     let opened = open_with_header(name, 0).and_then(|file| {
         // An earlier monitor may have left offloads on.
-        // SAFETY: TUNSETOFFLOAD takes its argument by value; the descriptor is open.
-        check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, 0 as libc::c_ulong) })?;
+        set_offload(&file, 0)?;
         Ok(file)
     });
     opened.map_err(|e| explain(name, TapKind::Machine, &e))
@@ -347,21 +346,20 @@ fn give(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
 fn offload(file: &File) -> io::Result<Option<String>> {
     const TSO: libc::c_uint = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     const USO: libc::c_uint = libc::TUN_F_USO4 | libc::TUN_F_USO6;
-    let set = |flags: libc::c_uint| {
-        // SAFETY: TUNSETOFFLOAD takes its argument by value; the descriptor is open.
-        check(unsafe {
-            libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(flags))
-        })
-    };
-    if set(libc::TUN_F_CSUM | TSO | USO).is_ok() {
+    if set_offload(file, libc::TUN_F_CSUM | TSO | USO).is_ok() {
         return Ok(None);
     }
-    if set(libc::TUN_F_CSUM | TSO).is_ok() {
+    if set_offload(file, libc::TUN_F_CSUM | TSO).is_ok() {
         let lack = "the kernel's TAPs do not segment UDP (USO came with Linux 6.2)";
         return Ok(Some(lack.into()));
     }
-    set(libc::TUN_F_CSUM)?;
+    set_offload(file, libc::TUN_F_CSUM)?;
     Ok(Some("the kernel's TAPs refuse segmentation offload, only checksums are offloaded".into()))
+}
+
+fn set_offload(file: &File, flags: libc::c_uint) -> io::Result<()> {
+    // SAFETY: TUNSETOFFLOAD takes its argument by value; the descriptor is open.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(flags)) })
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

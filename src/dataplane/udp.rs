@@ -15,6 +15,9 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng, SeedableRng};
+use rustix::net::sockopt;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::steering;
@@ -134,19 +137,7 @@ pub(super) fn path_mtu(vtep: SocketAddr) -> io::Result<u16> {
     // The kernel reports the MTU of connected sockets only.
     let probe = Socket::new(Domain::for_address(vtep), Type::DGRAM, None)?;
     probe.connect(&vtep.into())?;
-    let (level, option) = match vtep {
-        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
-        SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
-    };
-    let mut mtu: libc::c_int = 0;
-    let mut len = size_of_val(&mtu) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes to `mtu`, which is that long.
-    let result = unsafe {
-        libc::getsockopt(probe.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut len)
-    };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let mtu = if vtep.is_ipv4() { sockopt::ip_mtu(&probe)? } else { sockopt::ipv6_mtu(&probe)? };
     Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
 }
 
@@ -167,13 +158,13 @@ fn unbound(at: SocketAddr) -> io::Result<Socket> {
 
 fn bind_senders(vtep: IpAddr, seed: u64, count: usize) -> io::Result<Vec<Socket>> {
     let mut senders = Vec::with_capacity(count);
-    let mut random = seed;
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
     for _ in 0..64 * count {
         if senders.len() == count {
             break;
         }
         let span = u64::from(SOURCE_PORTS.end() - SOURCE_PORTS.start()) + 1;
-        let port = SOURCE_PORTS.start() + (split_mix(&mut random) % span) as u16;
+        let port = SOURCE_PORTS.start() + (random.next_u64() % span) as u16;
         let port = port & !0xf | Group::numbered(senders.len()).index() as u16;
         match socket(SocketAddr::new(vtep, port)) {
             Ok(socket) => senders.push(sender(socket, vtep)?),
@@ -182,15 +173,11 @@ fn bind_senders(vtep: IpAddr, seed: u64, count: usize) -> io::Result<Vec<Socket>
         }
     }
     if senders.len() < count {
-        return Err(io::Error::new(
-            io::ErrorKind::AddrInUse,
-            format!(
-                "cannot send VXLAN from {}: nearly all UDP ports from {} to {} are taken",
-                vtep,
-                SOURCE_PORTS.start(),
-                SOURCE_PORTS.end()
-            ),
-        ));
+        let (first, last) = SOURCE_PORTS.into_inner();
+        let sentence = format!(
+            "cannot send VXLAN from {vtep}: nearly all UDP ports from {first} to {last} are taken"
+        );
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, sentence));
     }
     Ok(senders)
 }
@@ -212,33 +199,22 @@ fn set_sending(socket: &Socket, vtep: IpAddr) -> io::Result<()> {
 /// ones are the rule: the container gets an ICMP error. IPv6 has a smallest packet size, below which no
 /// error helps. `ip` must be of the socket's family.
 pub(super) fn fragment(socket: &Socket, ip: IpAddr, may: bool) -> io::Result<()> {
-    let choose = |yes, no| if may { yes } else { no };
-    match ip {
-        IpAddr::V4(_) => {
-            let discover = choose(libc::IP_PMTUDISC_WANT, libc::IP_PMTUDISC_DO);
-            set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, discover)
-        }
-        IpAddr::V6(_) => {
-            let discover = choose(libc::IPV6_PMTUDISC_WANT, libc::IPV6_PMTUDISC_DO);
-            set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, discover)?;
-            set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, choose(0, 1))
-        }
-    }
+    set_discovery(socket, ip, if may { libc::IP_PMTUDISC_WANT } else { libc::IP_PMTUDISC_DO })
 }
 
 /// Makes a socket send packets unfragmented, even if the kernel believes that they are larger than
 /// the path MTU. Probes that measure the path MTU need this. `ip` must be of the socket's family.
 pub fn never_fragment(socket: &Socket, ip: IpAddr) -> io::Result<()> {
-    match ip {
-        IpAddr::V4(_) => {
-            set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)
-        }
-        IpAddr::V6(_) => {
-            let discover = libc::IPV6_PMTUDISC_PROBE;
-            set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, discover)?;
-            set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, 1)
-        }
+    set_discovery(socket, ip, libc::IP_PMTUDISC_PROBE)
+}
+
+/// Sets the mode of path MTU discovery. IPv6 has the same numbers for the modes as IPv4.
+fn set_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<()> {
+    if ip.is_ipv4() {
+        return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
     }
+    set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, mode)?;
+    set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, (mode != libc::IP_PMTUDISC_WANT).into())
 }
 
 /// Sets a buffer's size: beyond the host's limit if the process has the right, otherwise up to the
@@ -267,15 +243,6 @@ pub(super) fn set(
         )
     };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// SplitMix64. Good enough to make ports differ between daemons.
-fn split_mix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 fn explain(at: SocketAddr, error: &io::Error) -> io::Error {
