@@ -21,7 +21,7 @@ const ABSENCE: Duration = Duration::from_millis(1);
 const CROWDED: Duration = Duration::from_millis(100);
 
 /// Decides from the last waits whether to poll or to sleep.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct BusyPoll {
     /// Whether the last wait was short.
     close: bool,
@@ -30,10 +30,6 @@ pub(super) struct BusyPoll {
 }
 
 impl BusyPoll {
-    pub(super) fn new() -> BusyPoll {
-        BusyPoll { close: false, crowded: None }
-    }
-
     /// Waits until there are events, or `patience` has passed. `None` waits forever.
     pub(super) fn wait(
         &mut self,
@@ -98,7 +94,7 @@ mod tests {
     fn it_watches_after_a_short_wait_only() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
-        let mut busy_poll = BusyPoll::new();
+        let mut busy_poll = BusyPoll::default();
         assert!(!busy_poll.is_worthwhile(Instant::now()));
         // Even on a busy machine, one of these waits is short.
         while !busy_poll.is_worthwhile(Instant::now()) {

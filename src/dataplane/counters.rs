@@ -44,8 +44,9 @@ const SOCKET_OVERFLOW: &str = "socket_overflow";
 /// Declares the counters, their explanations and their names in one place.
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// The counters of one group.
+        /// The counters of one group, in cache lines of their own. Processors fetch two lines at once.
         #[derive(Debug, Default)]
+        #[repr(align(128))]
         pub(super) struct Counters {
             $($(#[doc = $doc])+ pub(super) $name: Counter,)+
             drops: Drops,

@@ -37,9 +37,8 @@ impl GsoPaths {
         if self.never || self.refused.is_empty() {
             return !self.never;
         }
-        let before = self.refused.len();
         self.refused.retain(|_, until| *until > now);
-        if self.refused.is_empty() && before > 0 {
+        if self.refused.is_empty() {
             self.publish(None);
         }
         !self.refused.contains_key(&to)

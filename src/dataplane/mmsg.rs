@@ -75,10 +75,8 @@ impl Control {
     }
 
     fn int(&self) -> libc::c_int {
-        let mut bytes = [0; size_of::<libc::c_int>()];
-        let len = bytes.len();
-        bytes.copy_from_slice(&self.data[..len]);
-        libc::c_int::from_ne_bytes(bytes)
+        let [a, b, c, d, ..] = self.data;
+        libc::c_int::from_ne_bytes([a, b, c, d])
     }
 }
 

@@ -79,7 +79,6 @@ use std::{fmt, io};
 
 use arc_swap::ArcSwap;
 use crossbeam::channel;
-use crossbeam::utils::CachePadded;
 use mio::Poll;
 use socket2::Socket;
 use tokio::sync::mpsc;
@@ -184,7 +183,7 @@ pub struct Dataplane {
 /// What the daemon has of a group.
 struct Door {
     commands: channel::Sender<Command>,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
     receiver: ArcSwap<Socket>,
 }
 
@@ -238,7 +237,7 @@ impl Dataplane {
         let group = Group::numbered(self.doors.len());
         let Config { seed, port, generation, ref offer, ref secret, .. } = *config;
         let (grouped, receiver) = (self.shared.is_grouped(), &underlay.receivers[group.index()]);
-        let counters = Arc::new(CachePadded::new(Counters::default()));
+        let counters = Arc::new(Counters::default());
         let paths = GsoPaths::new(self.no_gso.is_some(), self.gso_refused.clone());
         let sender =
             Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());

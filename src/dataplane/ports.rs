@@ -5,8 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crossbeam::utils::CachePadded;
-
 use super::capture::Captures;
 use super::counters::Counters;
 use super::gso_paths::RETRY;
@@ -67,15 +65,11 @@ pub(super) struct Ports {
     /// The connections of the TAPs' containers.
     pub(super) connections: Connections,
     pub(super) captures: Captures,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
 }
 
 impl Ports {
-    pub(super) fn new(
-        post: Post,
-        connections: Connections,
-        counters: Arc<CachePadded<Counters>>,
-    ) -> Ports {
+    pub(super) fn new(post: Post, connections: Connections, counters: Arc<Counters>) -> Ports {
         let (watch, captures) = (Stopwatch::default(), Captures::default());
         Ports { ports: Vec::new(), post, watch, connections, captures, counters }
     }

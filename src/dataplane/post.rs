@@ -6,7 +6,6 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use crossbeam::utils::CachePadded;
 
 use super::counters::Counters;
 use super::mailbox::{Address, Label, Parcel, Source};
@@ -35,7 +34,7 @@ pub(super) struct Drafts {
 pub(super) struct Post {
     group: Group,
     shared: Arc<Shared>,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
     /// The plan by which the group decides.
     pub(super) plan: Arc<Plan>,
     /// Where the frames of this batch come from.
@@ -46,11 +45,7 @@ pub(super) struct Post {
 }
 
 impl Post {
-    pub(super) fn new(
-        group: Group,
-        shared: Arc<Shared>,
-        counters: Arc<CachePadded<Counters>>,
-    ) -> Post {
+    pub(super) fn new(group: Group, shared: Arc<Shared>, counters: Arc<Counters>) -> Post {
         let (plan, source) = (shared.plan.load_full(), Source::group(group));
         Post { group, shared, counters, plan, source, drafts: Box::default(), begun: 0 }
     }

@@ -4,7 +4,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crossbeam::utils::CachePadded;
 use socket2::Socket;
 
 use super::counters::Counters;
@@ -37,7 +36,7 @@ pub(super) struct Sender {
     receiver: Arc<Socket>,
     port: u16,
     paths: GsoPaths,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
 }
 
 impl Sender {
@@ -46,7 +45,7 @@ impl Sender {
         receiver: Arc<Socket>,
         port: u16,
         paths: GsoPaths,
-        counters: Arc<CachePadded<Counters>>,
+        counters: Arc<Counters>,
     ) -> Sender {
         Sender { sockets, receiver, port, paths, counters }
     }
@@ -95,12 +94,11 @@ impl Sender {
     /// datagrams that the kernel refuses, and returns the numbers ([`Message::first`]) of those
     /// that are too big for the path.
     pub(super) fn send(&mut self, now: Now, messages: &[Message<'_>]) -> Vec<usize> {
-        let mut outcome = Outcome::default();
-        self.transmit(now, messages, &mut outcome);
-        outcome.too_big
+        self.transmit(now, messages).too_big
     }
 
-    fn transmit(&mut self, now: Now, messages: &[Message<'_>], outcome: &mut Outcome) {
+    fn transmit(&mut self, now: Now, messages: &[Message<'_>]) -> Outcome {
+        let mut outcome = Outcome::default();
         let mut rest = messages;
         let mut forgiven = false;
         while let Some(first) = rest.first() {
@@ -119,31 +117,29 @@ impl Sender {
                     forgiven = true;
                 }
                 Err(e) => {
-                    self.refused(now, first, &e, outcome);
+                    outcome.too_big.extend(self.refused(now, first, &e));
                     rest = &rest[1..];
                     forgiven = false;
                 }
             }
         }
+        outcome
     }
 
-    fn refused(
-        &mut self,
-        now: Now,
-        message: &Message<'_>,
-        error: &io::Error,
-        outcome: &mut Outcome,
-    ) {
+    /// Sends a refused message in another way, or counts it as dropped. Returns the numbers of the
+    /// datagrams that are too big for the path.
+    fn refused(&mut self, now: Now, message: &Message<'_>, error: &io::Error) -> Vec<usize> {
         if message.datagrams() > 1 && is_about_segmentation(error) {
-            return self.send_alone(now, message, error, outcome);
+            return self.send_alone(now, message, error);
         }
         let reason = reason(error);
         if reason == Reason::TooBig && message.fragments && self.send_in_fragments(message) {
-            return;
+            return Vec::new();
         }
         self.counters.dropped_many(reason, message.datagrams());
-        if reason == Reason::TooBig {
-            outcome.too_big.extend(message.first..message.first + message.datagrams());
+        match reason {
+            Reason::TooBig => (message.first..message.first + message.datagrams()).collect(),
+            _ => Vec::new(),
         }
     }
 
@@ -167,22 +163,14 @@ impl Sender {
     /// Sends the datagrams of a refused message one by one. UDP_SEGMENT may fail for a single
     /// destination, because of its NIC or MTU. Segmentation was the cause only if all single
     /// datagrams pass.
-    fn send_alone(
-        &mut self,
-        now: Now,
-        message: &Message<'_>,
-        error: &io::Error,
-        outcome: &mut Outcome,
-    ) {
+    fn send_alone(&mut self, now: Now, message: &Message<'_>, error: &io::Error) -> Vec<usize> {
         self.counters.udp_gso_refused.add(1);
         let alone: Vec<Message<'_>> = message.alone().collect();
-        let mut each = Outcome::default();
-        self.transmit(now, &alone, &mut each);
-        if each.sent == alone.len() {
+        let Outcome { sent, too_big } = self.transmit(now, &alone);
+        if sent == alone.len() {
             self.paths.refuse(message.to.ip(), now, error);
         }
-        outcome.sent += each.sent;
-        outcome.too_big.append(&mut each.too_big);
+        too_big
     }
 
     fn count(&self, message: &Message<'_>) {
@@ -221,7 +209,7 @@ mod tests {
         sender: Sender,
         receiver: Arc<Socket>,
         report: GsoTrouble,
-        counters: Arc<CachePadded<Counters>>,
+        counters: Arc<Counters>,
     }
 
     fn lab() -> Lab {

@@ -181,15 +181,15 @@ impl Shard {
         for full in self.forwarder.switch.outside.take_full() {
             self.tell(Event::EdgeFull(full));
         }
-        for answer in self.forwarder.take_verified() {
+        for answer in std::mem::take(&mut self.forwarder.verified) {
             // `network verify` repeats frames without an answer.
             let _ = self.listener.as_ref().map(|listener| listener.try_send(answer));
         }
-        for question in self.forwarder.take_questions() {
+        for question in std::mem::take(&mut self.forwarder.questions) {
             // Clients repeat a question that is lost.
             let _ = self.resolver.as_ref().map(|resolver| resolver.try_send(question));
         }
-        for probe in self.forwarder.take_probes() {
+        for probe in std::mem::take(&mut self.forwarder.probes) {
             // The sender repeats a probe without an answer.
             let _ = self.prober.as_ref().map(|prober| prober.try_send(probe));
         }
@@ -229,7 +229,7 @@ impl Shard {
                 forwarder.converse(now);
                 answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
             }
-            Command::PeerTraffic(asker) => answer(&asker, forwarder.peer_traffic()),
+            Command::PeerTraffic(asker) => answer(&asker, forwarder.outbox.peers.read()),
             Command::Flows(vni, backends, asker) => {
                 answer(&asker, forwarder.switch.flows(vni, &backends))
             }
@@ -275,7 +275,7 @@ impl Shard {
         if let Err(e) = self.poll.registry().register(&mut source, UNDERLAY, Interest::READABLE) {
             tracing::error!("other hosts cannot be heard: {e}");
         }
-        self.forwarder.rebind(receiver.clone(), senders);
+        self.forwarder.outbox.sender.rebind(receiver.clone(), senders);
         (self.receiver, self.receiver_ready) = (receiver, true);
     }
 

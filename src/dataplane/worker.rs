@@ -95,7 +95,7 @@ struct Waiting {
 
 impl Waiting {
     fn new(shared: Arc<Shared>) -> Waiting {
-        Waiting { shared, busy_poll: BusyPoll::new(), polled: Events::with_capacity(EVENTS) }
+        Waiting { shared, busy_poll: BusyPoll::default(), polled: Events::with_capacity(EVENTS) }
     }
 
     /// Waits for events, until `due` at most. Returns whether the thread can go on.

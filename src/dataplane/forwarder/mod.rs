@@ -17,9 +17,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::{io, mem};
 
-use crossbeam::utils::CachePadded;
-use socket2::Socket;
-
 use super::counters::Counters;
 use super::edge::Link;
 use super::gro::Gro;
@@ -34,14 +31,14 @@ use super::shared::Shared;
 use super::stalls::Stopwatch;
 use super::tap::Tap;
 use crate::core::Now;
-use crate::core::balance::{Notice, Stats};
+use crate::core::balance::Stats;
 use crate::core::connections::{Connection, Connections, Cursor};
 use crate::core::fair::FairShare;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, PortId, Target};
 use crate::core::seal::Seal;
 use crate::core::switch::Switch;
-use crate::core::traffic::{Traffic, Volume};
+use crate::core::traffic::Volume;
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
@@ -90,20 +87,20 @@ pub(super) struct Forwarder {
     gro: Gro,
     /// Joins frames between TAPs of this host. The frames lie in the outbox's memory.
     local_gro: Gro,
-    outbox: Outbox,
+    pub(super) outbox: Outbox,
     /// Answers to frames of `network verify`.
-    verified: Vec<Vec<u8>>,
+    pub(super) verified: Vec<Vec<u8>>,
     /// Questions for DNS, each with its TAP.
-    questions: Vec<(PortId, Vec<u8>)>,
+    pub(super) questions: Vec<(PortId, Vec<u8>)>,
     /// Probes from other hosts.
-    probes: Vec<Vec<u8>>,
+    pub(super) probes: Vec<Vec<u8>>,
     /// The socket to the edge process.
     pub(super) edge: Option<Link>,
     /// Shares the worker between the containers of other hosts under overload.
     fair: FairShare<(Vni, IpAddr)>,
     /// When the underlay's socket was last empty.
     dry_at: Now,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
     /// The packets and bytes read from a TAP in this turn.
     sent: Volume,
 }
@@ -114,7 +111,7 @@ impl Forwarder {
         shared: Arc<Shared>,
         switch: Switch,
         outbox: Outbox,
-        counters: Arc<CachePadded<Counters>>,
+        counters: Arc<Counters>,
         seed: u64,
     ) -> Forwarder {
         let post = Post::new(group, shared.clone(), counters.clone());
@@ -139,16 +136,6 @@ impl Forwarder {
             counters,
             sent: Volume::default(),
         }
-    }
-
-    /// The datagrams exchanged with each VTEP.
-    pub(super) fn peer_traffic(&self) -> Vec<(IpAddr, Traffic)> {
-        self.outbox.peers.read()
-    }
-
-    /// Sends with other sockets.
-    pub(super) fn rebind(&mut self, receiver: Arc<Socket>, senders: Arc<[Socket]>) {
-        self.outbox.sender.rebind(receiver, senders);
     }
 
     /// Exchanges the forwarder's memory with a worker's. Call this between batches only.
@@ -279,26 +266,14 @@ impl Forwarder {
         }
     }
 
-    /// Answers to frames of `network verify` since the last call.
-    pub(super) fn take_verified(&mut self) -> Vec<Vec<u8>> {
-        mem::take(&mut self.verified)
-    }
-
-    /// Questions for DNS since the last call.
-    pub(super) fn take_questions(&mut self) -> Vec<(PortId, Vec<u8>)> {
-        mem::take(&mut self.questions)
-    }
-
-    /// Probes since the last call.
-    pub(super) fn take_probes(&mut self) -> Vec<Vec<u8>> {
-        mem::take(&mut self.probes)
-    }
-
     /// Sends all queued frames, and answers those that were too big with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
         self.tell_edge();
         for notice in self.switch.notices(plan) {
-            self.notify(plan, now, &notice);
+            match notice.target {
+                Target::Port(id) => self.ports.answer(now, id, &notice.frame),
+                Target::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
+            }
         }
         self.count_flows();
         self.outbox.flush(plan, now);
@@ -315,16 +290,6 @@ impl Forwarder {
             }
         }
         self.ports.post.flush();
-    }
-
-    fn notify(&mut self, plan: &Plan, now: Now, notice: &Notice) {
-        match (notice.target, plan.network(notice.vni)) {
-            (Target::Port(id), _) => self.ports.answer(now, id, &notice.frame),
-            (Target::Vtep(to), Some(network)) => {
-                send_own(&mut self.outbox, plan, now, to, network, &notice.frame);
-            }
-            (Target::Vtep(_), None) => {}
-        }
     }
 
     fn count_flows(&self) {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam::utils::CachePadded;
 use proptest::{prop_assert_eq, proptest};
 
 use super::*;
@@ -26,7 +25,7 @@ struct Lab {
     socket: Arc<socket2::Socket>,
     inbox: Inbox,
     plan: Plan,
-    counters: Arc<CachePadded<Counters>>,
+    counters: Arc<Counters>,
 }
 
 fn lab() -> Lab {
