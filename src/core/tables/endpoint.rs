@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Backing, Id, Network, Published};
+use super::{Backing, Id, Network, Published, Service};
 use crate::core::guest::GuestAddress;
 use crate::wire::mac::Mac;
 
@@ -72,6 +72,11 @@ impl Endpoint {
             return Vec::new();
         }
         self.addresses.iter().filter_map(|ip| Some(network.pool_of(*ip)?.gateway)).collect()
+    }
+
+    /// Whether the endpoint takes new flows as a backend of its service.
+    pub(super) fn takes_flows(&self, service: &Service) -> bool {
+        self.service.as_ref().is_some_and(|backing| service.can_use(&self.id, backing))
     }
 
     /// The single addresses in a network's subnets that the endpoint may use besides its own.

@@ -134,19 +134,6 @@ impl NewNetwork {
     pub fn encrypted(&self) -> bool {
         is_on(&self.options, ENCRYPTED_OPTION)
     }
-
-    /// Makes the record of a checked request.
-    pub(super) fn record(
-        self,
-        seed: [u8; 32],
-        now: SystemTime,
-        vni: Vni,
-        pools: Vec<Pool>,
-    ) -> Network {
-        let (id, created) = (Id::of_network(seed, self.encrypted()), rfc3339(now));
-        let NewNetwork { name, mtu, allocator, internal, options, labels, .. } = self;
-        Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels }
-    }
 }
 
 /// The packet size that every host must support (RFC 8200, RFC 791).

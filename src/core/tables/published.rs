@@ -79,19 +79,15 @@ impl Tables {
             (Owner::Endpoint(endpoint), PublishMode::Ingress) if !endpoint.silent => {
                 endpoint.addresses.clone()
             }
-            (Owner::Endpoint(endpoint), _) => {
-                Some(endpoint).filter(here).map(|e| e.addresses.clone()).unwrap_or_default()
-            }
+            (Owner::Endpoint(endpoint), _) if here(&endpoint) => endpoint.addresses.clone(),
+            (Owner::Endpoint(_), _) => Vec::new(),
             (Owner::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
                 vips.filter(|ip| ready.contains(&(service.id, *ip))).collect()
             }
             (Owner::Service(service), PublishMode::Host) => {
-                let mut usable = self.backends_of(&service.id).filter(|endpoint| {
-                    let backing = endpoint.service.as_ref();
-                    endpoint.network == network.id
-                        && backing.is_some_and(|backing| service.can_use(&endpoint.id, backing))
-                });
+                let backends = self.backends_on(&service.id, network.id);
+                let mut usable = backends.filter(|endpoint| endpoint.takes_flows(service));
                 usable.find(here).map(|e| e.addresses.clone()).unwrap_or_default()
             }
         }
@@ -136,7 +132,7 @@ impl Tables {
                 called.extend(places.iter().map(|ip| (binding.called_at(*ip), *to)));
             }
         }
-        let elsewhere = self.called_elsewhere(openings);
+        let elsewhere = openings.iter().filter_map(|o| self.called_elsewhere(o)).flatten();
         called.extend(elsewhere.map(|(binding, to)| (binding.called_at(binding.at.ip()), to)));
         called
     }
@@ -150,11 +146,9 @@ impl Tables {
             Owner::Service(service) => {
                 let on = service.networks.iter().filter_map(|id| self.networks.get(id));
                 let answers = |network: &Network| {
-                    let on = self.backends_of(&service.id).filter(|e| e.network == network.id);
+                    let on = self.backends_on(&service.id, network.id);
                     on.filter(|endpoint| endpoint.default_route).fold((0, 0), |(ready, all), e| {
-                        let is_ready =
-                            e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
-                        (ready + usize::from(is_ready), all + 1)
+                        (ready + usize::from(e.takes_flows(service)), all + 1)
                     })
                 };
                 on.filter(|network| !network.internal).min_by_key(|n| Reverse(answers(n)))
@@ -179,7 +173,7 @@ impl Tables {
             let addresses: Vec<IpAddr> = match owner {
                 Owner::Endpoint(endpoint) => endpoint.addresses.clone(),
                 Owner::Service(service) => {
-                    let backends = self.backends_of(&service.id).filter(|e| e.network == *network);
+                    let backends = self.backends_on(&service.id, *network);
                     backends.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
                 }
             };
@@ -193,21 +187,14 @@ impl Tables {
 
     /// The destinations for local containers which call another host's port, if each host leads the port to a different
     /// container.
-    fn called_elsewhere<'a>(
-        &'a self,
-        openings: &'a [Opening],
-    ) -> impl Iterator<Item = (Binding, Entrance)> + 'a {
-        let closed =
-            |o: &&Opening| matches!(o.bindings, Err(Closed::Shared(_) | Closed::Elsewhere(_)));
-        openings.iter().filter(closed).flat_map(|Opening { owner, port, .. }| {
-            let there = self.endpoints.get(owner).and_then(|e| match (e.holder, &port.bind) {
-                (Holder::Vtep(vtep), None) => Some((e, vtep)),
-                (Holder::Vtep(vtep), Some(Bind::Address(ip))) if *ip == vtep => Some((e, vtep)),
-                _ => None,
-            });
-            let there = there.and_then(|(e, vtep)| Some((self.network_of(e)?, e, vtep)));
-            let led = there.map(|(network, e, vtep)| lead(network, port, &[vtep], &e.addresses));
-            led.unwrap_or_default()
-        })
+    fn called_elsewhere(&self, opening: &Opening) -> Option<Vec<(Binding, Entrance)>> {
+        if !matches!(opening.bindings, Err(Closed::Shared(_) | Closed::Elsewhere(_))) {
+            return None;
+        }
+        let endpoint = self.endpoints.get(&opening.owner)?;
+        let Holder::Vtep(vtep) = endpoint.holder else { return None };
+        let network = self.network_of(endpoint)?;
+        let at_vtep = opening.port.bind.as_ref().is_none_or(|bind| *bind == Bind::Address(vtep));
+        at_vtep.then(|| lead(network, &opening.port, &[vtep], &endpoint.addresses))
     }
 }

@@ -6,41 +6,32 @@ impl Tables {
     /// The network with this name, id or unambiguous prefix of an id.
     pub fn network(&self, reference: &str) -> Result<&Network, Refusal> {
         match *by_name(reference, self.networks.values(), |n| &n.name) {
-            [one] => return Ok(one),
-            [first, ..] if first.name == reference => return Ok(first),
-            [first, other, ..] => {
-                return Err(Refusal::Conflict(format!(
-                    "{reference} could be network {} or {}: write the name as it is there",
-                    first.name, other.name
-                )));
-            }
-            [] => {}
+            [] => by_prefix("network", reference, self.networks.iter()),
+            [one] => Ok(one),
+            [first, ..] if first.name == reference => Ok(first),
+            [first, other, ..] => Err(Refusal::Conflict(format!(
+                "{reference} could be network {} or {}: write the name as it is there",
+                first.name, other.name
+            ))),
         }
-        by_prefix("network", reference, self.networks.iter())
     }
 
     /// The endpoint with this name, id or unambiguous prefix of an id. Names
     /// are unique within a network only.
     pub fn endpoint(&self, reference: &str) -> Result<&Endpoint, Refusal> {
         let named = by_name(reference, self.endpoints(), |e| &e.name);
+        let place = |e: &&Endpoint| {
+            let network = self.network_of(e).map_or("", |n| &n.name);
+            format!("{network} ({})", e.id.short())
+        };
         match *named {
-            [one] => return Ok(one),
-            [] => {}
-            _ => {
-                let places: Vec<String> = named
-                    .iter()
-                    .map(|e| {
-                        let network = self.network_of(e).map_or("", |n| &n.name);
-                        format!("{network} ({})", e.id.short())
-                    })
-                    .collect();
-                return Err(Refusal::Conflict(format!(
-                    "endpoint {reference} exists on several networks: {}; use the id of the one that is meant",
-                    listed(&places)
-                )));
-            }
+            [] => by_prefix("endpoint", reference, self.endpoints().map(|e| (&e.id, e))),
+            [one] => Ok(one),
+            _ => Err(Refusal::Conflict(format!(
+                "endpoint {reference} exists on several networks: {}; use the id of the one that is meant",
+                listed(named.iter().map(place))
+            ))),
         }
-        by_prefix("endpoint", reference, self.endpoints().map(|e| (&e.id, e)))
     }
 
     /// The service with this name, id or unambiguous prefix of an id.
@@ -48,16 +39,13 @@ impl Tables {
         let named = |s: &&Service| s.name.eq_ignore_ascii_case(reference);
         let named: Vec<&Service> = self.services.values().filter(named).collect();
         match *named {
-            [one] => return Ok(one),
-            [] => {}
-            _ => {
-                return Err(Refusal::Conflict(format!(
-                    "there are several services {reference}: {}; use the id of the one that is meant",
-                    listed(named.iter().map(|s| s.id.short()))
-                )));
-            }
+            [] => by_prefix("service", reference, self.services.iter()),
+            [one] => Ok(one),
+            _ => Err(Refusal::Conflict(format!(
+                "there are several services {reference}: {}; use the id of the one that is meant",
+                listed(named.iter().map(|s| s.id.short()))
+            ))),
         }
-        by_prefix("service", reference, self.services.iter())
     }
 }
 

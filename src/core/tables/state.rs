@@ -145,6 +145,11 @@ impl Tables {
         self.endpoints.behind(service).filter(|e| !e.silent)
     }
 
+    /// The endpoints of a service on one network, by id, without those of silent hosts.
+    pub(super) fn backends_on(&self, service: &Id, network: Id) -> impl Iterator<Item = &Endpoint> {
+        self.backends_of(service).filter(move |e| e.network == network)
+    }
+
     /// A service's virtual IPs on a network. The service keeps them when it leaves the network.
     pub fn vips(&self, service: &Id, network: &Id) -> impl Iterator<Item = &IpAddr> {
         self.vips.get(&(*network, *service)).into_iter().flatten()

@@ -23,37 +23,29 @@ impl Tables {
         let has = |s: &Service, ip: &IpAddr| {
             !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id)
         };
-        services.into_iter().map(|s| self.named(network, s, |ip| has(s, ip))).collect()
-    }
-
-    fn named<'a>(
-        &'a self,
-        network: &Network,
-        service: &'a Service,
-        has: impl Fn(&IpAddr) -> bool,
-    ) -> names::Service<'a> {
-        let vips = sound(network, self.vips(&service.id, &network.id)).filter(has);
-        names::Service {
-            name: &service.name,
-            aliases: &service.aliases,
-            vips: (service.mode == Mode::Vip).then(|| vips.collect()),
-            tasks: self.tasks(network, service),
-            ports: service.published.iter().map(|p| (p.target, p.protocol)).collect(),
-        }
+        let named = |service: &'a Service| {
+            let vips = sound(network, self.vips(&service.id, &network.id));
+            let vips = vips.filter(|ip| has(service, ip));
+            names::Service {
+                name: &service.name,
+                aliases: &service.aliases,
+                vips: (service.mode == Mode::Vip).then(|| vips.collect()),
+                tasks: self.tasks(network, service),
+                ports: service.published.iter().map(|p| (p.target, p.protocol)).collect(),
+            }
+        };
+        services.into_iter().map(named).collect()
     }
 
     /// The endpoints that take new flows.
     fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<names::Task<'a>> {
-        let usable = |e: &&Endpoint| {
-            let usable = e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
-            e.network == network.id && usable && self.is_made(e)
-        };
+        let usable = |e: &&Endpoint| e.takes_flows(service) && self.is_made(e);
         let task = |e: &'a Endpoint| names::Task {
             name: &e.name,
             addresses: &e.addresses,
             weight: e.service.as_ref().map_or(0, |b| service.weight_of(&e.id, b)),
         };
-        self.backends_of(&service.id).filter(usable).map(task).collect()
+        self.backends_on(&service.id, network.id).filter(usable).map(task).collect()
     }
 
     /// The virtual IPs of a network as the data plane has them, each once.

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use crate::core::ipam::{Pool, default_gateway, overlap};
 use crate::core::tables::name::{check_name, check_not_dockers};
-use crate::core::tables::network::{check_options, smallest_mtu};
+use crate::core::tables::network::{check_options, rfc3339, smallest_mtu};
 use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal, Tables, listed};
 use crate::wire::vxlan::Vni;
 
@@ -69,7 +69,10 @@ impl Tables {
         self.check_vni(vni)?;
         let pools = self.pools(&new, host_routes)?;
         let mtu = self.underlay.requested_mtu(&new)?;
-        let network = NewNetwork { mtu, ..new }.record(random, now, vni, pools);
+        let (id, created) = (Id::of_network(random, new.encrypted()), rfc3339(now));
+        let NewNetwork { name, allocator, internal, options, labels, .. } = new;
+        let network =
+            Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels };
         self.networks.insert(network.id, network.clone());
         Ok(network)
     }
@@ -204,6 +207,7 @@ fn check_subnet(net: IpNet) -> Result<(), Refusal> {
     }
 }
 
+/// Replaces the default gateways of pools.
 fn place_gateways(pools: &mut [Pool], gateways: &[IpAddr]) -> Result<(), Refusal> {
     let mut placed: Vec<IpAddr> = Vec::new();
     for &gateway in gateways {
@@ -219,7 +223,6 @@ fn place_gateways(pools: &mut [Pool], gateways: &[IpAddr]) -> Result<(), Refusal
                 pool.net
             )));
         }
-        pool.gateway = default_gateway(pool.net);
         if gateway != pool.gateway
             && let Some(what) = pool.reserved(gateway)
         {

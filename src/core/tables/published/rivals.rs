@@ -72,8 +72,8 @@ impl Tables {
     pub fn published_elsewhere<'a>(&self, ports: &'a [Published]) -> Option<&'a Published> {
         let others = by_number(self.publishers().filter(|owner| owner.is_elsewhere()));
         ports.iter().find(|port| {
-            let same = others.get(&(port.protocol, port.published)).into_iter().flatten();
-            same.into_iter().any(|(_, other)| other.clashes_with(port))
+            let mut same = others.get(&(port.protocol, port.published)).into_iter().flatten();
+            same.any(|(_, other)| other.clashes_with(port))
         })
     }
 
