@@ -40,7 +40,7 @@ use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
 use message::Request;
 pub use message::{LARGEST_DATAGRAM, LARGEST_QUESTION, TTL, Transport};
-use records::{Found, any, chosen, of_address, to_name};
+use records::{Found, any, chosen, to_name};
 use reverse::Reverse;
 pub use zone::{Entry, Known, Service, Task, View, Zone};
 
@@ -74,7 +74,7 @@ pub fn answer(view: &View, transport: Transport, message: &[u8], seed: u64) -> V
                 let data = if addresses.iter().any(IpAddr::is_ipv6) { 16 } else { 4 };
                 let room = request.room(transport, data);
                 let (addresses, whole) = chosen(addresses, room, seed);
-                let data = addresses.into_iter().map(of_address).collect();
+                let data = addresses.into_iter().map(RData::from).collect();
                 request.reply(transport, data, Vec::new(), whole)
             }
             Found::Targets(port, targets) => {

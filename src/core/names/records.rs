@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use hickory_proto::rr::rdata::{A, AAAA, HINFO};
+use hickory_proto::rr::rdata::HINFO;
 use hickory_proto::rr::{Name, RData};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
@@ -44,11 +44,4 @@ pub(super) fn chosen<T>(mut all: Vec<T>, room: usize, seed: u64) -> (Vec<T>, boo
     }
     all.truncate(taken);
     (all, taken == count)
-}
-
-pub(super) fn of_address(ip: IpAddr) -> RData {
-    match ip {
-        IpAddr::V4(ip) => RData::A(A(ip)),
-        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
-    }
 }

@@ -4,7 +4,7 @@ use hickory_proto::rr::rdata::SRV;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::message::{Request, TTL, Transport};
-use super::records::{Found, any, chosen, of_address, to_name};
+use super::records::{Found, any, chosen, to_name};
 use super::zone::{Named, Offer, Target, View};
 
 /// Bytes before the target in an SRV record: priority, weight and port.
@@ -58,16 +58,16 @@ pub(super) fn reply(
     targets: Vec<&Target>,
     seed: u64,
 ) -> Vec<u8> {
-    let named = |t: &Target| Some((to_name(&t.name)?, t.weight, t.addresses.clone()));
-    let targets: Vec<_> = targets.into_iter().filter_map(named).collect();
-    let size = |(name, ..): &(Name, _, _)| NUMBERS + name.len() + 1;
+    let targets: Vec<_> =
+        targets.into_iter().filter_map(|t| Some((to_name(&t.name)?, t))).collect();
+    let size = |(name, _): &(Name, _)| NUMBERS + name.len() + 1;
     let room = request.room(transport, targets.iter().map(size).max().unwrap_or(NUMBERS));
     let (targets, whole) = chosen(targets, room, seed);
     let (mut records, mut extras) = (Vec::new(), Vec::new());
-    for (name, weight, addresses) in targets {
-        let of_name = |ip| Record::from_rdata(name.clone(), TTL, of_address(ip));
-        extras.extend(addresses.into_iter().map(of_name));
-        records.push(RData::SRV(SRV::new(0, weight, port, name)));
+    for (name, target) in targets {
+        let of_name = |ip| Record::from_rdata(name.clone(), TTL, RData::from(ip));
+        extras.extend(target.addresses.iter().copied().map(of_name));
+        records.push(RData::SRV(SRV::new(0, target.weight, port, name)));
     }
     request.reply(transport, records, extras, whole)
 }

@@ -142,10 +142,6 @@ impl Zone {
             named.offers.push(offer.clone());
         }
     }
-
-    fn find(&self, name: &str) -> Option<&Named> {
-        self.names.get(name)
-    }
 }
 
 /// The part of a name before `.network`.
@@ -232,16 +228,16 @@ impl View {
     /// addresses are returned, in the order of the networks' names. The same name on two networks
     /// may belong to different things.
     pub(super) fn find(&self, name: &str) -> Option<&Named> {
-        let plain = self.zones.iter().find_map(|zone| zone.find(name));
+        let first = |name: &str| self.zones.iter().find_map(|zone| zone.names.get(name));
+        let plain = first(name);
         if plain.is_none_or(|named| !named.exclusive)
             && let Some(domain) = self.domain.as_ref().filter(|_| !name.contains('.'))
+            && let Some(near) = first(&format!("{name}.{domain}"))
         {
-            let full = format!("{name}.{domain}");
-            if let Some(near) = self.zones.iter().find_map(|zone| zone.find(&full)) {
-                return Some(near);
-            }
+            return Some(near);
         }
-        plain.or_else(|| self.zones.iter().find_map(|zone| zone.find(inside(name, &zone.name)?)))
+        let mut zones = self.zones.iter();
+        plain.or_else(|| zones.find_map(|zone| zone.names.get(inside(name, &zone.name)?)))
     }
 
     /// Whether a network of the cluster has or had `name`, also as `tasks.name` or `name.network`.

@@ -3,7 +3,7 @@
 //! If several containers may use an address, one container has the address at a time. ARP and ND tell
 //! the workers which container.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -40,12 +40,9 @@ impl Allowed {
             neighbors.sort_unstable();
             neighbors.dedup();
         }
-        let mut lengths: Vec<(bool, u8)> =
+        let lengths: BTreeSet<(bool, u8)> =
             prefixes.keys().map(|net| (net.addr().is_ipv4(), net.prefix_len())).collect();
-        lengths.sort_unstable();
-        lengths.dedup();
-        lengths.reverse();
-        Allowed { prefixes, lengths, holders }
+        Allowed { prefixes, lengths: lengths.into_iter().rev().collect(), holders }
     }
 
     pub(super) fn is_empty(&self) -> bool {

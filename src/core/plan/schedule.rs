@@ -52,18 +52,13 @@ pub(super) fn maglev(vip: IpAddr, backends: &[Backend], usable: &[u16]) -> Box<[
     let mut preferences: Vec<Preference> =
         backends.iter().map(|b| Preference::new(vip, b.ip, size)).collect();
     let mut table = vec![None; size];
-    let wheel = wheel(backends, usable);
-    let mut empty = size;
-    for at in wheel.iter().cycle() {
-        if empty == 0 {
-            break;
-        }
+    // Each turn fills one entry.
+    for at in wheel(backends, usable).iter().cycle().take(size) {
         let preference = &mut preferences[usize::from(*at)];
         while table[preference.place].is_some() {
             preference.step(size);
         }
         table[preference.place] = Some(*at);
-        empty -= 1;
     }
     table.into_iter().flatten().collect()
 }
