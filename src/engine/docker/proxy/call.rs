@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::body::{self, ANSWER, Body};
 use super::dockerd::Dockerd;
+use super::fields::each;
 use super::refusal::ApiError;
 use super::{Client, early, ingress, networks, options, relay, services};
 
@@ -92,7 +93,7 @@ async fn change_service(
     let _numbers = dockerd.numbers.lock().await;
     let version = version_of(head.uri.path());
     let mut services = dockerd.read(version, "/services").await?;
-    show_each(&mut services, services::show);
+    each(&mut services).iter_mut().for_each(services::show);
     services::put_label(&mut spec, ports, services.as_array().map_or(&[], Vec::as_slice))?;
     if !ingress::join(dockerd, version, &mut spec).await? {
         spec = typed;
@@ -114,10 +115,10 @@ async fn show(
     let (mut head, body) = answer.into_parts();
     let mut shown = body::read(body, ANSWER, "dockerd's answer").await?;
     match call {
-        Call::ShowNetworks => show_each(&mut shown, networks::show),
-        Call::ShowServices => show_each(&mut shown, services::show),
+        Call::ShowNetworks => each(&mut shown).iter_mut().for_each(networks::show),
+        Call::ShowServices => each(&mut shown).iter_mut().for_each(services::show),
         Call::ShowTasks => {
-            show_each(&mut shown, networks::show_attachments);
+            each(&mut shown).iter_mut().for_each(networks::show_attachments);
             client.containers.show_tasks(&mut shown);
         }
         Call::ListContainers => {
@@ -128,14 +129,6 @@ async fn show(
     }
     body::forget_length(&mut head.headers);
     Ok(Response::from_parts(head, body::json(&shown)))
-}
-
-/// Changes one object, or every object in a list.
-fn show_each(shown: &mut Value, change: fn(&mut Value)) {
-    match shown {
-        Value::Array(list) => list.iter_mut().for_each(change),
-        one => change(one),
-    }
 }
 
 /// Reads a request whose body is about to change.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::dockerd::Dockerd;
-use super::fields::{at, object};
+use super::fields::{at, each, object};
 use super::services::to_docker;
 use crate::core::tables::{Bind, Published};
 
@@ -87,10 +87,7 @@ impl Containers {
 
     /// Adds ports to the answer for `docker service ps`.
     pub(super) fn show_tasks(&self, tasks: &mut Value) {
-        let tasks = match tasks {
-            Value::Array(list) => list.as_mut_slice(),
-            task => std::slice::from_mut(task),
-        };
+        let tasks = each(tasks);
         let id = |task: &Value| text(&task["Status"]["ContainerStatus"]["ContainerID"]).to_owned();
         let found = (self.find)(&tasks.iter().map(id).collect());
         for task in tasks {

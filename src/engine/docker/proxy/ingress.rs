@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::dockerd::Dockerd;
-use super::fields::{at, object};
+use super::fields::{at, remove_label, set_label};
 use super::networks::{self, DRIVER};
 use super::refusal::ApiError;
 
@@ -112,15 +112,12 @@ fn add(spec: &mut Value, id: &Value) {
         Some(networks @ Value::Null) => *networks = json!([{ "Target": id }]),
         _ => return,
     }
-    if let Some(labels) = at(spec, &["Labels"]).and_then(object) {
-        labels.insert(JOINED.to_owned(), id.clone());
-    }
+    set_label(spec, JOINED, id.clone());
 }
 
 /// Takes the network out of a specification that is shown.
 pub(super) fn hide(spec: &mut Value) {
-    let labels = spec.get_mut("Labels").and_then(Value::as_object_mut);
-    let Some(id) = labels.and_then(|labels| labels.remove(JOINED)) else { return };
+    let Some(id) = remove_label(spec, JOINED) else { return };
     for place in ["", "/TaskTemplate"] {
         let Some(Value::Object(fields)) = spec.pointer_mut(place) else { continue };
         let Some(Value::Array(networks)) = fields.get_mut("Networks") else { continue };

@@ -32,20 +32,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use body::Body;
 use containers::Containers;
 pub use containers::Find;
 use dockerd::Dockerd;
 pub use label::{LABEL, published};
 pub use networks::DRIVER;
+use refusal::ApiError;
 
 /// Connections at a time, each with up to three descriptors.
 const MOST: usize = 500;
@@ -97,15 +95,11 @@ impl Client {
     async fn serve(self, stream: UnixStream) {
         let client = Arc::new(self);
         let answer = service_fn(move |request| {
-            let client = client.clone();
-            async move { Ok::<_, Infallible>(client.answer(request).await) }
+            let answer = call::answer(client.clone(), request);
+            async { Ok::<_, Infallible>(answer.await.unwrap_or_else(ApiError::into_response)) }
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
         // The only error is a client that has gone.
         let _ = connection.with_upgrades().await;
-    }
-
-    async fn answer(self: Arc<Client>, request: Request<Incoming>) -> Response<Body> {
-        call::answer(self, request).await.unwrap_or_else(refusal::ApiError::into_response)
     }
 }

@@ -3,7 +3,7 @@
 use form_urlencoded::Serializer;
 use serde_json::{Value, json};
 
-use super::fields::{at, object};
+use super::fields::{remove_label, set_label};
 
 /// The driver of Swarm's networks that vxmesh carries.
 pub const DRIVER: &str = "vxmesh:swarm";
@@ -19,16 +19,13 @@ const NAMED: &str = "vxmesh.driver";
 pub(super) fn create(network: &mut Value) {
     if network["Driver"] == OVERLAY && network["Ingress"] != true {
         network["Driver"] = DRIVER.into();
-        if let Some(labels) = at(network, &["Labels"]).and_then(object) {
-            labels.insert(NAMED.to_owned(), OVERLAY.into());
-        }
+        set_label(network, NAMED, OVERLAY.into());
     }
 }
 
 /// Shows a network with the driver that the user named.
 pub(super) fn show(network: &mut Value) {
-    let labels = network.get_mut("Labels").and_then(Value::as_object_mut);
-    if let Some(named) = labels.and_then(|labels| labels.remove(NAMED)) {
+    if let Some(named) = remove_label(network, NAMED) {
         network["Driver"] = named;
     }
 }
@@ -38,8 +35,8 @@ pub(super) fn show_attachments(task: &mut Value) {
     let attachments = task.get_mut("NetworksAttachments").and_then(Value::as_array_mut);
     for attachment in attachments.into_iter().flatten() {
         let Some(network) = attachment.get_mut("Network") else { continue };
-        let labels = network.pointer_mut("/Spec/Labels").and_then(Value::as_object_mut);
-        let Some(named) = labels.and_then(|labels| labels.remove(NAMED)) else { continue };
+        let Some(spec) = network.get_mut("Spec") else { continue };
+        let Some(named) = remove_label(spec, NAMED) else { continue };
         for driver in ["/Spec/DriverConfiguration/Name", "/DriverState/Name"] {
             if let Some(driver) = network.pointer_mut(driver) {
                 driver.clone_from(&named);

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::fields::{at, object};
+use super::fields::{at, remove_label, set_label};
 use super::ingress;
 use super::label::{self, LABEL, published};
 use super::refusal::ApiError;
-use crate::core::tables::{CHOSEN, Protocol, PublishMode, Published};
+use crate::core::tables::{CHOSEN, Protocol, Published};
 
 /// Takes the ports of the routing mesh out of a service's specification, and the ports of a label
 /// that the user wrote. Ports that dockerd will refuse stay where they are.
@@ -44,9 +44,7 @@ pub(super) fn put_label(
     services: &[Value],
 ) -> Result<(), ApiError> {
     settle(&mut ports, &spec["Name"], services)?;
-    if let Some(labels) = at(spec, &["Labels"]).and_then(object) {
-        labels.insert(LABEL.to_owned(), label::value(&ports).into());
-    }
+    set_label(spec, LABEL, label::value(&ports).into());
     Ok(())
 }
 
@@ -112,16 +110,10 @@ fn ports_of(service: &Value) -> impl Iterator<Item = Published> {
 fn from_docker(port: &Value) -> Option<Published> {
     let number = |name: &str| u16::try_from(port[name].as_u64().unwrap_or_default()).ok();
     let word = |name: &str| port[name].as_str().unwrap_or_default().to_ascii_lowercase();
-    let port = Published {
-        published: number("PublishedPort")?.into(),
-        target: number("TargetPort")?,
-        protocol: Protocol::named(&word("Protocol")).unwrap_or_default(),
-        mode: if word("PublishMode") == "host" { PublishMode::Host } else { PublishMode::Ingress },
-        bind: None,
-    };
-    let published = port.published.filter(|number| *number != 0);
-    (port.mode == PublishMode::Ingress && port.target != 0)
-        .then_some(Published { published, ..port })
+    let published = Some(number("PublishedPort")?).filter(|number| *number != 0);
+    let target = number("TargetPort").filter(|number| *number != 0)?;
+    let protocol = Protocol::named(&word("Protocol")).unwrap_or_default();
+    (word("PublishMode") != "host").then(|| Published::new(published, target, protocol))
 }
 
 /// A port as Docker has it in services and tasks.
@@ -137,7 +129,7 @@ pub(super) fn to_docker(port: &Published) -> Value {
 /// Removes the label, if it has ports.
 fn take_label(spec: &mut Value) -> Option<Vec<Published>> {
     let ports = published(spec["Labels"][LABEL].as_str()?)?;
-    spec.get_mut("Labels")?.as_object_mut()?.remove(LABEL);
+    remove_label(spec, LABEL);
     Some(ports)
 }
 
