@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Deserializer};
 
 use crate::api::{self, Holder, Protocol, Sandbox};
 use crate::client::{Client, Unknown, encode, path};
@@ -55,4 +56,11 @@ pub(super) fn protocol(name: &str) -> Option<Protocol> {
 /// Reads a list of addresses that a container may use besides its own, divided by commas or spaces.
 pub(super) fn allowed(text: &str) -> Result<Vec<IpNet>, String> {
     text.split([',', ' ']).filter(|part| !part.is_empty()).map(destination).collect()
+}
+
+/// Takes `null` for an empty list or map. Engines are written in Go, which does so.
+pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
 }

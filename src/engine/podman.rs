@@ -48,10 +48,8 @@ pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     cni::install::uninstall(steps)?;
     let plugins = PLUGINS.iter().map(|directory| Path::new(directory).join(netavark::DRIVER));
     let settings = Some(PathBuf::from(SETTINGS)).filter(|file| has_mark(file, MARK));
-    for file in plugins.filter(|link| is_own_link(link)).chain(settings) {
-        steps.take(&format!("{} removed", file.display()), false, || remove(&file))?;
-    }
-    Ok(())
+    let mut files = plugins.filter(|link| is_own_link(link)).chain(settings);
+    files.try_for_each(|file| remove(&file, steps))
 }
 
 fn install_netavark(
@@ -75,8 +73,7 @@ fn install_netavark(
             podman(&["network", "rm", network])?;
         }
         podman(&["network", "create", "--driver", netavark::DRIVER, network]).map(drop)
-    })?;
-    Ok(())
+    })
 }
 
 /// Podman's version, and `cni` or `netavark`.

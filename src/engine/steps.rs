@@ -23,10 +23,9 @@ pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     steps.take(&link.display().to_string(), is_there, || {
         fs::create_dir_all(link.parent().unwrap_or(link))
             .with_context(|| format!("cannot make the directory of {}", link.display()))?;
-        remove(link)?;
+        clear(link)?;
         symlink(&program, link).with_context(|| format!("cannot make {}", link.display()))
-    })?;
-    Ok(())
+    })
 }
 
 /// Whether a file is a link to this program, or to a vxmesh in another place.
@@ -42,12 +41,14 @@ pub(super) fn write(file: &Path, text: &str, mark: &str, steps: &Steps<'_>) -> a
     let before = fs::read_to_string(file).ok();
     // A full disk leaves an empty file.
     check_own(file, before.as_deref() == Some("") || has_mark(file, mark))?;
-    steps.take(&file.display().to_string(), before.as_deref() == Some(text), || {
-        fs::create_dir_all(file.parent().unwrap_or(file))
-            .and_then(|()| fs::write(file, text))
-            .with_context(|| format!("cannot write {}", file.display()))
-    })?;
-    Ok(())
+    steps.take(&file.display().to_string(), before.as_deref() == Some(text), || put(file, text))
+}
+
+/// Writes a file, and makes its directory first.
+pub(super) fn put(file: &Path, text: &str) -> anyhow::Result<()> {
+    fs::create_dir_all(file.parent().unwrap_or(file))
+        .and_then(|()| fs::write(file, text))
+        .with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Whether a file has the words by which vxmesh knows its own.
@@ -62,8 +63,13 @@ fn check_own(file: &Path, is_own: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Removes a file that vxmesh has made.
+pub(super) fn remove(file: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
+    steps.take(&format!("{} removed", file.display()), false, || clear(file))
+}
+
 /// Removes a file, if there is one.
-pub(super) fn remove(file: &Path) -> anyhow::Result<()> {
+fn clear(file: &Path) -> anyhow::Result<()> {
     match fs::remove_file(file) {
         Err(e) if e.kind() != ErrorKind::NotFound => {
             Err(e).with_context(|| format!("cannot remove {}", file.display()))
@@ -73,13 +79,13 @@ pub(super) fn remove(file: &Path) -> anyhow::Result<()> {
 }
 
 impl Steps<'_> {
-    /// Does `work` unless its result is there already. Returns whether it was missing.
+    /// Does `work` unless its result is there already.
     pub(super) fn take(
         &self,
         result: &str,
         is_there: bool,
         work: impl FnOnce() -> anyhow::Result<()>,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let state = match (is_there, self.dry_run) {
             (true, _) => "is there",
             (false, true) => "to do",
@@ -89,7 +95,7 @@ impl Steps<'_> {
             }
         };
         (self.say)(&format!("{state:<10}{result}"));
-        Ok(!is_there)
+        Ok(())
     }
 
     /// Tells something that the user should know.

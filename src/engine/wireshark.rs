@@ -19,7 +19,7 @@ pub fn install(steps: &Steps<'_>) -> anyhow::Result<()> {
 pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     let link = place()?;
     if is_own_link(&link) {
-        steps.take(&format!("{} removed", link.display()), false, || remove(&link))?;
+        remove(&link, steps)?;
     }
     Ok(())
 }

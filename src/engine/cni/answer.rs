@@ -36,7 +36,7 @@ impl Problem {
 
     /// A call of the daemon has failed. The engine tries again if no daemon runs.
     pub(super) fn failed(config: &Config, why: &anyhow::Error) -> Problem {
-        let runs = UnixStream::connect(&config.socket).is_ok();
+        let runs = UnixStream::connect(config.socket()).is_ok();
         Problem::new(if runs { OTHER } else { TRY_AGAIN }, why.to_string())
     }
 

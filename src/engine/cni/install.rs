@@ -93,10 +93,7 @@ pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with(PREFIX) && name.ends_with(".conflist") && has_mark(file, NAME)
     };
-    for file in files.filter(ours).chain(links) {
-        steps.take(&format!("{} removed", file.display()), false, || remove(&file))?;
-    }
-    Ok(())
+    files.filter(ours).chain(links).try_for_each(|file| remove(&file, steps))
 }
 
 /// The directory of the specification, and existing directories of distributions.

@@ -70,7 +70,7 @@ fn run(variable: &dyn Fn(&str) -> Option<String>, text: &str) -> Result<Option<V
         return Ok(Some(answer::versions(&request::version(text))));
     }
     let config = Config::parse(text)?;
-    let client = Client::new(config.socket.clone()).map_err(|e| Problem::failed(&config, &e))?;
+    let client = Client::new(config.socket()).map_err(|e| Problem::failed(&config, &e))?;
     let plugin = Plugin { client, config };
     match command {
         Command::Add => plugin.add(&Environment::of(variable)?).map(Some),
@@ -110,16 +110,13 @@ impl Plugin {
                 format!("container {} has no interface {} here", call.container, call.ifname),
             ));
         };
-        let missing = self.config.previous_addresses().into_iter();
-        let missing: Vec<String> =
-            missing.filter(|ip| !endpoint.addresses.iter().any(|a| a.to_string() == *ip)).collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(Problem::new(
-                answer::OTHER,
-                format!("endpoint {} has lost {}", endpoint.name, missing.join(", ")),
-            )),
+        let mut missing = self.config.previous_addresses();
+        missing.retain(|ip| !endpoint.addresses.iter().any(|a| a.to_string() == *ip));
+        if missing.is_empty() {
+            return Ok(());
         }
+        let why = format!("endpoint {} has lost {}", endpoint.name, missing.join(", "));
+        Err(Problem::new(answer::OTHER, why))
     }
 
     /// Containers can be added while the daemon answers, and the network exists.

@@ -7,12 +7,12 @@ use std::os::unix::process::parent_id;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::answer::{self, Problem, VERSIONS};
 use crate::api::{self, Bind, Origin, Published, Sandbox};
-use crate::engine::containers;
+use crate::engine::containers::{self, nullable};
 use crate::wire::mac::Mac;
 
 /// The command of a call.
@@ -107,72 +107,53 @@ impl Environment {
 }
 
 /// The configuration of a network, as `vxmesh install cni` writes it, with what the engine has added.
-#[derive(Debug)]
-pub(super) struct Config {
-    pub(super) version: String,
-    pub(super) network: String,
-    /// The configuration's network. A pod may have chosen another.
-    own_network: Option<String>,
-    allowed_networks: Option<Vec<String>>,
-    pub(super) socket: PathBuf,
-    /// The network's name in the engine, which is the key of the aliases.
-    name: String,
-    runtime: Runtime,
-    previous: Option<Previous>,
-    valid: Vec<Valid>,
-}
-
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Text {
-    cni_version: String,
+#[serde(rename_all = "camelCase", expecting = "struct Text")]
+pub(super) struct Config {
+    #[serde(rename = "cniVersion")]
+    pub(super) version: String,
+    /// The network's name in the engine, which is the key of the aliases.
     #[serde(default)]
     name: String,
-    #[serde(default)]
-    network: Option<String>,
+    /// The configuration's network. A pod may have chosen another.
+    #[serde(rename = "network")]
+    own_network: Option<String>,
     /// The networks that a pod's annotation may name; any if `None`, as in files of version 0.1.
-    #[serde(default)]
     allowed_networks: Option<Vec<String>>,
-    #[serde(default)]
     socket: Option<PathBuf>,
-    #[serde(default, deserialize_with = "or_nothing")]
-    runtime_config: Runtime,
-    #[serde(default)]
+    #[serde(default, rename = "runtimeConfig", deserialize_with = "nullable")]
+    runtime: Runtime,
     prev_result: Option<Previous>,
-    #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "or_nothing")]
+    #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "nullable")]
     valid: Vec<Valid>,
+    /// The container's network: the pod's choice, or else the configuration's.
+    #[serde(skip)]
+    pub(super) network: String,
 }
 
 /// The engine's data about a container. Engines send only capabilities that the configuration declares.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Runtime {
-    #[serde(deserialize_with = "or_nothing")]
+    #[serde(deserialize_with = "nullable")]
     port_mappings: Vec<BTreeMap<String, Value>>,
-    #[serde(deserialize_with = "or_nothing")]
+    #[serde(deserialize_with = "nullable")]
     ips: Vec<String>,
     mac: Option<Mac>,
     /// By the engine's name of each network.
-    #[serde(deserialize_with = "or_nothing")]
+    #[serde(deserialize_with = "nullable")]
     aliases: BTreeMap<String, Vec<String>>,
-    #[serde(rename = "io.kubernetes.cri.pod-annotations", deserialize_with = "or_nothing")]
+    #[serde(rename = "io.kubernetes.cri.pod-annotations", deserialize_with = "nullable")]
     annotations: BTreeMap<String, String>,
-    #[serde(deserialize_with = "or_nothing")]
+    #[serde(deserialize_with = "nullable")]
     dns: BTreeMap<String, Option<Vec<String>>>,
-    #[serde(deserialize_with = "or_nothing")]
+    #[serde(deserialize_with = "nullable")]
     bandwidth: BTreeMap<String, Value>,
-}
-
-/// Takes `null` for an empty list or map. Engines are written in Go, which does so.
-fn or_nothing<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
-) -> Result<T, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
 #[derive(Debug, Deserialize)]
 struct Previous {
-    #[serde(default, deserialize_with = "or_nothing")]
+    #[serde(default, deserialize_with = "nullable")]
     ips: Vec<PreviousIp>,
 }
 
@@ -196,37 +177,32 @@ pub(super) fn version(text: &str) -> String {
 
 impl Config {
     pub(super) fn parse(text: &str) -> Result<Config, Problem> {
-        let text: Text = serde_json::from_str(text).map_err(|e| {
+        let config: Config = serde_json::from_str(text).map_err(|e| {
             Problem::new(answer::UNREADABLE, format!("the configuration cannot be read: {e}"))
         })?;
-        if !VERSIONS.contains(&text.cni_version.as_str()) {
+        if !VERSIONS.contains(&config.version.as_str()) {
             return Err(Problem::new(
                 answer::VERSION,
                 format!(
                     "vxmesh does not know version {:?} of CNI: write one of {}",
-                    text.cni_version,
+                    config.version,
                     VERSIONS.join(", ")
                 ),
             ));
         }
-        let annotated = text.runtime_config.annotations.get("vxmesh/network").cloned();
-        let Some(network) = annotated.or_else(|| text.network.clone()) else {
+        let annotated = config.runtime.annotations.get("vxmesh/network").cloned();
+        let Some(network) = annotated.or_else(|| config.own_network.clone()) else {
             return Err(Problem::new(
                 answer::CONFIG,
                 "the configuration names no network: add \"network\": \"NAME\"",
             ));
         };
-        Ok(Config {
-            version: text.cni_version,
-            network,
-            own_network: text.network,
-            allowed_networks: text.allowed_networks,
-            socket: text.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()),
-            name: text.name,
-            runtime: text.runtime_config,
-            previous: text.prev_result,
-            valid: text.valid,
-        })
+        Ok(Config { network, ..config })
+    }
+
+    /// The daemon's socket.
+    pub(super) fn socket(&self) -> PathBuf {
+        self.socket.clone().unwrap_or_else(|| api::DEFAULT_SOCKET.into())
     }
 
     /// The request to the daemon for a new container.
@@ -347,7 +323,7 @@ impl Config {
 
     /// The addresses of an earlier ADD, with their prefixes.
     pub(super) fn previous_addresses(&self) -> Vec<String> {
-        let ips = self.previous.iter().flat_map(|previous| &previous.ips);
+        let ips = self.prev_result.iter().flat_map(|previous| &previous.ips);
         ips.map(|ip| ip.address.clone()).collect()
     }
 

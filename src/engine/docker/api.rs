@@ -73,6 +73,14 @@ impl Api {
         serde_json::from_slice(&body).map_err(|e| Failure::Unread(path.to_owned(), e.to_string()))
     }
 
+    /// As [`Api::get`], with `None` if dockerd has nothing there.
+    pub(super) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+        match self.get(path).await {
+            Err(Failure::Refused(404, _)) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     /// Sends a request, and reads the whole answer.
     pub async fn ask(
         &self,

@@ -25,6 +25,8 @@ const STOPPING: Duration = Duration::from_secs(15);
 const LONGEST: usize = 1 << 20;
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
 const STOPS: [i32; 4] = [2, 3, 9, 15];
+/// Restart policies by which a container runs whenever dockerd does.
+const LASTING: [&str; 2] = ["always", "unless-stopped"];
 /// Docker's label with the id of a container's service.
 const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
@@ -57,11 +59,13 @@ pub(super) struct Listed {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Container {
+pub(super) struct Container {
     id: String,
-    name: String,
+    pub(super) name: String,
     state: ContainerState,
     config: Config,
+    #[serde(default)]
+    host_config: HostConfig,
     network_settings: Settings,
 }
 
@@ -69,7 +73,10 @@ struct Container {
 #[serde(rename_all = "PascalCase")]
 struct ContainerState {
     running: bool,
+    /// Why the last start failed. Empty after a successful start, also if the container failed
+    /// later.
     #[serde(default)]
+    error: String,
     health: Option<Health>,
 }
 
@@ -82,10 +89,21 @@ struct Health {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Config {
-    #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
     #[serde(default)]
     stop_signal: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    restart_policy: Policy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Policy {
+    name: String,
 }
 
 #[derive(Deserialize)]
@@ -101,9 +119,8 @@ struct Joined {
     network: String,
     #[serde(rename = "EndpointID")]
     endpoint: String,
-    #[serde(default)]
     aliases: Option<Vec<String>>,
-    #[serde(default, rename = "DNSNames")]
+    #[serde(rename = "DNSNames")]
     names: Option<Vec<String>>,
 }
 
@@ -182,13 +199,16 @@ impl Docker {
     }
 
     async fn stop_signal(&self, id: &str) -> Option<i32> {
-        let container: Container = self.api.get(&format!("/containers/{id}/json")).await.ok()?;
-        signal_number(&container.config.stop_signal)
+        signal_number(&self.container(id).await.ok()?.config.stop_signal)
+    }
+
+    pub(super) async fn container(&self, id: &str) -> Result<Container, Failure> {
+        self.api.get(&format!("/containers/{id}/json")).await
     }
 
     /// Tells the cluster what dockerd knows of a container.
     async fn learn(&self, id: &str) {
-        let container: Container = match self.api.get(&format!("/containers/{id}/json")).await {
+        let container = match self.container(id).await {
             Ok(container) => container,
             Err(e) => return tracing::debug!("nothing is known of container {id:.12}: {e}"),
         };
@@ -234,6 +254,17 @@ impl Docker {
 }
 
 impl Container {
+    /// Docker's ids of the container's networks.
+    pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
+        self.network_settings.networks.values().map(|joined| joined.network.as_str())
+    }
+
+    /// Whether dockerd was to start the container, and could not.
+    pub(super) fn is_given_up(&self) -> bool {
+        let policy = self.host_config.restart_policy.name.as_str();
+        LASTING.contains(&policy) && !self.state.error.is_empty()
+    }
+
     fn service(&self) -> Option<crate::core::tables::Id> {
         let label = self.config.labels.as_ref()?.get(SERVICE_ID)?;
         Some(ids::service(label))

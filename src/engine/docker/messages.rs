@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::Value;
 
-use crate::core::tables::{Bind, Protocol, PublishMode, Published};
+use crate::core::tables::{Allocator, Bind, NewNetwork, Protocol, PublishMode, Published};
 use crate::daemon::engine::WantedPort;
-use crate::engine::containers;
+use crate::engine::containers::{self, nullable};
 use crate::wire::mac::Mac;
 
 /// A network's options as the user gave them.
@@ -46,7 +46,6 @@ pub(super) struct Pool {
     /// The subnet.
     pub(super) pool: IpNet,
     /// The gateway with the prefix length.
-    #[serde(default)]
     pub(super) gateway: Option<IpNet>,
     /// Addresses that no container may get, by the names that the user gave them.
     #[serde(default, deserialize_with = "nullable")]
@@ -54,16 +53,14 @@ pub(super) struct Pool {
 }
 
 /// The body of RequestPool.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct PoolRequest {
     /// The subnet that the user chose, or nothing.
-    #[serde(default)]
     pub(super) pool: String,
     /// The user's `--ip-range`, or nothing.
-    #[serde(default)]
     pub(super) sub_pool: String,
-    #[serde(default, rename = "V6")]
+    #[serde(rename = "V6")]
     pub(super) ipv6: bool,
 }
 
@@ -92,7 +89,6 @@ pub(super) struct Endpoint {
     #[serde(rename = "EndpointID")]
     pub(super) id: String,
     /// Only in CreateEndpoint.
-    #[serde(default)]
     pub(super) interface: Option<Interface>,
     /// Only in Join: the path of the container's network namespace, as dockerd sees it.
     #[serde(default)]
@@ -103,13 +99,11 @@ pub(super) struct Endpoint {
 
 /// The addresses that dockerd has chosen for an endpoint.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct Interface {
-    #[serde(default)]
     address: String,
-    #[serde(default, rename = "AddressIPv6")]
+    #[serde(rename = "AddressIPv6")]
     address_ipv6: String,
-    #[serde(default)]
     mac_address: String,
     /// Addresses that the endpoint may use besides its own, from the endpoint's options.
     #[serde(skip)]
@@ -141,6 +135,19 @@ impl Network {
             _ => None,
         };
         given.into_iter().filter_map(text).collect()
+    }
+
+    /// The request for a network with this name in the cluster.
+    pub(super) fn request(&self, name: String, allocator: Allocator) -> NewNetwork {
+        NewNetwork {
+            name,
+            subnets: self.pools().map(|pool| pool.pool).collect(),
+            gateways: self.pools().filter_map(|pool| Some(pool.gateway?.addr())).collect(),
+            internal: self.internal(),
+            options: self.options(),
+            allocator,
+            ..NewNetwork::default()
+        }
     }
 
     /// Whether all subnets come from the allocator of `address_space`.
@@ -178,13 +185,8 @@ impl Endpoint {
                 0 => ANY_PORT,
                 first => first..=port.host_port_end.max(first),
             };
-            let port = Published {
-                published: None,
-                target: port.port,
-                protocol,
-                mode: PublishMode::Host,
-                bind: bind.map(Bind::Address),
-            };
+            let (mode, bind) = (PublishMode::Host, bind.map(Bind::Address));
+            let port = Published { mode, bind, ..Published::new(None, port.port, protocol) };
             WantedPort { port, numbers }
         };
         // A port may be named for 0.0.0.0 and again for ::, and is open at both in any case.
@@ -202,16 +204,14 @@ impl Interface {
     }
 
     /// The MAC that the user chose.
-    pub(super) fn mac(&self) -> Option<Mac> {
+    pub(super) fn chosen_mac(&self) -> Option<Mac> {
         self.mac_address.parse().ok()
     }
-}
 
-/// Go sends `null` for what is empty.
-fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
-    from: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+    /// The chosen MAC, or else the one that is made from the first address.
+    pub(super) fn mac(&self) -> Option<Mac> {
+        self.chosen_mac().or_else(|| self.addresses().first().copied().map(Mac::for_ip))
+    }
 }
 
 #[cfg(test)]

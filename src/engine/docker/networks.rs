@@ -19,9 +19,7 @@ struct Network {
     created: String,
     driver: String,
     internal: bool,
-    #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
@@ -30,7 +28,6 @@ struct Network {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Ipam {
-    #[serde(default)]
     config: Option<Vec<Subnet>>,
 }
 
@@ -60,13 +57,7 @@ impl Docker {
         if !gone.is_empty() && !self.is_leader().await? {
             return Ok(());
         }
-        let control = self.control.clone();
-        let removed = blocking(move || -> Result<(), Error> {
-            gone.iter().try_for_each(|id| control.drop_network(id))
-        });
-        if let Err(e) = removed.await {
-            tracing::warn!("a network that Docker has removed stays: {e}");
-        }
+        self.drop_networks(gone).await;
         // A list that was read after FreeNetwork does not have the network any more.
         self.known().freed.retain(|id| listed.iter().any(|network| network.id == *id));
         let mut untaken = Vec::new();
@@ -89,8 +80,13 @@ impl Docker {
     async fn drop_if_freed(&self, id: &str) {
         let is_freed = self.known().freed.contains(id);
         let Some(network) = self.find_network(id).filter(|_| is_freed) else { return };
+        self.drop_networks([network].into()).await;
+    }
+
+    async fn drop_networks(&self, gone: BTreeSet<Id>) {
         let control = self.control.clone();
-        if let Err(e) = blocking(move || control.drop_network(&network)).await {
+        let dropped = blocking(move || gone.iter().try_for_each(|id| control.drop_network(id)));
+        if let Err(e) = dropped.await {
             tracing::warn!("a network that Docker has removed stays: {e}");
         }
     }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use ipnet::IpNet;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::api::Failure;
 use super::ipam::ADDRESS_SPACE;
 use super::{Docker, ids, messages, options, provide_network};
-use crate::core::tables::{Allocator, Id, Network, NewNetwork};
+use crate::core::tables::{Allocator, Id, Network};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -30,7 +30,6 @@ const OWN: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
 struct Listed {
     name: String,
     id: String,
-    #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
 }
 
@@ -57,7 +56,7 @@ pub(super) async fn run(docker: Arc<Docker>) {
 impl Docker {
     /// A network that a user creates here, or [`Docker::compare_networks`]. Docker tells its name
     /// afterwards only.
-    pub(super) fn create_plain_network(&self, new: &messages::Network) -> Result<Value, Error> {
+    pub(super) fn create_plain_network(&self, new: &messages::Network) -> Result<(), Error> {
         if !new.is_given_by(ADDRESS_SPACE) {
             return Err(Error::invalid(
                 "Docker's own allocator would give one address on several hosts: create the network with \"-d vxmesh --ipam-driver vxmesh\"",
@@ -79,7 +78,7 @@ impl Docker {
         self.known().subnets.retain(|(net, _)| !has(&network, *net));
         self.remember_network(&new.id, network.id)?;
         self.networks_changed.notify_one();
-        Ok(json!({}))
+        Ok(())
     }
 
     fn found_plain_network(&self, new: &messages::Network) -> Result<Network, Error> {
@@ -91,15 +90,7 @@ impl Docker {
                 options::check_auxiliary(name, address.addr(), range)?;
             }
         }
-        let record = NewNetwork {
-            name: provisional(&new.id),
-            subnets: new.pools().map(|pool| pool.pool).collect(),
-            gateways: new.pools().filter_map(|pool| Some(pool.gateway?.addr())).collect(),
-            internal: new.internal(),
-            options: new.options(),
-            allocator: Allocator::Vxmesh,
-            ..NewNetwork::default()
-        };
+        let record = new.request(provisional(&new.id), Allocator::Vxmesh);
         let network = provide_network(&self.control, &new.id, record)?;
         // In Docker, each subnet can have a range.
         self.control.revise_network(&network.id, |record| {
@@ -110,9 +101,9 @@ impl Docker {
 
     /// Removes a network on all hosts, if this Docker has created it. Other networks stay in the
     /// cluster, because dockerd does not tell whether a user has named the network, or prunes.
-    pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<Value, Error> {
+    pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<(), Error> {
         let known = self.known().networks.clone();
-        let Some(id) = known.get(&gone.id) else { return Ok(json!({})) };
+        let Some(id) = known.get(&gone.id) else { return Ok(()) };
         // If other hosts use the network, its first record stays, and Docker gets it by another id.
         let records = || known.iter().filter(|(_, other)| *other == id).map(|(name, _)| name);
         match self.control.known_network(id) {
@@ -124,8 +115,7 @@ impl Docker {
             ),
             None => {}
         }
-        records().try_for_each(|name| self.forget_network(name))?;
-        Ok(json!({}))
+        records().try_for_each(|name| self.forget_network(name))
     }
 
     /// `declined` has the networks that dockerd has refused, with the time of the next attempt.

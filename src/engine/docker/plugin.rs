@@ -57,9 +57,13 @@ impl Docker {
         if let Some(reply) = replies::constant(scope, path) {
             return Ok(reply);
         }
-        match path {
-            _ if path.starts_with("IpamDriver.") => self.answer_ipam(path, body),
-            "NetworkDriver.AllocateNetwork" => self.allocate_network(&read(body)?),
+        let done = match path {
+            _ if path.starts_with("IpamDriver.") => return self.answer_ipam(path, body),
+            "NetworkDriver.AllocateNetwork" => return Ok(self.allocate_network(&read(body)?)),
+            "NetworkDriver.CreateEndpoint" => return self.create_endpoint(&read(body)?),
+            "NetworkDriver.Join" => return self.join(scope, &read(body)?),
+            "NetworkDriver.EndpointOperInfo" => return Ok(json!({ "Value": {} })),
+            // The other calls have an empty reply.
             "NetworkDriver.FreeNetwork" => self.free_network(&read(body)?),
             "NetworkDriver.CreateNetwork" if scope == Scope::Host => {
                 self.create_plain_network(&read(body)?)
@@ -69,49 +73,40 @@ impl Docker {
             }
             "NetworkDriver.CreateNetwork" => self.create_network(&read(body)?),
             "NetworkDriver.DeleteNetwork" => self.delete_network(&read(body)?),
-            "NetworkDriver.CreateEndpoint" => self.create_endpoint(&read(body)?),
-            "NetworkDriver.Join" => self.join(scope, &read(body)?),
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
-            "NetworkDriver.EndpointOperInfo" => Ok(json!({ "Value": {} })),
             "NetworkDriver.ProgramExternalConnectivity" => self.open_gateway(scope, &read(body)?),
             "NetworkDriver.RevokeExternalConnectivity" => self.close_gateway(&read(body)?),
             _ => Err(Refusal::NotFound(format!("vxmesh has no call {path:?}")).into()),
-        }
+        };
+        done.map(|()| json!({}))
     }
 
     /// On Swarm's leader, once for all hosts. Docker tells neither the name nor `--internal` here, so
     /// the network is closed until Swarm's list of networks says more.
-    fn allocate_network(&self, network: &messages::Network) -> Result<Value, Error> {
+    fn allocate_network(&self, network: &messages::Network) -> Value {
         self.known().freed.remove(&network.id);
-        let new = NewNetwork {
-            name: network.id.clone(),
-            subnets: network.pools().map(|pool| pool.pool).collect(),
-            gateways: network.pools().filter_map(|pool| Some(pool.gateway?.addr())).collect(),
-            internal: true,
-            options: network.options(),
-            allocator: Allocator::Engine,
-            ..NewNetwork::default()
-        };
+        let request = network.request(network.id.clone(), Allocator::Engine);
+        let new = NewNetwork { internal: true, ..request };
         let mut reply = replies::allocated(network);
         if let Err(why) = provide_network(&self.control, &network.id, new) {
             reply["Options"][options::REFUSED] = json!(why.to_string());
         }
         self.changed.notify_one();
-        Ok(reply)
+        reply
     }
 
-    fn free_network(&self, network: &messages::Network) -> Result<Value, Error> {
+    fn free_network(&self, network: &messages::Network) -> Result<(), Error> {
         // First of all: `drop_if_freed` looks for networks that come back later.
         self.known().freed.insert(network.id.clone());
         if let Some(id) = self.find_network(&network.id) {
             self.control.drop_network(&id)?;
         }
-        Ok(json!({}))
+        Ok(())
     }
 
     /// dockerd calls this on each host before the network's first container there. Swarm prints no
     /// error here, so [`Docker::join`] reports an unknown network.
-    fn create_network(&self, network: &messages::Network) -> Result<Value, Error> {
+    fn create_network(&self, network: &messages::Network) -> Result<(), Error> {
         let mut until = Instant::now();
         match network.options().remove(options::REFUSED) {
             Some(why) => drop(self.known().refused.insert(network.id.clone(), why)),
@@ -120,19 +115,17 @@ impl Docker {
         let id = loop {
             match self.find_network(&network.id) {
                 Some(id) => break id,
-                None if Instant::now() > until => return Ok(json!({})),
+                None if Instant::now() > until => return Ok(()),
                 None => thread::sleep(Duration::from_millis(20)),
             }
         };
         self.control.revise_network(&id, |record| record.internal = network.internal())?;
-        self.remember_network(&network.id, id)?;
-        Ok(json!({}))
+        self.remember_network(&network.id, id)
     }
 
-    fn delete_network(&self, network: &messages::Network) -> Result<Value, Error> {
+    fn delete_network(&self, network: &messages::Network) -> Result<(), Error> {
         self.known().refused.remove(&network.id);
-        self.forget_network(&network.id)?;
-        Ok(json!({}))
+        self.forget_network(&network.id)
     }
 
     pub(super) fn remember_network(&self, name: &str, id: Id) -> Result<(), Error> {
@@ -157,8 +150,8 @@ impl Docker {
     fn create_endpoint(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
         let mut interface = endpoint.interface.clone().unwrap_or_default();
         interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
-        let given = interface.mac().is_some();
-        let mac = interface.mac().or_else(|| interface.addresses().first().copied().map(mac_of));
+        let given = interface.chosen_mac().is_some();
+        let mac = interface.mac();
         let mut known = self.known();
         if known.created.len() >= MOST_CREATED {
             known.created.pop_first();
@@ -177,16 +170,15 @@ impl Docker {
     }
 
     /// dockerd calls this for the endpoint that gets the container's default route.
-    fn open_gateway(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+    fn open_gateway(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<(), Error> {
         if !self.has_bridge(scope) {
             self.control.open_gateway(&ids::endpoint(&endpoint.id), &endpoint.published())?;
         }
-        Ok(json!({}))
+        Ok(())
     }
 
-    fn close_gateway(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
-        self.control.close_gateway(&ids::endpoint(&endpoint.id))?;
-        Ok(json!({}))
+    fn close_gateway(&self, endpoint: &messages::Endpoint) -> Result<(), Error> {
+        self.control.close_gateway(&ids::endpoint(&endpoint.id))
     }
 
     fn join(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<Value, Error> {
@@ -212,7 +204,7 @@ impl Docker {
             id: ids::endpoint(&endpoint.id),
             network,
             sandbox: self.sandbox(&endpoint.sandbox_key),
-            mac: interface.mac().or_else(|| addresses.first().copied().map(mac_of)),
+            mac: interface.mac(),
             addresses,
             allowed: interface.allowed.clone(),
         };
@@ -257,15 +249,10 @@ impl Docker {
     }
 
     /// Handles Leave and DeleteEndpoint. After a crash, dockerd calls only DeleteEndpoint.
-    fn leave(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+    fn leave(&self, endpoint: &messages::Endpoint) -> Result<(), Error> {
         self.known().created.remove(&endpoint.id);
-        self.control.unplug_endpoint(&ids::endpoint(&endpoint.id))?;
-        Ok(json!({}))
+        self.control.unplug_endpoint(&ids::endpoint(&endpoint.id))
     }
-}
-
-fn mac_of(ip: std::net::IpAddr) -> crate::wire::mac::Mac {
-    crate::wire::mac::Mac::for_ip(ip)
 }
 
 pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {

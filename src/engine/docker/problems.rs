@@ -89,7 +89,8 @@ impl Docker {
             return Ok(self.known().cut_off.iter().map(|name| cut_off(name)).collect());
         }
         let mut problems = self.known().untaken.clone();
-        if !self.has_plugin().await? {
+        let plugin: Option<Plugin> = self.api.find(&format!("/plugins/{DRIVER}/json")).await?;
+        if !plugin.is_some_and(|plugin| plugin.enabled) {
             problems.push(format!(
                 "Docker's Swarm has no plug-in {DRIVER} on this host: run `vxmesh install docker`"
             ));
@@ -99,14 +100,6 @@ impl Docker {
             problems.extend(sentence(&strangers));
         }
         Ok(problems)
-    }
-
-    async fn has_plugin(&self) -> Result<bool, Failure> {
-        match self.api.get::<Plugin>(&format!("/plugins/{DRIVER}/json")).await {
-            Ok(plugin) => Ok(plugin.enabled),
-            Err(Failure::Refused(404, _)) => Ok(false),
-            Err(e) => Err(e),
-        }
     }
 
     fn has_swarm_networks(&self) -> bool {

@@ -53,7 +53,6 @@ pub(super) struct Swarm {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node {
-    #[serde(default)]
     manager_status: Option<ManagerStatus>,
 }
 
@@ -74,7 +73,6 @@ struct Record {
     spec: Spec,
     #[serde(default)]
     endpoint: Endpoint,
-    #[serde(default)]
     update_status: Option<UpdateStatus>,
 }
 
@@ -89,7 +87,6 @@ struct UpdateStatus {
 #[serde(rename_all = "PascalCase")]
 struct Spec {
     name: String,
-    #[serde(default)]
     labels: Option<BTreeMap<String, String>>,
     task_template: Template,
 }
@@ -97,7 +94,6 @@ struct Spec {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Template {
-    #[serde(default)]
     networks: Option<Vec<Attachment>>,
 }
 
@@ -110,9 +106,8 @@ struct Attachment {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Endpoint {
-    #[serde(default)]
     ports: Option<Vec<Port>>,
-    #[serde(default, rename = "VirtualIPs")]
+    #[serde(rename = "VirtualIPs")]
     vips: Option<Vec<VirtualIp>>,
 }
 
@@ -149,7 +144,6 @@ struct Task {
 #[serde(rename_all = "PascalCase")]
 struct TaskStatus {
     state: String,
-    #[serde(default)]
     container_status: Option<ContainerStatus>,
 }
 
@@ -291,14 +285,12 @@ impl Record {
     fn published(&self) -> Vec<Published> {
         let ports = self.endpoint.ports.iter().flatten().filter(|_| !Path::new(IP_VS).exists());
         let everywhere = ports.filter(|port| port.publish_mode == PublishMode::Ingress);
-        let of_spec =
-            everywhere.map(|port| published(port.published_port, port.target_port, port.protocol));
+        let of_spec = everywhere.map(|port| {
+            let published = Some(port.published_port).filter(|number| *number != 0);
+            Published::new(published, port.target_port, port.protocol)
+        });
         let label = self.spec.labels.as_ref().and_then(|labels| labels.get(LABEL));
         let of_label = label.and_then(|label| proxy::published(label)).unwrap_or_default();
         of_spec.chain(of_label).collect()
     }
-}
-
-fn published(published: u16, target: u16, protocol: Protocol) -> Published {
-    Published::new(Some(published).filter(|port| *port != 0), target, protocol)
 }

@@ -1,6 +1,5 @@
 //! `podman network create`. The first host's Podman creates the network for all hosts, and the others take it over.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context, bail};
@@ -62,17 +61,15 @@ fn difference(
 
 /// Whether a network has this value of an option.
 fn has(network: &api::Network, key: &str, value: &str) -> bool {
-    let is_on = |options: &BTreeMap<String, String>| match options.get(key).map(String::as_str) {
-        Some("" | "true") => Some(true),
-        None | Some("false") => Some(false),
+    let is_on = |value: &str| match value {
+        "" | "true" => Some(true),
+        "false" => Some(false),
         _ => None,
     };
-    let wanted = BTreeMap::from([(key.to_owned(), value.to_owned())]);
+    let own = network.options.get(key).map_or("false", String::as_str);
     match key {
         MTU => value == network.mtu.to_string(),
-        "encrypted" | "multicast" => {
-            is_on(&wanted).is_some_and(|on| is_on(&network.options) == Some(on))
-        }
+        "encrypted" | "multicast" => is_on(value).is_some_and(|on| is_on(own) == Some(on)),
         _ => false,
     }
 }

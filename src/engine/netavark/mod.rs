@@ -92,6 +92,5 @@ fn setup(daemon: &Client, netns: &str, call: &Call) -> anyhow::Result<Value> {
 /// Succeeds also if there is nothing to remove.
 fn teardown(daemon: &Client, call: &Call) -> anyhow::Result<()> {
     let all = containers::endpoints(daemon)?;
-    let of_container = all.iter().filter(|e| containers::is_of(e, call.container(), call.ifname()));
-    of_container.into_iter().try_for_each(|endpoint| containers::detach(daemon, endpoint))
+    all.iter().filter(|e| call.is_of(e)).try_for_each(|e| containers::detach(daemon, e))
 }

@@ -17,13 +17,11 @@ use crate::wire::vxlan::Vni;
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Network {
     pub(super) name: String,
-    #[serde(default)]
     pub(super) subnets: Option<Vec<Subnet>>,
     #[serde(default)]
     pub(super) internal: bool,
     #[serde(default)]
     pub(super) ipv6_enabled: bool,
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
     #[serde(flatten)]
     rest: Map<String, Value>,
@@ -115,7 +113,6 @@ impl Network {
 pub(super) struct Call {
     container_id: String,
     container_name: String,
-    #[serde(default)]
     port_mappings: Option<Vec<PortMapping>>,
     network: Named,
     network_options: Options,
@@ -129,14 +126,10 @@ struct Named {
 #[derive(Debug, Deserialize)]
 struct Options {
     interface_name: String,
-    #[serde(default)]
     aliases: Option<Vec<String>>,
-    #[serde(default)]
     static_ips: Option<Vec<IpAddr>>,
-    #[serde(default)]
     static_mac: Option<Mac>,
     /// What the user has written as `--network NAME:KEY=VALUE`, and Podman does not know.
-    #[serde(default)]
     options: Option<BTreeMap<String, String>>,
 }
 
@@ -153,8 +146,9 @@ struct PortMapping {
 }
 
 impl Call {
-    pub(super) fn container(&self) -> &str {
-        &self.container_id
+    /// Whether an endpoint is the container's interface.
+    pub(super) fn is_of(&self, endpoint: &api::Endpoint) -> bool {
+        containers::is_of(endpoint, &self.container_id, self.ifname())
     }
 
     pub(super) fn ifname(&self) -> &str {

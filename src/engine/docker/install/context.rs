@@ -16,8 +16,7 @@ pub(super) fn install(socket: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     steps.take(&format!("Docker context {NAME}"), is_there, || {
         let verb = if endpoint()?.is_some() { "update" } else { "create" };
         succeed(&["context", verb, NAME, "--docker", &host])
-    })?;
-    Ok(())
+    })
 }
 
 /// Removes the context if this user has it.

@@ -31,11 +31,7 @@ impl Dockerd {
 
     /// The object at a path of Docker's API, if it exists.
     pub(super) fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
-        match self.runtime.block_on(self.api.get(path)) {
-            Ok(found) => Ok(Some(found)),
-            Err(Failure::Refused(404, _)) => Ok(None),
-            Err(e) => Err(e),
-        }
+        self.runtime.block_on(self.api.find(path))
     }
 
     pub(super) fn tell(

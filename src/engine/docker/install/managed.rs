@@ -21,12 +21,10 @@ struct Plugin {
     settings: Settings,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Settings {
-    #[serde(default)]
     env: Vec<String>,
-    #[serde(default)]
     mounts: Vec<Mount>,
 }
 
@@ -90,8 +88,7 @@ pub(super) fn install(
         }
         let path = format!("/plugins/{NAME}/enable?timeout=30");
         Ok(dockerd.tell(Method::POST, &path, "application/json", Vec::new())?)
-    })?;
-    Ok(())
+    })
 }
 
 /// Removes the plug-in, unless Docker has networks of vxmesh.
@@ -110,9 +107,7 @@ pub(super) fn uninstall(dockerd: &Dockerd, steps: &Steps<'_>) -> anyhow::Result<
     );
     let plugin = Plugin::find(dockerd)?;
     let enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
-    steps
-        .take(&format!("plug-in {NAME} removed"), plugin.is_none(), || remove(dockerd, enabled))?;
-    Ok(())
+    steps.take(&format!("plug-in {NAME} removed"), plugin.is_none(), || remove(dockerd, enabled))
 }
 
 fn remove(dockerd: &Dockerd, enabled: bool) -> anyhow::Result<()> {

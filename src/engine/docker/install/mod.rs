@@ -172,6 +172,5 @@ fn join_cluster(
     steps.take(&format!("member of cluster {id}"), is_member, || {
         let joined = daemon.post::<api::Cluster>(&path(&["cluster", "join"]), request);
         joined.map(drop).context("this host has not joined the cluster")
-    })?;
-    Ok(())
+    })
 }

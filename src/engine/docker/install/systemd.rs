@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 
 use crate::engine::docker::sockets;
-use crate::engine::steps::Steps;
+use crate::engine::steps::{Steps, put};
 use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, Settings, docker_socket};
 
 /// The configuration that the unit gives to the daemon.
@@ -31,14 +31,15 @@ pub(super) fn install(
     let settings = if exists { Settings::load(Path::new(CONFIG))? } else { Settings::default() };
     let data_dir = settings.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let key = docker.unwrap_or(DEFAULT_DOCKER);
-    let mut changed =
-        steps.take(&format!("docker = {key:?} in {CONFIG}"), settings.docker.is_some(), || {
-            let old = if exists { fs::read_to_string(CONFIG)? } else { String::new() };
-            write(CONFIG, &with_key(&old, key))
-        })?;
+    let mut changed = settings.docker.is_none();
+    steps.take(&format!("docker = {key:?} in {CONFIG}"), !changed, || {
+        let old = if exists { fs::read_to_string(CONFIG)? } else { String::new() };
+        put(Path::new(CONFIG), &with_key(&old, key))
+    })?;
     for (path, text) in [(DOCKER, start_order(&data_dir)), (VXMESH, VXMESH_ADDITION.to_owned())] {
         let is_there = fs::read_to_string(path).is_ok_and(|there| there == text);
-        changed |= steps.take(path, is_there, || write(path, &text))?;
+        steps.take(path, is_there, || put(Path::new(path), &text))?;
+        changed |= !is_there;
     }
     let runs = ["is-enabled", "is-active"].iter().all(|ask| systemctl(&[ask, "vxmesh"]).is_ok());
     steps.take("vxmesh.service runs with these settings", runs && !changed, || {
@@ -54,18 +55,19 @@ pub(super) fn install(
 pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     let config = fs::read_to_string(CONFIG).unwrap_or_default();
     let rest = without_key(&config);
-    let mut changed =
-        steps.take(&format!("no docker in {CONFIG}"), rest == config, || write(CONFIG, &rest))?;
+    let mut changed = rest != config;
+    steps.take(&format!("no docker in {CONFIG}"), !changed, || put(Path::new(CONFIG), &rest))?;
     for path in [DOCKER, VXMESH] {
-        changed |= steps.take(&format!("no {path}"), !Path::new(path).exists(), || {
+        let exists = Path::new(path).exists();
+        steps.take(&format!("no {path}"), !exists, || {
             fs::remove_file(path).with_context(|| format!("cannot remove {path}"))
         })?;
+        changed |= exists;
     }
     steps.take("vxmesh.service runs without Docker", !changed, || {
         systemctl(&["daemon-reload"])?;
         systemctl(&["try-restart", "vxmesh"])
-    })?;
-    Ok(())
+    })
 }
 
 /// dockerd asks its plug-ins for networks when it starts.
@@ -102,14 +104,6 @@ fn with_key(config: &str, docker: &str) -> String {
 fn without_key(config: &str) -> String {
     let is_key = |line: &str| line.split('=').next().is_some_and(|key| key.trim() == "docker");
     config.split_inclusive('\n').filter(|line| !is_key(line)).collect()
-}
-
-fn write(path: &str, text: &str) -> anyhow::Result<()> {
-    let write = || {
-        fs::create_dir_all(Path::new(path).parent().unwrap_or(Path::new("/")))?;
-        fs::write(path, text)
-    };
-    write().with_context(|| format!("cannot write {path}"))
 }
 
 fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
