@@ -6,17 +6,17 @@ use super::affinity::Affinity;
 use super::attempts::{Attempts, Refusers};
 use super::choose::Service;
 use super::conntrack::{Conntrack, FlowCount, Sender, Stats};
-use super::flow::{Flow, Phase, Tuple};
+use super::flow::{Flow, Opening, Phase, Tuple};
 use super::fragments::{Fragments, Key};
 use super::packet::{Packet, Segment};
 use super::refused;
 use super::slab::FlowId;
 use super::sweep::{FlowFate, Sweep};
 use crate::core::Now;
+use crate::core::drops::Reason;
 use crate::core::limit::{Limiter, Rate};
 use crate::core::map::{self, Map};
-use crate::core::plan::Vip;
-use crate::core::plan::{Neighbor, Network, PortId};
+use crate::core::plan::{Neighbor, Network, PortId, Vip};
 use crate::wire::frame::Piece;
 use crate::wire::quote::Quote;
 use crate::wire::vxlan::Vni;
@@ -48,31 +48,6 @@ pub enum Route {
     Backend(Neighbor, Ends),
     /// Back to the container that sent the packet, which is its own backend.
     Back(Ends),
-}
-
-/// Why a client's packet is dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlowRefusal {
-    /// The transport header is cut short.
-    Short,
-    /// The transport is not balanced.
-    Transport,
-    /// The source or destination port is 0.
-    PortZero,
-    /// The TCP segment belongs to no connection.
-    NoFlow,
-    /// No backend takes new flows.
-    NoBackend(Option<Segment>),
-    /// The connection's backend is gone.
-    BackendGone,
-    /// The packet is a later fragment, and its first fragment was not seen.
-    LostFragment,
-    /// No backend has a free port for the client.
-    Clash,
-    /// The table of flows is full.
-    Full,
-    /// The container opens flows too fast.
-    Rate,
 }
 
 /// The packet's network, addresses and time.
@@ -165,17 +140,17 @@ impl Balancer {
         called: Called,
         port: PortId,
         packet: &Packet,
-    ) -> Result<Route, FlowRefusal> {
+    ) -> Result<Route, Reason> {
         let (ports, segment, piece) = match packet {
             Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
             Packet::Later(piece) => return self.later_out(context, *piece),
-            Packet::Short => return Err(FlowRefusal::Short),
-            Packet::Other => return Err(FlowRefusal::Transport),
+            Packet::Short => return Err(Reason::Malformed),
+            Packet::Other => return Err(Reason::VipTransport),
         };
         if ports.0 == 0 || ports.1 == 0 {
-            return Err(FlowRefusal::PortZero);
+            return Err(Reason::PortZero);
         }
-        let tuple = Tuple::new(context.network.vni, context.protocol, context.addresses, ports);
+        let tuple = context.tuple(ports);
         let version = called.service.map_or(0, |(version, _)| version);
         let mut route = self.known(context, version, port, &tuple, segment)?;
         let opens = segment.is_some_and(Segment::opens);
@@ -202,7 +177,7 @@ impl Balancer {
         port: PortId,
         tuple: &Tuple,
         segment: Option<&Segment>,
-    ) -> Result<Option<Route>, FlowRefusal> {
+    ) -> Result<Option<Route>, Reason> {
         let Context { network, now, .. } = context;
         let opens = segment.is_some_and(Segment::opens);
         let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
@@ -221,18 +196,18 @@ impl Balancer {
                 FlowFate::Keep(version) => {
                     self.flows.confirm(id, version, neighbor, Some(port));
                 }
-                FlowFate::Wait => return Err(FlowRefusal::BackendGone),
+                FlowFate::Wait => return Err(Reason::BackendGone),
                 FlowFate::Forget => {
                     self.flows.remove(id);
                     return Ok(None);
                 }
                 FlowFate::Reset => {
                     self.reset_flow(network, id);
-                    return Err(FlowRefusal::BackendGone);
+                    return Err(Reason::BackendGone);
                 }
             }
         }
-        let Some(neighbor) = neighbor else { return Err(FlowRefusal::BackendGone) };
+        let Some(neighbor) = neighbor else { return Err(Reason::BackendGone) };
         self.flows.see(id, sender, segment, now);
         Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
     }
@@ -264,7 +239,7 @@ impl Balancer {
     /// If a packet is a backend's reply to a container of this host, or to a client outside that came
     /// through this host: the ends that the client knows.
     pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<Ends> {
-        let Context { network, now, addresses, protocol } = context;
+        let Context { now, addresses, .. } = context;
         let (ports, segment, piece) = match packet {
             Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
             Packet::Later(piece) => {
@@ -275,8 +250,7 @@ impl Balancer {
             }
             Packet::Short | Packet::Other => return None,
         };
-        let tuple = Tuple::new(network.vni, protocol, addresses, ports);
-        let (id, sender) = self.live_flow(&tuple, false, now)?;
+        let (id, sender) = self.live_flow(&context.tuple(ports), false, now)?;
         let ends = self.flows.get(id).filter(|_| sender == Sender::Backend)?.to_client();
         self.flows.see(id, Sender::Backend, segment, now);
         if let Some(piece) = piece {
@@ -285,11 +259,11 @@ impl Balancer {
         Some(ends)
     }
 
-    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, FlowRefusal> {
+    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, Reason> {
         let client = context.addresses.0;
         match self.fragments.find(client, &context.key(piece), context.now) {
             Some(Treatment::Out(route)) => Ok(route),
-            Some(Treatment::In(_)) | None => Err(FlowRefusal::LostFragment),
+            Some(Treatment::In(_)) | None => Err(Reason::LostFragment),
         }
     }
 
@@ -304,31 +278,25 @@ impl Balancer {
         flow.is_some_and(|flow| self.flows.insert(flow.by_host(called, ports.1), now).is_ok())
     }
 
-    /// Whether a container's packets between these addresses and ports belong to an open TCP
-    /// connection.
-    pub fn is_taken(&self, context: Context, ports: (u16, u16)) -> bool {
-        let flow = self.between(context, ports).and_then(|id| self.flows.get(id));
+    /// Whether a container's packets between these ends belong to an open TCP connection.
+    pub fn is_taken(&self, vni: Vni, protocol: u8, ends: Ends, now: Now) -> bool {
+        let found = self.flows.find(&Tuple::between(vni, protocol, ends));
+        let flow = found.and_then(|(id, _)| self.flows.get(id));
         flow.is_some_and(|flow| {
-            flow.phase != Phase::Closed && !flow.is_expired(context.now) && flow.is_tcp()
+            flow.phase != Phase::Closed && !flow.is_expired(now) && flow.is_tcp()
         })
     }
 
-    /// Forgets the flow to which a container's packets between these addresses and ports belong.
-    pub fn make_room(&mut self, context: Context, ports: (u16, u16)) {
-        if let Some(id) = self.between(context, ports) {
+    /// Forgets the flow to which a container's packets between these ends belong.
+    pub fn make_room(&mut self, vni: Vni, protocol: u8, ends: Ends) {
+        if let Some((id, _)) = self.flows.find(&Tuple::between(vni, protocol, ends)) {
             self.expire(id);
         }
     }
 
-    fn between(&self, context: Context, ports: (u16, u16)) -> Option<FlowId> {
-        let Context { network, protocol, addresses, .. } = context;
-        Some(self.flows.find(&Tuple::new(network.vni, protocol, addresses, ports))?.0)
-    }
-
     /// The backend that a client has got by calling a virtual IP, or a host's published port.
     pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): Ends) -> Option<IpAddr> {
-        let (addresses, ports) = ((client.ip(), called.ip()), (client.port(), called.port()));
-        let (id, sender) = self.flows.find(&Tuple::new(vni, protocol, addresses, ports))?;
+        let (id, sender) = self.flows.find(&Tuple::between(vni, protocol, (client, called)))?;
         let flow = self.flows.get(id).filter(|_| sender == Sender::Client)?;
         Some(flow.backend()).filter(|backend| *backend != called.ip())
     }
@@ -353,7 +321,20 @@ impl Balancer {
 }
 
 impl Context<'_> {
-    fn key(&self, piece: Piece) -> Key {
+    /// Identifies the packet's direction of its flow.
+    #[inline]
+    pub(super) fn tuple(&self, ports: (u16, u16)) -> Tuple {
+        Tuple::new(self.network.vni, self.protocol, self.addresses, ports)
+    }
+
+    /// The client's side of a flow that the container at `port` begins with the packet.
+    pub(super) fn opening(&self, port: PortId, ports: (u16, u16)) -> Opening {
+        let Context { network, addresses: (client, called), protocol, .. } = *self;
+        Opening { vni: network.vni, port: Some(port), protocol, client, called, ports }
+    }
+
+    /// Identifies the packet's fragments.
+    pub fn key(&self, piece: Piece) -> Key {
         let Context { network, addresses: (source, destination), protocol, .. } = *self;
         Key { vni: network.vni, source, destination, protocol, id: piece.id }
     }

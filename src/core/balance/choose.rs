@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::balancer::{Balancer, Called, Context, FlowRefusal, Route};
+use super::balancer::{Balancer, Called, Context, Route};
 use super::conntrack::{Full, Sender};
 use super::flow::{Flow, Opening};
 use super::packet::Segment;
 use crate::core::Now;
+use crate::core::drops::Reason;
 use crate::core::plan::schedule::{mix, stir};
-use crate::core::plan::{Backend, Scheduler, Vip};
-use crate::core::plan::{Neighbor, PortId, Target};
+use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};
 use crate::wire::vxlan::Vni;
 
 /// Most backends that are tried for a new flow.
@@ -22,9 +22,14 @@ pub(super) struct Service {
     pub(super) turn: u64,
 }
 
-struct Chosen {
-    flow: Flow,
-    neighbor: Neighbor,
+/// A flow that needs a backend.
+pub(super) struct NewFlow<'a> {
+    pub(super) network: &'a Network,
+    pub(super) now: Now,
+    pub(super) called: Called<'a>,
+    pub(super) opening: &'a Opening,
+    /// Backends that have refused the flow.
+    pub(super) refused: &'a [IpAddr],
 }
 
 impl Balancer {
@@ -36,36 +41,31 @@ impl Balancer {
         port: PortId,
         ports: (u16, u16),
         segment: Option<&Segment>,
-    ) -> Result<Route, FlowRefusal> {
-        let Context { network, now, addresses: (client, address), protocol } = context;
+    ) -> Result<Route, Reason> {
+        let Context { network, now, .. } = context;
         if segment.is_some_and(|segment| !segment.opens()) {
-            return Err(FlowRefusal::NoFlow);
+            return Err(Reason::NoFlow);
         }
-        let service = called.service.map(|(_, vip)| vip);
-        if service.is_some_and(Vip::is_down) {
-            return Err(FlowRefusal::NoBackend(segment.copied()));
+        if called.service.is_some_and(|(_, vip)| vip.is_down()) {
+            return Err(Reason::NoBackend);
         }
         if !self.openings.take(port, now, 1) {
-            return Err(FlowRefusal::Rate);
+            return Err(Reason::FlowRate);
         }
-        let (vni, port) = (network.vni, Some(port));
-        let opening = Opening { vni, port, protocol, client, called: address, ports };
-        self.begin(context, called, &opening, segment, &[])
+        let opening = &context.opening(port, ports);
+        self.begin(&NewFlow { network, now, called, opening, refused: &[] }, segment)
     }
 
     /// Begins a flow to a backend that has not refused it.
     pub(super) fn begin(
         &mut self,
-        context: Context,
-        called: Called,
-        opening: &Opening,
+        new: &NewFlow,
         segment: Option<&Segment>,
-        refused: &[IpAddr],
-    ) -> Result<Route, FlowRefusal> {
-        let Context { network, now, .. } = context;
-        let Chosen { flow, neighbor } = self.choose(context, called, opening, segment, refused)?;
+    ) -> Result<Route, Reason> {
+        let NewFlow { network, now, called, opening, .. } = *new;
+        let (flow, neighbor) = self.choose(new)?;
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
-        let id = self.flows.insert(flow, now).map_err(|Full| FlowRefusal::Full)?;
+        let id = self.flows.insert(flow, now).map_err(|Full| Reason::FlowTableFull)?;
         self.flows.see(id, Sender::Client, segment, now);
         let service = called.service.map(|(_, vip)| vip);
         if let Some((vip, patience)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
@@ -75,15 +75,8 @@ impl Balancer {
     }
 
     /// Chooses a backend, and the port by which it knows the client.
-    fn choose(
-        &mut self,
-        context: Context,
-        called: Called,
-        opening: &Opening,
-        segment: Option<&Segment>,
-        refused: &[IpAddr],
-    ) -> Result<Chosen, FlowRefusal> {
-        let Context { network, now, .. } = context;
+    fn choose(&mut self, new: &NewFlow) -> Result<(Flow, Neighbor), Reason> {
+        let NewFlow { network, now, called, opening, refused } = *new;
         let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
         let service = called.service.map(|(_, vip)| vip);
         let (first, place) = match service {
@@ -100,32 +93,26 @@ impl Balancer {
             let avoid = self.refusers.until((network.vni, opening.protocol, backend), now);
             if let Some(until) = avoid {
                 avoided.push((until, backend));
-            } else if let Some(chosen) = self.flow_to(context, called, opening, backend, &mut clash)
-            {
+            } else if let Some(chosen) = self.flow_to(new, backend, &mut clash) {
                 return Ok(chosen);
             }
         }
         // The one that has not refused anybody for the longest time may listen by now.
         avoided.sort_unstable();
         let mut avoided = avoided.into_iter();
-        let chosen =
-            avoided.find_map(|at| self.flow_to(context, called, opening, at.1, &mut clash));
-        let refusal =
-            if clash { FlowRefusal::Clash } else { FlowRefusal::NoBackend(segment.copied()) };
-        chosen.ok_or(refusal)
+        let chosen = avoided.find_map(|at| self.flow_to(new, at.1, &mut clash));
+        chosen.ok_or(if clash { Reason::FlowClash } else { Reason::NoBackend })
     }
 
     /// A flow to this backend. `None` if the backend is gone or has no room. `clash`: another one had
     /// none.
     fn flow_to(
         &mut self,
-        context: Context,
-        called: Called,
-        opening: &Opening,
+        new: &NewFlow,
         backend: SocketAddr,
         clash: &mut bool,
-    ) -> Option<Chosen> {
-        let Context { network, now, .. } = context;
+    ) -> Option<(Flow, Neighbor)> {
+        let NewFlow { network, now, called, opening, .. } = *new;
         let neighbor = network.neighbor(backend.ip()).copied()?;
         let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
         let version = called.service.map_or(0, |(version, _)| version);
@@ -135,7 +122,7 @@ impl Balancer {
         // The first backend nearly always has room. The others need not be searched as well.
         let room = self.find_room(&mut flow, !*clash, now);
         *clash = !room;
-        room.then_some(Chosen { flow, neighbor })
+        room.then_some((flow, neighbor))
     }
 
     /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.

@@ -129,11 +129,6 @@ impl Conntrack {
         self.live.get(&(vni, backend)).copied().unwrap_or(0)
     }
 
-    /// The first flow from `at` on. `None` if there is none below `end`.
-    pub(super) fn next_from(&self, at: FlowId, end: FlowId) -> Option<FlowId> {
-        (at..end).find(|id| self.flows.get(*id).is_some())
-    }
-
     /// All ids are below this.
     pub(super) fn end(&self) -> FlowId {
         self.flows.end()

@@ -74,6 +74,11 @@ impl Tuple {
         Tuple::of(vni, protocol, (source.into(), destination.into()), ports)
     }
 
+    /// The packets from one end to the other.
+    pub(super) fn between(vni: Vni, protocol: u8, (from, to): (SocketAddr, SocketAddr)) -> Tuple {
+        Tuple::new(vni, protocol, (from.ip(), to.ip()), (from.port(), to.port()))
+    }
+
     fn of(
         vni: Vni,
         protocol: u8,

@@ -49,7 +49,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use balancer::{Balancer, Called, Context, Ends, FlowRefusal, Route};
+pub use balancer::{Balancer, Called, Context, Ends, Route};
 pub use conntrack::{FlowCount, Stats};
 pub use fragments::{Fragments, Key};
 pub use packet::{Packet, Segment};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::balancer::{Balancer, Context, Ends};
 use super::conntrack::Sender;
-use super::flow::{Flow, Opening, Phase, Tuple};
+use super::flow::{Flow, Phase};
 use super::packet::{Packet, Segment};
 use crate::core::Now;
 use crate::core::plan::PortId;
@@ -22,11 +22,10 @@ impl Balancer {
     /// Takes note of a container's packet to another endpoint, which clients also reach by a virtual
     /// IP or by a host's published port. Returns the packet's new ends if it belongs to a flow.
     pub fn direct(&mut self, context: Context, port: PortId, packet: &Packet) -> Option<Ends> {
-        let Context { network, now, addresses, protocol } = context;
+        let Context { network, now, addresses, .. } = context;
         let Packet::Headed { ports, segment, .. } = packet else { return None };
         let opens = segment.as_ref().is_none_or(Segment::opens);
-        let tuple = Tuple::new(network.vni, protocol, addresses, *ports);
-        if let Some((id, sender)) = self.live_flow(&tuple, opens, now) {
+        if let Some((id, sender)) = self.live_flow(&context.tuple(*ports), opens, now) {
             let ends = self.flows.get(id).filter(|_| sender == Sender::Client)?.to_backend();
             self.flows.see(id, sender, segment.as_ref(), now);
             return Some(ends);
@@ -42,9 +41,8 @@ impl Balancer {
         ports: (u16, u16),
         segment: Option<&Segment>,
     ) -> Option<Ends> {
-        let Context { network, now, addresses: (client, called), protocol } = context;
-        let opening =
-            Opening { vni: network.vni, port: Some(port), protocol, client, called, ports };
+        let Context { now, addresses: (_, called), protocol, .. } = context;
+        let opening = context.opening(port, ports);
         let flow = Flow::new(&opening, SocketAddr::new(called, ports.1), 0, now);
         let mut flow = flow.of_kind(false, None);
         // Kernels do not remember ended flows of datagrams, so only live flows matter.

@@ -7,6 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::balancer::{Balancer, Called, Context, Ends, Route};
+use super::choose::NewFlow;
 use super::conntrack::Sender;
 use super::flow::{Flow, Tuple};
 use super::packet::Packet;
@@ -82,11 +83,6 @@ impl<'a> Refused<'a> {
         Some(Refused { protocol: quote.protocol, ends, syn: None, datagram })
     }
 
-    fn tuple(&self, network: &Network) -> Tuple {
-        let (from, to) = self.ends;
-        Tuple::new(network.vni, self.protocol, (from.ip(), to.ip()), (from.port(), to.port()))
-    }
-
     /// Whether this is about the beginning of a flow, or about any datagram.
     fn concerns(&self, flow: &Flow) -> bool {
         let syn = flow.syn().map(|syn| syn.sequence);
@@ -99,15 +95,15 @@ impl Balancer {
     /// Remembers a client's SYN or first datagram to a service, in case that the backend refuses it.
     /// `message` begins with the transport's header.
     pub fn remember(&mut self, context: Context, ports: (u16, u16), message: &[u8]) {
-        let Context { network, now, addresses, protocol } = context;
-        let flow = Tuple::new(network.vni, protocol, addresses, ports);
-        self.attempts.begin(flow, now, message, protocol == protocol::TCP);
+        let is_tcp = context.protocol == protocol::TCP;
+        self.attempts.begin(context.tuple(ports), context.now, message, is_tcp);
     }
 
     /// Takes a flow that its backend refuses to another one. `None` if the client must hear of the
     /// refusal.
     pub fn move_on(&mut self, network: &Network, refused: &Refused, now: Now) -> Option<Moved> {
-        let (id, sender) = self.live_flow(&refused.tuple(network), false, now)?;
+        let tuple = Tuple::between(network.vni, refused.protocol, refused.ends);
+        let (id, sender) = self.live_flow(&tuple, false, now)?;
         let flow = self.flows.get(id).filter(|flow| refused.concerns(flow))?;
         let vip = network.versioned_vip(service(network, flow)?.ip)?;
         if sender != Sender::Backend || !self.retries.take(flow.port(), now, 1) {
@@ -140,14 +136,13 @@ impl Balancer {
         refused: &[IpAddr],
         now: Now,
     ) -> Option<Route> {
+        if refused.len() > TRIES {
+            return None;
+        }
         let behind = SocketAddr::new(vip.1.ip, flow.to_backend().1.port());
         let called = Called { service: Some(vip), behind: Some(behind) };
-        let (opening, syn) = (flow.opening(), flow.syn());
-        let addresses = (opening.client, opening.called);
-        let context = Context { network, now, addresses, protocol: opening.protocol };
-        let route = (refused.len() <= TRIES)
-            .then(|| self.begin(context, called, &opening, syn.as_ref(), refused));
-        route?.ok()
+        let new = NewFlow { network, now, called, opening: &flow.opening(), refused };
+        self.begin(&new, flow.syn().as_ref()).ok()
     }
 }
 

@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::balancer::Balancer;
+use super::balancer::{Balancer, Ends};
 use super::conntrack::Sender;
 use super::flow::{Flow, Opening, Saved, SavedWithPorts, Tuple};
 use crate::core::Now;
@@ -134,16 +134,10 @@ impl Balancer {
     }
 
     /// Takes over the flow of a client outside. The edge process knows its backend.
-    pub fn adopt(
-        &mut self,
-        vni: Vni,
-        protocol: u8,
-        (client, vip): (IpAddr, IpAddr),
-        ports: (u16, u16),
-        backend: IpAddr,
-        now: Now,
-    ) {
-        let opening = Opening { vni, port: None, protocol, client, called: vip, ports };
+    pub fn adopt(&mut self, vni: Vni, protocol: u8, ends: Ends, backend: IpAddr, now: Now) {
+        let (client, called) = (ends.0.ip(), ends.1.ip());
+        let ports = (ends.0.port(), ends.1.port());
+        let opening = Opening { vni, port: None, protocol, client, called, ports };
         let flow = Flow::of_edge(&opening, backend, now);
         let saved = self.outside.remove(&flow.forward()).filter(|saved| saved.backend() == backend);
         self.take_over(saved.unwrap_or(flow), now);
@@ -152,8 +146,8 @@ impl Balancer {
 
     /// Closes the connection of a client outside, on the word of the edge process. After a restart,
     /// the packets alone do not show the end, because one side's FIN may have passed before.
-    pub fn close(&mut self, vni: Vni, (client, vip): (IpAddr, IpAddr), ports: (u16, u16)) {
-        let tuple = Tuple::new(vni, protocol::TCP, (client, vip), ports);
+    pub fn close(&mut self, vni: Vni, ends: Ends) {
+        let tuple = Tuple::between(vni, protocol::TCP, ends);
         if let Some((id, Sender::Client)) = self.flows.find(&tuple) {
             self.flows.close(id);
         }

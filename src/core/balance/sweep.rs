@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use super::balancer::{Balancer, Ends};
 use super::flow::{Flow, Phase};
-use super::reset::{self, End};
+use super::reset;
 use super::slab::FlowId;
 use crate::core::Now;
-use crate::core::plan::{Backend, Standing, Vip};
-use crate::core::plan::{Network, Plan, Target};
+use crate::core::plan::{Backend, Network, Plan, Standing, Target, Vip};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -173,12 +172,10 @@ impl Balancer {
         let end = self.flows.end();
         let from = if self.sweep.hand < end { self.sweep.hand } else { 0 };
         let to = from.saturating_add(STEP).min(end);
-        let mut at = from;
-        while let Some(id) = self.flows.next_from(at, to) {
+        for id in from..to {
             if self.flows.get(id).is_some_and(|flow| flow.is_expired(now)) {
                 self.expire(id);
             }
-            at = id + 1;
         }
         self.refusers.purge(now);
         self.sweep.hand = to;
@@ -191,14 +188,9 @@ impl Balancer {
         let end = self.flows.end();
         let to = review.at.saturating_add(REVIEW).min(end);
         let before = self.sweep.out.len();
-        while let Some(id) = self.flows.next_from(review.at, to)
-            && self.sweep.out.len() < before + RESETS
-        {
-            self.look_at(plan, id, now);
-            review.at = id + 1;
-        }
-        if self.sweep.out.len() < before + RESETS {
-            review.at = to;
+        while review.at < to && self.sweep.out.len() < before + RESETS {
+            self.look_at(plan, review.at, now);
+            review.at += 1;
         }
         review.next = now + PAUSE;
         if review.at < end {
@@ -239,15 +231,12 @@ impl Balancer {
             self.flows.remove(id);
             return;
         }
-        let vip = network.and_then(|network| Some((flow.vni, service(network, flow)?.ip)));
-        let fate = self.fate(network, flow, now, false);
-        if let (FlowFate::Keep(version), Some(vip)) = (fate, vip) {
-            self.heed(vip, version);
-        }
-        match (fate, network) {
-            (FlowFate::Keep(version), network) => {
-                let backend = self.flows.get(id).map(Flow::backend);
-                let neighbor = network.zip(backend).and_then(|(network, ip)| network.neighbor(ip));
+        match (self.fate(network, flow, now, false), network) {
+            (FlowFate::Keep(version), _) => {
+                let neighbor = network.and_then(|network| network.neighbor(flow.backend()));
+                if let Some(vip) = network.and_then(|network| service(network, flow)) {
+                    self.heed((flow.vni, vip.ip), version);
+                }
                 self.flows.confirm(id, version, neighbor.copied(), None);
             }
             (FlowFate::Wait, _) => {}
@@ -279,13 +268,11 @@ impl Balancer {
         flow: &Flow,
         target: Target,
         macs: (Mac, Mac),
-        (source, destination): Ends,
+        ends: Ends,
         (sequence, acknowledged): (u32, u32),
     ) {
         let mut frame = Vec::new();
-        let from = End { mac: macs.0, ip: source.ip(), port: source.port() };
-        let to = End { mac: macs.1, ip: destination.ip(), port: destination.port() };
-        reset::write(&mut frame, from, to, (sequence, acknowledged, RESET));
+        reset::write(&mut frame, macs, ends, (sequence, acknowledged, RESET));
         self.sweep.out.push(Notice { vni: flow.vni, target, frame });
     }
 }

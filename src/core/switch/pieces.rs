@@ -5,8 +5,6 @@ use crate::core::balance::Key;
 use crate::core::drops::Reason;
 use crate::core::map::{self, Map};
 use crate::core::plan::Target;
-use crate::wire::frame::{Piece, View};
-use crate::wire::vxlan::Vni;
 
 /// The first part of an echo request, one for each container.
 pub(super) struct Pings(Map<Target, (Key, Vec<u8>)>);
@@ -26,9 +24,9 @@ impl Pings {
         frame: &[u8],
         longest: usize,
     ) -> Result<Vec<u8>, Verdict> {
-        let Arrival { network, view, from, .. } = arrival;
+        let Arrival { view, from, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return Err(Verdict::Consumed) };
-        let key = key(network.vni, view, piece);
+        let key = arrival.context().key(piece);
         if piece.is_first() {
             self.0.insert(from, (key, Vec::new()));
         }
@@ -46,10 +44,4 @@ impl Pings {
         self.0.insert(from, (key, message));
         Err(Verdict::Consumed)
     }
-}
-
-/// Identifies a packet's fragments.
-pub(super) fn key(vni: Vni, view: &View, piece: Piece) -> Key {
-    let View { source, destination, protocol, .. } = *view;
-    Key { vni, source, destination, protocol, id: piece.id }
 }

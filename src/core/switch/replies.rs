@@ -1,11 +1,11 @@
 //! The switch's reply to the sender of a frame, and the rates of such replies.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError, is_link_local};
 use crate::core::balance::Packet;
-use crate::core::balance::reset::{self, End, Numbers};
+use crate::core::balance::reset::{self, Numbers};
 use crate::core::drops::Reason;
 use crate::core::limit::{Limiter, Rate};
 use crate::core::plan::{Network, Target};
@@ -91,9 +91,9 @@ impl Replies {
     /// Answers a TCP segment with these ports, in the name of its destination.
     pub(super) fn write_segment(&mut self, arrival: Arrival, ports: (u16, u16), numbers: Numbers) {
         let Arrival { network, view, .. } = arrival;
-        let router = End { mac: network.router_mac, ip: view.destination, port: ports.1 };
-        let client = End { mac: view.src, ip: view.source, port: ports.0 };
-        reset::write(&mut self.frame, router, client, numbers);
+        let called = SocketAddr::new(view.destination, ports.1);
+        let client = SocketAddr::new(view.source, ports.0);
+        reset::write(&mut self.frame, (network.router_mac, view.src), (called, client), numbers);
     }
 }
 

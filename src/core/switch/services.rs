@@ -3,7 +3,7 @@
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError};
 use super::inside::Inside;
-use crate::core::balance::{Called, Ends, FlowRefusal, Packet, Route, Vip};
+use crate::core::balance::{Called, Ends, Packet, Route, Vip};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
 use crate::wire::frame::{Net, View, protocol};
@@ -53,31 +53,20 @@ impl Inside {
                 verdict
             }
             Ok(Route::Back(ends)) => turn_back(arrival, frame, ends),
-            Err(refusal) => self.refuse(arrival, frame, refusal),
+            Err(reason) => self.refuse(arrival, frame, reason),
         }
     }
 
-    fn refuse(&mut self, arrival: Arrival, frame: &[u8], refusal: FlowRefusal) -> Verdict {
-        let reason = match refusal {
-            FlowRefusal::Short => arrival.malformed(),
-            FlowRefusal::PortZero => Reason::PortZero,
-            FlowRefusal::BackendGone => Reason::BackendGone,
-            FlowRefusal::LostFragment => Reason::LostFragment,
-            FlowRefusal::Clash => Reason::FlowClash,
-            FlowRefusal::Full => Reason::FlowTableFull,
-            FlowRefusal::Rate => Reason::FlowRate,
-            FlowRefusal::NoFlow => return self.replies.reset(arrival, frame, Reason::NoFlow),
-            FlowRefusal::NoBackend(Some(_)) => {
-                return self.replies.reset(arrival, frame, Reason::NoBackend);
+    /// Drops a packet. For some reasons, the client gets a reset or an ICMP error.
+    fn refuse(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+        let is_tcp = arrival.view.protocol == protocol::TCP;
+        match reason {
+            Reason::NoFlow | Reason::NoBackend if is_tcp => {
+                self.replies.reset(arrival, frame, reason)
             }
-            FlowRefusal::NoBackend(None) => {
-                return self.unreachable(arrival, frame, Reason::NoBackend);
-            }
-            FlowRefusal::Transport => {
-                return self.unreachable(arrival, frame, Reason::VipTransport);
-            }
-        };
-        Verdict::Drop(reason)
+            Reason::NoBackend | Reason::VipTransport => self.unreachable(arrival, frame, reason),
+            _ => Verdict::Drop(reason),
+        }
     }
 
     fn unreachable(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {

@@ -82,8 +82,7 @@ impl Translator<'_> {
     pub(super) fn retry_from_another_port(&mut self, packet: &Outgoing, frame: &[u8]) {
         let Outgoing { arrival, exit, ref ends, .. } = *packet;
         let flow = self.outside.handshakes.give_up(ends);
-        let ports = (ends.inside.port(), ends.outside.port());
-        self.inside.balancer.make_room(arrival.context(), ports);
+        self.inside.balancer.make_room(ends.vni, ends.protocol, (ends.inside, ends.outside));
         let Outside { flows, visitors, .. } = self.outside;
         visitors.forget(ends);
         let Some(flow) = flow else { return };

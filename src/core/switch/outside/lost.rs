@@ -5,8 +5,7 @@
 //! section 3.10.7.4), and then gets the reset.
 
 use super::state::Translator;
-use crate::core::balance::Notice;
-use crate::core::balance::reset::{self, End};
+use crate::core::balance::{Notice, reset};
 use crate::core::drops::Reason;
 use crate::core::edge::Flow;
 use crate::core::plan::Target;
@@ -33,12 +32,10 @@ impl Translator<'_> {
         let Translator { plan, now, .. } = *self;
         let Some(network) = plan.network(ends.vni) else { return };
         let Some(exit) = &network.exit else { return };
-        let [from, to] = [ends.outside, ends.inside].map(|at| {
-            // The way into the network finds the container's MAC.
-            End { mac: network.router_mac, ip: at.ip(), port: at.port() }
-        });
+        // The way into the network finds the container's MAC.
+        let macs = (network.router_mac, network.router_mac);
         let mut frame = Vec::new();
-        reset::write(&mut frame, from, to, (0, 0, ACK));
+        reset::write(&mut frame, macs, (ends.outside, ends.inside), (0, 0, ACK));
         let Ok(view) = View::parse(&frame) else { return };
         let (from, offload) = (Target::Port(exit.port), &Offload::NONE);
         let arrival = Arrival { plan, network, now, from, view: &view, offload };
@@ -53,9 +50,7 @@ impl Translator<'_> {
     /// Tells the balancer that a TCP connection is over.
     pub(super) fn close(&mut self, flow: Flow) {
         if let Some(ends) = self.outside.flows.ends(flow).filter(|e| e.protocol == protocol::TCP) {
-            let addresses = (ends.outside.ip(), ends.inside.ip());
-            let ports = (ends.outside.port(), ends.inside.port());
-            self.inside.balancer.close(ends.vni, addresses, ports);
+            self.inside.balancer.close(ends.vni, (ends.outside, ends.inside));
         }
     }
 

@@ -10,7 +10,6 @@ use crate::core::edge::{self, Flow};
 use crate::core::plan::Exit;
 use crate::core::switch::arrival::Arrival;
 use crate::core::switch::icmp::{self, Seen};
-use crate::core::switch::pieces;
 use crate::core::switch::router::rewrite;
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::readdress::{Side, translate};
@@ -39,9 +38,9 @@ impl Outside {
     /// Source and destination port of a packet. For a ping, the identifier is the requesting
     /// program's port. Later fragments get the ports of the first.
     pub(super) fn ports(&mut self, arrival: Arrival, frame: &[u8], echo: Echo) -> Option<Head> {
-        let Arrival { network, view, now, .. } = arrival;
+        let Arrival { view, now, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return headed(frame, view, echo) };
-        let key = pieces::key(network.vni, view, piece);
+        let key = arrival.context().key(piece);
         if !piece.is_first() {
             return Some((self.fragments.find(view.source, &key, now)?, None));
         }

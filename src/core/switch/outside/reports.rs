@@ -96,9 +96,7 @@ impl Translator<'_> {
         let ends = Ends { vni, protocol, inside: service.at, outside: client };
         self.outside.flows.insert(flow, ends, Phase::Open);
         if backend != service.at.ip() {
-            let addresses = (client.ip(), service.at.ip());
-            let ports = (client.port(), service.at.port());
-            self.inside.balancer.adopt(vni, protocol, addresses, ports, backend, self.now);
+            self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
         }
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::packet::{Echo, ends_to};
 use super::state::{Outside, Translator};
-use crate::core::balance::{Context, Segment};
+use crate::core::balance::Segment;
 use crate::core::drops::Reason;
 use crate::core::edge::flows::Ends;
 use crate::core::plan::Target;
@@ -43,14 +43,12 @@ impl Translator<'_> {
             if !ends.is_connection() {
                 return false; // the latest ping gets the answers
             }
-            let addresses = (ends.inside.ip(), ends.outside.ip());
-            let context = Context { addresses, ..arrival.context() };
             flows.is_live(ends)
                 // This host's client may not have a container yet.
                 || flows.has_client(ends)
                 || programs.has_client(ends, now)
                 || handshakes.is_taken(ends)
-                || balancer.is_taken(context, (ends.inside.port(), ends.outside.port()))
+                || balancer.is_taken(ends.vni, ends.protocol, (ends.inside, ends.outside), now)
         };
         let by = (vtep, own);
         let is_later = view.piece(frame).is_some_and(|piece| !piece.is_first());
@@ -75,7 +73,7 @@ impl Translator<'_> {
         };
         if let Some(syn) = syn {
             let shown = Ends { outside: SocketAddr::new(view.source, port), ..ends };
-            self.make_room(arrival, &shown);
+            self.make_room(&shown);
             if !program {
                 self.outside.handshakes.call(shown, &syn, None, now);
             }
@@ -99,12 +97,10 @@ impl Translator<'_> {
     }
 
     /// Forgets the client's earlier connections through this host, which are over.
-    fn make_room(&mut self, arrival: Arrival, ends: &Ends) {
+    fn make_room(&mut self, ends: &Ends) {
         if let Some(flow) = self.outside.flows.find(ends) {
             self.outside.flows.remove(flow);
         }
-        let addresses = (ends.inside.ip(), ends.outside.ip());
-        let context = Context { addresses, ..arrival.context() };
-        self.inside.balancer.make_room(context, (ends.inside.port(), ends.outside.port()));
+        self.inside.balancer.make_room(ends.vni, ends.protocol, (ends.inside, ends.outside));
     }
 }
