@@ -3,6 +3,8 @@
 //! Sums are kept as wide, unfolded numbers: [`sum`] each piece, add the pieces, [`fold`] the
 //! result, and take its complement for the wire.
 
+use super::{get16, put16};
+
 /// Sum of the big-endian 16-bit words of `data`, unfolded; an odd last byte
 /// counts as the high half of a word. Pieces may be added together if all but
 /// the last have an even length.
@@ -72,10 +74,15 @@ pub fn update(checksum: u16, old: u16, new: u16) -> u16 {
 /// As [`update`], for checksums of [`finish`]: never 0. `old` and `new` may be the
 /// folded sums of several words.
 pub fn update_finished(checksum: u16, old: u16, new: u16) -> u16 {
-    match update(checksum, old, new) {
-        0 => 0xffff,
-        checksum => checksum,
-    }
+    finish(u64::from(!checksum) + u64::from(!old) + u64::from(new))
+}
+
+/// Replaces the 16-bit word at `at` in an IPv4 header, and updates the header's checksum.
+#[inline(always)] // `at` is a constant in each caller
+pub fn put_in_ipv4(ip: &mut [u8], at: usize, new: u16) {
+    let old = get16(ip, at);
+    put16(ip, at, new);
+    put16(ip, 10, update(get16(ip, 10), old, new));
 }
 
 /// Sum of the pseudo-header of TCP, UDP or ICMPv6 (RFC 9293 3.1, RFC 8200 8.1). `addresses` are the

@@ -5,6 +5,7 @@
 //! segment. A receiver cannot tell the difference. The checksum of a super-frame is partial, and
 //! nobody verifies it later. Complete checksums are therefore verified here.
 
+use super::frame::tcp::{ACK, ECE, FIN, PSH};
 use super::frame::{Net, View};
 use super::partial;
 use super::vnet::{Kind, Offload};
@@ -17,11 +18,6 @@ pub const MAX_SEGMENTS: usize = 64;
 const MAX_PACKET: usize = 65_535;
 /// IPv6 without extension headers, and full TCP options.
 const MAX_HEADERS: usize = View::L3 + 40 + 60;
-
-const FIN: u8 = 0x01;
-const PSH: u8 = 0x08;
-const ACK: u8 = 0x10;
-const ECE: u8 = 0x40;
 
 /// The state of a frame's checksum (see [`vnet`](super::vnet)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -51,11 +51,7 @@ pub fn decapsulate(outer: Ecn, frame: &mut [u8], view: &View) -> Result<(), Cong
     let ip = &mut frame[View::L3..];
     match view.net {
         Net::V4 => {
-            let old = u16::from_be_bytes([ip[0], ip[1]]);
-            ip[1] = ip[1] & !3 | mark as u8;
-            let new = u16::from_be_bytes([ip[0], ip[1]]);
-            let sum = u16::from_be_bytes([ip[10], ip[11]]);
-            ip[10..12].copy_from_slice(&checksum::update(sum, old, new).to_be_bytes());
+            checksum::put_in_ipv4(ip, 0, u16::from_be_bytes([ip[0], ip[1] & !3 | mark as u8]))
         }
         _ => ip[1] = ip[1] & !0x30 | (mark as u8) << 4,
     }

@@ -31,6 +31,24 @@ pub mod protocol {
     pub const SCTP: u8 = 132;
 }
 
+/// The flags in a TCP header (RFC 9293 section 3.1).
+pub mod tcp {
+    /// The offset of the flags.
+    pub const FLAGS: usize = 13;
+    /// The sender closes its direction.
+    pub const FIN: u8 = 0x01;
+    /// The sender opens its direction.
+    pub const SYN: u8 = 0x02;
+    /// The sender resets the connection.
+    pub const RST: u8 = 0x04;
+    /// The receiver must not wait for more data.
+    pub const PSH: u8 = 0x08;
+    /// The acknowledgement number is valid.
+    pub const ACK: u8 = 0x10;
+    /// The sender has seen a congestion mark (RFC 3168).
+    pub const ECE: u8 = 0x40;
+}
+
 /// The network protocol of an Ethernet frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Net {
@@ -172,6 +190,12 @@ impl View {
         Some(piece)
     }
 
+    /// Whether the packet is a fragment, and not the first one.
+    #[inline]
+    pub fn is_later_fragment(&self, frame: &[u8]) -> bool {
+        self.piece(frame).is_some_and(|piece| !piece.is_first())
+    }
+
     /// Source and destination address bytes in the IP header, for the
     /// pseudo-header; empty if the frame is not IP.
     pub fn addresses<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
@@ -188,11 +212,7 @@ impl View {
     pub fn put_end(&self, headers: &mut [u8], end: usize) {
         let ip = &mut headers[View::L3..];
         match self.net {
-            Net::V4 => {
-                let (old, new) = (get16(ip, 2), (end - View::L3) as u16);
-                put16(ip, 2, new);
-                put16(ip, 10, checksum::update(get16(ip, 10), old, new));
-            }
+            Net::V4 => checksum::put_in_ipv4(ip, 2, (end - View::L3) as u16),
             Net::V6 => put16(ip, 4, (end - View::L3 - 40) as u16),
             Net::Arp | Net::Other => {}
         }

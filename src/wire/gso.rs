@@ -84,7 +84,9 @@ impl<'a> Split<'a> {
         headers.copy_from_slice(&self.frame[..view.payload]);
         view.put_end(headers, view.payload + payload.len());
         if view.net == Net::V4 {
-            advance_id(&mut headers[View::L3..], i as u16);
+            let ip = &mut headers[View::L3..];
+            let identification = get16(ip, 4).wrapping_add(i as u16);
+            checksum::put_in_ipv4(ip, 4, identification);
         }
         if self.gso.kind == Kind::Tcp {
             let tcp = &mut headers[view.l4..];
@@ -113,14 +115,6 @@ impl<'a> Split<'a> {
         let sum = pseudo + checksum::sum(transport) + checksum::sum(payload);
         put16(transport, field, checksum::finish(sum));
     }
-}
-
-/// Adds to the identification of an IPv4 header.
-fn advance_id(ip: &mut [u8], by: u16) {
-    let id = get16(ip, 4);
-    let next = id.wrapping_add(by);
-    put16(ip, 4, next);
-    put16(ip, 10, checksum::update(get16(ip, 10), id, next));
 }
 
 /// Adds to the sequence number of a TCP header.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -28,12 +28,9 @@ impl Mac {
     /// The address that Docker gives to an endpoint: 02:42 and the last four
     /// bytes of its IP address.
     pub fn for_ip(ip: IpAddr) -> Mac {
-        let [a, b, c, d] = match ip {
-            IpAddr::V4(ip) => ip.octets(),
-            IpAddr::V6(ip) => {
-                let o = ip.octets();
-                [o[12], o[13], o[14], o[15]]
-            }
+        let [.., a, b, c, d] = match ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+            IpAddr::V6(ip) => ip.octets(),
         };
         Mac([0x02, 0x42, a, b, c, d])
     }
@@ -56,26 +53,10 @@ impl Mac {
 
     /// The link-local address that Linux derives from this MAC (EUI-64,
     /// RFC 4291 appendix A).
-    pub fn link_local(self) -> std::net::Ipv6Addr {
-        let m = self.0;
-        std::net::Ipv6Addr::from([
-            0xfe,
-            0x80,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-            m[0] ^ 2,
-            m[1],
-            m[2],
-            0xff,
-            0xfe,
-            m[3],
-            m[4],
-            m[5],
-        ])
+    pub fn link_local(self) -> Ipv6Addr {
+        let [a, b, c, d, e, f] = self.0;
+        let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+        Ipv6Addr::from_bits(0xfe80 << 112 | u128::from(interface))
     }
 }
 

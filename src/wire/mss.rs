@@ -4,12 +4,11 @@
 //! 3.7.1). If a router lowers that size, no first segment is lost on a path with a small MTU (RFC
 //! 4459, section 3.2).
 
+use super::frame::tcp::{FLAGS, SYN};
 use super::frame::{Net, View};
 use super::vnet::Kind;
 use super::{checksum, get16, put16};
 
-/// The TCP flag that opens a connection, in both directions.
-const SYN: u8 = 0x02;
 /// Where TCP's options start.
 const OPTIONS: usize = 20;
 const END_OF_OPTIONS: u8 = 0;
@@ -27,7 +26,7 @@ const MAXIMUM_SEGMENT_SIZE: u8 = 2;
 pub fn clamp(frame: &mut [u8], view: &View, mtu: u16, partial: bool) {
     let headers = if view.net == Net::V4 { 20 + 20 } else { 40 + 20 };
     let limit = mtu.saturating_sub(headers);
-    if limit == 0 || Kind::of(view) != Some(Kind::Tcp) || frame[view.l4 + 13] & SYN == 0 {
+    if limit == 0 || Kind::of(view) != Some(Kind::Tcp) || frame[view.l4 + FLAGS] & SYN == 0 {
         return;
     }
     let tcp = &mut frame[view.l4..view.payload];

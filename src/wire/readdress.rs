@@ -74,15 +74,7 @@ pub fn readdress_quoted(frame: &mut [u8], view: &View, quote: &Quote, side: Side
     let Some((old, new)) = exchange_address(&mut frame[quote.l3..end], view.net, side, new) else {
         return;
     };
-    let kind = match quote.protocol {
-        protocol::TCP => Some(Kind::Tcp),
-        protocol::UDP => Some(Kind::Udp),
-        _ => None,
-    };
-    let field = kind.map(|kind| quote.l4 + kind.checksum_offset());
-    if let Some(field) = field.filter(|field| field + 2 <= end)
-        && !(kind == Some(Kind::Udp) && get16(frame, field) == 0)
-    {
+    if let Some(field) = quoted_checksum(frame, view, quote) {
         put16(frame, field, checksum::update_finished(get16(frame, field), old, new));
     }
     let after = checksum::fold(checksum::sum(&frame[quote.l3..end]));
@@ -114,15 +106,24 @@ fn exchange_quoted_port(frame: &mut [u8], view: &View, quote: &Quote, at: usize,
     put16(frame, at, new);
     let sum = view.l4 + 2;
     put16(frame, sum, checksum::update(get16(frame, sum), old, new));
-    let kind = if quote.protocol == protocol::TCP { Kind::Tcp } else { Kind::Udp };
-    let field = quote.l4 + kind.checksum_offset();
-    let none = kind == Kind::Udp && field + 2 <= view.end && get16(frame, field) == 0;
-    if field + 2 <= view.end && !none {
+    if let Some(field) = quoted_checksum(frame, view, quote) {
         let before = get16(frame, field);
         let after = checksum::update_finished(before, old, new);
         put16(frame, field, after);
         put16(frame, sum, checksum::update(get16(frame, sum), before, after));
     }
+}
+
+/// The offset of the quoted transport's checksum field. `None` if the quote ends before the field, or
+/// the packet has no checksum.
+fn quoted_checksum(frame: &[u8], view: &View, quote: &Quote) -> Option<usize> {
+    let kind = match quote.protocol {
+        protocol::TCP => Kind::Tcp,
+        protocol::UDP => Kind::Udp,
+        _ => return None,
+    };
+    let field = quote.l4 + kind.checksum_offset();
+    (field + 2 <= view.end && (kind == Kind::Tcp || get16(frame, field) != 0)).then_some(field)
 }
 
 /// Replaces the same host's address in an ICMP error and in the quoted packet. `side` is the side
@@ -141,9 +142,8 @@ pub fn transport_checksum(frame: &[u8], view: &View) -> Option<usize> {
         (Net::V6, protocol::ICMPV6) => 2,
         _ => return None,
     };
-    let later = view.piece(frame).is_some_and(|piece| !piece.is_first());
     let field = view.l4 + offset;
-    (!later && field + 2 <= view.end).then_some(field)
+    (!view.is_later_fragment(frame) && field + 2 <= view.end).then_some(field)
 }
 
 /// Replaces an address in an IP header, and updates the header's checksum. Returns the folded sums

@@ -1,5 +1,6 @@
 //! Reads the parts of a packet that balancing needs: ports, TCP flags and numbers, fragments.
 
+use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, Piece, View, protocol};
 
 /// The header of a TCP segment.
@@ -15,11 +16,6 @@ pub struct Segment {
     pub len: u32,
 }
 
-const FIN: u8 = 0x01;
-const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-const ACK: u8 = 0x10;
-
 impl Segment {
     fn read(tcp: &[u8], len: usize) -> Option<Segment> {
         let header = tcp.first_chunk::<20>()?;
@@ -27,7 +23,7 @@ impl Segment {
             u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
         let (sequence, acknowledged) = (number(4), number(8));
-        Some(Segment { flags: header[13], sequence, acknowledged, len: len as u32 })
+        Some(Segment { flags: header[FLAGS], sequence, acknowledged, len: len as u32 })
     }
 
     /// A SYN with this sequence number.

@@ -12,6 +12,7 @@ use super::reset;
 use super::slab::FlowId;
 use crate::core::Now;
 use crate::core::plan::{Backend, Network, Plan, Standing, Target, Vip};
+use crate::wire::frame::tcp::{ACK, RST};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -41,9 +42,6 @@ pub(super) enum FlowFate {
     /// The flow is removed, and both ends get a TCP reset.
     Reset,
 }
-
-/// RST with ACK.
-const RESET: u8 = 0x14;
 
 /// The progress of the sweep and of the review.
 #[derive(Default)]
@@ -272,7 +270,7 @@ impl Balancer {
         (sequence, acknowledged): (u32, u32),
     ) {
         let mut frame = Vec::new();
-        reset::write(&mut frame, macs, ends, (sequence, acknowledged, RESET));
+        reset::write(&mut frame, macs, ends, (sequence, acknowledged, RST | ACK));
         self.sweep.out.push(Notice { vni: flow.vni, target, frame });
     }
 }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::core::plan::schedule::mix;
 use crate::core::traffic::Volume;
+use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::quote::Quote;
 
@@ -52,13 +53,6 @@ impl Sign {
     }
 }
 
-/// TCP's flags, and their offset.
-const FIN: u8 = 0x01;
-const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-const ACK: u8 = 0x10;
-const FLAGS: usize = 13;
-
 /// The bit in [`Key::rest`] that stands for IPv6.
 const V6: u64 = 1 << 40;
 
@@ -95,8 +89,7 @@ impl Key {
 
     /// As [`Key::of`], with the packet's meaning.
     pub(super) fn read(way: Way, frame: &[u8], view: &View) -> Option<(Key, Sign)> {
-        let is_later = view.piece(frame).is_some_and(|piece| !piece.is_first());
-        if is_later || !matches!(view.net, Net::V4 | Net::V6) {
+        if view.is_later_fragment(frame) || !matches!(view.net, Net::V4 | Net::V6) {
             return None;
         }
         let header = frame.get(view.l4..view.end.min(frame.len()))?;

@@ -67,15 +67,10 @@ pub(super) fn is_absent(view: &View) -> bool {
 pub(super) fn seen(frame: &[u8], view: &View) -> Seen {
     match view.net {
         _ if is_absent(view) => Seen::Nothing,
-        _ if later_fragment(frame, view) => Seen::Nothing,
+        _ if view.is_later_fragment(frame) => Seen::Nothing,
         Net::V6 if view.fragment => behind_fragment_header(&frame[view.l4..view.end], view),
         _ => type_at(&frame[..view.end], view.l4),
     }
-}
-
-/// Whether the packet is a fragment, and not the first of its datagram.
-fn later_fragment(frame: &[u8], view: &View) -> bool {
-    view.piece(frame).is_some_and(|piece| !piece.is_first())
 }
 
 /// Finds the ICMP type behind the extension headers that may follow a fragment header. RFC 6980
@@ -168,7 +163,7 @@ impl IcmpError {
 pub(super) fn answerable(network: &Network, frame: &[u8], view: &View) -> bool {
     matches!(view.net, Net::V4 | Net::V6)
         && !view.dst.is_multicast()
-        && !later_fragment(frame, view)
+        && !view.is_later_fragment(frame)
         && one_host(network, view.source)
         && one_host(network, view.destination)
         && !is_error(frame, view)

@@ -93,6 +93,7 @@ use super::edge::flows::Ends;
 use super::edge::message::Report;
 use super::group::Group;
 use super::plan::{Plan, PortId, Target};
+use crate::wire::frame::tcp::{FLAGS, RST};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
@@ -107,10 +108,6 @@ pub use learn::Lesson;
 pub use outside::Outside;
 use outside::Translator;
 pub use refusals::RefusedPacket;
-
-/// The TCP flag of a reset, and the offset of the flags.
-const RST: u8 = 0x04;
-const FLAGS: usize = 13;
 
 /// The forwarding state of one group.
 pub struct Switch {

@@ -61,13 +61,8 @@ pub(super) fn rewrite(frame: &mut [u8], view: &View, router: Mac, to: Mac) {
     frame[..6].copy_from_slice(&to.0);
     frame[6..12].copy_from_slice(&router.0);
     let ip = &mut frame[View::L3..];
-    if view.net == Net::V6 {
-        ip[7] = view.ttl - 1;
-        return;
+    match view.net {
+        Net::V6 => ip[7] = view.ttl - 1,
+        _ => checksum::put_in_ipv4(ip, 8, u16::from_be_bytes([view.ttl - 1, ip[9]])),
     }
-    let old = u16::from_be_bytes([ip[8], ip[9]]);
-    ip[8] = view.ttl - 1;
-    let new = u16::from_be_bytes([ip[8], ip[9]]);
-    let sum = u16::from_be_bytes([ip[10], ip[11]]);
-    ip[10..12].copy_from_slice(&checksum::update(sum, old, new).to_be_bytes());
 }

@@ -10,12 +10,11 @@ use crate::core::drops::Reason;
 use crate::core::edge::Flow;
 use crate::core::plan::Target;
 use crate::core::switch::arrival::{Arrival, Verdict};
-use crate::wire::frame::{View, protocol};
+use crate::wire::frame::{View, protocol, tcp};
 use crate::wire::vnet::Offload;
 
 /// Connections that one step handles. More would make other frames wait.
 const STEP: usize = 256;
-const ACK: u8 = 0x10;
 
 impl Translator<'_> {
     /// Asks the next containers for the sequence numbers of their lost connections.
@@ -35,7 +34,7 @@ impl Translator<'_> {
         // The way into the network finds the container's MAC.
         let macs = (network.router_mac, network.router_mac);
         let mut frame = Vec::new();
-        reset::write(&mut frame, macs, (ends.outside, ends.inside), (0, 0, ACK));
+        reset::write(&mut frame, macs, (ends.outside, ends.inside), (0, 0, tcp::ACK));
         let Ok(view) = View::parse(&frame) else { return };
         let (from, offload) = (Target::Port(exit.port), &Offload::NONE);
         let arrival = Arrival { plan, network, now, from, view: &view, offload };

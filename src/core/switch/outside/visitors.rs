@@ -51,8 +51,7 @@ impl Translator<'_> {
                 || balancer.is_taken(ends.vni, ends.protocol, (ends.inside, ends.outside), now)
         };
         let by = (vtep, own);
-        let is_later = view.piece(frame).is_some_and(|piece| !piece.is_first());
-        if is_later && !visitors.is_known(&ends, by) {
+        if view.is_later_fragment(frame) && !visitors.is_known(&ends, by) {
             return refused;
         }
         let syn = segment.filter(Segment::opens);
