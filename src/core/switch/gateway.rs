@@ -14,22 +14,18 @@ impl Inside {
     /// questions over UDP, and nothing else.
     pub(super) fn at_router(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
         let (network, view) = (arrival.network, arrival.view);
-        if let Target::Port(port) = arrival.from
-            && gateway::is_question(view)
-        {
-            return self.question(arrival, port, frame);
-        }
-        if let Target::Port(port) = arrival.from
-            && let Some((_, port)) = arrival.plan.port(port)
-            && let Some(verdict) = self.lease(arrival, port, frame)
-        {
-            return verdict;
-        }
-        if let Target::Port(_) = arrival.from
-            && view.fragment
-            && matches!(view.protocol, protocol::ICMP | protocol::ICMPV6)
-        {
-            return self.answer_long_ping(arrival, frame);
+        if let Target::Port(port) = arrival.from {
+            if gateway::is_question(view) {
+                return self.question(arrival, port, frame);
+            }
+            if let Some((_, port)) = arrival.plan.port(port)
+                && let Some(verdict) = self.lease(arrival, port, frame)
+            {
+                return verdict;
+            }
+            if view.fragment && matches!(view.protocol, protocol::ICMP | protocol::ICMPV6) {
+                return self.answer_long_ping(arrival, frame);
+            }
         }
         let seen = icmp::seen(frame, view);
         if seen == Seen::Nothing {

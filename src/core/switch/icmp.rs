@@ -17,6 +17,9 @@ pub(super) mod v4 {
     pub(in super::super) const ECHO: u8 = 8;
     pub(in super::super) const TIME_EXCEEDED: u8 = 11;
     pub(in super::super) const PARAMETER_PROBLEM: u8 = 12;
+    /// The types in use that are errors.
+    pub(in super::super) const ERRORS: [u8; 5] =
+        [UNREACHABLE, SOURCE_QUENCH, REDIRECT, TIME_EXCEEDED, PARAMETER_PROBLEM];
     /// The highest type in use. Higher types count as errors, and get no ICMP error.
     pub(in super::super) const HIGHEST: u8 = 18;
 }
@@ -174,17 +177,7 @@ pub(super) fn answerable(network: &Network, frame: &[u8], view: &View) -> bool {
 pub(super) fn is_error(frame: &[u8], view: &View) -> bool {
     match (view.net, seen(frame, view)) {
         (_, Seen::Nothing | Seen::Hidden) => false,
-        (Net::V4, Seen::Type(kind)) => {
-            kind > v4::HIGHEST
-                || matches!(
-                    kind,
-                    v4::UNREACHABLE
-                        | v4::SOURCE_QUENCH
-                        | v4::REDIRECT
-                        | v4::TIME_EXCEEDED
-                        | v4::PARAMETER_PROBLEM
-                )
-        }
+        (Net::V4, Seen::Type(kind)) => kind > v4::HIGHEST || v4::ERRORS.contains(&kind),
         (_, Seen::Type(kind)) => kind < v6::INFORMATIONAL,
     }
 }

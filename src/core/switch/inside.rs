@@ -20,6 +20,7 @@ use crate::core::plan::{Network, PortId, Target};
 use crate::wire::frame::{Net, SMALLEST_MTU_V6};
 use crate::wire::mac::Mac;
 use crate::wire::mss;
+use crate::wire::readdress::is_partial;
 
 /// DNS questions to the gateway from one container. No resolver sends as many, and a single
 /// container cannot keep the daemon busy.
@@ -94,8 +95,7 @@ impl Inside {
             return self.replies.error(arrival, frame, IcmpError::TooBig(largest));
         }
         if mtu < network.mtu {
-            let partial = offload.checksum.is_some_and(|sum| usize::from(sum.start) == view.l4);
-            mss::clamp(frame, view, mtu, partial);
+            mss::clamp(frame, view, mtu, is_partial(offload, view));
         }
         Verdict::To(Target::Vtep(vtep))
     }

@@ -137,21 +137,17 @@ impl Translator<'_> {
             to: (network.router_mac, ends.outside.ip()),
             hop_limit: 1,
         };
-        let (inside, outside) =
-            (ends.inside.port().to_be_bytes(), ends.outside.port().to_be_bytes());
-        let sequence = self.outside.flows.sequence(flow).to_be_bytes();
         let mut quoted = Vec::new();
-        match ends.protocol {
-            protocol::UDP => {
-                envelope.write(&mut quoted, protocol::UDP, &[&inside, &outside, &[0, 8, 0, 0]], 6);
-            }
-            other => {
-                let (protocol, echo) = match other {
-                    protocol::ICMP => (protocol::ICMP, icmp::v4::ECHO),
-                    _ => (protocol::ICMPV6, icmp::v6::ECHO),
-                };
-                envelope.write(&mut quoted, protocol, &[&[echo, 0, 0, 0], &inside, &sequence], 2);
-            }
+        if ends.protocol == protocol::UDP {
+            envelope.write_datagram(&mut quoted, (ends.inside.port(), ends.outside.port()), &[]);
+        } else {
+            let (protocol, echo) = match ends.protocol {
+                protocol::ICMP => (protocol::ICMP, icmp::v4::ECHO),
+                _ => (protocol::ICMPV6, icmp::v6::ECHO),
+            };
+            let identifier = ends.inside.port().to_be_bytes();
+            let sequence = self.outside.flows.sequence(flow).to_be_bytes();
+            envelope.write(&mut quoted, protocol, &[&[echo, 0, 0, 0], &identifier, &sequence], 2);
         }
         // Errors from this host's own kernel have the destination as their source.
         let router = Some(from).filter(|from| *from != ends.outside.ip());
