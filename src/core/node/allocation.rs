@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::errand::Share;
 use super::{Choice, Host, Missing};
 use crate::core::Now;
-use crate::core::cluster::allocate::Found;
 use crate::core::cluster::entry::Resource;
 use crate::core::cluster::owned::Range;
 use crate::core::tables::{Allocator, Endpoint, Id, Network, NewNetwork, Refusal};
@@ -26,8 +24,7 @@ impl Host {
             return Err(Refusal::Conflict(why.to_owned()).into());
         };
         let nets: Vec<IpNet> = pools.pools.iter().map(|p| (*p).into()).collect();
-        let known = self.machine.view(now, Resource::Ipv4);
-        found(Resource::Ipv4, known.subnet(&nets, pools.length, taken))
+        self.machine.view(now, Resource::Ipv4).subnet(&nets, pools.length, taken)
     }
 
     /// Reserves an address for an endpoint that an engine is about to create here: the one asked for, or the
@@ -46,7 +43,8 @@ impl Host {
         let ip = match wanted {
             Some(ip) => {
                 self.tables.check_addresses(network, &[ip])?;
-                self.choose_exactly(now, network, index, ip)?
+                self.claim_address(now, network, index, ip)?;
+                ip
             }
             None => self.choose_of_pool(now, network, index)?,
         };
@@ -76,10 +74,10 @@ impl Host {
             Some(vni) => {
                 let number = u128::from(vni.get());
                 let wanted = Range { first: number, last: number };
-                let exact = vnis.exactly(wanted, &format!("VNI {vni}"));
-                found(Resource::Vni, exact).map(|_| vni)?
+                vnis.exactly(wanted, &format!("VNI {vni}"))?;
+                vni
             }
-            None => found(Resource::Vni, vnis.vni())?,
+            None => vnis.vni()?,
         };
         self.claim_subnets(now, &new.subnets)?;
         if new.subnets.is_empty() {
@@ -92,8 +90,7 @@ impl Host {
     pub(super) fn claim_subnets(&self, now: Now, subnets: &[IpNet]) -> Choice<()> {
         for net in subnets {
             let resource = if net.addr().is_ipv4() { Resource::Ipv4 } else { Resource::Ipv6 };
-            let known = self.machine.view(now, resource);
-            found(resource, known.exactly((*net).into(), &format!("subnet {net}")))?;
+            self.machine.view(now, resource).exactly((*net).into(), &format!("subnet {net}"))?;
         }
         Ok(())
     }
@@ -112,7 +109,7 @@ impl Host {
         }
         for ip in asked {
             if let Some(index) = network.pools.iter().position(|p| p.net.contains(ip)) {
-                self.choose_exactly(now, network, index, *ip)?;
+                self.claim_address(now, network, index, *ip)?;
             }
         }
         for ipv4 in [true, false] {
@@ -140,7 +137,7 @@ impl Host {
                 continue;
             }
             if let Some(index) = network.pools.iter().position(|p| p.net.contains(&ip)) {
-                self.choose_exactly(now, network, index, ip)?;
+                self.claim_address(now, network, index, ip)?;
             }
         }
         Ok(())
@@ -186,23 +183,14 @@ impl Host {
     }
 
     fn choose_of_pool(&self, now: Now, network: &Network, index: usize) -> Choice<IpAddr> {
-        let resource = resource_of(network, index);
-        let known = self.machine.view(now, resource);
-        found(resource, known.address(&network.pools[index]))
+        self.machine.view(now, resource_of(network, index)).address(&network.pools[index])
     }
 
-    fn choose_exactly(
-        &self,
-        now: Now,
-        network: &Network,
-        index: usize,
-        ip: IpAddr,
-    ) -> Choice<IpAddr> {
+    /// Fails if this host does not own an address of a pool, or if the address is in use.
+    fn claim_address(&self, now: Now, network: &Network, index: usize, ip: IpAddr) -> Choice<()> {
         self.check_not_away(now, network, ip)?;
-        let resource = resource_of(network, index);
-        let known = self.machine.view(now, resource);
-        let exact = known.exactly(IpNet::from(ip).into(), &format!("address {ip}"));
-        found(resource, exact).map(|_| ip)
+        let known = self.machine.view(now, resource_of(network, index));
+        known.exactly(IpNet::from(ip).into(), &format!("address {ip}")).map(drop)
     }
 
     /// Refuses the address of an endpoint whose host does not answer, because the container may still run.
@@ -221,14 +209,4 @@ impl Host {
 /// The addresses of a network's pool.
 fn resource_of(network: &Network, index: usize) -> Resource {
     Resource::Pool(network.id, index as u8)
-}
-
-fn found<T>(resource: Resource, found: Found<T>) -> Choice<T> {
-    match found {
-        Found::Here(made) => Ok(made),
-        Found::Ask(nodes, want) => {
-            Err(Missing::Share(Box::new(Share { resource, nodes: nodes.into(), want })))
-        }
-        Found::Exhausted(sentence) => Err(Refusal::Conflict(sentence).into()),
-    }
 }

@@ -3,47 +3,18 @@
 //! A host chooses addresses, subnets and VNIs from its own ranges. If these are full, the host asks others for a
 //! share, one after the other, and then decides again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::Host;
 use crate::core::Now;
+use crate::core::cluster::allocate::{Choice, Missing, Share};
 use crate::core::cluster::entry::{NodeId, Resource};
-use crate::core::cluster::owned::RangeRequest;
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::Refusal;
 
 /// The most requests for a share of one resource until a choice is made. More would mean a fault.
 const ATTEMPTS: usize = 8;
-
-/// The result of a decision.
-pub type Choice<T> = Result<T, Missing>;
-
-/// Why a decision cannot be made.
-#[derive(Debug)]
-pub enum Missing {
-    /// Another node must give a share first.
-    Share(Box<Share>),
-    /// The request cannot be granted.
-    Refused(Refusal),
-}
-
-/// A share of another node's ranges.
-#[derive(Debug)]
-pub struct Share {
-    /// What is missing.
-    pub resource: Resource,
-    /// The nodes that can give a share, the best first.
-    pub nodes: VecDeque<NodeId>,
-    /// The missing range.
-    pub want: RangeRequest,
-}
-
-impl From<Refusal> for Missing {
-    fn from(refusal: Refusal) -> Missing {
-        Missing::Refused(refusal)
-    }
-}
 
 /// The next step of an errand.
 #[derive(Debug)]

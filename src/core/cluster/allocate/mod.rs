@@ -8,7 +8,7 @@
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use super::entry::{NodeId, Resource};
 use super::owned::{OwnedRanges, Range, RangeRequest, Ranges};
 use crate::core::ipam::{self, Pool};
-use crate::core::tables::{FIRST_VNI, listed};
+use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
 
 /// All VNIs but 0, which no network has.
@@ -33,6 +33,8 @@ pub const RESOURCES: [(Resource, Range); 3] =
 /// A node's knowledge of one resource.
 #[derive(Clone, Debug)]
 pub struct View {
+    /// The resource.
+    pub resource: Resource,
     /// The node.
     pub me: NodeId,
     /// Each member's ranges of the resource, including this node's.
@@ -52,25 +54,33 @@ pub struct Owner {
     pub alive: bool,
 }
 
-/// The result of a search.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found<T> {
-    /// The result, from this node's own ranges.
-    Here(T),
-    /// Nothing of this node's own is free. The caller asks the nodes for this range, in their order until one
-    /// gives it, and then searches again.
-    Ask(Vec<NodeId>, RangeRequest),
-    /// Nothing is to be had. The sentence says why, and what to do.
-    Exhausted(String),
+/// The result of a choice among the ranges that this node owns.
+pub type Choice<T> = Result<T, Missing>;
+
+/// Why a choice cannot be made.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Missing {
+    /// Nothing of this node's own is free. The caller asks the nodes for the share, in their order until one
+    /// gives it, and then chooses again.
+    Share(Box<Share>),
+    /// The request cannot be granted.
+    Refused(Refusal),
 }
 
-impl<T> Found<T> {
-    fn map<U>(self, f: impl FnOnce(T) -> U) -> Found<U> {
-        match self {
-            Found::Here(found) => Found::Here(f(found)),
-            Found::Ask(nodes, want) => Found::Ask(nodes, want),
-            Found::Exhausted(why) => Found::Exhausted(why),
-        }
+/// A share of another node's ranges.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Share {
+    /// What is missing.
+    pub resource: Resource,
+    /// The nodes that can give a share, the best first.
+    pub nodes: VecDeque<NodeId>,
+    /// The missing range.
+    pub want: RangeRequest,
+}
+
+impl From<Refusal> for Missing {
+    fn from(refusal: Refusal) -> Missing {
+        Missing::Refused(refusal)
     }
 }
 
@@ -81,50 +91,34 @@ pub fn used_of_pool(pool: &Pool, taken: impl IntoIterator<Item = IpAddr>) -> Ran
     taken.chain(pool.all_reserved()).map(|ip| IpNet::from(ip).into()).collect()
 }
 
-/// The words for a search in error messages.
-struct Sought {
-    what: String,
-    place: String,
-    remedy: &'static str,
-}
-
 impl View {
     /// Returns the lowest free address of the part of a pool that addresses are chosen from. `used` must come
     /// from [`used_of_pool`].
-    pub fn address(&self, pool: &Pool) -> Found<IpAddr> {
+    pub fn address(&self, pool: &Pool) -> Choice<IpAddr> {
         let part = pool.part();
-        let sought = Sought {
-            what: "address".to_owned(),
-            place: part.to_string(),
-            remedy: "detach an endpoint, or create a network with a larger subnet",
-        };
-        self.lowest(&Range::from(part).into(), 0, &sought)
-            .map(|range| ipam::address(range.first, part))
+        let lack = format!("no address is free in {part}");
+        let remedy = "detach an endpoint, or create a network with a larger subnet";
+        let block = self.lowest(&Range::from(part).into(), 0, &lack, remedy)?;
+        Ok(ipam::address(block.first, part))
     }
 
     /// Returns the lowest free VNI from 4096 up.
-    pub fn vni(&self) -> Found<Vni> {
+    pub fn vni(&self) -> Choice<Vni> {
         let part = Range { first: FIRST_VNI.into(), last: VNIS.last };
-        let sought = Sought {
-            what: "VNI".to_owned(),
-            place: format!("{} to {}", part.first, part.last),
-            remedy: "remove a network",
-        };
-        self.lowest(&part.into(), 0, &sought).map(|range| {
-            u32::try_from(range.first).ok().and_then(Vni::new).expect("within VNIS, as asked")
-        })
+        let lack = format!("no VNI is free in {} to {}", part.first, part.last);
+        let block = self.lowest(&part.into(), 0, &lack, "remove a network")?;
+        Ok(u32::try_from(block.first).ok().and_then(Vni::new).expect("within VNIS, as asked"))
     }
 
     /// Returns the lowest free subnet with this prefix length in any of `pools`, which are of the resource's
     /// family. The subnet does not overlap `routes`, the networks that the host reaches in other ways. `used`
     /// must have the subnets of all networks.
-    pub fn subnet(&self, pools: &[IpNet], prefix_len: u8, routes: &[IpNet]) -> Found<IpNet> {
-        let names: Vec<String> = pools.iter().map(IpNet::to_string).collect();
-        let sought = Sought {
-            what: format!("/{prefix_len}"),
-            place: format!("the default pool {} outside this host's routes", listed(&names)),
-            remedy: "remove a network, or give --subnet",
-        };
+    pub fn subnet(&self, pools: &[IpNet], prefix_len: u8, routes: &[IpNet]) -> Choice<IpNet> {
+        let lack = format!(
+            "no /{prefix_len} is free in the default pool {} outside this host's routes",
+            listed(pools.iter().map(IpNet::to_string))
+        );
+        let remedy = "remove a network, or give --subnet";
         let ipv4 = pools.iter().any(|pool| pool.addr().is_ipv4());
         let family = |net: &&IpNet| net.addr().is_ipv4() == ipv4;
         let numbers = |nets: &[IpNet]| -> Ranges {
@@ -133,18 +127,17 @@ impl View {
         let parts = numbers(pools).subtract(&numbers(routes));
         let bits = if ipv4 { 32 } else { 128 };
         let prefix_len = prefix_len.min(bits);
-        self.lowest(&parts, bits - prefix_len, &sought).map(|range| {
-            let any = pools.iter().find(family).expect("it was found in one of them");
-            IpNet::new(ipam::address(range.first, *any), prefix_len).expect("at most `bits`")
-        })
+        let block = self.lowest(&parts, bits - prefix_len, &lack, remedy)?;
+        let any = pools.iter().find(family).expect("it was found in one of them");
+        Ok(IpNet::new(ipam::address(block.first, *any), prefix_len).expect("at most `bits`"))
     }
 
     /// Returns exactly the numbers of `range`. Error messages call them `what`, such as "VNI 77". If several
     /// nodes own the numbers, each search names one node to ask for its part.
-    pub fn exactly(&self, range: Range, what: &str) -> Found<Range> {
+    pub fn exactly(&self, range: Range, what: &str) -> Choice<Range> {
         let all = Ranges::from(range);
         if !all.intersect(&self.used).is_empty() {
-            return Found::Exhausted(format!("{what} is in use: choose another"));
+            return Err(Refusal::Conflict(format!("{what} is in use: choose another")).into());
         }
         let mine = self.owned_ranges.get(&self.me).map(|h| &h.ranges);
         let missing = mine.map_or_else(|| all.clone(), |mine| all.subtract(mine));
@@ -155,7 +148,7 @@ impl View {
             .collect();
         let nowhere = owners.iter().fold(missing, |rest, (_, part)| rest.subtract(part));
         if !nowhere.is_empty() {
-            return Found::Exhausted(self.ownerless(&nowhere, what));
+            return Err(Refusal::Conflict(self.ownerless(&nowhere, what)).into());
         }
         let away: Vec<String> = owners
             .iter()
@@ -164,14 +157,15 @@ impl View {
             .collect();
         if !away.is_empty() {
             let names = listed(&away);
-            return Found::Exhausted(format!(
+            let why = format!(
                 "{what} belongs to {names}, which cannot be reached: choose another, wait, or remove with `vxmesh node rm` what is gone for good"
-            ));
+            );
+            return Err(Refusal::Conflict(why).into());
         }
-        let piece = owners.iter().find_map(|(node, part)| Some((*node, part.iter().next()?)));
-        piece.map_or(Found::Here(range), |(node, piece)| {
-            Found::Ask(vec![node], RangeRequest::Exactly(piece))
-        })
+        match owners.iter().find_map(|(node, part)| Some((*node, part.iter().next()?))) {
+            Some((node, piece)) => Err(self.share(vec![node], RangeRequest::Exactly(piece))),
+            None => Ok(range),
+        }
     }
 
     /// Returns why numbers without an owner cannot be had.
@@ -192,25 +186,28 @@ impl View {
         }
     }
 
-    /// Returns the lowest free block of 2^`align` numbers in `parts`.
-    fn lowest(&self, parts: &Ranges, align: u8, sought: &Sought) -> Found<Range> {
-        let Some(size) = 1u128.checked_shl(align.into()) else {
-            return Found::Exhausted(self.refusal(parts, u128::MAX, sought));
-        };
+    /// Returns the lowest free block of 2^`align` numbers in `parts`. If there is none, the error message
+    /// begins with `lack`, and advises `remedy`.
+    fn lowest(&self, parts: &Ranges, align: u8, lack: &str, remedy: &str) -> Choice<Range> {
+        let refusal = |size| Refusal::Conflict(self.refusal(parts, size, lack, remedy));
+        let size = 1u128.checked_shl(align.into()).ok_or_else(|| refusal(u128::MAX))?;
         let mine = self.owned_ranges.get(&self.me);
         if let Some(block) = mine.and_then(|h| self.free(h, parts).iter_blocks(size).next()) {
-            return Found::Here(block);
+            return Ok(block);
         }
         let mut longest_first: Vec<Range> = parts.iter().collect();
         longest_first.sort_by_key(|part| Reverse(part.count()));
-        longest_first
-            .into_iter()
-            .map(|part| (self.holders(part, size), part))
-            .find(|(holders, _)| !holders.is_empty())
-            .map_or_else(
-                || Found::Exhausted(self.refusal(parts, size, sought)),
-                |(holders, part)| Found::Ask(holders, RangeRequest::Within(part, align)),
-            )
+        for part in longest_first {
+            let holders = self.holders(part, size);
+            if !holders.is_empty() {
+                return Err(self.share(holders, RangeRequest::Within(part, align)));
+            }
+        }
+        Err(refusal(size).into())
+    }
+
+    fn share(&self, nodes: Vec<NodeId>, want: RangeRequest) -> Missing {
+        Missing::Share(Box::new(Share { resource: self.resource, nodes: nodes.into(), want }))
     }
 
     /// Returns the nodes to ask for free blocks of `part`, the one with most of them first.
@@ -226,7 +223,7 @@ impl View {
     }
 
     /// Returns why no block is free: which nodes hold them, and which of these cannot be reached.
-    fn refusal(&self, parts: &Ranges, size: u128, sought: &Sought) -> String {
+    fn refusal(&self, parts: &Ranges, size: u128, lack: &str, remedy: &str) -> String {
         let (mut total, mut held, mut away) = (0u128, Vec::new(), Vec::new());
         for (node, ranges) in &self.owned_ranges {
             let owned = ranges.ranges.intersect(parts).blocks(size);
@@ -242,10 +239,9 @@ impl View {
                 held.push(format!("{name} {owned}"));
             }
         }
-        let Sought { what, place, remedy } = sought;
         let by = if held.is_empty() { "" } else { ", by " };
         let held = listed(&held);
-        let mut why = format!("no {what} is free in {place}: {total} are held{by}{held}; {remedy}");
+        let mut why = format!("{lack}: {total} are held{by}{held}; {remedy}");
         if !away.is_empty() {
             let away = listed(&away);
             why += &format!(

@@ -17,6 +17,7 @@ fn cluster(a: &[Range], b: &[Range], c: &[Range]) -> View {
     };
     let peer = |name: &str, alive| Owner { name: name.to_owned(), alive };
     View {
+        resource: Resource::Ipv4,
         me: A,
         owned_ranges: [(A, owned(a)), (B, owned(b)), (C, owned(c))].into(),
         used: Ranges::default(),
@@ -40,9 +41,14 @@ fn pool(subnet: &str, range: Option<&str>) -> Pool {
     Pool { net: net(subnet), gateway: default_gateway(net(subnet)), range: range.map(net) }
 }
 
-fn why<T: std::fmt::Debug>(found: Found<T>) -> String {
+fn ask<T>(nodes: &[NodeId], want: RangeRequest) -> Choice<T> {
+    let nodes = nodes.iter().copied().collect();
+    Err(Missing::Share(Box::new(Share { resource: Resource::Ipv4, nodes, want })))
+}
+
+fn why<T: std::fmt::Debug>(found: Choice<T>) -> String {
     match found {
-        Found::Exhausted(why) => why,
+        Err(Missing::Refused(Refusal::Conflict(why))) => why,
         other => panic!("{other:?}"),
     }
 }
@@ -55,7 +61,7 @@ fn drain(pool: &Pool, taken: &[IpAddr]) -> (Vec<IpAddr>, String) {
         let held = taken.iter().chain(&order).copied();
         view.used = used_of_pool(pool, held);
         match view.address(pool) {
-            Found::Here(ip) => {
+            Ok(ip) => {
                 assert!(!order.contains(&ip) && !taken.contains(&ip), "{ip} was given twice");
                 order.push(ip);
             }
@@ -119,7 +125,7 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
     view.peers.insert(d, Owner { name: "d".to_owned(), alive: true });
     view.used = used_of_pool(&pool, []);
     let want = RangeRequest::Within(nets("10.0.0.0/24"), 0);
-    assert_eq!(view.address(&pool), Found::Ask(vec![d, B], want));
+    assert_eq!(view.address(&pool), ask(&[d, B], want));
 
     view.used = used_of_pool(&pool, (2..=99).map(|n| ipam::address(at(n), pool.net)));
     assert_eq!(
@@ -135,11 +141,11 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
 fn vnis_begin_at_4096() {
     let mut view = cluster(&[VNIS], &[], &[]);
     view.used = [r(4096, 4098)].into_iter().collect();
-    assert_eq!(view.vni(), Found::Here(Vni::new(4099).unwrap()));
+    assert_eq!(view.vni(), Ok(Vni::new(4099).unwrap()));
     view.used = VNIS.into();
     assert!(why(view.vni()).contains("remove a network"));
     let low = cluster(&[r(1, 4095)], &[r(4096, VNIS.last)], &[]);
-    assert_eq!(low.vni(), Found::Ask(vec![B], RangeRequest::Within(r(4096, VNIS.last), 0)));
+    assert_eq!(low.vni(), ask(&[B], RangeRequest::Within(r(4096, VNIS.last), 0)));
 }
 
 #[test]
@@ -150,7 +156,7 @@ fn subnets_are_aligned_and_overlap_nothing() {
         [nets("10.0.0.0/24"), nets("10.0.1.128/25"), nets("192.168.0.0/16")].into_iter().collect();
     let routes = [net("10.0.2.7/32"), net("::/0"), net("10.0.3.0/24")];
     let found = view.subnet(&pools, 24, &routes);
-    assert_eq!(found, Found::Here(net("10.0.4.0/24")));
+    assert_eq!(found, Ok(net("10.0.4.0/24")));
     let everything = why(view.subnet(&pools, 24, &[net("8.0.0.0/5")]));
     assert!(everything.contains("10.0.0.0/8") && everything.contains("--subnet"), "{everything}");
     assert!(why(view.subnet(&pools, 7, &[])).contains("no /7"));
@@ -158,7 +164,7 @@ fn subnets_are_aligned_and_overlap_nothing() {
 
     let six = cluster(&[IPV6], &[], &[]);
     let found = six.subnet(&[net("fd00::/48")], 64, &[net("fd00::/64")]);
-    assert_eq!(found, Found::Here(net("fd00:0:0:1::/64")));
+    assert_eq!(found, Ok(net("fd00:0:0:1::/64")));
     assert!(why(six.subnet(&[net("fd00::/48")], 0, &[])).contains("no /0"));
 }
 
@@ -166,16 +172,16 @@ fn subnets_are_aligned_and_overlap_nothing() {
 fn subnets_are_asked_for_where_no_route_is_in_the_way() {
     let view = cluster(&[], &[IPV4], &[]);
     let found = view.subnet(&[net("10.0.0.0/8")], 24, &[net("10.0.0.0/9")]);
-    assert_eq!(found, Found::Ask(vec![B], RangeRequest::Within(nets("10.128.0.0/9"), 8)));
+    assert_eq!(found, ask(&[B], RangeRequest::Within(nets("10.128.0.0/9"), 8)));
 }
 
 #[test]
 fn what_is_asked_for_is_had_from_its_owner() {
     let mut view = cluster(&[r(0, 9)], &[r(10, 19), r(30, 39)], &[r(20, 29)]);
     let exactly = |view: &View, range| view.exactly(range, "VNI 7");
-    assert_eq!(exactly(&view, r(3, 9)), Found::Here(r(3, 9)));
-    assert_eq!(exactly(&view, r(30, 30)), Found::Ask(vec![B], RangeRequest::Exactly(r(30, 30))));
-    assert_eq!(exactly(&view, r(8, 12)), Found::Ask(vec![B], RangeRequest::Exactly(r(10, 12))));
+    assert_eq!(exactly(&view, r(3, 9)), Ok(r(3, 9)));
+    assert_eq!(exactly(&view, r(30, 30)), ask(&[B], RangeRequest::Exactly(r(30, 30))));
+    assert_eq!(exactly(&view, r(8, 12)), ask(&[B], RangeRequest::Exactly(r(10, 12))));
     let away = why(exactly(&view, r(15, 25)));
     assert!(away.starts_with("VNI 7 belongs to c, which cannot be reached"), "{away}");
     assert!(why(exactly(&view, r(39, 40))).contains("no node"));
@@ -193,11 +199,12 @@ fn several_owners_are_asked_one_after_the_other() {
     let mut view = cluster(&[r(0, 9)], &[r(10, 19), r(30, 39)], &[r(20, 29)]);
     view.peers.insert(C, Owner { name: "c".to_owned(), alive: true });
     for _ in 0..3 {
-        let Found::Ask(nodes, want) = view.exactly(r(5, 35), "this") else { panic!("not yet") };
+        let Err(Missing::Share(share)) = view.exactly(r(5, 35), "this") else { panic!("not yet") };
+        let Share { nodes, want, .. } = *share;
         let giver = view.owned_ranges.get_mut(&nodes[0]).unwrap();
         giver.grant(A, want, &none).unwrap();
         let giver = giver.clone();
         assert!(view.owned_ranges.get_mut(&A).unwrap().take(A, nodes[0], &giver));
     }
-    assert_eq!(view.exactly(r(5, 35), "this"), Found::Here(r(5, 35)));
+    assert_eq!(view.exactly(r(5, 35), "this"), Ok(r(5, 35)));
 }

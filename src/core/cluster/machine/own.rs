@@ -115,6 +115,7 @@ impl Machine {
     pub fn view(&self, now: Now, resource: Resource) -> View {
         let peer = |id| Owner { name: self.name_of(&id), alive: self.is_visible(now, &id) };
         View {
+            resource,
             me: self.me(),
             used: self.used(resource),
             peers: self.local.replica.members().map(|id| (id, peer(id))).collect(),
