@@ -5,7 +5,7 @@ use std::iter;
 
 use super::{Before, Changes, Host, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, Key, NodeId};
+use crate::core::cluster::entry::{Body, EndpointBody, Key, NodeId};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
 
 impl Host {
@@ -26,22 +26,16 @@ impl Host {
     }
 
     fn apply(&mut self, now: Now, changed: &BTreeSet<Key>) {
-        let mut touched = false;
         for key in changed {
-            match &records::subject(*key) {
-                Key::Network(id) => touched |= self.apply_network(now, *id),
-                Key::Endpoint(node, network, id) => {
-                    touched |= self.apply_endpoint(now, *node, *network, *id);
-                }
-                Key::Service(id) => touched |= self.apply_service(*id),
-                Key::Vips(_, network, service) => {
-                    touched |= self.apply_vips(*network, *service);
-                }
-                Key::Node(node) => touched |= self.apply_node(now, *node),
+            match records::subject(*key) {
+                Key::Network(id) => self.apply_network(now, id),
+                Key::Endpoint(node, network, id) => self.apply_endpoint(now, node, network, id),
+                Key::Service(id) => self.apply_service(id),
+                Key::Vips(_, network, service) => self.apply_vips(network, service),
+                Key::Node(node) => self.apply_node(now, node),
                 _ => {}
             }
         }
-        self.stale |= touched;
     }
 
     /// Rebuilds the tables from the cluster's entries, after a start or a change of the cluster.
@@ -64,125 +58,97 @@ impl Host {
         self.apply(now, &keys);
     }
 
-    fn apply_network(&mut self, now: Now, id: Id) -> bool {
+    fn apply_network(&mut self, now: Now, id: Id) {
         let Some(network) = records::network(&self.machine, id) else {
-            let known = self.tables.get_network(&id).is_some();
-            if known {
+            if self.tables.get_network(&id).is_some() {
                 self.tables.remove_network(&id);
+                self.stale = true;
             }
-            return known;
+            return;
         };
         self.tables.put_network(network);
+        self.stale = true;
         // The entries of the network's endpoints may have come first.
         let of_network = self.machine.endpoints().filter(|(_, n, ..)| *n == id);
-        let of_network: Vec<(NodeId, Id)> = of_network.map(|(node, _, id, _)| (node, id)).collect();
-        for (node, endpoint) in of_network {
-            self.apply_endpoint(now, node, id, endpoint);
-        }
-        true
+        let keys =
+            of_network.map(|(node, _, endpoint, _)| Key::Endpoint(node, id, endpoint)).collect();
+        self.apply(now, &keys);
     }
 
-    fn apply_service(&mut self, id: Id) -> bool {
+    fn apply_service(&mut self, id: Id) {
         let Some(service) = records::service(&self.machine, id) else {
-            return self.tables.remove_service(&id);
+            self.stale |= self.tables.remove_service(&id);
+            return;
         };
         for network in &service.networks {
             self.tables.note_names(network, iter::once(&service.name).chain(&service.aliases));
         }
         self.tables.put_service(service);
-        true
+        self.stale = true;
     }
 
     /// Several nodes may have given virtual IPs to one service.
-    fn apply_vips(&mut self, network: Id, service: Id) -> bool {
+    fn apply_vips(&mut self, network: Id, service: Id) {
         let all = self.machine.replica().vips();
         let vips = all.filter(|(_, n, s, _)| (*n, *s) == (network, service));
         let vips = vips.flat_map(|(.., vips)| vips.iter().copied()).collect();
-        self.tables.put_vips(&service, &network, vips)
+        self.stale |= self.tables.put_vips(&service, &network, vips);
     }
 
-    fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) -> bool {
+    fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) {
         let machine = &self.machine;
         let key = Key::Endpoint(node, network, id);
+        let body: Option<&EndpointBody> = machine.replica().content(&key);
         // Nodes that do not answer count, too.
-        let noted = match machine.replica().get(&key) {
-            Some(Body::Endpoint(body)) => {
-                self.tables.note_names(&network, iter::once(&body.name).chain(&body.aliases))
+        if let Some(body) = body {
+            let names = iter::once(&body.name).chain(&body.aliases);
+            self.stale |= self.tables.note_names(&network, names);
+        }
+        let is_remote = node != machine.me();
+        if let (Some(body), Some(holder)) = (body, self.holder(now, node, id)) {
+            if is_remote {
+                self.remote_nodes.insert(id, node);
             }
-            _ => false,
-        };
-        let changed = match node == machine.me() {
-            true => self.apply_own_endpoint(network, id),
-            false => self.apply_remote_endpoint(now, node, network, id),
-        };
-        noted || changed
-    }
-
-    fn apply_remote_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) -> bool {
-        let machine = &self.machine;
-        let key = Key::Endpoint(node, network, id);
-        let silent = machine.is_silent(now, &node);
-        let carried = (silent || machine.is_visible(now, &node)) && machine.has_its_address(&node);
-        match (machine.replica().get(&key), machine.replica().node(&node)) {
-            (Some(Body::Endpoint(body)), Some(holder)) if carried => {
-                let holder = Holder::Vtep(holder.vtep);
-                let endpoint = records::endpoint(machine, (node, network, id), body, holder);
-                let endpoint = Endpoint { silent, ..endpoint };
-                self.remote_nodes.insert(endpoint.id, node);
-                self.tables.put_endpoint(endpoint)
-            }
-            _ => {
+            let silent = machine.is_silent(now, &node);
+            let endpoint = records::endpoint(machine, (node, network, id), body, holder);
+            self.stale |= self.tables.put_endpoint(Endpoint { silent, ..endpoint });
+        } else {
+            if is_remote {
                 self.remote_nodes.remove(&id);
-                self.tables.remove_endpoint(&id)
             }
+            self.stale |= self.tables.remove_endpoint(&id);
         }
     }
 
-    /// Updates an endpoint of this host. Removes an endpoint without a recorded interface.
-    fn apply_own_endpoint(&mut self, network: Id, id: Id) -> bool {
+    /// Where a node's endpoint is. `None` if this host has no recorded interface for its own endpoint, or carries
+    /// no frames to the other node.
+    fn holder(&self, now: Now, node: NodeId, endpoint: Id) -> Option<Holder> {
         let machine = &self.machine;
-        let key = Key::Endpoint(machine.me(), network, id);
-        match machine.replica().get(&key) {
-            Some(Body::Endpoint(body)) if self.attachments.contains_key(&id) => {
-                let place = (machine.me(), network, id);
-                self.tables.put_endpoint(records::endpoint(machine, place, body, Holder::Here))
-            }
-            _ => self.tables.remove_endpoint(&id),
+        if node == machine.me() {
+            return self.attachments.contains_key(&endpoint).then_some(Holder::Here);
         }
+        let vtep = machine.replica().node(&node)?.vtep;
+        let may_answer = machine.is_silent(now, &node) || machine.is_visible(now, &node);
+        (may_answer && machine.has_its_address(&node)).then_some(Holder::Vtep(vtep))
     }
 
     /// Updates the endpoints of a node that has changed, joined, left or was removed.
-    fn apply_node(&mut self, now: Now, node: NodeId) -> bool {
-        let first = Key::Endpoint(node, Id::FIRST, Id::FIRST);
-        let last = Key::Endpoint(node, Id::LAST, Id::LAST);
-        let replica = self.machine.replica();
-        let of_node: Vec<(Id, Id)> = replica
-            .live(first..=last)
-            .filter_map(|(key, _)| match key {
-                Key::Endpoint(_, network, id) => Some((*network, *id)),
-                _ => None,
-            })
-            .collect();
-        let mut touched = false;
-        for (network, id) in of_node {
-            touched |= self.apply_endpoint(now, node, network, id);
-        }
-        touched
+    fn apply_node(&mut self, now: Now, node: NodeId) {
+        let entries = self.machine.replica().of_node(node);
+        let endpoints = entries.filter(|entry| matches!(entry.body, Some(Body::Endpoint(_))));
+        let keys = endpoints.map(|entry| entry.key).collect();
+        self.apply(now, &keys);
     }
 
     /// Shows the endpoints of nodes that answer, and marks or hides those of other nodes.
     pub fn show_nodes(&mut self, now: Now) {
         let members: Vec<NodeId> = self.machine.replica().members().collect();
         for node in members {
-            self.stale |= self.apply_node(now, node);
+            self.apply_node(now, node);
         }
-        let remote: Vec<(Id, NodeId)> =
-            self.remote_nodes.iter().map(|(id, node)| (*id, *node)).collect();
-        for (id, node) in remote {
-            if !self.machine.replica().is_member(&node) {
-                self.remote_nodes.remove(&id);
-                self.stale |= self.tables.remove_endpoint(&id);
-            }
+        let replica = self.machine.replica();
+        for (id, _) in self.remote_nodes.extract_if(.., |_, node| !replica.is_member(node)) {
+            self.stale |= self.tables.remove_endpoint(&id);
         }
     }
 
@@ -209,10 +175,8 @@ impl Host {
         let away = machine.endpoints().filter(move |(node, ..)| !machine.is_visible(now, node));
         away.filter_map(|(node, network, id, body)| {
             let holder = Holder::Vtep(machine.replica().node(&node)?.vtep);
-            Some((
-                machine.name_of(&node),
-                records::endpoint(machine, (node, network, id), body, holder),
-            ))
+            let endpoint = records::endpoint(machine, (node, network, id), body, holder);
+            Some((machine.name_of(&node), endpoint))
         })
     }
 }

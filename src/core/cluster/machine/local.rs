@@ -15,7 +15,6 @@ use crate::core::cluster::membership::{Membership, Peer};
 use crate::core::cluster::replica::Replica;
 use crate::core::cluster::rpc::Request;
 use crate::core::cluster::secret::envelope::Sealer;
-use crate::core::cluster::voting::Change;
 
 /// The most calls under way. Calls about votes, ranges or copies are always made.
 const MAX_CALLS: usize = 16;
@@ -89,14 +88,7 @@ impl Local {
     }
 
     pub(super) fn removed_by(&self) -> Option<NodeId> {
-        self.own_removal().map(|change| change.successor)
-    }
-
-    pub(super) fn own_removal(&self) -> Option<&Change> {
-        match &self.replica.own_removal()?.body {
-            Some(Body::Decision(decision)) => Some(&decision.change),
-            _ => None,
-        }
+        self.replica.own_removal().map(|change| change.successor)
     }
 
     pub(super) fn describe(&mut self, node: Node) {

@@ -125,8 +125,8 @@ impl Machine {
     /// wait are not sent.
     fn stand_alone(&mut self, now: Now) {
         let is_new = !self.local.admitted.is_empty();
-        if is_new && self.local.own_removal().is_some_and(|change| change.reason == Reason::Absent)
-        {
+        let reason = self.local.replica.own_removal().map(|change| change.reason);
+        if is_new && reason == Some(Reason::Absent) {
             self.local.outputs.push_back(Output::Forgotten);
         }
         for id in std::mem::take(&mut self.local.admitted).into_keys() {

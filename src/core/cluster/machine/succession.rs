@@ -122,8 +122,7 @@ pub(super) fn settle(local: &mut Local, number: u64) -> bool {
     }
     let all =
         Key::OwnedRanges(me, Resource::Vni)..=Key::OwnedRanges(me, Resource::Pool(Id::LAST, 0xff));
-    let own =
-        local.replica.contents(all).map(|(key, owned): (_, &OwnedRanges)| (key, owned.clone()));
+    let own = local.replica.contents::<OwnedRanges>(all).map(|(key, owned)| (key, owned.clone()));
     for (key, mut owned) in own.collect::<Vec<_>>() {
         if owned.forget(|id| local.replica.is_removed(id)) {
             local.replica.write(key, Some(Body::OwnedRanges(owned)));

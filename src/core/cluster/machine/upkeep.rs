@@ -57,7 +57,7 @@ fn let_go(replica: &mut Replica, network: Id) {
     let me = replica.me();
     let mine = Key::OwnedRanges(me, Resource::Pool(network, 0))
         ..=Key::OwnedRanges(me, Resource::Pool(network, u8::MAX));
-    let keys: Vec<Key> = replica.live(mine).map(|(key, _)| *key).collect();
+    let keys: Vec<Key> = replica.contents::<OwnedRanges>(mine).map(|(key, _)| key).collect();
     keys.into_iter().for_each(|key| replica.write(key, None));
 }
 

@@ -25,8 +25,7 @@ impl Replica {
     }
 
     /// Takes entries that `from` has sent, in any order. Returns how many were new.
-    pub fn accept(&mut self, from: NodeId, entries: Vec<Entry>) -> usize {
-        let mut entries = entries;
+    pub fn accept(&mut self, from: NodeId, mut entries: Vec<Entry>) -> usize {
         // Admissions come first, because other entries depend on them.
         entries.sort_by_key(|e| (e.key, e.version));
         let few = entries.len() <= rumours::HANDED_ON;
@@ -182,7 +181,7 @@ impl Replica {
     pub(super) fn is_superseded(&self, entry: &Entry) -> bool {
         let newer = self.entries.get(&entry.key).is_some_and(|old| !entry.beats(old));
         newer
-            || self.is_under_floor(entry)
+            || self.is_under_floor(&entry.key, entry.version)
             || self.is_unused(&entry.key)
             || self.is_given_again(entry)
             || self.is_orphan(&entry.key)

@@ -16,13 +16,10 @@ pub(super) fn of(node: NodeId) -> RangeInclusive<Key> {
 }
 
 impl Replica {
-    /// All extensions, also deleted ones.
-    fn extensions(&self) -> impl Iterator<Item = (Key, Extension)> {
+    /// The keys of all extensions, also of deleted ones. No other kind of key is greater.
+    fn extensions(&self) -> impl Iterator<Item = Key> {
         let first = Extension { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
-        self.entries.range(Key::Extension(first)..).filter_map(|(key, _)| match key {
-            Key::Extension(extension) => Some((*key, *extension)),
-            _ => None,
-        })
+        self.entries.range(Key::Extension(first)..).map(|(key, _)| *key)
     }
 
     /// Whether the tables have extensions. Nodes of the first release cannot read these tables.
@@ -45,8 +42,8 @@ impl Replica {
         if self.get(changed).is_some() {
             return;
         }
-        let of_network = |(_, e): &(Key, Extension)| e.realm == Realm::Network(*network);
-        let orphans: Vec<Key> = self.extensions().filter(of_network).map(|(key, _)| key).collect();
+        let realm = Realm::Network(*network);
+        let orphans: Vec<Key> = self.extensions().filter(|key| key.realm() == realm).collect();
         for key in orphans {
             self.note_replaced(key);
             self.drop_entry(&key);

@@ -24,6 +24,7 @@ use self::room::Room;
 use self::rumours::Rumours;
 use super::entry::{Body, EndpointBody, Entry, Key, Node, NodeId, Realm, Version};
 use super::secret::identity::Identity;
+use super::voting::Change;
 use crate::core::tables::{Id, NetworkBody};
 
 /// Entries that were replaced, by key; `None` for keys that had no entry.
@@ -50,9 +51,9 @@ pub struct Replica {
     refused: BTreeMap<(NodeId, EntryRefusal), u64>,
     /// Entries on this node's disk that the rules refuse.
     left_out: Vec<(Key, EntryRefusal)>,
-    /// The decision that has removed this node. Kept apart from the entries, because it would delete this
+    /// The change that has removed this node. Its decision is not among the entries, because it would delete this
     /// node's own entries, which stay until the node leaves.
-    own_removal: Option<Entry>,
+    own_removal: Option<Change>,
     /// This node's own entries up to this version are on its disk, and may be gossiped.
     stored: Version,
     /// The bodies that this node's writes have replaced since [`Replica::begin_undo`].
@@ -174,14 +175,6 @@ impl Replica {
         self.entries.values().map(|entry| &**entry)
     }
 
-    /// Returns the entries in a range of keys, without deleted ones.
-    pub fn live(
-        &self,
-        keys: impl std::ops::RangeBounds<Key>,
-    ) -> impl Iterator<Item = (&Key, &Body)> {
-        self.entries.range(keys).filter_map(|(k, e)| Some((k, e.body.as_ref()?)))
-    }
-
     /// Returns a node's description of itself.
     pub fn node(&self, id: &NodeId) -> Option<&Node> {
         self.content(&Key::Node(*id))
@@ -202,8 +195,8 @@ impl Replica {
         })
     }
 
-    /// The decision that has removed this node from the cluster.
-    pub fn own_removal(&self) -> Option<&Entry> {
+    /// The change that has removed this node from the cluster.
+    pub fn own_removal(&self) -> Option<&Change> {
         self.own_removal.as_ref()
     }
 

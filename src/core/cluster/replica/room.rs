@@ -107,10 +107,7 @@ impl Room {
 
     /// Returns the author that loses an entry next, and the key of its last entry.
     fn gives_way(&mut self, me: NodeId) -> Option<(NodeId, Key)> {
-        let admitters = match self.admitters.take() {
-            Some(admitters) => admitters,
-            None => self.find_admitters(),
-        };
+        let admitters = self.admitters.take().unwrap_or_else(|| self.find_admitters());
         let own: Vec<usize> =
             self.written.iter().map(|(id, w)| if *id == me { 0 } else { w.cost }).collect();
         let mut group = own.clone();

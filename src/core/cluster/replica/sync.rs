@@ -24,7 +24,7 @@ impl Replica {
     /// Answers the first round.
     pub fn answer_digests(&self, theirs: &[(Realm, u64)], behind: Option<Key>) -> Summaries {
         let theirs: BTreeMap<Realm, u64> = theirs.iter().copied().collect();
-        let mine: BTreeMap<Realm, u64> = self.digests().collect();
+        let mine = &self.digests;
         let all: BTreeSet<Realm> = mine.keys().chain(theirs.keys()).copied().collect();
         let differ = |realm: &Realm| {
             mine.get(realm) != theirs.get(realm) && behind.is_none_or(|key| key.realm() <= *realm)
@@ -97,11 +97,11 @@ impl Replica {
 
     /// Whether an entry that this node does not have is known to be deleted.
     fn is_dead(&self, key: &Key, version: Version) -> bool {
-        let Some(owner) = key.owner() else { return self.is_orphan(key) };
-        let floored = !matches!(key, Key::Node(_))
-            && self.node(&owner).is_some_and(|node| version <= node.floor);
-        let removed = self.is_removed(&owner) && !matches!(key, Key::Vips(..));
-        floored || removed || self.is_unused(key) || self.is_orphan(key)
+        let removed = key.owner().is_some_and(|owner| self.is_removed(&owner));
+        (removed && !matches!(key, Key::Vips(..)))
+            || self.is_under_floor(key, version)
+            || self.is_unused(key)
+            || self.is_orphan(key)
     }
 }
 

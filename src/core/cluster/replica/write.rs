@@ -19,9 +19,7 @@ impl Replica {
         }
         let deleted = body.is_none();
         self.note_replaced(key);
-        let entry = self.signed(key, body);
-        self.rumours.add(&entry);
-        self.insert(entry);
+        self.write_next_version(key, body);
         if deleted {
             self.raise_floor();
         }
@@ -34,17 +32,18 @@ impl Replica {
         }
     }
 
-    fn signed(&mut self, key: Key, body: Option<Body>) -> Entry {
+    /// Signs, gossips and inserts an entry, even if the key has this body already.
+    fn write_next_version(&mut self, key: Key, body: Option<Body>) {
         self.clock += 1;
-        self.identity.sign_entry(key, Version(self.clock), body)
+        let entry = self.identity.sign_entry(key, Version(self.clock), body);
+        self.rumours.add(&entry);
+        self.insert(entry);
     }
 
-    pub(super) fn is_under_floor(&self, entry: &Entry) -> bool {
-        let Some(owner) = entry.key.owner() else { return false };
-        if matches!(entry.key, Key::Node(_)) {
-            return false;
-        }
-        self.node(&owner).is_some_and(|n| entry.version <= n.floor)
+    /// Whether the floor of a key's owner has deleted this version.
+    pub(super) fn is_under_floor(&self, key: &Key, version: Version) -> bool {
+        let owner = key.owner().and_then(|owner| self.node(&owner));
+        !matches!(key, Key::Node(_)) && owner.is_some_and(|owner| version <= owner.floor)
     }
 
     pub(super) fn insert(&mut self, entry: Entry) {
@@ -53,7 +52,7 @@ impl Replica {
             && decision.change.removed.contains(&self.me())
         {
             self.changes.insert(key);
-            self.own_removal = Some(entry);
+            self.own_removal = Some(decision.change.clone());
             return;
         }
         let shared_tombstone = entry.body.is_none() && key.owner().is_none();
@@ -89,7 +88,7 @@ impl Replica {
     }
 
     /// Returns the entries that belong to a node: its description, ranges, virtual IPs, endpoints and extensions.
-    fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Entry> {
+    pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Entry> {
         let (first, last) = (Id::FIRST, Id::LAST);
         let owned_ranges = Key::OwnedRanges(node, Resource::Vni)
             ..=Key::OwnedRanges(node, Resource::Pool(last, u8::MAX));
@@ -105,8 +104,8 @@ impl Replica {
     fn sweep(&mut self, node: NodeId) {
         let removed = self.is_removed(&node);
         let stays = |e: &Entry| matches!(e.key, Key::Vips(..));
-        let dead = self.of_node(node).filter(|e| (removed && !stays(e)) || self.is_under_floor(e));
-        let dead: Vec<Key> = dead.map(|e| e.key).collect();
+        let is_dead = |e: &&Entry| (removed && !stays(e)) || self.is_under_floor(&e.key, e.version);
+        let dead: Vec<Key> = self.of_node(node).filter(is_dead).map(|e| e.key).collect();
         dead.iter().for_each(|key| self.drop_entry(key));
     }
 
@@ -141,9 +140,7 @@ impl Replica {
             let live: Vec<(Key, Option<Body>)> =
                 live.into_iter().map(|e| (e.key, e.body.clone())).collect();
             for (key, body) in live {
-                let entry = self.signed(key, body);
-                self.rumours.add(&entry);
-                self.insert(entry);
+                self.write_next_version(key, body);
             }
         }
     }

@@ -32,7 +32,7 @@ fn an_undone_change_leaves_what_was_before() {
     let (now, host) = (mesh.now, &mut mesh.hosts[0]);
     host.publish_network(now, &network(1));
     let live = |host: &Machine| -> Vec<(Key, Body)> {
-        host.replica().live(..).map(|(key, body)| (*key, body.clone())).collect()
+        host.replica().entries().filter_map(|e| Some((e.key, e.body.clone()?))).collect()
     };
     let before = live(host);
     host.begin_undo();

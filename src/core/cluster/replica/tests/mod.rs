@@ -509,7 +509,9 @@ fn what_was_deleted_long_ago_does_not_come_back() {
         sync(back, other);
         assert_eq!(all(back), all(other));
     }
-    let live = |r: &Replica| r.live(endpoint_key(1, 0)..=endpoint_key(1, u16::MAX)).count();
+    let keys = endpoint_key(1, 0)..=endpoint_key(1, u16::MAX);
+    let live =
+        |r: &Replica| r.entries().filter(|e| keys.contains(&e.key) && e.body.is_some()).count();
     assert_eq!(replicas.iter().map(live).collect::<Vec<_>>(), [1, 1, 1]);
     for replica in &replicas {
         assert!(replica.refused().is_empty(), "{:?}", replica.refused());
