@@ -49,8 +49,12 @@ impl Agenda {
             Timer::PeriodicGossip(_) => (Kind::Gossip, after),
             Timer::PeriodicAnnounce(_) => (Kind::Announce, after),
             Timer::ChangeSuspectToDown { member_id, .. } => {
-                return self
-                    .suspect(member_id.id, Suspicion { since: now, patience: after, timer });
+                // A further failed probe does not give a suspect more time.
+                let id = member_id.id;
+                if self.suspicions.get(&id).is_none_or(|old| old.timer != timer) {
+                    self.suspicions.insert(id, Suspicion { since: now, patience: after, timer });
+                }
+                return;
             }
             // Switched off in `settings::config`.
             Timer::PeriodicAnnounceDown(_) | Timer::RemoveDown(_) => return,
@@ -58,13 +62,6 @@ impl Agenda {
         // At least 1 ms, or a tick with periods of zero would never end.
         let due = now.saturating_add(after.max(Duration::from_millis(1)));
         self.timers.insert(kind, (due, timer));
-    }
-
-    /// Adds a suspicion. A further failed probe does not give a suspect more time.
-    fn suspect(&mut self, id: NodeId, suspicion: Suspicion) {
-        if self.suspicions.get(&id).is_none_or(|old| old.timer != suspicion.timer) {
-            self.suspicions.insert(id, suspicion);
-        }
     }
 
     /// Whether this node itself suspects another.

@@ -20,23 +20,21 @@ impl Packet {
     /// Decodes a packet. `None` if the bytes are not exactly one packet of a kind that is in use.
     pub fn decode(bytes: &[u8]) -> Option<Packet> {
         let (header, rest) = postcard::take_from_bytes::<Header<Peer>>(bytes).ok()?;
-        let bare = matches!(header.message, Message::Announce | Message::TurnUndead);
-        if header.message == Message::Broadcast || (bare && !rest.is_empty()) {
-            return None;
+        match header.message {
+            Message::Broadcast => return None,
+            Message::Announce | Message::TurnUndead => {
+                return rest.is_empty().then_some(Packet { header, news: Vec::new() });
+            }
+            _ => {}
         }
+        let (count, mut rest) = rest.split_first_chunk::<2>()?;
         let mut news = Vec::new();
-        if !bare {
-            let (count, mut rest) = rest.split_first_chunk::<2>()?;
-            for _ in 0..u16::from_be_bytes(*count) {
-                let (member, after) = postcard::take_from_bytes(rest).ok()?;
-                news.push(member);
-                rest = after;
-            }
-            if !rest.is_empty() {
-                return None;
-            }
+        for _ in 0..u16::from_be_bytes(*count) {
+            let (member, after) = postcard::take_from_bytes(rest).ok()?;
+            news.push(member);
+            rest = after;
         }
-        Some(Packet { header, news })
+        rest.is_empty().then_some(Packet { header, news })
     }
 
     /// Returns the bytes for [`Packet::decode`].

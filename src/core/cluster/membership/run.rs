@@ -1,6 +1,6 @@
 //! Passes commands, datagrams and time to foca, and looks for lost members.
 
-use foca::{Member, State, Timer};
+use foca::{Header, Member, Message, State, Timer};
 use rand_core::Rng;
 
 use super::{FAN_OUT, Membership, Peer, settings};
@@ -39,15 +39,25 @@ impl Membership {
     /// Handles a datagram from a member, after its seal was opened. A datagram that breaks the protocol
     /// changes nothing.
     pub fn datagram(&mut self, now: Now, bytes: &[u8]) {
-        let Some(passed) = self.pass(bytes) else { return };
+        let Some(mut packet) = self.pass(bytes) else { return };
+        let me = *self.me();
+        let Header { src: sender, dst, .. } = packet.header;
+        self.remind(sender);
+        let overtaken = self.sift(&mut packet.news);
         // foca refuses what breaks the protocol, and then has no effects.
-        let _ = self.foca.handle_data(&passed.bytes, &mut self.effects);
+        let _ = self.foca.handle_data(&packet.encode(), &mut self.effects);
         self.settle(now);
-        passed.accuser.into_iter().for_each(|accuser| self.defend(accuser));
-        if let Some(generation) = passed.overtaken {
+        if packet.news.iter().any(|m| *m.id() == me && m.state() == State::Suspect) {
+            // Answers the suspicion directly. Any datagram in this node's current incarnation refutes it.
+            self.say(sender, Message::Gossip, Vec::new());
+        }
+        if let Some(generation) = overtaken {
             self.overtake(now, generation);
         }
-        passed.mistaken.into_iter().for_each(|sender| self.seek(now, sender));
+        // foca drops datagrams for another generation of this node. An announcement is for every generation.
+        if dst != me && packet.header.message != Message::Announce {
+            self.seek(now, sender);
+        }
     }
 
     /// Does everything that is due. A tick that is later than `PROBE_TIMEOUT` counts as ill
