@@ -55,39 +55,49 @@ impl Handshake {
     /// Starts a handshake with the member that has this X25519 public key. The seed must be random, and never
     /// used again, here and below.
     pub fn initiate_member(me: &Identity, peer: &[u8; 32], tag: Tag, seed: &[u8; 32]) -> Self {
-        Self::new(Kind::Member, me, Known::Peer(peer), tag, seed, true)
+        Self::new(me, Known::Peer(peer), tag, seed, true)
     }
 
     /// Responds to a member.
     pub fn respond_member(me: &Identity, tag: Tag, seed: &[u8; 32]) -> Self {
-        Self::new(Kind::Member, me, Known::Nothing, tag, seed, false)
+        Self::new(me, Known::Nothing, tag, seed, false)
     }
 
     /// Starts a handshake with any member of the token's cluster.
     pub fn initiate_join(me: &Identity, token: &Token, seed: &[u8; 32]) -> Self {
-        Self::new(Kind::Join, me, Known::Token(token), token.tag(), seed, true)
+        Self::new(me, Known::Token(token), token.tag(), seed, true)
     }
 
     /// Responds to a host that wants to join with this token.
     pub fn respond_join(me: &Identity, token: &Token, seed: &[u8; 32]) -> Self {
-        Self::new(Kind::Join, me, Known::Token(token), token.tag(), seed, false)
+        Self::new(me, Known::Token(token), token.tag(), seed, false)
     }
 
-    fn new(
-        kind: Kind,
-        me: &Identity,
-        known: Known<'_>,
-        tag: Tag,
-        seed: &[u8; 32],
-        initiator: bool,
-    ) -> Self {
-        let (pattern, label, lengths): (_, &[u8], &[usize]) = match kind {
-            Kind::Member => ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48]),
-            Kind::Join => {
+    fn new(me: &Identity, known: Known<'_>, tag: Tag, seed: &[u8; 32], initiator: bool) -> Self {
+        let (pattern, label, lengths): (_, &[u8], &[usize]) = match known {
+            Known::Nothing | Known::Peer(_) => {
+                ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48])
+            }
+            Known::Token(_) => {
                 ("Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s", b"vxmesh join 1", &[48, 96, 64])
             }
         };
-        let state = prepare(pattern, &[label, &tag.0].concat(), me, known, seed, initiator);
+        let prologue = [label, &tag.0].concat();
+        let state = pattern
+            .parse()
+            .map(|params| Builder::with_resolver(params, Box::new(Resolver::new(seed))))
+            .and_then(|builder| builder.prologue(&prologue))
+            .and_then(|builder| builder.local_private_key(me.exchange().as_bytes()))
+            .and_then(|builder| match known {
+                Known::Nothing => Ok(builder),
+                Known::Peer(key) => builder.remote_public_key(key),
+                Known::Token(token) => builder.psk(0, token.psk()),
+            })
+            .and_then(|builder| match initiator {
+                true => builder.build_initiator(),
+                false => builder.build_responder(),
+            })
+            .expect("each pattern is given all that it needs, in the right lengths");
         Handshake { state: Box::new(state), lengths, done: 0 }
     }
 
@@ -145,35 +155,9 @@ impl fmt::Debug for Handshake {
     }
 }
 
-/// The keys that an end knows before the handshake, besides its own.
-pub(super) enum Known<'a> {
+/// The keys that an end knows before the handshake, besides its own. Only a handshake to join has a token.
+enum Known<'a> {
     Nothing,
     Peer(&'a [u8; 32]),
     Token(&'a Token),
-}
-
-/// Returns an end of a handshake with this Noise pattern.
-pub(super) fn prepare(
-    pattern: &str,
-    prologue: &[u8],
-    me: &Identity,
-    known: Known<'_>,
-    seed: &[u8; 32],
-    initiator: bool,
-) -> HandshakeState {
-    pattern
-        .parse()
-        .map(|params| Builder::with_resolver(params, Box::new(Resolver::new(seed))))
-        .and_then(|builder| builder.prologue(prologue))
-        .and_then(|builder| builder.local_private_key(me.exchange().as_bytes()))
-        .and_then(|builder| match known {
-            Known::Nothing => Ok(builder),
-            Known::Peer(key) => builder.remote_public_key(key),
-            Known::Token(token) => builder.psk(0, token.psk()),
-        })
-        .and_then(|builder| match initiator {
-            true => builder.build_initiator(),
-            false => builder.build_responder(),
-        })
-        .expect("each pattern is given all that it needs, in the right lengths")
 }
