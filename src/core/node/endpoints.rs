@@ -139,11 +139,9 @@ impl Host {
     fn release_addresses(&mut self, endpoint: &Endpoint) {
         let network = self.tables.network_of(endpoint);
         let shared = network.map(|n| endpoint.shared_addresses(n)).unwrap_or_default();
-        endpoint
-            .addresses
-            .iter()
-            .chain(&shared)
-            .for_each(|ip| self.machine.release(endpoint.network, *ip));
+        for ip in endpoint.addresses.iter().chain(&shared) {
+            self.machine.release(endpoint.network, *ip);
+        }
     }
 
     /// Removes an endpoint whose interface is gone. Returns the endpoint that has the container's default route

@@ -87,10 +87,9 @@ impl Host {
         self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
-        service
-            .networks
-            .iter()
-            .try_for_each(|id| self.tables.network(&id.to_string()).map(drop))?;
+        for network in &service.networks {
+            self.tables.network(&network.to_string())?;
+        }
         self.publish_service(now, service)
     }
 
@@ -177,9 +176,7 @@ fn apply(
     }
     service.mode = request.mode.unwrap_or(service.mode);
     service.scheduler = request.scheduler.unwrap_or(service.scheduler);
-    if let Some(affinity) = request.affinity {
-        service.affinity = affinity;
-    }
+    service.affinity = request.affinity.unwrap_or(service.affinity);
     if let Some(health) = &request.health {
         service.health.clone_from(health);
     }

@@ -26,20 +26,16 @@ impl Host {
         let replica = self.machine.replica();
         for entry in before.entries.keys().filter_map(|key| replica.entry(key)) {
             let kind = entry.key.kind();
-            match replica::shape(entry) {
-                Ok(()) => {}
-                Err(replica::EntryRefusal::Oversize) => {
-                    return Err(Refusal::Invalid(format!(
-                        "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use fewer or shorter labels, names and options"
-                    )));
-                }
+            let why = match replica::shape(entry) {
+                Ok(()) => continue,
+                Err(replica::EntryRefusal::Oversize) => format!(
+                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use fewer or shorter labels, names and options"
+                ),
                 Err(why) => {
-                    return Err(Refusal::Invalid(format!(
-                        "the cluster's table of {kind} cannot have this ({})",
-                        why.name()
-                    )));
+                    format!("the cluster's table of {kind} cannot have this ({})", why.name())
                 }
-            }
+            };
+            return Err(Refusal::Invalid(why));
         }
         Ok(())
     }

@@ -24,12 +24,8 @@ impl Machine {
         self.local.check_request(peer, &request)?;
         match request {
             Request::Start(started) => {
-                return Ok(Response::Starts(self.claim.starts_of(
-                    &mut self.local,
-                    now,
-                    peer,
-                    started,
-                )));
+                let starts = self.claim.starts_of(&mut self.local, now, peer, started);
+                return Ok(Response::Starts(starts));
             }
             Request::Digests { realms, behind } => {
                 let part = self.local.replica.answer_digests(&realms, behind.map(|key| *key));
@@ -70,11 +66,9 @@ impl Machine {
 
     /// Returns the response to any request of a removed node: the proof of its removal.
     fn notice_of_removal(&self, removed: NodeId) -> Response {
-        let removal =
-            self.local.replica.decisions().find(|(_, d)| d.change.removed.contains(&removed));
-        Response::Removed(
-            self.local.replica.decisions_until(removal.map_or(0, |(number, _)| number)),
-        )
+        let replica = &self.local.replica;
+        let removal = replica.decisions().find(|(_, d)| d.change.removed.contains(&removed));
+        Response::Removed(replica.decisions_until(removal.map_or(0, |(number, _)| number)))
     }
 
     /// Transfers a part of this node's ranges to the node that asks. The response contains the changed entry,

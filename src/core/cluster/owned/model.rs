@@ -216,7 +216,8 @@ impl World {
                 }
             }
             for number in &host.used {
-                prop_assert!(host.owned.ranges.contains(*number), "{number} of {who} is not its");
+                let used = Range { first: *number, last: *number };
+                prop_assert!(host.owned.ranges.covers(used), "{number} of {who} is not its");
             }
         }
         Ok(owned.into_keys().collect())

@@ -135,11 +135,6 @@ impl Ranges {
         Ranges(gaps)
     }
 
-    /// Whether `number` is in the set.
-    pub fn contains(&self, number: u128) -> bool {
-        self.covers(Range { first: number, last: number })
-    }
-
     /// Whether all numbers of `range` are in the set. `false` if `range` is empty.
     pub fn covers(&self, range: Range) -> bool {
         let at = self.0.partition_point(|r| r.last < range.first);

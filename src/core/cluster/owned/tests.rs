@@ -26,7 +26,7 @@ fn the_ends_of_the_numbers_do_not_overflow() {
     let mut all = set(&[(0, MAX)]);
     assert_eq!(all.count(), MAX, "saturated");
     assert_eq!(all.blocks(1 << 127), 2);
-    assert!(all.contains(0) && all.contains(MAX));
+    assert!(all.covers(r(0, 0)) && all.covers(r(MAX, MAX)));
     all.remove(r(0, 0));
     all.remove(r(MAX, MAX));
     assert_eq!(listed(&all), [(1, MAX - 1)]);
@@ -107,7 +107,7 @@ proptest! {
         prop_assert_eq!(&numbers(&ranges.intersect(&other)), &(&model & &others));
         prop_assert_eq!(&numbers(&ranges.subtract(&other)), &(&model - &others));
         for n in base..=base + 74 {
-            prop_assert_eq!(ranges.contains(n), model.contains(&n));
+            prop_assert_eq!(ranges.covers(r(n, n)), model.contains(&n));
         }
         let blocks: Vec<Range> = ranges.iter_blocks(size).collect();
         let whole = |n: u128| {
