@@ -30,11 +30,50 @@ Examples:
 pub(super) enum Cluster {
     Init(Init),
     Token(Token),
-    RotateKey(RotateKey),
+    /// Replace the key that protects control traffic
+    ///
+    /// All nodes use the new key within a minute. Nothing is lost meanwhile, and the token stays as it
+    /// is.
+    #[command(after_help = "\
+Examples:
+  vxmesh cluster rotate-key")]
+    RotateKey(FormatArg),
     Join(Join),
-    Leave(Leave),
-    Recover(Recover),
-    Inspect(Inspect),
+    /// Let this host leave its cluster
+    ///
+    /// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
+    /// cluster of one again.
+    #[command(after_help = "\
+Examples:
+  vxmesh cluster leave
+  vxmesh cluster leave --force")]
+    Leave {
+        /// Leave also if no other node answers; the cluster has lost this host's ranges until `vxmesh
+        /// node rm` there
+        #[arg(short, long)]
+        force: bool,
+        #[command(flatten)]
+        output: FormatArg,
+    },
+    /// Go on without nodes that are lost for good
+    ///
+    /// Up to seven nodes vote on removals, and more than half of them must agree. If half of the voters or
+    /// more are lost, `vxmesh node rm` cannot remove them. `vxmesh cluster recover` removes all nodes that do
+    /// not answer. Networks, services and the endpoints of this host stay.
+    ///
+    /// Run the command on each node that is left, one after the other. Never run it while the other nodes
+    /// are only out of reach: both parts of the cluster would go on, and could give the same addresses.
+    /// Removed nodes that come back have to join again.
+    #[command(after_help = "\
+Examples:
+  vxmesh cluster recover")]
+    Recover(FormatArg),
+    /// Show the cluster and its nodes in full, as JSON
+    #[command(after_help = "\
+Examples:
+  vxmesh cluster inspect
+  vxmesh cluster inspect --format table")]
+    Inspect(JsonFormatArg),
 }
 
 /// Set a cluster up whose first node is this host
@@ -82,19 +121,6 @@ pub(super) struct Token {
     output: FormatArg,
 }
 
-/// Replace the key that protects control traffic
-///
-/// All nodes use the new key within a minute. Nothing is lost meanwhile, and the token stays as it
-/// is.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh cluster rotate-key")]
-pub(super) struct RotateKey {
-    #[command(flatten)]
-    output: FormatArg,
-}
-
 /// Let this host join a cluster
 ///
 /// The host joins by the first member that answers. `vxmesh cluster token` on a member prints the
@@ -123,63 +149,16 @@ impl fmt::Debug for Join {
     }
 }
 
-/// Let this host leave its cluster
-///
-/// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
-/// cluster of one again.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh cluster leave
-  vxmesh cluster leave --force")]
-pub(super) struct Leave {
-    /// Leave also if no other node answers; the cluster has lost this host's ranges until `vxmesh
-    /// node rm` there
-    #[arg(short, long)]
-    force: bool,
-    #[command(flatten)]
-    output: FormatArg,
-}
-
-/// Go on without nodes that are lost for good
-///
-/// Up to seven nodes vote on removals, and more than half of them must agree. If half of the voters or
-/// more are lost, `vxmesh node rm` cannot remove them. `vxmesh cluster recover` removes all nodes that do
-/// not answer. Networks, services and the endpoints of this host stay.
-///
-/// Run the command on each node that is left, one after the other. Never run it while the other nodes
-/// are only out of reach: both parts of the cluster would go on, and could give the same addresses.
-/// Removed nodes that come back have to join again.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh cluster recover")]
-pub(super) struct Recover {
-    #[command(flatten)]
-    output: FormatArg,
-}
-
-/// Show the cluster and its nodes in full, as JSON
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh cluster inspect
-  vxmesh cluster inspect --format table")]
-pub(super) struct Inspect {
-    #[command(flatten)]
-    output: JsonFormatArg,
-}
-
 impl Cluster {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Cluster::Init(verb) => verb.run(client),
             Cluster::Token(verb) => verb.run(client),
-            Cluster::RotateKey(verb) => verb.run(client),
+            Cluster::RotateKey(output) => rotate_key(client, &output),
             Cluster::Join(verb) => verb.run(client),
-            Cluster::Leave(verb) => verb.run(client),
-            Cluster::Recover(verb) => verb.run(client),
-            Cluster::Inspect(verb) => verb.run(client),
+            Cluster::Leave { force, output } => leave(client, force, &output),
+            Cluster::Recover(output) => recover(client, &output),
+            Cluster::Inspect(output) => inspect(client, output.format),
         }
     }
 }
@@ -255,14 +234,11 @@ fn new_token() -> anyhow::Result<String> {
     Ok(Secret::new(secret, Tag(tag)).reveal().to_string())
 }
 
-impl RotateKey {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let cluster: api::Cluster = client.ask(&path(&["cluster", "key", "rotate"]))?;
-        let key = cluster.next_key.unwrap_or(cluster.key);
-        let sentence =
-            format!("Key {key} will protect control traffic as soon as all nodes have it.");
-        self.output.line(&cluster, &sentence)
-    }
+fn rotate_key(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
+    let cluster: api::Cluster = client.ask(&path(&["cluster", "key", "rotate"]))?;
+    let key = cluster.next_key.unwrap_or(cluster.key);
+    let sentence = format!("Key {key} will protect control traffic as soon as all nodes have it.");
+    output.line(&cluster, &sentence)
 }
 
 impl Join {
@@ -315,36 +291,29 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
     }
 }
 
-impl Leave {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
-        let request = api::ClusterLeave { force: self.force };
-        output::meanwhile("Leaving the cluster", || {
-            client.tell(&path(&["cluster", "leave"]), &request)
-        })?;
-        self.output.line(&[&cluster.id], &format!("This host has left cluster {}.", cluster.id))
-    }
+fn leave(client: &Client, force: bool, output: &FormatArg) -> anyhow::Result<()> {
+    let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
+    let request = api::ClusterLeave { force };
+    output::meanwhile("Leaving the cluster", || {
+        client.tell(&path(&["cluster", "leave"]), &request)
+    })?;
+    output.line(&[&cluster.id], &format!("This host has left cluster {}.", cluster.id))
 }
 
-impl Recover {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let lost: Vec<String> = output::meanwhile("Recovering the cluster", || {
-            client.ask(&path(&["cluster", "recover"]))
-        })?;
-        let text = format!(
-            "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
-            output::visible(&lost.join(", ")),
-            node::OLD_TOKEN
-        );
-        self.output.show(&lost, &text)
-    }
+fn recover(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
+    let lost: Vec<String> =
+        output::meanwhile("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
+    let text = format!(
+        "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
+        output::visible(&lost.join(", ")),
+        node::OLD_TOKEN
+    );
+    output.show(&lost, &text)
 }
 
-impl Inspect {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
-        FormatArg { format: self.output.format }.show(&cluster, &summary(&cluster))
-    }
+fn inspect(client: &Client, format: Format) -> anyhow::Result<()> {
+    let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
+    FormatArg { format }.show(&cluster, &summary(&cluster))
 }
 
 /// A cluster on a few lines, its nodes below.

@@ -17,7 +17,18 @@ Examples:
 pub(super) enum Endpoint {
     #[command(alias = "list")]
     Ls(Ls),
-    Inspect(Inspect),
+    /// Show endpoints in full, as a JSON array
+    #[command(after_help = "\
+Examples:
+  vxmesh endpoint inspect box1
+  vxmesh endpoint inspect box1 --format table")]
+    Inspect {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "ENDPOINT")]
+        endpoints: Vec<String>,
+        #[command(flatten)]
+        output: JsonFormatArg,
+    },
 }
 
 /// List the endpoints of all hosts
@@ -45,25 +56,11 @@ pub(super) struct Ls {
     listing: Listing,
 }
 
-/// Show endpoints in full, as a JSON array
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh endpoint inspect box1
-  vxmesh endpoint inspect box1 --format table")]
-pub(super) struct Inspect {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "ENDPOINT")]
-    endpoints: Vec<String>,
-    #[command(flatten)]
-    output: JsonFormatArg,
-}
-
 impl Endpoint {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Endpoint::Ls(verb) => verb.run(client),
-            Endpoint::Inspect(Inspect { endpoints, output }) => {
+            Endpoint::Inspect { endpoints, output } => {
                 objects::inspect(client, "endpoints", &endpoints, output.format, summary)
             }
         }

@@ -26,12 +26,51 @@ Examples:
 pub(super) enum Network {
     Create(Create),
     Update(Update),
+    /// List networks
     #[command(alias = "list")]
-    Ls(Ls),
-    Inspect(Inspect),
+    #[command(after_help = "\
+Examples:
+  vxmesh network ls
+  vxmesh network ls --format json
+  vxmesh network ls -q --no-trunc")]
+    Ls(Listing),
+    /// Show networks in full, in the JSON of `docker network inspect`
+    #[command(after_help = "\
+Examples:
+  vxmesh network inspect web
+  vxmesh network inspect web db --format table")]
+    Inspect {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "NETWORK")]
+        names: Vec<String>,
+        #[command(flatten)]
+        output: JsonFormatArg,
+    },
+    /// Remove networks that have no endpoints
     #[command(alias = "remove")]
-    Rm(Rm),
-    Prune(Prune),
+    #[command(after_help = "\
+Examples:
+  vxmesh network rm web
+  vxmesh network rm web db")]
+    Rm {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "NETWORK")]
+        names: Vec<String>,
+        #[command(flatten)]
+        output: FormatArg,
+    },
+    /// Remove all networks that have no endpoints
+    #[command(after_help = "\
+Examples:
+  vxmesh network prune
+  vxmesh network prune --force")]
+    Prune {
+        /// Do not ask; without a terminal, the command never asks
+        #[arg(short, long)]
+        force: bool,
+        #[command(flatten)]
+        output: FormatArg,
+    },
     Verify(Verify),
 }
 
@@ -117,74 +156,20 @@ pub(super) struct Update {
     output: FormatArg,
 }
 
-/// List networks
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh network ls
-  vxmesh network ls --format json
-  vxmesh network ls -q --no-trunc")]
-pub(super) struct Ls {
-    #[command(flatten)]
-    listing: Listing,
-}
-
-/// Show networks in full, in the JSON of `docker network inspect`
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh network inspect web
-  vxmesh network inspect web db --format table")]
-pub(super) struct Inspect {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "NETWORK")]
-    names: Vec<String>,
-    #[command(flatten)]
-    output: JsonFormatArg,
-}
-
-/// Remove networks that have no endpoints
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh network rm web
-  vxmesh network rm web db")]
-pub(super) struct Rm {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "NETWORK")]
-    names: Vec<String>,
-    #[command(flatten)]
-    output: FormatArg,
-}
-
-/// Remove all networks that have no endpoints
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh network prune
-  vxmesh network prune --force")]
-pub(super) struct Prune {
-    /// Do not ask; without a terminal, the command never asks
-    #[arg(short, long)]
-    force: bool,
-    #[command(flatten)]
-    output: FormatArg,
-}
-
 impl Network {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Network::Create(verb) => verb.run(client),
             Network::Update(verb) => verb.run(client),
-            Network::Ls(verb) => verb.run(client),
+            Network::Ls(listing) => ls(client, &listing),
             Network::Verify(verb) => verb.run(client),
-            Network::Inspect(Inspect { names, output }) => {
+            Network::Inspect { names, output } => {
                 objects::inspect(client, "networks", &names, output.format, summary)
             }
-            Network::Rm(Rm { names, output }) => {
+            Network::Rm { names, output } => {
                 objects::remove(client, "networks", &names, output.format)
             }
-            Network::Prune(verb) => verb.run(client),
+            Network::Prune { force, output } => prune(client, force, &output),
         }
     }
 }
@@ -222,22 +207,20 @@ impl Update {
     }
 }
 
-impl Ls {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let networks: Vec<api::Network> = client.get(&path(&["networks"]))?;
-        self.listing.show(&networks, |n| &n.id, || self.table(client, &networks))
-    }
+fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+    let networks: Vec<api::Network> = client.get(&path(&["networks"]))?;
+    listing.show(&networks, |n| &n.id, || table(client, listing, &networks))
+}
 
-    fn table(&self, client: &Client, networks: &[api::Network]) -> anyhow::Result<String> {
-        let endpoints: Vec<api::Endpoint> = client.get(&path(&["endpoints"]))?;
-        let rows = networks.iter().map(|n| {
-            let subnets = output::list(n.ipam.config.iter().map(|c| c.subnet));
-            let count = endpoints.iter().filter(|e| e.network_id == n.id).count();
-            let [vni, mtu, count] = [n.vni.to_string(), n.mtu.to_string(), count.to_string()];
-            vec![self.listing.id(&n.id), n.name.clone(), vni, subnets, mtu, count]
-        });
-        Ok(output::table(&["NETWORK ID", "NAME", "VNI", "SUBNETS", "MTU", "ENDPOINTS"], rows))
-    }
+fn table(client: &Client, listing: &Listing, networks: &[api::Network]) -> anyhow::Result<String> {
+    let endpoints: Vec<api::Endpoint> = client.get(&path(&["endpoints"]))?;
+    let rows = networks.iter().map(|n| {
+        let subnets = output::list(n.ipam.config.iter().map(|c| c.subnet));
+        let count = endpoints.iter().filter(|e| e.network_id == n.id).count();
+        let [vni, mtu, count] = [n.vni.to_string(), n.mtu.to_string(), count.to_string()];
+        vec![listing.id(&n.id), n.name.clone(), vni, subnets, mtu, count]
+    });
+    Ok(output::table(&["NETWORK ID", "NAME", "VNI", "SUBNETS", "MTU", "ENDPOINTS"], rows))
 }
 
 /// A network on a few lines, its local endpoints below.
@@ -267,14 +250,12 @@ fn pairs(map: &BTreeMap<String, String>) -> String {
     output::list(map.iter().map(|(k, v)| format!("{k}={v}")))
 }
 
-impl Prune {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        if !self.force && io::stdin().is_terminal() && !confirmed()? {
-            return Ok(());
-        }
-        let pruned: api::Pruned = client.ask(&path(&["networks", "prune"]))?;
-        output::names(&pruned.networks, self.output.format)
+fn prune(client: &Client, force: bool, output: &FormatArg) -> anyhow::Result<()> {
+    if !force && io::stdin().is_terminal() && !confirmed()? {
+        return Ok(());
     }
+    let pruned: api::Pruned = client.ask(&path(&["networks", "prune"]))?;
+    output::names(&pruned.networks, output.format)
 }
 
 fn confirmed() -> io::Result<bool> {

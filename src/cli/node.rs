@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use super::objects::{self, Listing};
 use super::output::{self, FormatArg, JsonFormatArg, row};
@@ -21,82 +21,68 @@ Examples:
   vxmesh node inspect host-b
   vxmesh node rm host-b")]
 pub(super) enum Node {
+    /// List the nodes of the cluster
+    ///
+    /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this
+    /// host. DATA is how long frames take there and back, or for how long none of this host's frames has
+    /// arrived; `one way` means that only the other node's frames are lost. SEAL is the cipher of
+    /// encrypted networks: `none` if there is no session (`vxmesh status` says why), `-` if none is
+    /// needed.
     #[command(alias = "list")]
-    Ls(Ls),
-    Inspect(Inspect),
-    #[command(alias = "remove")]
-    Rm(Rm),
-}
-
-/// List the nodes of the cluster
-///
-/// This host has a * after its name. DATA and SEAL are about nodes that share a network with this
-/// host. DATA is how long frames take there and back, or for how long none of this host's frames has
-/// arrived; `one way` means that only the other node's frames are lost. SEAL is the cipher of
-/// encrypted networks: `none` if there is no session (`vxmesh status` says why), `-` if none is
-/// needed.
-#[derive(Debug, Args)]
-#[command(after_help = "\
+    #[command(after_help = "\
 Examples:
   vxmesh node ls
   vxmesh node ls --format json
   vxmesh node ls -q --no-trunc")]
-pub(super) struct Ls {
-    #[command(flatten)]
-    listing: Listing,
-}
-
-/// Show nodes in full, as a JSON array
-#[derive(Debug, Args)]
-#[command(after_help = "\
+    Ls(Listing),
+    /// Show nodes in full, as a JSON array
+    #[command(after_help = "\
 Examples:
   vxmesh node inspect host-b
   vxmesh node inspect host-b host-c --format table")]
-pub(super) struct Inspect {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "NODE")]
-    nodes: Vec<String>,
-    #[command(flatten)]
-    output: JsonFormatArg,
-}
-
-/// Remove nodes that are down and will not come back
-///
-/// The nodes' endpoints go too. This host takes over their addresses, subnets and VNIs as soon as
-/// all other nodes answer. Up to seven nodes vote, and more than half of them have to agree: if too
-/// many are lost, see `vxmesh cluster recover`. A removed host has to join anew. A host that is up
-/// leaves by `vxmesh cluster leave`, typed there.
-#[derive(Debug, Args)]
-#[command(after_help = "\
+    Inspect {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        output: JsonFormatArg,
+    },
+    /// Remove nodes that are down and will not come back
+    ///
+    /// The nodes' endpoints go too. This host takes over their addresses, subnets and VNIs as soon as
+    /// all other nodes answer. Up to seven nodes vote, and more than half of them have to agree: if too
+    /// many are lost, see `vxmesh cluster recover`. A removed host has to join anew. A host that is up
+    /// leaves by `vxmesh cluster leave`, typed there.
+    #[command(alias = "remove")]
+    #[command(after_help = "\
 Examples:
   vxmesh node rm host-b
   vxmesh node rm host-b host-c")]
-pub(super) struct Rm {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "NODE")]
-    nodes: Vec<String>,
-    #[command(flatten)]
-    output: FormatArg,
+    Rm {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        #[command(flatten)]
+        output: FormatArg,
+    },
 }
 
 impl Node {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Node::Ls(verb) => verb.run(client),
-            Node::Inspect(Inspect { nodes, output }) => {
+            Node::Ls(listing) => ls(client, &listing),
+            Node::Inspect { nodes, output } => {
                 objects::inspect(client, "nodes", &nodes, output.format, summary)
             }
-            Node::Rm(verb) => verb.run(client),
+            Node::Rm { nodes, output } => remove(client, &nodes, &output),
         }
     }
 }
 
-impl Ls {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
-        let page = || Ok(table(&nodes, |id| self.listing.id(id)) + &notice(&nodes));
-        self.listing.show(&nodes, |n| &n.id, page)
-    }
+fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+    let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
+    let page = || Ok(table(&nodes, |id| listing.id(id)) + &notice(&nodes));
+    listing.show(&nodes, |n| &n.id, page)
 }
 
 /// One more line if this host was removed from its cluster.
@@ -183,14 +169,12 @@ fn summary(n: &api::Node) -> String {
 /// For whoever removes nodes.
 pub(super) const OLD_TOKEN: &str = "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
 
-impl Rm {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let list = self.nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");
-        let list = format!("{}/{list}", path(&["nodes"]));
-        let what = format!("Removing {}", self.nodes.join(", "));
-        output::meanwhile(&what, || client.delete(&list))?;
-        self.output.line(&self.nodes, &format!("Removed {}. {OLD_TOKEN}", self.nodes.join(", ")))
-    }
+fn remove(client: &Client, nodes: &[String], output: &FormatArg) -> anyhow::Result<()> {
+    let list = nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");
+    let list = format!("{}/{list}", path(&["nodes"]));
+    let what = format!("Removing {}", nodes.join(", "));
+    output::meanwhile(&what, || client.delete(&list))?;
+    output.line(&nodes, &format!("Removed {}. {OLD_TOKEN}", nodes.join(", ")))
 }
 
 #[cfg(test)]

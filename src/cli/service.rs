@@ -25,11 +25,44 @@ Examples:
 pub(super) enum Service {
     Create(Create),
     Update(Update),
+    /// List services
+    ///
+    /// BACKENDS says how many of a service's endpoints take traffic, and how many there are.
     #[command(alias = "list")]
-    Ls(Ls),
-    Inspect(Inspect),
+    #[command(after_help = "\
+Examples:
+  vxmesh service ls
+  vxmesh service ls --format json
+  vxmesh service ls -q --no-trunc")]
+    Ls(Listing),
+    /// Show services in full, as a JSON array
+    #[command(after_help = "\
+Examples:
+  vxmesh service inspect shop
+  vxmesh service inspect shop --format table")]
+    Inspect {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+        #[command(flatten)]
+        output: JsonFormatArg,
+    },
+    /// Remove services
+    ///
+    /// The services' names and virtual IPs are gone at once. The endpoints stay attached under their
+    /// own names and addresses.
     #[command(alias = "remove")]
-    Rm(Rm),
+    #[command(after_help = "\
+Examples:
+  vxmesh service rm shop
+  vxmesh service rm $(vxmesh service ls -q)")]
+    Rm {
+        /// Names, ids or unambiguous beginnings of ids
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+        #[command(flatten)]
+        output: FormatArg,
+    },
 }
 
 /// Create a service
@@ -136,61 +169,16 @@ pub(super) struct Update {
     output: FormatArg,
 }
 
-/// List services
-///
-/// BACKENDS says how many of a service's endpoints take traffic, and how many there are.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh service ls
-  vxmesh service ls --format json
-  vxmesh service ls -q --no-trunc")]
-pub(super) struct Ls {
-    #[command(flatten)]
-    listing: Listing,
-}
-
-/// Show services in full, as a JSON array
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh service inspect shop
-  vxmesh service inspect shop --format table")]
-pub(super) struct Inspect {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
-    #[command(flatten)]
-    output: JsonFormatArg,
-}
-
-/// Remove services
-///
-/// The services' names and virtual IPs are gone at once. The endpoints stay attached under their
-/// own names and addresses.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh service rm shop
-  vxmesh service rm $(vxmesh service ls -q)")]
-pub(super) struct Rm {
-    /// Names, ids or unambiguous beginnings of ids
-    #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
-    #[command(flatten)]
-    output: FormatArg,
-}
-
 impl Service {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Service::Create(verb) => verb.run(client),
             Service::Update(verb) => verb.run(client),
-            Service::Ls(verb) => verb.run(client),
-            Service::Inspect(Inspect { services, output }) => {
+            Service::Ls(listing) => ls(client, &listing),
+            Service::Inspect { services, output } => {
                 objects::inspect(client, "services", &services, output.format, summary)
             }
-            Service::Rm(Rm { services, output }) => {
+            Service::Rm { services, output } => {
                 objects::remove(client, "services", &services, output.format)
             }
         }
@@ -242,19 +230,17 @@ impl Update {
     }
 }
 
-impl Ls {
-    fn run(self, client: &Client) -> anyhow::Result<()> {
-        let services: Vec<api::Service> = client.get(&path(&["services"]))?;
-        let rows = services.iter().map(|s| {
-            let vips = output::list(s.networks.iter().flat_map(|n| &n.vips));
-            let networks = output::list(s.networks.iter().map(|n| &n.name));
-            let ports = ports::open(&s.published, &s.closed);
-            vec![self.listing.id(&s.id), s.name.clone(), ready(s), vips, networks, ports]
-        });
-        let header = ["ID", "NAME", "BACKENDS", "VIRTUAL IPS", "NETWORKS", "PORTS"];
-        let page = || Ok(output::table(&header, rows) + &closed(&services));
-        self.listing.show(&services, |s| &s.id, page)
-    }
+fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+    let services: Vec<api::Service> = client.get(&path(&["services"]))?;
+    let rows = services.iter().map(|s| {
+        let vips = output::list(s.networks.iter().flat_map(|n| &n.vips));
+        let networks = output::list(s.networks.iter().map(|n| &n.name));
+        let ports = ports::open(&s.published, &s.closed);
+        vec![listing.id(&s.id), s.name.clone(), ready(s), vips, networks, ports]
+    });
+    let header = ["ID", "NAME", "BACKENDS", "VIRTUAL IPS", "NETWORKS", "PORTS"];
+    let page = || Ok(output::table(&header, rows) + &closed(&services));
+    listing.show(&services, |s| &s.id, page)
 }
 
 /// The published ports that are closed on this host, each with the reason.

@@ -20,36 +20,33 @@ Examples:
   vxmesh vtep ls web
   vxmesh vtep rm web 192.0.2.9")]
 pub(super) enum Vtep {
-    Add(Add),
-    #[command(alias = "remove")]
-    Rm(Rm),
-    #[command(alias = "list")]
-    Ls(Ls),
-}
-
-/// Add a foreign VTEP to a network
-#[derive(Debug, Args)]
-#[command(after_help = "\
+    /// Add a foreign VTEP to a network
+    #[command(after_help = "\
 Examples:
   vxmesh vtep add web 192.0.2.9
   vxmesh vtep add web fd00::9")]
-pub(super) struct Add {
-    #[command(flatten)]
-    which: Which,
-}
-
-/// Remove a foreign VTEP from a network, and what was learned from it
-#[derive(Debug, Args)]
-#[command(after_help = "\
+    Add(Which),
+    /// Remove a foreign VTEP from a network, and what was learned from it
+    #[command(alias = "remove")]
+    #[command(after_help = "\
 Examples:
   vxmesh vtep rm web 192.0.2.9")]
-pub(super) struct Rm {
-    #[command(flatten)]
-    which: Which,
+    Rm(Which),
+    /// List the foreign VTEPs of a network
+    #[command(alias = "list")]
+    #[command(after_help = "\
+Examples:
+  vxmesh vtep ls web")]
+    Ls {
+        /// The network's name, id or an unambiguous beginning of its id
+        network: String,
+        #[command(flatten)]
+        output: FormatArg,
+    },
 }
 
 #[derive(Debug, Args)]
-struct Which {
+pub(super) struct Which {
     /// The network's name, id or an unambiguous beginning of its id
     network: String,
     /// The VTEP's underlay address
@@ -59,30 +56,18 @@ struct Which {
     output: FormatArg,
 }
 
-/// List the foreign VTEPs of a network
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  vxmesh vtep ls web")]
-pub(super) struct Ls {
-    /// The network's name, id or an unambiguous beginning of its id
-    network: String,
-    #[command(flatten)]
-    output: FormatArg,
-}
-
 impl Vtep {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Vtep::Add(Add { which }) => {
+            Vtep::Add(which) => {
                 client.put(&which.path())?;
                 which.print()
             }
-            Vtep::Rm(Rm { which }) => {
+            Vtep::Rm(which) => {
                 client.delete(&which.path())?;
                 which.print()
             }
-            Vtep::Ls(Ls { network, output }) => {
+            Vtep::Ls { network, output } => {
                 let vteps: Vec<IpAddr> = client.get(&path(&["networks", &network, "vteps"]))?;
                 let vteps: Vec<String> = vteps.iter().map(IpAddr::to_string).collect();
                 output::names(&vteps, output.format)
