@@ -61,7 +61,7 @@ impl FlowsVerb {
             warnings.tell(&answer.missing);
             let text = match self.output.format {
                 Format::Table => lines.of(&answer.flows),
-                Format::Json => answer.flows.iter().map(json_line).collect::<Result<_, _>>()?,
+                Format::Json => output::json_lines(&answer.flows)?,
             };
             if !(output::write(&text)? && self.follow) {
                 return Ok(());
@@ -89,10 +89,6 @@ impl FlowsVerb {
     }
 }
 
-fn json_line(flow: &Flow) -> serde_json::Result<String> {
-    Ok(output::visible(&serde_json::to_string(flow)?) + "\n")
-}
-
 /// A table that goes on. Columns only get wider.
 #[derive(Default)]
 struct Lines {
@@ -105,10 +101,9 @@ impl Lines {
         let rows: Vec<_> = header.into_iter().chain(flows.iter().map(cells)).collect();
         let widths = self.widths.get_or_insert([8, 4, 2, 6, 6, 4, 5, 0]);
         for row in &rows {
-            widths
-                .iter_mut()
-                .zip(row)
-                .for_each(|(width, cell)| *width = cell.chars().count().max(*width));
+            for (width, cell) in widths.iter_mut().zip(row) {
+                *width = cell.chars().count().max(*width);
+            }
         }
         let line = |row: &[String; HEADER.len()]| {
             let cells = row.iter().zip(&*widths).map(|(cell, width)| format!("{cell:width$}  "));

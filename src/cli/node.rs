@@ -1,7 +1,5 @@
 //! `vxmesh node`: ls, inspect, rm.
 
-use std::time::Duration;
-
 use clap::Subcommand;
 
 use super::objects::{self, Listing};
@@ -140,16 +138,12 @@ fn data(path: Option<&DataPath>) -> String {
 
 /// A duration's largest unit only.
 fn brief(seconds: u64) -> String {
-    let time = humantime::format_duration(Duration::from_secs(seconds)).to_string();
-    time.split(' ').next().unwrap_or_default().to_owned()
+    output::duration(seconds).split(' ').next().unwrap_or_default().to_owned()
 }
 
 /// A node on a few lines.
 fn summary(n: &api::Node) -> String {
-    let path_mtu = match n.path_mtu {
-        Some(bytes) => bytes.to_string(),
-        None => "unknown".into(),
-    };
+    let path_mtu = n.path_mtu.map_or("unknown".into(), |bytes| bytes.to_string());
     let rows = vec![
         row(["NAME", &n.name]),
         row(["ID", &n.id]),

@@ -84,16 +84,30 @@ pub(super) fn visible(text: &str) -> String {
 
 /// Prints a value as indented JSON.
 pub(super) fn json(value: &impl Serialize) -> anyhow::Result<()> {
-    let text = serde_json::to_string_pretty(value)?;
-    print(&text.lines().map(|line| visible(line) + "\n").collect::<String>())
+    print(&lines(serde_json::to_string_pretty(value)?.lines()))
+}
+
+/// Values as JSON, one a line.
+pub(super) fn json_lines(values: &[impl Serialize]) -> serde_json::Result<String> {
+    values.iter().map(|value| Ok(visible(&serde_json::to_string(value)?) + "\n")).collect()
 }
 
 /// Prints names, one a line, or as a JSON array.
 pub(super) fn names(names: &[String], format: Format) -> anyhow::Result<()> {
-    match format {
-        Format::Table => print(&names.iter().map(|name| visible(name) + "\n").collect::<String>()),
-        Format::Json => json(&names),
-    }
+    FormatArg { format }.show(&names, &lines(names))
+}
+
+/// Texts made [`visible`], one a line.
+pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    texts.into_iter().map(|text| visible(text.as_ref()) + "\n").collect()
+}
+
+/// The cells of a table.
+pub(super) type Rows = Vec<Vec<String>>;
+
+/// Rows below their header, or nothing if there are no rows.
+pub(super) fn headed(header: Vec<String>, rows: Rows) -> Rows {
+    if rows.is_empty() { rows } else { std::iter::once(header).chain(rows).collect() }
 }
 
 /// A row of [`columns`].
@@ -174,6 +188,11 @@ pub(super) fn bad(text: impl fmt::Display) -> String {
 /// The first twelve digits of an id, as Docker shows it.
 pub(super) fn short(id: &str) -> String {
     id.chars().take(12).collect()
+}
+
+/// Seconds for people.
+pub(super) fn duration(seconds: u64) -> String {
+    humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
 /// A list in one cell; `-` if empty, so that columns stay countable.

@@ -61,27 +61,26 @@ fn ranges<'a>(
     published: &[Known<Published>],
     closed: &'a [ClosedPort],
 ) -> Vec<(String, Option<&'a str>)> {
-    let known = closed.iter().filter_map(|closed| match &closed.port {
-        Known::Known(port) => Some((port, closed.reason.as_str())),
-        Known::Later(_) => None,
-    });
-    let reasons: BTreeMap<&Published, &str> = known.collect();
-    let reason = |port: &Known<Published>| match port {
-        Known::Known(port) => reasons.get(port).copied(),
-        Known::Later(_) => None,
-    };
+    let explained = closed.iter().filter_map(|it| Some((known(&it.port)?, it.reason.as_str())));
+    let reasons: BTreeMap<&Published, &str> = explained.collect();
+    let reason = |port: &Known<Published>| reasons.get(known(port)?).copied();
     let mut ranges = Vec::new();
     for alike in published.chunk_by(|a, b| reason(a) == reason(b)) {
-        let known = alike.iter().filter_map(|port| match port {
-            Known::Known(port) => Some(port.clone()),
-            Known::Later(_) => None,
-        });
-        let joined = PortRange::join(known).into_iter().map(|range| range.to_string());
+        let joined = PortRange::join(alike.iter().filter_map(known).cloned());
+        let joined = joined.into_iter().map(|range| range.to_string());
         let later = alike.iter().filter(|port| matches!(port, Known::Later(_)));
         let texts = joined.chain(later.map(ToString::to_string));
         ranges.extend(texts.map(|text| (text, reason(&alike[0]))));
     }
     ranges
+}
+
+/// `None` for a port of a later version.
+fn known(port: &Known<Published>) -> Option<&Published> {
+    match port {
+        Known::Known(port) => Some(port),
+        Known::Later(_) => None,
+    }
 }
 
 /// Reads the value of `--publish`.

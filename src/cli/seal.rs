@@ -1,11 +1,7 @@
 //! Encrypted networks in the tables of `status` and `node`.
 
-use std::time::Duration;
-
-use super::output::{self, row};
+use super::output::{self, Rows, duration, headed, row};
 use crate::api;
-
-type Rows = Vec<Vec<String>>;
 
 /// The ciphers that this host offers.
 pub(super) fn ciphers(e: &api::Encrypted) -> Rows {
@@ -22,7 +18,7 @@ pub(super) fn networks(e: &api::Encrypted) -> Rows {
         let counts = counts.map(|n| n.to_string());
         [n.name.clone()].into_iter().chain(counts).chain([reach(n)]).collect()
     };
-    table(row(header), e.networks.iter().map(of).collect())
+    headed(row(header), e.networks.iter().map(of).collect())
 }
 
 fn reach(network: &api::EncryptedNetwork) -> String {
@@ -40,15 +36,15 @@ pub(super) fn sessions(e: &api::Encrypted) -> Rows {
         vec![
             s.node.clone(),
             cipher(Some(s)),
-            s.age.map_or("-".into(), time),
-            s.handshake.map_or("-".into(), |seconds| format!("{} ago", time(seconds))),
+            s.age.map_or("-".into(), duration),
+            s.handshake.map_or("-".into(), |seconds| format!("{} ago", duration(seconds))),
             s.sealed.to_string(),
             s.opened.to_string(),
             drops(s),
             s.trouble.clone().unwrap_or_default(),
         ]
     };
-    table(row(header), e.sessions.iter().map(of).collect())
+    headed(row(header), e.sessions.iter().map(of).collect())
 }
 
 /// The cipher; `-` if no session is needed, `none` if a needed one is missing.
@@ -63,8 +59,8 @@ pub(super) fn summary(session: Option<&api::Session>) -> Rows {
     let mut rows = vec![row(["SEAL", &cipher(session)])];
     let Some(s) = session else { return rows };
     if let (Some(age), Some(handshake)) = (s.age, s.handshake) {
-        rows.push(row(["SEALED FOR", &time(age)]));
-        let handshakes = format!("{}, the last {} ago", s.handshakes, time(handshake));
+        rows.push(row(["SEALED FOR", &duration(age)]));
+        let handshakes = format!("{}, the last {} ago", s.handshakes, duration(handshake));
         rows.push(row(["HANDSHAKES", &handshakes]));
     }
     rows.push(row(["SEALED", &s.sealed.to_string()]));
@@ -76,16 +72,6 @@ pub(super) fn summary(session: Option<&api::Session>) -> Rows {
 
 fn drops(session: &api::Session) -> String {
     output::list(session.drops.iter().map(|(reason, n)| format!("{reason}={n}")))
-}
-
-/// Seconds for people.
-fn time(seconds: u64) -> String {
-    humantime::format_duration(Duration::from_secs(seconds)).to_string()
-}
-
-/// A table with its header, or nothing if there are no rows.
-fn table(header: Vec<String>, rows: Rows) -> Rows {
-    if rows.is_empty() { rows } else { std::iter::once(header).chain(rows).collect() }
 }
 
 #[cfg(test)]

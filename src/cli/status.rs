@@ -1,12 +1,10 @@
 //! `vxmesh status`: the state of the daemon.
 
-use std::time::Duration;
-
 use anstyle::{AnsiColor, Style};
 use anyhow::ensure;
 use clap::Args;
 
-use super::output::{self, FormatArg, row};
+use super::output::{self, FormatArg, Rows, row};
 use super::seal;
 use crate::api;
 use crate::client::{Client, path};
@@ -38,8 +36,6 @@ impl Status {
         Ok(())
     }
 }
-
-type Rows = Vec<Vec<String>>;
 
 /// The verdict, the problems, and all sections that have something to say.
 fn page(s: &api::Status, all: bool) -> String {
@@ -77,7 +73,7 @@ fn verdict(problems: usize) -> String {
 fn since(problem: &api::Problem) -> String {
     match problem.seconds {
         0 => String::new(),
-        seconds => format!(" (for {})", humantime::format_duration(Duration::from_secs(seconds))),
+        seconds => format!(" (for {})", output::duration(seconds)),
     }
 }
 
@@ -95,13 +91,12 @@ fn details(s: &api::Status) -> [(&'static str, Rows); 8] {
 }
 
 fn node(s: &api::Status) -> Rows {
-    let up = humantime::format_duration(Duration::from_secs(s.uptime)).to_string();
     let endpoints = format!("{} here, {} on other hosts", s.endpoints, s.remote_endpoints);
     let mut rows = vec![
         row(["name", &s.name]),
         row(["version", &s.version]),
         row(["process", &s.pid.to_string()]),
-        row(["up", &up]),
+        row(["up", &output::duration(s.uptime)]),
         row(["state in", &s.data_dir]),
         row(["networks", &s.networks.to_string()]),
         row(["services", &s.services.to_string()]),
@@ -161,9 +156,6 @@ const SHARES: usize = 4;
 
 /// A table; the largest shares first, all of them in the JSON only.
 fn capacity(c: &api::ClusterState) -> Rows {
-    if c.capacity.is_empty() {
-        return Vec::new();
-    }
     let of = |resource: &api::Capacity| {
         row([
             &resource.resource,
@@ -172,8 +164,10 @@ fn capacity(c: &api::ClusterState) -> Rows {
             &shares(&resource.shares),
         ])
     };
-    let header = row(["RESOURCE", "TOTAL", "USED", "SHARES"]);
-    std::iter::once(header).chain(c.capacity.iter().map(of)).collect()
+    output::headed(
+        row(["RESOURCE", "TOTAL", "USED", "SHARES"]),
+        c.capacity.iter().map(of).collect(),
+    )
 }
 
 fn shares(shares: &[api::Share]) -> String {

@@ -113,13 +113,11 @@ impl<'a> Reader<'a> {
 
     fn print(mut self, format: Format) -> anyhow::Result<()> {
         while let Some(frames) = self.next()? {
-            let line = |frame: &CapturedFrame| match format {
-                Format::Table => Ok(self.names.line(frame) + "\n"),
-                Format::Json => {
-                    serde_json::to_string(frame).map(|line| output::visible(&line) + "\n")
-                }
+            let text = match format {
+                Format::Table => frames.iter().map(|frame| self.names.line(frame) + "\n").collect(),
+                Format::Json => output::json_lines(&frames)?,
             };
-            if !output::write(&frames.iter().map(line).collect::<Result<String, _>>()?)? {
+            if !output::write(&text)? {
                 break;
             }
         }

@@ -57,11 +57,13 @@ impl Events {
     fn print(&self, mut events: Vec<api::Event>, width: usize) -> anyhow::Result<bool> {
         events.retain(|event| self.is_in_time(event));
         events.sort_by(|a, b| (&a.time, &a.node, a.id).cmp(&(&b.time, &b.node, b.id)));
-        let lines: Vec<String> = match self.output.format {
-            Format::Table => lines::merge(events).iter().map(|line| line.text(width)).collect(),
-            Format::Json => events.iter().map(serde_json::to_string).collect::<Result<_, _>>()?,
+        let text = match self.output.format {
+            Format::Table => {
+                output::lines(lines::merge(events).iter().map(|line| line.text(width)))
+            }
+            Format::Json => output::json_lines(&events)?,
         };
-        output::write(&lines.iter().map(|line| output::visible(line) + "\n").collect::<String>())
+        output::write(&text)
     }
 
     /// An event without a valid time is always shown.
