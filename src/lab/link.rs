@@ -67,32 +67,18 @@ pub fn bridge(namespace: &Namespace, name: &str, mtu: u32) -> io::Result<()> {
     add(namespace, LinkBridge::new(name).mtu(mtu).up().build())
 }
 
-/// One end of a kernel VXLAN tunnel with a single peer.
-#[derive(Clone, Copy, Debug)]
-pub struct Tunnel<'a> {
-    /// The device's name, at most 15 bytes.
-    pub name: &'a str,
-    /// Its VNI.
-    pub vni: u32,
-    /// The VTEP on this side.
-    pub local: Ipv4Addr,
-    /// The VTEP at the other end.
-    pub remote: Ipv4Addr,
-    /// The largest inner IP packet, in bytes.
-    pub mtu: u32,
-}
-
-/// Makes a kernel VXLAN device on UDP port 4789, up. Fails with
-/// [`io::ErrorKind::Unsupported`] if the kernel has none.
-pub fn vxlan(namespace: &Namespace, tunnel: Tunnel<'_>) -> io::Result<()> {
-    let device = LinkVxlan::new(tunnel.name, tunnel.vni)
-        .local(tunnel.local)
-        .remote(tunnel.remote)
-        .port(4789)
-        .mtu(tunnel.mtu)
-        .up()
-        .build();
-    add(namespace, device)
+/// Makes a kernel VXLAN device on UDP port 4789 with a single peer, up. `mtu` is the largest inner IP
+/// packet in bytes. Fails with [`io::ErrorKind::Unsupported`] if the kernel has none.
+pub fn vxlan(
+    namespace: &Namespace,
+    name: &str,
+    vni: u32,
+    local: Ipv4Addr,
+    remote: Ipv4Addr,
+    mtu: u32,
+) -> io::Result<()> {
+    let device = LinkVxlan::new(name, vni).local(local).remote(remote).port(4789);
+    add(namespace, device.mtu(mtu).up().build())
 }
 
 /// Makes an interface a port of a bridge in the same namespace.

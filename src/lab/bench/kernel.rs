@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use super::lanes::{Lane, Wire, restrict};
 use super::load::Counterpart;
 use crate::host::netns::Namespace;
-use crate::lab::link::{self, End, Tunnel};
+use crate::lab::link::{self, End};
 use crate::lab::underlay::Underlay;
 
 /// The inner MTU of VXLAN on an underlay with an MTU of 1500.
@@ -32,8 +32,8 @@ pub(super) fn veth(wire: Wire) -> io::Result<Lane> {
         link::veth(End { namespace: &from, name: &name }, there, LOCAL_MTU)?;
         restrict(&from, &name, wire)?;
         restrict(&peer.namespace, IFNAME, wire)?;
-        link::add_address(&from, &name, net(Ipv4Addr::new(10, 77, n, 1).into())?)?;
-        link::add_address(&peer.namespace, IFNAME, net(peer.ip)?)?;
+        link::add_address(&from, &name, IpNet::new_assert(Ipv4Addr::new(10, 77, n, 1).into(), 24))?;
+        link::add_address(&peer.namespace, IFNAME, IpNet::new_assert(peer.ip, 24))?;
         to.push(peer);
     }
     Ok(Lane::new(from, to, Vec::new()))
@@ -45,8 +45,7 @@ pub(super) fn vxlan(underlay: &Underlay) -> io::Result<Lane> {
     for (n, site) in underlay.sites.iter().enumerate() {
         let (local, remote) = (vteps[n % 2], vteps[(n + 1) % 2]);
         bridged(&site.namespace, INNER_MTU)?;
-        let tunnel = Tunnel { name: "vxlan0", vni: 4242, local, remote, mtu: INNER_MTU };
-        link::vxlan(&site.namespace, tunnel)?;
+        link::vxlan(&site.namespace, "vxlan0", 4242, local, remote, INNER_MTU)?;
         link::enslave(&site.namespace, "vxlan0", BRIDGE)?;
     }
     let [a, b] = [0, 1].map(|n: usize| &underlay.sites[n].namespace);
@@ -88,10 +87,6 @@ fn container(host: &Namespace, last: u8, mtu: u32) -> io::Result<Counterpart> {
     let inside = End { namespace: &peer.namespace, name: IFNAME };
     link::veth(inside, End { namespace: host, name: &port }, mtu)?;
     link::enslave(host, &port, BRIDGE)?;
-    link::add_address(&peer.namespace, IFNAME, net(peer.ip)?)?;
+    link::add_address(&peer.namespace, IFNAME, IpNet::new_assert(peer.ip, 24))?;
     Ok(peer)
-}
-
-fn net(ip: IpAddr) -> io::Result<IpNet> {
-    IpNet::new(ip, 24).map_err(io::Error::other)
 }

@@ -45,15 +45,13 @@ pub(super) fn two_hosts(
     secrecy: Secrecy,
     custody: &Custody,
 ) -> anyhow::Result<Lane> {
-    let hosts =
-        (0..2).map(|n| start(&underlay, n, flags, custody)).collect::<anyhow::Result<Vec<_>>>()?;
-    create(&hosts[0], secrecy)?;
+    let hosts = start(&underlay, 2, flags, secrecy, custody)?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1)?;
     let from = container(&hosts[0], 11)?;
     let to = vec![container(&hosts[1], 21)?, container(&hosts[1], 22)?];
     await_all(&hosts)?;
-    lane(from, to, hosts, underlay)
+    Ok(lane(from, to, hosts, underlay))
 }
 
 /// Adds pairs of containers to a lane of [`two_hosts`].
@@ -76,9 +74,7 @@ pub(super) fn crowd(mut lane: Lane, pairs: u16) -> anyhow::Result<Lane> {
 
 /// As [`two_hosts`], but the first container of the second host is behind a virtual IP.
 pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts =
-        (0..2).map(|n| start(&underlay, n, &[], custody)).collect::<anyhow::Result<Vec<_>>>()?;
-    create(&hosts[0], Secrecy::Clear)?;
+    let hosts = start(&underlay, 2, &[], Secrecy::Clear, custody)?;
     let vip = hosts[0].serve(SERVICE, NETWORK, Vec::new())?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1 && s.services == 1)?;
@@ -86,15 +82,13 @@ pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow:
     let backend = attach(&hosts[1], (NETWORK, address(77, 21)), Some(SERVICE))?;
     let to = vec![Counterpart { called: vip, ..backend }, container(&hosts[1], 22)?];
     await_all(&hosts)?;
-    lane(from, to, hosts, underlay)
+    Ok(lane(from, to, hosts, underlay))
 }
 
 /// One container on each host, and beside them another network's containers: two on the
 /// first host, and one on the second that is called by a virtual IP.
 pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts =
-        (0..2).map(|n| start(&underlay, n, &[], custody)).collect::<anyhow::Result<Vec<_>>>()?;
-    create(&hosts[0], Secrecy::Clear)?;
+    let hosts = start(&underlay, 2, &[], Secrecy::Clear, custody)?;
     create_network(&hosts[0], TENANT, 78, Some("multicast"))?;
     let IpAddr::V4(vip) = hosts[0].serve(SERVICE, TENANT, Vec::new())? else {
         bail!("the service's virtual IP is not of IPv4");
@@ -116,7 +110,7 @@ pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::
     let to = vec![container(&hosts[1], 21)?];
     hosts[0].await_status(|s| s.remote_endpoints == 2)?;
     hosts[1].await_status(|s| s.remote_endpoints == 3)?;
-    Ok(Lane { tenant: Some(tenant), ..lane(from, to, hosts, underlay)? })
+    Ok(Lane { tenant: Some(tenant), ..lane(from, to, hosts, underlay) })
 }
 
 /// Waits until both hosts know of all containers.
@@ -127,30 +121,26 @@ fn await_all(hosts: &[Host]) -> anyhow::Result<()> {
 
 /// Three containers on one host.
 pub(super) fn one_host(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let host = start(&underlay, 0, &[], custody)?;
-    create(&host, Secrecy::Clear)?;
-    let from = container(&host, 11)?;
-    let to = vec![container(&host, 21)?, container(&host, 22)?];
-    lane(from, to, vec![host], underlay)
+    let hosts = start(&underlay, 1, &[], Secrecy::Clear, custody)?;
+    let from = container(&hosts[0], 11)?;
+    let to = vec![container(&hosts[0], 21)?, container(&hosts[0], 22)?];
+    Ok(lane(from, to, hosts, underlay))
 }
 
 /// A container on a host that cannot reach its resolvers.
 pub(super) fn cut_off(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let host = start(&underlay, 0, &["--dns", NOBODY], custody)?;
-    create(&host, Secrecy::Clear)?;
-    let from = container(&host, 11)?;
-    let to = vec![container(&host, 21)?];
-    lane(from, to, vec![host], underlay)
+    let hosts = start(&underlay, 1, &["--dns", NOBODY], Secrecy::Clear, custody)?;
+    let from = container(&hosts[0], 11)?;
+    let to = vec![container(&hosts[0], 21)?];
+    Ok(lane(from, to, hosts, underlay))
 }
 
 /// A hundred containers on one host.
 pub(super) fn idle(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let host = start(&underlay, 0, &[], custody)?;
-    create(&host, Secrecy::Clear)?;
-    let from = container(&host, 1)?;
-    let to =
-        (2..=IDLE_ENDPOINTS).map(|n| container(&host, n)).collect::<anyhow::Result<Vec<_>>>()?;
-    lane(from, to, vec![host], underlay)
+    let hosts = start(&underlay, 1, &[], Secrecy::Clear, custody)?;
+    let from = container(&hosts[0], 1)?;
+    let to = (2..=IDLE_ENDPOINTS).map(|n| container(&hosts[0], n)).collect::<Result<_, _>>()?;
+    Ok(lane(from, to, hosts, underlay))
 }
 
 pub(super) fn lane(
@@ -158,30 +148,32 @@ pub(super) fn lane(
     to: Vec<Counterpart>,
     daemons: Vec<Host>,
     under: Underlay,
-) -> anyhow::Result<Lane> {
+) -> Lane {
     let held = under.sites.into_iter().map(|site| site.namespace).collect();
-    Ok(Lane { daemons, ..Lane::new(from.namespace.into(), to, held) })
+    Lane { daemons, ..Lane::new(from.namespace.into(), to, held) }
 }
 
-/// Starts the daemon of a host.
+/// Starts the daemons of the first `count` sites. The first host makes the network that all measured
+/// containers of a lane are on.
 pub(super) fn start(
     underlay: &Underlay,
-    site: usize,
+    count: usize,
     flags: &[&str],
+    secrecy: Secrecy,
     custody: &Custody,
-) -> anyhow::Result<Host> {
+) -> anyhow::Result<Vec<Host>> {
     // All hosts of all lanes share one directory.
     static NUMBER: AtomicU32 = AtomicU32::new(1);
-    let name = format!("host-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-    let mut host = Host::new(&name, underlay.sites[site].clone(), custody)?;
-    host.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    host.start().with_context(|| host.log_tail(5).join("\n"))?;
-    Ok(host)
-}
-
-/// Makes the network that all measured containers of a lane are on.
-pub(super) fn create(host: &Host, secrecy: Secrecy) -> anyhow::Result<()> {
-    create_network(host, NETWORK, 77, (secrecy == Secrecy::Encrypted).then_some("encrypted"))
+    let mut hosts = Vec::new();
+    for site in &underlay.sites[..count] {
+        let name = format!("host-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
+        let mut host = Host::new(&name, site.clone(), custody)?;
+        host.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        host.start().with_context(|| host.log_tail(5).join("\n"))?;
+        hosts.push(host);
+    }
+    create_network(&hosts[0], NETWORK, 77, (secrecy == Secrecy::Encrypted).then_some("encrypted"))?;
+    Ok(hosts)
 }
 
 /// Makes a network of 10.`second`.0.0/16.

@@ -35,7 +35,7 @@ pub mod rows;
 mod search;
 pub mod stats;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -123,13 +123,11 @@ fn build(
     report: &mut Report,
 ) -> anyhow::Result<Lanes> {
     let mut lanes = Lanes::new();
-    let mut wanted: Vec<(Kind, Wire)> = options
+    let wanted: BTreeSet<(Kind, Wire)> = options
         .rows
         .iter()
         .flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)))
         .collect();
-    wanted.sort_unstable();
-    wanted.dedup();
     for (kind, wire) in wanted {
         progress.show(&format!("building the lab: {kind}, {wire}"));
         match lanes::build(kind, wire, custody) {

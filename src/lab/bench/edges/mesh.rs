@@ -11,10 +11,9 @@ use crate::lab::underlay::Underlay;
 /// From a container to the outside.
 pub(in crate::lab::bench) fn out(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
     let outside = super::outside(&underlay.sites[0].namespace)?;
-    let host = mesh::start(&underlay, 0, &[], custody)?;
-    mesh::create(&host, Secrecy::Clear)?;
-    let from = mesh::container(&host, 11)?;
-    let lane = mesh::lane(from, vec![outside], vec![host], underlay)?;
+    let hosts = mesh::start(&underlay, 1, &[], Secrecy::Clear, custody)?;
+    let from = mesh::container(&hosts[0], 11)?;
+    let lane = mesh::lane(from, vec![outside], hosts, underlay);
     super::answering(lane).context("the container does not reach the outside")
 }
 
@@ -26,9 +25,7 @@ pub(in crate::lab::bench) fn published(
     custody: &Custody,
 ) -> anyhow::Result<Lane> {
     let client = super::outside(&underlay.sites[0].namespace)?;
-    let hosts = (0..hosts).map(|n| mesh::start(&underlay, n, &[], custody));
-    let hosts = hosts.collect::<anyhow::Result<Vec<_>>>()?;
-    mesh::create(&hosts[0], Secrecy::Clear)?;
+    let hosts = mesh::start(&underlay, hosts, &[], Secrecy::Clear, custody)?;
     let port = |protocol| Published::new(Some(super::PORT), super::PORT, protocol);
     hosts[0].serve(SERVICE, NETWORK, vec![port(Protocol::Tcp), port(Protocol::Udp)])?;
     for host in &hosts[1..] {
@@ -37,6 +34,6 @@ pub(in crate::lab::bench) fn published(
     }
     let at = (NETWORK, mesh::address(77, 21));
     let container = mesh::attach(&hosts[hosts.len() - 1], at, Some(SERVICE))?;
-    let lane = mesh::lane(client, vec![super::published(container)], hosts, underlay)?;
+    let lane = mesh::lane(client, vec![super::published(container)], hosts, underlay);
     super::answering(lane).context("the published port does not answer")
 }

@@ -13,7 +13,7 @@ pub(super) mod mesh;
 pub(super) mod plain;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
 
@@ -34,26 +34,22 @@ const PORT: u16 = 8080;
 
 /// Joins a new computer to a host.
 fn outside(host: &Namespace) -> io::Result<Counterpart> {
-    let peer = Counterpart::new(OUTSIDE.into())?;
-    link::veth(
-        End { namespace: host, name: IFNAME },
-        End { namespace: &peer.namespace, name: "eth0" },
-        MTU,
-    )?;
-    link::add_address(host, IFNAME, subnet(HOST)?)?;
-    link::add_address(&peer.namespace, "eth0", subnet(OUTSIDE)?)?;
-    link::use_cubic(host, IFNAME, peer.ip)?;
+    connected(End { namespace: host, name: IFNAME }, HOST, OUTSIDE)
+}
+
+/// A new namespace with the address `far`, behind a new veth interface of a host with the address `near`.
+fn connected(host: End<'_>, near: Ipv4Addr, far: Ipv4Addr) -> io::Result<Counterpart> {
+    let peer = Counterpart::new(far.into())?;
+    link::veth(host, End { namespace: &peer.namespace, name: "eth0" }, MTU)?;
+    link::add_address(host.namespace, host.name, IpNet::new_assert(near.into(), 24))?;
+    link::add_address(&peer.namespace, "eth0", IpNet::new_assert(peer.ip, 24))?;
+    link::use_cubic(host.namespace, host.name, peer.ip)?;
     Ok(peer)
 }
 
 /// A container that the computer outside calls at the host's open port.
 fn published(container: Counterpart) -> Counterpart {
     Counterpart { called: HOST.into(), port: PORT, ..container }
-}
-
-/// An address with its subnet of 256.
-fn subnet(ip: Ipv4Addr) -> io::Result<IpNet> {
-    IpNet::new(IpAddr::V4(ip), 24).map_err(io::Error::other)
 }
 
 /// A lane that has answered a request.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use super::{HOST, IFNAME, MTU, PORT, subnet};
+use super::{HOST, IFNAME, PORT};
 use crate::host::netns::Namespace;
 use crate::lab::bench::lanes::Lane;
 use crate::lab::bench::load::Counterpart;
@@ -28,12 +28,8 @@ impl Bare {
     fn new() -> io::Result<Bare> {
         let namespace = Arc::new(Namespace::new()?);
         let outside = super::outside(&namespace)?;
-        let container = Counterpart::new(CONTAINER.into())?;
-        let inside = End { namespace: &container.namespace, name: "eth0" };
-        link::veth(End { namespace: &namespace, name: "box" }, inside, MTU)?;
-        link::add_address(&namespace, "box", subnet(GATEWAY)?)?;
-        link::add_address(&container.namespace, "eth0", subnet(CONTAINER)?)?;
-        link::use_cubic(&namespace, "box", container.ip)?;
+        let end = End { namespace: &namespace, name: "box" };
+        let container = super::connected(end, GATEWAY, CONTAINER)?;
         Ok(Bare { namespace, container, outside })
     }
 
