@@ -30,7 +30,27 @@ pub mod ping;
 pub mod privilege;
 pub mod underlay;
 
+use std::io;
+
+use crate::host::error::nothing_came;
+
 /// Waits for a thread, and passes its panic on.
 fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Whether a datagram came before the timeout.
+fn received(result: io::Result<usize>) -> io::Result<bool> {
+    match result {
+        Err(e) if nothing_came(&e) => Ok(false),
+        received => received.map(|_| true),
+    }
+}
+
+/// The result of a send, with zero if the sender's own queue was full. Such a loss is no error.
+fn unless_full<T: Default>(sent: io::Result<T>) -> io::Result<T> {
+    match sent {
+        Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(T::default()),
+        sent => sent,
+    }
 }

@@ -8,14 +8,13 @@ use super::idle::Idle;
 use super::lanes::Lane;
 use super::load::tcp::Crowd;
 use super::load::udp::{Range, Shape};
-use super::load::{Counterpart, connect, crowd, echo, names, tcp};
+use super::load::{connect, crowd, echo, names, tcp};
 use super::mesh;
 use super::neighbours::Neighbours;
 use super::process;
 use super::queued;
 use super::rows::Load;
 use super::search::Search;
-use crate::host::netns::Namespace;
 use crate::lab::neighbours::Attack;
 
 /// The result of a measurement: the row's value, and details.
@@ -60,7 +59,9 @@ impl Meter {
         let plain = |value| Sample { value, details: Vec::new() };
         match self.load {
             Load::Bulk(crowd) => self.bulk(lane, crowd),
-            Load::BulkCpu => self.bulk_cpu(from, to).map(plain),
+            Load::BulkCpu => {
+                Ok(plain(tcp::bulk(from, to, ONE, self.time, process::busy_seconds)?.cpu_s_per_gb))
+            }
             Load::Datagrams(shape) => self.datagrams(lane, shape).map(plain),
             Load::EchoTcp => echo::tcp(from, to, self.time).map(Sample::from),
             Load::EchoUdp => echo::udp(from, to, self.time).map(Sample::from),
@@ -110,21 +111,15 @@ impl Meter {
         idle.sample(lane)
     }
 
-    /// Seconds that all cores were busy, for each GB.
-    fn bulk_cpu(&self, from: &Namespace, to: &Counterpart) -> io::Result<f64> {
-        let (bulk, before, after) = tcp::bulk(from, to, ONE, self.time, process::busy_seconds)?;
-        Ok((after - before) / (bulk.bytes as f64 / 1e9))
-    }
-
     fn bulk(&self, lane: &Lane, crowd: Crowd) -> io::Result<Sample> {
         let to = lane.to.first().ok_or(io::ErrorKind::NotFound)?;
         let cpu = || process::cpu_seconds(&lane.daemons);
-        let (bulk, before, after) = tcp::bulk(&lane.from, to, crowd, self.time, cpu)?;
+        let bulk = tcp::bulk(&lane.from, to, crowd, self.time, cpu)?;
         let mut details = Vec::new();
         if !lane.daemons.is_empty() {
-            details.push(("daemons_cpu_s_per_gb", (after - before) / (bulk.bytes as f64 / 1e9)));
+            details.push(("daemons_cpu_s_per_gb", bulk.cpu_s_per_gb));
         }
-        Ok(Sample { value: bulk.gbit_per_second(), details })
+        Ok(Sample { value: bulk.gbit_per_second, details })
     }
 
     /// Datagrams a second, the most that arrive with less than 1 % loss.

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::iter::{once, repeat_with};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
@@ -70,9 +70,5 @@ pub(super) fn slow_filter(threads: &mut Threads, at: &Container) -> io::Result<(
 /// An open UDP socket: without one the container would answer with ICMP errors.
 pub(super) fn sink(threads: &mut Threads, at: &Container) -> io::Result<()> {
     let ip = at.ip;
-    threads.hold(&at.namespace, 1, move || {
-        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-        socket.bind(&SocketAddrV4::new(ip, PORT).into())?;
-        Ok(socket)
-    })
+    threads.hold(&at.namespace, 1, move || UdpSocket::bind((ip, PORT)))
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::host::netns::Namespace;
-use crate::lab::joined;
+use crate::lab::{joined, unless_full};
 
 /// Sockets that one thread holds. Closing a packet socket takes some 15 ms, and several threads
 /// close theirs in parallel.
@@ -63,11 +63,7 @@ impl Threads {
                     thread::park_timeout(wait);
                     continue;
                 }
-                match send() {
-                    // The container's own queue is full.
-                    Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => {}
-                    result => result?,
-                }
+                unless_full(send())?;
                 sent += 1;
                 shared.sent.fetch_add(1, Ordering::Relaxed);
             }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::prctl::set_timerslack;
 
-use crate::host::error::nothing_came;
 use crate::host::netns::Namespace;
+use crate::lab::{received, unless_full};
 
 /// Time from one packet to the next.
 const INTERVAL: Duration = Duration::from_millis(1);
@@ -88,10 +88,7 @@ impl Victim {
         for number in 0..count {
             thread::sleep(due(number).saturating_sub(start.elapsed()));
             payload[..8].copy_from_slice(&(self.first + number as u64).to_be_bytes());
-            match self.client.send(&payload) {
-                Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => {}
-                sent => drop(sent?),
-            }
+            unless_full(self.client.send(&payload))?;
         }
         Ok(())
     }
@@ -128,14 +125,6 @@ impl Victim {
 /// When a packet is due, counted from the first.
 fn due(number: usize) -> Duration {
     INTERVAL * number as u32
-}
-
-/// Whether a datagram came before the timeout.
-fn received(result: io::Result<usize>) -> io::Result<bool> {
-    match result {
-        Err(e) if nothing_came(&e) => Ok(false),
-        received => received.map(|_| true),
-    }
 }
 
 /// Sums up the arrival times of answers, which count from the first packet's due time.

@@ -69,5 +69,5 @@ pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> i
             }
         }
     }
-    Echoes::of(latencies, start.elapsed())
+    Echoes::of("request", latencies, start.elapsed())
 }

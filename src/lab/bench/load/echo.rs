@@ -1,16 +1,16 @@
 //! Requests and answers of one byte, each sent when the last was answered.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Counterpart, PATIENCE, Stop, tcp};
+use super::{Counterpart, PATIENCE, Stop, tcp, udp_client};
 use crate::host::error::nothing_came;
 use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
-use crate::lab::joined;
+use crate::lab::{joined, received};
 
 /// How long an answer may take before the request goes again (UDP only).
 const LOST: Duration = Duration::from_millis(200);
@@ -57,11 +57,7 @@ pub(in crate::lab::bench) fn udp(
     time: Duration,
 ) -> io::Result<Echoes> {
     let server = to.namespace.run_io(|| UdpSocket::bind(to.at()))?;
-    let client = from.run_io(|| {
-        let client = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        client.connect(to.called_at(server.local_addr()?))?;
-        Ok::<_, io::Error>(client)
-    })?;
+    let client = udp_client(from, to.called_at(server.local_addr()?))?;
     client.set_read_timeout(Some(LOST))?;
     server.set_read_timeout(Some(LOST))?;
     let stop = Stop::default();
@@ -69,10 +65,7 @@ pub(in crate::lab::bench) fn udp(
     let answers = thread::spawn(move || answer(&server, &ended));
     let echoes = ask(time, || {
         client.send(&[1])?;
-        match client.recv(&mut [0]) {
-            Err(e) if nothing_came(&e) => Ok(false),
-            received => received.map(|_| true),
-        }
+        received(client.recv(&mut [0]))
     });
     stop.raise();
     joined(answers)?;
@@ -105,17 +98,16 @@ fn ask(time: Duration, mut request: impl FnMut() -> io::Result<bool>) -> io::Res
             latencies.push(sent.elapsed().as_secs_f64() * 1e6);
         }
     }
-    Echoes::of(latencies, start.elapsed())
+    Echoes::of("request", latencies, start.elapsed())
 }
 
 impl Echoes {
-    /// Sums up the latencies in microseconds of all requests in this time.
-    pub(super) fn of(mut latencies: Vec<f64>, time: Duration) -> io::Result<Echoes> {
+    /// Sums up the latencies in microseconds of all requests in this time. An error calls a request `what`.
+    pub(super) fn of(what: &str, mut latencies: Vec<f64>, time: Duration) -> io::Result<Echoes> {
         let per_second = latencies.len() as f64 / time.as_secs_f64();
         latencies.sort_by(f64::total_cmp);
-        let at = |share| {
-            quantile(&latencies, share).ok_or_else(|| io::Error::other("no request was answered"))
-        };
+        let unanswered = || io::Error::other(format!("no {what} was answered"));
+        let at = |share| quantile(&latencies, share).ok_or_else(unanswered);
         Ok(Echoes { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
     }
 }

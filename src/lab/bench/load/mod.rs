@@ -17,7 +17,7 @@ pub(super) mod tcp;
 pub(super) mod udp;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -53,6 +53,13 @@ impl Counterpart {
     fn called_at(&self, local: SocketAddr) -> SocketAddr {
         SocketAddr::new(self.called, local.port())
     }
+}
+
+/// A UDP socket in a namespace that sends to one address.
+fn udp_client(from: &Namespace, to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = from.run_io(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    socket.connect(to)?;
+    Ok(socket)
 }
 
 /// Raised when the threads of a measurement shall end, at the latest when it

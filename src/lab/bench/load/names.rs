@@ -3,17 +3,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::echo::Echoes;
-use super::{PATIENCE, Stop};
-use crate::host::error::nothing_came;
+use super::{PATIENCE, Stop, udp_client};
 use crate::host::netns::Namespace;
-use crate::lab::bench::stats::quantile;
-use crate::lab::joined;
+use crate::lab::{joined, received};
 
 /// The resolver in a container.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
@@ -30,23 +27,15 @@ pub(in crate::lab::bench) fn rate(
     time: Duration,
 ) -> io::Result<Echoes> {
     let stop = Stop::default();
-    let stuck = connected(from)?;
+    let stuck = udp_client(from, RESOLVER.into())?;
     let ended = stop.flag();
     let forwarded = thread::spawn(move || ask_outside(&stuck, &ended));
-    let socket = connected(from)?;
+    let socket = udp_client(from, RESOLVER.into())?;
     socket.set_read_timeout(Some(PATIENCE))?;
     let echoes = ask(&socket, &question(name), time);
     stop.raise();
     joined(forwarded)?;
     echoes
-}
-
-fn connected(from: &Namespace) -> io::Result<UdpSocket> {
-    from.run_io(|| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.connect(RESOLVER)?;
-        Ok(socket)
-    })
 }
 
 /// A question for an A record, with the id 0.
@@ -78,26 +67,18 @@ fn ask(socket: &UdpSocket, question: &[u8], time: Duration) -> io::Result<Echoes
         // The daemon answers the questions in order.
         latencies.extend(sent.pop_front().map(|sent| sent.elapsed().as_secs_f64() * 1e6));
     }
-    let per_second = latencies.len() as f64 / start.elapsed().as_secs_f64();
-    latencies.sort_by(f64::total_cmp);
-    let at = |share| {
-        quantile(&latencies, share).ok_or_else(|| io::Error::other("no question was answered"))
-    };
-    Ok(Echoes { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
+    Echoes::of("question", latencies, start.elapsed())
 }
 
 /// Fills the limit of forwarded questions with names that no resolver can answer.
-fn ask_outside(socket: &UdpSocket, ended: &Arc<AtomicBool>) -> io::Result<()> {
+fn ask_outside(socket: &UdpSocket, ended: &AtomicBool) -> io::Result<()> {
     socket.set_read_timeout(Some(PACE))?;
     let question = question("nobody.example");
     let mut answer = [0; 512];
     while !ended.load(Ordering::Relaxed) {
         socket.send(&question)?;
-        match socket.recv(&mut answer) {
-            Err(e) if nothing_came(&e) => {}
-            // The daemon refuses questions above the limit at once, as it should.
-            answered => drop(answered?),
-        }
+        // The daemon refuses questions above the limit at once, as it should.
+        received(socket.recv(&mut answer))?;
     }
     Ok(())
 }

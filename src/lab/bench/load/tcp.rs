@@ -25,14 +25,9 @@ const WRITES: usize = 10;
 /// The result of the measured part of a transfer.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::lab::bench) struct Bulk {
-    pub(in crate::lab::bench) bytes: u64,
-    pub(in crate::lab::bench) seconds: f64,
-}
-
-impl Bulk {
-    pub(in crate::lab::bench) fn gbit_per_second(&self) -> f64 {
-        self.bytes as f64 * 8.0 / self.seconds / 1e9
-    }
+    pub(in crate::lab::bench) gbit_per_second: f64,
+    /// Processor seconds for 10⁹ bytes.
+    pub(in crate::lab::bench) cpu_s_per_gb: f64,
 }
 
 /// The number of parallel streams.
@@ -45,30 +40,31 @@ pub(in crate::lab::bench) struct Crowd {
 }
 
 /// Sends, lets the streams find their pace for a quarter of `time`, and then measures for
-/// `time`; `observe` is called before and after that.
-pub(in crate::lab::bench) fn bulk<T>(
+/// `time`; `cpu` tells the used processor seconds before and after that.
+pub(in crate::lab::bench) fn bulk(
     from: &Namespace,
     to: &Counterpart,
     crowd: Crowd,
     time: Duration,
-    mut observe: impl FnMut() -> io::Result<T>,
-) -> io::Result<(Bulk, T, T)> {
+    cpu: impl Fn() -> io::Result<f64>,
+) -> io::Result<Bulk> {
     let (stop, received) = (Stop::default(), Arc::new(AtomicU64::new(0)));
     let ends = (0..crowd.threads)
         .map(|_| start(from, to, crowd.streams, stop.flag(), received.clone()))
         .collect::<io::Result<Vec<_>>>()?;
     thread::sleep(time / 4);
-    let (before, first, start) = (observe()?, received.load(Ordering::Relaxed), Instant::now());
+    let (before, first, start) = (cpu()?, received.load(Ordering::Relaxed), Instant::now());
     thread::sleep(time);
     let (last, elapsed) = (received.load(Ordering::Relaxed), start.elapsed());
-    let after = observe()?;
+    let after = cpu()?;
     stop.raise();
     ends.into_iter().flatten().try_for_each(joined)?;
-    let bulk = Bulk { bytes: last - first, seconds: elapsed.as_secs_f64() };
-    if bulk.bytes == 0 {
+    if last == first {
         return Err(io::Error::other("not a single byte arrived"));
     }
-    Ok((bulk, before, after))
+    let (bytes, seconds) = ((last - first) as f64, elapsed.as_secs_f64());
+    let gbit_per_second = bytes * 8.0 / seconds / 1e9;
+    Ok(Bulk { gbit_per_second, cpu_s_per_gb: (after - before) / (bytes / 1e9) })
 }
 
 /// Connects some streams, and starts a sender and a receiver for all of them.

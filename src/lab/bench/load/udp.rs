@@ -1,7 +1,7 @@
 //! Sends datagrams at a rate, and counts them at the other end.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::set_timerslack;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg, sendmmsg, setsockopt, sockopt};
 
-use super::{Counterpart, Stop};
+use super::{Counterpart, Stop, udp_client};
 use crate::host::error::nothing_came;
 use crate::host::netns::Namespace;
 use crate::lab::bench::search::Probe;
-use crate::lab::joined;
+use crate::lab::{joined, unless_full};
 
 /// Datagrams a call.
 const BATCH: usize = 32;
@@ -86,11 +86,7 @@ impl Range {
             range.count(socket)?;
         }
         for address in addresses.iter().cycle().take(count) {
-            range.flows.push(from.run_io(|| {
-                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-                socket.connect(address)?;
-                Ok::<_, io::Error>(socket)
-            })?);
+            range.flows.push(udp_client(from, *address)?);
         }
         if let (Shape::Gso(size) | Shape::GsoGro(size), [flow]) = (shape, &range.flows[..]) {
             setsockopt(flow, sockopt::UdpGsoSegment, &(size as i32))?;
@@ -180,7 +176,8 @@ impl<'a> Sender<'a> {
         Sender { flows, shape, turn: 0, payload: vec![0x5a; GSO_BYTES], headers }
     }
 
-    /// Sends one batch of at most `due` datagrams, and returns how many the kernel took.
+    /// Sends one batch of at most `due` datagrams, and returns how many the kernel took. A full queue
+    /// loses datagrams, which is what the search looks for.
     fn send(&mut self, due: u64) -> io::Result<u64> {
         let turn = self.turn;
         self.turn += 1;
@@ -192,7 +189,7 @@ impl<'a> Sender<'a> {
                 if due < count {
                     return Ok(0);
                 }
-                sent(flow.send(&self.payload[..count as usize * size]).map(|_| count))
+                unless_full(flow.send(&self.payload[..count as usize * size]).map(|_| count))
             }
             Shape::Even(size) => self.batch(flow, due.min(BATCH as u64), |_| size),
             // Few at a time, so that the flows are mixed as well.
@@ -211,15 +208,7 @@ impl<'a> Sender<'a> {
         let none = vec![None; slices.len()];
         let fd = flow.as_raw_fd();
         let taken = sendmmsg(fd, &mut self.headers, &slices, none, [], MsgFlags::empty());
-        sent(taken.map(|results| results.count() as u64).map_err(io::Error::from))
-    }
-}
-
-/// A full queue loses datagrams, which is what the search looks for; it is no error.
-fn sent(result: io::Result<u64>) -> io::Result<u64> {
-    match result {
-        Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(0),
-        result => result,
+        unless_full(taken.map(|results| results.count() as u64).map_err(io::Error::from))
     }
 }
 
