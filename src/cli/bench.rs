@@ -10,6 +10,7 @@ use clap::Args;
 use super::output::{self, Format, FormatArg};
 use crate::lab::bench::report::{Machine, Measured, Report, Verdict};
 use crate::lab::bench::rows::{self, Row};
+use crate::lab::bench::stats::three_digits;
 use crate::lab::bench::{self, Options, plot};
 
 /// Measure vxmesh beside the kernel's own overlay, on this machine
@@ -111,9 +112,10 @@ fn page(report: &Report) -> String {
 
 /// A lane's line, and another one with its details.
 fn lines(Measured { lane, value, ratio, details, .. }: &Measured) -> String {
-    let range = format!("{}-{}", number(value.min), number(value.max));
+    let range = format!("{}-{}", three_digits(value.min), three_digits(value.max));
     let ratio = ratio.map_or(String::new(), |ratio| format!("{:5.2} times", ratio.median));
-    let line = format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), number(value.median));
+    let line =
+        format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), three_digits(value.median));
     let details: Vec<String> = details.iter().map(|(name, value)| detail(name, *value)).collect();
     format!("{}\n{}", line.trim_end(), wrapped("      ", &details.join(", ")))
 }
@@ -141,15 +143,6 @@ fn detail(name: &str, value: f64) -> String {
         "daemons_cpu_s_per_gb" => format!("daemons {value:.2} CPU s/GB"),
         "daemon_cpu_us_per_packet" => format!("{value:.2} µs of processor time for each"),
         name => format!("{name} {value:.2}"),
-    }
-}
-
-/// Writes a number with three significant digits.
-fn number(value: f64) -> String {
-    match value.abs() {
-        v if v >= 100.0 => format!("{value:.0}"),
-        v if v >= 10.0 => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
     }
 }
 

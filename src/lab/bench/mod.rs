@@ -83,7 +83,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     });
     let mut report = Report::new(options);
     if standing == Standing::UserNamespace {
-        report.remark("not root: the lab is in a user namespace of its own".into());
+        report.remarks.push("not root: the lab is in a user namespace of its own".into());
     }
     let result = perform(options, &custody, progress, &mut report);
     progress.clear();
@@ -132,7 +132,7 @@ fn build(
         progress.show(&format!("building the lab: {kind}, {wire}"));
         match lanes::build(kind, wire, custody) {
             Ok(lane) => drop(lanes.insert((kind, wire), lane)),
-            Err(e) if is_unsupported(&e) => report.remark(format!(
+            Err(e) if is_unsupported(&e) => report.remarks.push(format!(
                 "\"{kind}\" ({wire}) is left out, since this machine cannot do it: {}",
                 e.root_cause()
             )),

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use super::lanes::Kind;
 use super::report::{Measured, Outcome, Report};
 use super::rows::Target;
+use super::stats::three_digits;
 
 /// All in pixels.
 const WIDTH: f64 = 960.0;
@@ -143,52 +144,20 @@ fn bar(out: &mut String, axis: &Axis, row: &Outcome, lane: &Measured, y: f64) {
         out,
         "<line x1=\"{low:.1}\" x2=\"{high:.1}\" y1=\"{middle}\" y2=\"{middle}\" stroke=\"#333333\"/>"
     );
-    let label = format!("{:.2}  ({} {})", ratio.median, Short(lane.value.median), row.unit);
+    let label = format!("{:.2}  ({} {})", ratio.median, three_digits(lane.value.median), row.unit);
     text(out, (axis.x(axis.end) + 10.0, baseline), "start", "#333333", &label);
-}
-
-/// A number with three significant digits.
-struct Short(f64);
-
-impl std::fmt::Display for Short {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let digits = if self.0 >= 100.0 {
-            0
-        } else if self.0 >= 10.0 {
-            1
-        } else {
-            2
-        };
-        write!(f, "{:.digits$}", self.0)
-    }
 }
 
 fn colour(kind: Kind) -> &'static str {
     match kind {
         Kind::Veth => "#d5d8dc",
-        Kind::Vxlan
-        | Kind::Bridge
-        | Kind::Masquerade
-        | Kind::Slirp4netns
-        | Kind::Dnat
-        | Kind::Haproxy
-        | Kind::HaproxySplicing => "#85929e",
-        Kind::Vxmesh
-        | Kind::OneWorker
-        | Kind::TwoWorkers
-        | Kind::VxmeshCrowded
-        | Kind::VxmeshLocal
-        | Kind::VxmeshShared
-        | Kind::VxmeshCutOff
-        | Kind::VxmeshIdle
-        | Kind::VxmeshOut
-        | Kind::VxmeshPublished
-        | Kind::VxmeshPublishedAfar => "#2e86c1",
         Kind::VxmeshVip => "#7d3c98",
         Kind::VxmeshPlain => "#aed6f1",
         Kind::VxmeshAes | Kind::VxmeshChacha | Kind::OneWorkerAes | Kind::TwoWorkersAes => {
             "#1e8449"
         }
+        _ if kind.is_ours() => "#2e86c1",
+        _ => "#85929e",
     }
 }
 

@@ -120,13 +120,9 @@ impl Report {
         };
         if cfg!(debug_assertions) {
             let text = "this is a debug build, whose numbers say nothing: build it with --release";
-            report.remark(text.into());
+            report.remarks.push(text.into());
         }
         report
-    }
-
-    pub(super) fn remark(&mut self, sentence: String) {
-        self.remarks.push(sentence);
     }
 }
 

@@ -26,11 +26,8 @@ pub(super) struct Segment {
 pub(super) static BLUE: Segment = Segment {
     name: "blue",
     vni: 4242,
-    subnets: &[
-        IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 88, 0, 0)), 24),
-        IpNet::new_assert(blue6(0), 64),
-    ],
-    gateways: &[IpAddr::V4(Ipv4Addr::new(10, 88, 0, 1)), blue6(1)],
+    subnets: &[IpNet::new_assert(ipv4(10, 88, 0, 0), 24), IpNet::new_assert(blue6(0), 64)],
+    gateways: &[ipv4(10, 88, 0, 1), blue6(1)],
     encrypted: false,
     service: None,
 };
@@ -39,8 +36,8 @@ pub(super) static BLUE: Segment = Segment {
 pub(super) static RED: Segment = Segment {
     name: "red",
     vni: 4343,
-    subnets: &[IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 99, 0, 0)), 24)],
-    gateways: &[IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1))],
+    subnets: &[IpNet::new_assert(ipv4(10, 99, 0, 0), 24)],
+    gateways: &[ipv4(10, 99, 0, 1)],
     encrypted: false,
     service: None,
 };
@@ -49,8 +46,8 @@ pub(super) static RED: Segment = Segment {
 pub(super) static GOLD: Segment = Segment {
     name: "gold",
     vni: 4444,
-    subnets: &[IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 77, 0, 0)), 24)],
-    gateways: &[IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1))],
+    subnets: &[IpNet::new_assert(ipv4(10, 77, 0, 0), 24)],
+    gateways: &[ipv4(10, 77, 0, 1)],
     encrypted: true,
     service: None,
 };
@@ -59,8 +56,8 @@ pub(super) static GOLD: Segment = Segment {
 pub(super) static GREEN: Segment = Segment {
     name: "green",
     vni: 4545,
-    subnets: &[IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 66, 0, 0)), 24)],
-    gateways: &[IpAddr::V4(Ipv4Addr::new(10, 66, 0, 1))],
+    subnets: &[IpNet::new_assert(ipv4(10, 66, 0, 0), 24)],
+    gateways: &[ipv4(10, 66, 0, 1)],
     encrypted: false,
     service: Some("pages"),
 };
@@ -98,18 +95,18 @@ impl Role {
     }
 }
 
-pub(super) static WEB_1: Role = Role::new("web-1", 0, &BLUE, &[blue4(11), blue6(0x11)]);
-pub(super) static WEB_2: Role = Role::new("web-2", 0, &BLUE, &[blue4(12), blue6(0x12)]);
-pub(super) static DB_1: Role = Role::new("db-1", 1, &BLUE, &[blue4(21), blue6(0x21)]);
-pub(super) static DB_2: Role = Role::new("db-2", 2, &BLUE, &[blue4(22), blue6(0x22)]);
-pub(super) static RED_1: Role = Role::new("red-1", 0, &RED, &[red4(11)]);
-pub(super) static RED_2: Role = Role::new("red-2", 1, &RED, &[red4(21)]);
-pub(super) static GOLD_1: Role = Role::new("gold-1", 1, &GOLD, &[gold4(11)]);
-pub(super) static GOLD_2: Role = Role::new("gold-2", 2, &GOLD, &[gold4(21)]);
-pub(super) static CALLER: Role = Role::new("caller", 0, &GREEN, &[green4(11)]);
-pub(super) static PAGE_1: Role = Role::new("page-1", 0, &GREEN, &[green4(21)]).serving();
-pub(super) static PAGE_2: Role = Role::new("page-2", 1, &GREEN, &[green4(22)]).serving();
-pub(super) static PAGE_3: Role = Role::new("page-3", 2, &GREEN, &[green4(23)]).serving();
+pub(super) static WEB_1: Role = Role::new("web-1", 0, &BLUE, &[ipv4(10, 88, 0, 11), blue6(0x11)]);
+pub(super) static WEB_2: Role = Role::new("web-2", 0, &BLUE, &[ipv4(10, 88, 0, 12), blue6(0x12)]);
+pub(super) static DB_1: Role = Role::new("db-1", 1, &BLUE, &[ipv4(10, 88, 0, 21), blue6(0x21)]);
+pub(super) static DB_2: Role = Role::new("db-2", 2, &BLUE, &[ipv4(10, 88, 0, 22), blue6(0x22)]);
+pub(super) static RED_1: Role = Role::new("red-1", 0, &RED, &[ipv4(10, 99, 0, 11)]);
+pub(super) static RED_2: Role = Role::new("red-2", 1, &RED, &[ipv4(10, 99, 0, 21)]);
+pub(super) static GOLD_1: Role = Role::new("gold-1", 1, &GOLD, &[ipv4(10, 77, 0, 11)]);
+pub(super) static GOLD_2: Role = Role::new("gold-2", 2, &GOLD, &[ipv4(10, 77, 0, 21)]);
+pub(super) static CALLER: Role = Role::new("caller", 0, &GREEN, &[ipv4(10, 66, 0, 11)]);
+pub(super) static PAGE_1: Role = Role::new("page-1", 0, &GREEN, &[ipv4(10, 66, 0, 21)]).serving();
+pub(super) static PAGE_2: Role = Role::new("page-2", 1, &GREEN, &[ipv4(10, 66, 0, 22)]).serving();
+pub(super) static PAGE_3: Role = Role::new("page-3", 2, &GREEN, &[ipv4(10, 66, 0, 23)]).serving();
 
 /// All containers, in the order in which they appear.
 pub(super) fn roles() -> [&'static Role; 12] {
@@ -124,24 +121,12 @@ pub(super) fn ip_flags(ips: &[IpAddr]) -> String {
     ips.iter().map(|ip| format!(" --ip {ip}")).collect::<String>().trim_start().to_owned()
 }
 
-const fn blue4(n: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 88, 0, n))
+const fn ipv4(a: u8, b: u8, c: u8, d: u8) -> IpAddr {
+    IpAddr::V4(Ipv4Addr::new(a, b, c, d))
 }
 
 const fn blue6(n: u16) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x88, 0, 0, 0, 0, 0, n))
-}
-
-const fn red4(n: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 99, 0, n))
-}
-
-const fn gold4(n: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 77, 0, n))
-}
-
-const fn green4(n: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 66, 0, n))
 }
 
 /// The lab drawn: a box for each host.

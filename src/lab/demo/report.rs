@@ -47,23 +47,26 @@ impl Checks {
 
     /// Prints lines without formatting.
     pub(super) fn text(&self, text: impl Display) {
-        self.line(format_args!("{text}"));
+        if !self.silent.load(Ordering::Relaxed) {
+            let mut out = anstream::stdout().lock();
+            let _: io::Result<()> = writeln!(out, "{text}").and_then(|()| out.flush());
+        }
     }
 
     /// Starts the next step.
     pub(super) fn step(&mut self, title: &str) {
         self.step += 1;
-        self.line(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.step));
+        self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.step));
     }
 
     /// Shows the command that would do the same.
     pub(super) fn command(&self, host: &str, command: impl Display) {
-        self.line(format_args!("   {DIM}{host}${DIM:#} {command}"));
+        self.text(format_args!("   {DIM}{host}${DIM:#} {command}"));
     }
 
     /// A remark.
     pub(super) fn remark(&self, text: impl Display) {
-        self.line(format_args!("   {DIM}{text}{DIM:#}"));
+        self.text(format_args!("   {DIM}{text}{DIM:#}"));
     }
 
     /// Reports the result of a check.
@@ -72,11 +75,11 @@ impl Checks {
         match saw {
             Ok(saw) => {
                 self.passed += 1;
-                self.line(format_args!("   {GOOD}✓{GOOD:#} {what:WHAT$} {saw}"));
+                self.text(format_args!("   {GOOD}✓{GOOD:#} {what:WHAT$} {saw}"));
             }
             Err(error) => {
                 self.failed += 1;
-                self.line(format_args!("   {BAD}✗{BAD:#} {what:WHAT$} {BAD}{error:#}{BAD:#}"));
+                self.text(format_args!("   {BAD}✗{BAD:#} {what:WHAT$} {BAD}{error:#}{BAD:#}"));
             }
         }
     }
@@ -89,12 +92,12 @@ impl Checks {
     /// The end: the figures, and how many checks passed.
     pub(super) fn summary(&self) {
         let seconds = self.start.elapsed().as_secs_f64();
-        self.line(format_args!("\n{TITLE}Summary{TITLE:#}"));
+        self.text(format_args!("\n{TITLE}Summary{TITLE:#}"));
         for (name, value) in &self.figures {
-            self.line(format_args!("   {name:WHAT$}   {value}"));
+            self.text(format_args!("   {name:WHAT$}   {value}"));
         }
         let (style, mark) = if self.failed == 0 { (GOOD, "✓") } else { (BAD, "✗") };
-        self.line(format_args!(
+        self.text(format_args!(
             "   {style}{mark} {} checks passed, {} failed{style:#}, in {seconds:.1} s",
             self.passed, self.failed
         ));
@@ -106,13 +109,6 @@ impl Checks {
             0 => Ok(()),
             1 => anyhow::bail!("one check of the demo failed"),
             n => anyhow::bail!("{n} checks of the demo failed"),
-        }
-    }
-
-    fn line(&self, text: std::fmt::Arguments<'_>) {
-        if !self.silent.load(Ordering::Relaxed) {
-            let mut out = anstream::stdout().lock();
-            let _: io::Result<()> = writeln!(out, "{text}").and_then(|()| out.flush());
         }
     }
 }
