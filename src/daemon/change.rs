@@ -9,12 +9,12 @@
 //! A write that the disk refuses undoes all changes that wait, the latest first, and their
 //! callers get the error. The host tells others nothing new until the disk takes its state.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::state::{Batch, Before, Journal, Progress, Shared, State, random};
+use super::state::{Batch, Before, Journal, Progress, Shared, State, locked, random};
 use crate::core::cluster::entry::Key;
 use crate::host::error::Error;
 
@@ -150,7 +150,7 @@ impl Shared {
 
     /// Writes all unwritten changes, unless the previous thread has already written them.
     fn write_in_turn(&self, needed: impl FnOnce(&Journal) -> bool) {
-        let _turn = self.writer.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = locked(&self.writer.turn);
         let batch = {
             let State { journal, host, cluster, .. } = &mut *self.lock();
             if needed(journal) { journal.take_batch(host, cluster) } else { None }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::health::set_standing;
-use super::state::{Shared, State};
+use super::state::{Shared, State, locked};
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{Key, NodeId};
 use crate::core::cluster::rpc::{Request, Response};
@@ -52,7 +52,7 @@ impl Drains {
 
     /// Notes the task that ends a drain for another host, and stops the endpoint's task before.
     pub(super) fn replace_task(&self, id: Id, task: AbortHandle) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = locked(&self.tasks);
         tasks.retain(|_, task| !task.is_finished());
         if let Some(before) = tasks.insert(id, task) {
             before.abort();

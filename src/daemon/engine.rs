@@ -16,9 +16,10 @@ pub use self::gateway::WantedPort;
 use super::Control;
 use super::state::State;
 use crate::core::balance::Standing;
+use crate::core::cluster::entry::Node;
 use crate::core::node::{Attachment, NamespaceId, Sandbox, TapKind};
 use crate::core::tables::{
-    Backing, Endpoint, Holder, Id, Network, NewEndpoint, NewNetwork, Published, Service,
+    Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service,
 };
 use crate::host::error::Error;
 use crate::host::interface::{Made, gso_max_size, one_per_family, open_tap, own_link};
@@ -156,11 +157,8 @@ impl Control {
     /// The names and addresses of the cluster's hosts.
     pub fn member_names(&self) -> BTreeSet<String> {
         let state = self.lock();
-        let replica = state.host.machine.replica();
-        let nodes = replica.members().filter_map(|id| replica.node(&id));
-        nodes
-            .flat_map(|n| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()])
-            .collect()
+        let names = |n: &Node| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()];
+        state.nodes().flat_map(names).collect()
     }
 
     /// Whether the host has an interface called `name`.
@@ -256,8 +254,7 @@ impl Control {
     /// Marks a backend as draining: running connections may end, and no new ones begin.
     pub fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
-            let here = state.host.tables.get_endpoint(id).filter(|e| e.holder == Holder::Here);
-            let Some(endpoint) = here.cloned() else { return Ok(()) };
+            let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
             if let Some(backing) = endpoint.service.clone() {
                 let service = Some(Backing { standing: Standing::Draining, ..backing });
                 state.host.publish_endpoint(self.now(), &Endpoint { service, ..endpoint });
@@ -334,10 +331,7 @@ impl Control {
     /// out.
     pub fn describe(&self, id: &Id, told: &Description) -> Result<(), Error> {
         self.change(|state| {
-            let Some(old) = state.host.tables.get_endpoint(id).filter(|e| e.holder == Holder::Here)
-            else {
-                return Ok(());
-            };
+            let Some(old) = state.endpoint_here(id) else { return Ok(()) };
             let backing = told.service.as_ref().map(|(service, standing)| Backing {
                 service: *service,
                 weight: 1,

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::{Notify, Semaphore};
@@ -17,6 +17,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use super::Control;
 use super::cluster::verbs::find_node;
+use super::state::locked;
 use crate::api;
 use crate::core::cluster::rpc::{Request, Response};
 use crate::host::error::Error;
@@ -58,7 +59,7 @@ impl Events {
 
     /// Events with a higher id than `after`, the oldest first.
     fn after(&self, after: u64) -> Vec<api::Event> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = locked(&self.kept);
         let start = kept.events.partition_point(|event| event.id <= after);
         kept.events.range(start..).cloned().collect()
     }
@@ -78,7 +79,7 @@ impl Events {
 
     fn add(&self, mut event: api::Event, now: SystemTime) {
         let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = locked(&self.kept);
         event.id = u64::try_from(since.as_micros()).unwrap_or(u64::MAX).max(kept.last + 1);
         kept.last = event.id;
         kept.bytes += size(&event);

@@ -20,7 +20,7 @@ use crate::core::Now;
 use crate::core::balance::Standing;
 use crate::core::health::{Attempt, Tests};
 use crate::core::node::Sandbox;
-use crate::core::tables::{self, Backing, Endpoint, Holder, Id, Probe};
+use crate::core::tables::{self, Backing, Endpoint, Id, Probe};
 use crate::host::error::{Error, failed};
 use crate::host::sockets;
 
@@ -115,11 +115,8 @@ pub(super) fn set_standing(shared: &Shared, id: &Id, standing: Standing) {
 }
 
 fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
-    let Some(mut endpoint) = state.host.tables.get_endpoint(id).cloned() else { return };
+    let Some(mut endpoint) = state.endpoint_here(id).cloned() else { return };
     let Some(backing) = &mut endpoint.service else { return };
-    if endpoint.holder != Holder::Here {
-        return;
-    }
     let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
     tracing::info!(
         endpoint = endpoint.name,
@@ -146,8 +143,8 @@ fn health_of<'a>(
 
 /// Backends whose interface is here.
 fn backends_here(state: &State) -> impl Iterator<Item = (&Endpoint, &Backing)> {
-    let bound = |e: &&Endpoint| e.holder == Holder::Here && state.host.tables.port(&e.id).is_some();
-    state.host.tables.endpoints().filter(bound).filter_map(|e| Some((e, e.service.as_ref()?)))
+    let bound = state.endpoints_here().filter(|e| state.host.tables.port(&e.id).is_some());
+    bound.filter_map(|e| Some((e, e.service.as_ref()?)))
 }
 
 /// Tests a backend. The error says what is wrong with it.

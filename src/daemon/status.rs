@@ -10,7 +10,6 @@ use crate::api;
 use crate::core::drops::Reason;
 use crate::core::node::TapKind;
 use crate::core::seal::SessionReport;
-use crate::core::tables::Holder;
 use crate::dataplane::WorkerState;
 use crate::host::config::Mode;
 
@@ -31,7 +30,7 @@ fn status(control: &Control, state: &State, sessions: &[SessionReport]) -> api::
     named.extend(control.dns.counters().map(|(name, n)| (name.to_owned(), n)));
     let drops = Reason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
     let uptime = control.started.elapsed().as_secs();
-    let endpoints = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here).count();
+    let endpoints = state.endpoints_here().count();
     api::Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: control.options.name.clone(),

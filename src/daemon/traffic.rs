@@ -92,8 +92,7 @@ impl Control {
     ) -> (Vec<Told<T>>, Vec<api::MissingNode>) {
         let others: Vec<(NodeId, String)> = {
             let machine = &self.lock().host.machine;
-            let others = machine.replica().members().filter(|node| *node != machine.me());
-            others.map(|node| (node, machine.name_of(&node))).collect()
+            machine.replica().others().map(|node| (node, machine.name_of(&node))).collect()
         };
         let ask =
             |(node, name)| async move { (node, name, self.inquire(&node, &question(&node)).await) };

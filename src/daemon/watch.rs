@@ -9,7 +9,7 @@ use std::io;
 
 use super::Control;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
-use crate::core::tables::{Endpoint, Holder, Id};
+use crate::core::tables::{Endpoint, Id};
 use crate::host::netns;
 
 impl Control {
@@ -44,12 +44,8 @@ impl Control {
     /// Fails if it cannot be known which sandboxes are gone. Then none counts as gone.
     fn release_vanished(&self) -> io::Result<()> {
         let attached: Vec<(Id, Attachment)> = {
-            let state = self.lock();
-            let bound = state
-                .host
-                .attachments
-                .iter()
-                .filter(|(id, _)| state.host.tables.port(id).is_some());
+            let host = &self.lock().host;
+            let bound = host.attachments.iter().filter(|(id, _)| host.tables.port(id).is_some());
             bound.map(|(id, a)| (*id, a.clone())).collect()
         };
         for id in self.orphans() {
@@ -80,10 +76,10 @@ impl Control {
     /// Endpoints here whose network another host has removed, because it did not see them.
     fn orphans(&self) -> Vec<Id> {
         let state = self.lock();
-        let gone =
-            |e: &&Endpoint| e.holder == Holder::Here && state.host.tables.network_of(e).is_none();
-        let bound = |e: &&Endpoint| state.host.tables.port(&e.id).is_some();
-        state.host.tables.endpoints().filter(gone).filter(bound).map(|e| e.id).collect()
+        let tables = &state.host.tables;
+        let is_orphan =
+            |e: &&Endpoint| tables.network_of(e).is_none() && tables.port(&e.id).is_some();
+        state.endpoints_here().filter(is_orphan).map(|e| e.id).collect()
     }
 
     fn release(&self, id: &Id, why: &str) {

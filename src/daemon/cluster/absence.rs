@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::core::node::{Attachment, NamespaceId};
-use crate::core::tables::{Backing, Endpoint, Holder, NewEndpoint};
+use crate::core::tables::{Backing, Endpoint, NewEndpoint};
 use crate::daemon::Control;
 use crate::daemon::state::{CutOff, State, StoredIdentity};
 use crate::host::error::{Error, blocking};
@@ -65,12 +65,9 @@ impl Control {
             let Some(token) = state.token() else {
                 return Err(Error::conflict("this host has no token of its cluster"));
             };
-            let State { cluster, host, .. } = &mut *state;
-            let newcomer = cluster.newcomer()?.clone();
-            let replica = host.machine.replica();
-            let nodes = replica.members().filter_map(|id| replica.node(&id));
-            let own = host.machine.own().control;
-            let hosts = nodes.map(|node| node.control).filter(|at| *at != own);
+            let newcomer = state.cluster.newcomer()?.clone();
+            let own = state.host.machine.own().control;
+            let hosts = state.nodes().map(|node| node.control).filter(|at| *at != own);
             (token, newcomer, hosts.map(|at| at.to_string()).collect::<Vec<_>>())
         };
         let entries = self.ask_to_join(&hosts, &token, &newcomer.identity())?;
@@ -100,8 +97,7 @@ impl Control {
     /// Closes the TAPs of all endpoints. The interfaces stay.
     fn close_endpoints(&self) -> Vec<(Endpoint, Attachment)> {
         let mut state = self.lock();
-        let here = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
-        let attached = here.filter_map(|e| state.attached(&e.id));
+        let attached = state.endpoints_here().filter_map(|e| state.attached(&e.id));
         let attached: Vec<_> = attached.map(|(e, attachment, _)| (e, attachment)).collect();
         let taps: Vec<_> = attached.iter().map(|(e, _)| self.unplug(&mut state, &e.id)).collect();
         drop(state);

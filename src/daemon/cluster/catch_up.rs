@@ -96,8 +96,8 @@ impl Control {
         let state = self.lock();
         let machine = &state.host.machine;
         let (me, now) = (machine.me(), self.now());
-        let mut others: Vec<NodeId> = machine.replica().members().collect();
-        others.retain(|id| *id != me && machine.is_visible(now, id));
+        let mut others: Vec<NodeId> = machine.replica().others().collect();
+        others.retain(|id| machine.is_visible(now, id));
         let first = others.partition_point(|id| *id < me);
         others.rotate_left(first);
         others.truncate(ASKED);

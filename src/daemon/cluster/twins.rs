@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::core::Now;
 use crate::core::cluster::entry::{Entry, NodeId, Secret};
-use crate::core::tables::{Holder, Id};
+use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::daemon::state::{State, StoredIdentity};
 
@@ -47,11 +47,7 @@ impl Control {
     /// Gives this host a new node identity, because its data directory is a copy. The new node is
     /// admitted already. Blocks.
     pub(super) fn become_new_node(&self, seed: &Secret, entries: Vec<Entry>, other: SocketAddr) {
-        let held: Vec<Id> = {
-            let state = self.lock();
-            let here = state.host.tables.endpoints().filter(|e| e.holder == Holder::Here);
-            here.map(|e| e.id).collect()
-        };
+        let held: Vec<Id> = self.lock().endpoints_here().map(|e| e.id).collect();
         for id in &held {
             if let Err(e) = self.detach_local(id) {
                 tracing::warn!("{e}");

@@ -32,9 +32,7 @@ pub(super) fn open(
     let bindings = shared.lock().host.tables.called(openings, own);
     let mut state = shared.lock();
     let rules = rules(shared, &state, own.iter().map(|(_, ip)| *ip).collect());
-    let replica = state.host.machine.replica();
-    let members = replica.members().filter_map(|id| replica.node(&id));
-    let hosts = members.map(|node| node.vtep).collect();
+    let hosts = state.nodes().map(|node| node.vtep).collect();
     let exit = Exit { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts };
     if state.host.tables.set_exit(Some(Arc::new(exit))) {
         shared.publish(&mut state);
@@ -50,14 +48,11 @@ pub(super) fn close(shared: &Shared) {
 }
 
 fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> Rules {
-    let machine = &state.host.machine;
-    let members: Vec<_> =
-        machine.replica().members().filter_map(|id| machine.replica().node(&id)).collect();
     let metrics = shared.options.metrics.map_or(METRICS_PORT, |at| at.port());
-    let metrics = members.iter().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
+    let metrics = state.nodes().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
     let data = |ip| SocketAddr::new(ip, shared.options.data_port);
     let mut underlay: Vec<_> =
-        members.iter().flat_map(|node| [node.control, data(node.vtep)]).collect();
+        state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();
     underlay.extend(state.host.tables.all_foreign().map(data));
     Rules {
         subnets: state.host.tables.subnets().to_vec(),

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use self::host::HostPort;
 use self::ports::{ClosedPorts, Running};
 use self::process::{Process, Program};
-use super::state::Shared;
+use super::state::{Shared, locked};
 use crate::api;
 use crate::core::drops::Reason;
 use crate::core::edge::message::{Full, Report, Sharer};
@@ -78,7 +78,7 @@ impl Edge {
     /// Starts or stops the edge, opens and closes ports, and gives the data plane new rules, as
     /// needed.
     pub(super) fn tend(&self) {
-        let mut edge = self.tended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut edge = locked(&self.tended);
         let wanted = self.shared.lock().host.tables.wants_exit();
         match wanted {
             true => self.tend_process(&mut edge),
@@ -108,32 +108,28 @@ impl Edge {
         let closed = ports::closed(&openings, failed, problem.as_deref());
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
-        *self.findings() = Findings { problems, closed, old };
+        *locked(&self.findings) = Findings { problems, closed, old };
     }
 
     /// Problems between containers and the outside, a sentence each.
     pub(super) fn problems(&self) -> Vec<String> {
-        self.findings().problems.clone()
+        locked(&self.findings).problems.clone()
     }
 
     /// The closed ports of a service or endpoint on this host.
     pub(super) fn closed_ports(&self, owner: &Id) -> Vec<api::ClosedPort> {
-        self.findings().closed.get(owner).cloned().unwrap_or_default()
+        locked(&self.findings).closed.get(owner).cloned().unwrap_or_default()
     }
 
     /// Says that the edge process is of another version, and what a renewal would cost.
     pub(super) fn old_process(&self) -> Option<api::Problem> {
-        let program = self.findings().old.clone()?;
+        let program = locked(&self.findings).old.clone()?;
         let open = self.open_connections();
         let pid = program.pid.unwrap_or_default();
         let what = format!(
             "the edge process still runs vxmesh {program}: it is renewed when its {open} connections between containers and the outside have ended; \"kill {pid}\" ends them and renews it at once"
         );
         Some(api::Problem { what, kind: "outside".to_owned(), ..api::Problem::default() })
-    }
-
-    fn findings(&self) -> MutexGuard<'_, Findings> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of connections between containers and the outside.
@@ -208,8 +204,7 @@ impl Edge {
     }
 
     fn note_full(&self, sentence: String) {
-        let mut edge = self.tended.lock().unwrap_or_else(PoisonError::into_inner);
-        edge.full.insert(sentence, Instant::now());
+        locked(&self.tended).full.insert(sentence, Instant::now());
     }
 
     fn name_of(&self, sharer: Sharer) -> String {
@@ -220,7 +215,7 @@ impl Edge {
                 endpoint.map_or_else(|| ip.to_string(), |e| format!("container {}", e.name))
             }
             Sharer::Listener(number) => {
-                let edge = self.tended.lock().unwrap_or_else(PoisonError::into_inner);
+                let edge = locked(&self.tended);
                 let mut bindings = edge.running.iter().flat_map(|running| &running.bindings);
                 match bindings.find(|(_, listener)| **listener == number) {
                     Some((binding, _)) if binding.udp => {

@@ -7,10 +7,10 @@ mod record;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use self::record::Container;
-use super::state::{Fault, Shared, State};
+use super::state::{Fault, Shared, State, locked};
 use crate::api;
 use crate::core::Now;
 use crate::core::tables::{Endpoint, Id};
@@ -30,10 +30,6 @@ impl Followed {
     pub(super) fn open(shared: Arc<Shared>) -> Result<Followed, Error> {
         let all = shared.store.all(store::FOLLOWED)?.into_iter().map(|(_, record)| record);
         Ok(Followed { all: Mutex::new(all.collect()), shared })
-    }
-
-    fn all(&self) -> MutexGuard<'_, BTreeMap<Id, Container>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Notes that an endpoint follows its container.
@@ -56,17 +52,17 @@ impl Followed {
         self.shared
             .store
             .commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
-        self.all().insert(endpoint.id, followed);
+        locked(&self.all).insert(endpoint.id, followed);
         Ok(())
     }
 
     /// Forgets a container, if it was followed.
     pub(super) fn forget(&self, id: &Id) -> Result<(), Error> {
-        if !self.all().contains_key(id) {
+        if !locked(&self.all).contains_key(id) {
             return Ok(());
         }
         self.shared.store.commit(|changes| changes.delete(store::FOLLOWED, &id.to_string()))?;
-        let followed = self.all().remove(id);
+        let followed = locked(&self.all).remove(id);
         if let Some(followed) = followed {
             self.set_reserved(&followed, false);
         }
@@ -75,7 +71,7 @@ impl Followed {
 
     /// The last endpoint of a followed container that does not run, by the endpoint's name or id.
     pub(super) fn awaited(&self, reference: &str) -> Option<Id> {
-        let all = self.all();
+        let all = locked(&self.all);
         let is_meant = |(id, followed): &(&Id, &Container)| {
             followed.request.name.as_deref() == Some(reference) || id.begins_with(reference)
         };
@@ -84,7 +80,7 @@ impl Followed {
 
     /// A sentence for each container that is back without its endpoint.
     pub(super) fn problems(&self) -> Vec<Fault> {
-        let all = self.all();
+        let all = locked(&self.all);
         let refused = all.values().filter_map(|followed| {
             let name = followed.request.name.as_deref().unwrap_or_default();
             let why = followed.refused.as_ref()?;
@@ -96,14 +92,14 @@ impl Followed {
 
     /// The containers that have no endpoint at present.
     pub(super) fn away(&self) -> Vec<(Id, Container)> {
-        let (state, all) = (self.shared.lock(), self.all());
+        let (state, all) = (self.shared.lock(), locked(&self.all));
         let is_away = |(id, _): &(&Id, &Container)| state.host.tables.get_endpoint(id).is_none();
         all.iter().filter(is_away).map(|(id, followed)| (*id, followed.clone())).collect()
     }
 
     /// Notes why a container is back without its endpoint, if it is.
     pub(super) fn set_refused(&self, id: &Id, why: Option<Error>) {
-        if let Some(followed) = self.all().get_mut(id) {
+        if let Some(followed) = locked(&self.all).get_mut(id) {
             followed.refused = why.map(|why| why.to_string());
         }
     }

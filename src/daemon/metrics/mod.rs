@@ -94,8 +94,7 @@ impl Control {
         let state = self.lock();
         let sessions = Sessions::new(&reports, &state);
         let machine = &state.host.machine;
-        let others = machine.replica().members().filter(|id| *id != machine.me());
-        let others: Vec<NodeId> = others.collect();
+        let others: Vec<NodeId> = machine.replica().others().collect();
         let labels = distinct(others.iter().map(|id| (id.to_string(), machine.name_of(id))));
         let nodes = others.iter().zip(labels).map(|(id, label)| PeerMetrics {
             label,

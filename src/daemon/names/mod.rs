@@ -4,9 +4,9 @@
 pub(super) mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use super::state::{Shared, State};
+use super::state::{Shared, State, locked};
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::core::tables::{Allocator, Id};
 use crate::host::names::Wanted;
@@ -29,7 +29,7 @@ impl Names {
     pub(super) fn serve(&self) {
         let Shared { dns, store, runtime, .. } = &*self.shared;
         let unserved = dns.serve(store, runtime, || self.wanted());
-        let mut known = self.unserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(&self.unserved);
         for (sandbox, why) in &unserved {
             if known.get(sandbox) != Some(why) {
                 tracing::warn!("{why}");
@@ -65,7 +65,7 @@ impl Names {
 
     /// Why names are not served in a sandbox, if serving them has failed.
     pub(super) fn failure(&self, sandbox: NamespaceId) -> Option<String> {
-        self.unserved.lock().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
+        locked(&self.unserved).get(&sandbox).cloned()
     }
 }
 

@@ -1,14 +1,14 @@
 //! The captures that run on this host. A reader asks for frames again and again, and a capture without a reader ends.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::fate;
 use crate::api;
 use crate::core::connections::{Outcome, Owner, Way};
 use crate::core::tables::{Id, Refusal};
-use crate::daemon::state::{Shared, new_id};
+use crate::daemon::state::{Shared, locked, new_id};
 use crate::dataplane::{Capture, Captured};
 use crate::host::error::Error;
 
@@ -40,10 +40,6 @@ pub(in crate::daemon) struct Captures {
 }
 
 impl Captures {
-    fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins to capture an endpoint's frames, and returns the capture's id. May wait for the workers.
     pub(in crate::daemon) fn begin(
         &self,
@@ -52,7 +48,7 @@ impl Captures {
         owner: Owner,
     ) -> Result<String, Error> {
         let id = new_id()?.to_string();
-        let mut running = self.running();
+        let mut running = locked(&self.running);
         if running.len() >= MOST {
             running.retain(|_, capture| capture.asked.elapsed() < SILENT);
         }
@@ -75,10 +71,11 @@ impl Captures {
         endpoint: Id,
         id: &str,
     ) -> Result<(Vec<api::CapturedFrame>, u64), Error> {
-        let capture = self.running().get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
-            it.asked = Instant::now();
-            it.capture.clone()
-        });
+        let capture =
+            locked(&self.running).get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
+                it.asked = Instant::now();
+                it.capture.clone()
+            });
         let capture = capture.ok_or_else(|| {
             Refusal::NotFound(format!(
                 "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: begin another",
@@ -99,13 +96,13 @@ impl Captures {
     /// Ends the captures without a reader. Returns whether there were any; [`Captures::tell`] must follow then.
     pub(super) fn end_abandoned(&self) -> bool {
         let abandoned = |_: &String, it: &mut Running| it.asked.elapsed() >= ABANDONED;
-        self.running().extract_if(.., abandoned).count() > 0
+        locked(&self.running).extract_if(.., abandoned).count() > 0
     }
 
     /// Tells the workers which captures run. May wait for them.
     pub(super) fn tell(&self, shared: &Shared) {
-        let _turn = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
-        let all: Vec<_> = self.running().values().map(|it| it.capture.clone()).collect();
+        let _turn = locked(&self.telling);
+        let all: Vec<_> = locked(&self.running).values().map(|it| it.capture.clone()).collect();
         shared.dataplane.capture(&all);
     }
 }

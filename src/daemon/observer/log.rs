@@ -6,10 +6,11 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::NamedFlow;
+use crate::daemon::state::locked;
 use crate::host::error::{Error, failed};
 
 /// A file of this size is renamed to `FILE.1`, and replaces the one before.
@@ -59,8 +60,7 @@ impl FlowLog {
     pub(super) fn add(&self, flows: Vec<NamedFlow>, left_out: u64, epoch: SystemTime) {
         let has_room = self.state.waiting.load(Relaxed) < WAITING;
         if left_out > 0 || !has_room {
-            *self.state.behind.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(Instant::now());
+            *locked(&self.state.behind) = Some(Instant::now());
         }
         if has_room {
             self.state.waiting.fetch_add(flows.len(), Relaxed);
@@ -79,8 +79,8 @@ impl FlowLog {
     /// Why lines are missing at present.
     pub(super) fn problem(&self) -> Option<String> {
         let path = self.path.display();
-        let failure = self.state.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let behind = *self.state.behind.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = locked(&self.state.failure).clone();
+        let behind = *locked(&self.state.behind);
         let failed = failure.map(|why| {
             format!("connections cannot be written to {path}: {why}; mend that, or give another --flow-log")
         });
@@ -106,7 +106,7 @@ fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
         let lines =
             flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
         let failure = append(path, LARGEST, lines).err().map(|e| e.to_string());
-        let mut known = state.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(&state.failure);
         // A full disk takes no lines, but lets the file be opened.
         if !flows.is_empty()
             || failure.is_some()

@@ -17,7 +17,7 @@ mod history;
 mod log;
 mod parties;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use self::directory::Census;
 use self::history::History;
 use self::log::FlowLog;
 use self::parties::{NamedFlow, Sieve};
-use super::state::{Fault, Shared};
+use super::state::{Fault, Shared, locked};
 use crate::api;
 use crate::core::connections::{MOST_OF_CONTAINER, MOST_OF_HOST, Report, Stage};
 use crate::core::plan::Plan;
@@ -113,13 +113,9 @@ impl Observer {
         }
     }
 
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the names anew, if the tables have changed. Returns when to try again, if it is too early for that.
     fn take_census(&self) -> Option<Instant> {
-        let mut counted = self.counted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counted = locked(&self.counted);
         let plan = Arc::downgrade(&self.shared.plan.load());
         match &*counted {
             (known, _) if known.ptr_eq(&plan) => return None,
@@ -130,7 +126,7 @@ impl Observer {
         let census = Census::take(&state.host, &self.shared.options.name);
         drop(state);
         *counted = (plan, Instant::now() + began.elapsed() * REST);
-        self.history().directory.follow(census, self.shared.dataplane.now());
+        locked(&self.history).directory.follow(census, self.shared.dataplane.now());
         None
     }
 
@@ -139,7 +135,7 @@ impl Observer {
         let (now, mut ended) = (self.shared.dataplane.now(), Vec::new());
         let left_out = reports.iter().map(|report| report.left_out).sum();
         let mut keep = |flow: &NamedFlow| ended.extend(self.log.as_ref().map(|_| flow.clone()));
-        reports.into_iter().for_each(|report| self.history().take(report, now, &mut keep));
+        reports.into_iter().for_each(|report| locked(&self.history).take(report, now, &mut keep));
         if let Some(log) = self.log.as_ref().filter(|_| !ended.is_empty()) {
             log.add(ended, left_out, self.epoch());
         }
@@ -147,9 +143,9 @@ impl Observer {
 
     fn tidy(&self) {
         let now = self.shared.dataplane.now();
-        self.history().tidy(now);
-        let crowded = self.history().crowded(now);
-        *self.crowded.lock().unwrap_or_else(PoisonError::into_inner) = crowded;
+        locked(&self.history).tidy(now);
+        let crowded = locked(&self.history).crowded(now);
+        *locked(&self.crowded) = crowded;
     }
 
     /// When the workers' clock began, by the clock of now.
@@ -160,7 +156,7 @@ impl Observer {
     /// This host's containers, and their links.
     pub(super) fn traffic(&self) -> api::Traffic {
         self.take_census();
-        let history = self.history();
+        let history = locked(&self.history);
         let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown);
         api::Traffic {
             containers: containers.collect(),
@@ -171,7 +167,7 @@ impl Observer {
 
     /// The `most` oldest containers, each with all connections that it has begun in vain.
     pub(super) fn oldest(&self, most: usize) -> Vec<(api::ContainerTraffic, u64)> {
-        self.history().containers(self.shared.dataplane.now()).take(most).collect()
+        locked(&self.history).containers(self.shared.dataplane.now()).take(most).collect()
     }
 
     /// This host's open and latest connections. With `after`, only connections with a higher number.
@@ -180,7 +176,7 @@ impl Observer {
         self.take_census();
         let sieve = Sieve::new(filter);
         let mut latest = Latest::new(filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS));
-        let history = self.history();
+        let history = locked(&self.history);
         // A list has the open ones from the workers. Followers have heard all of a faded one.
         let needless = if after.is_some() { Stage::Faded } else { Stage::Open };
         let kept = history.flows().filter(|kept| after.is_none_or(|after| kept.number > after));
@@ -204,7 +200,7 @@ impl Observer {
     /// Gives `take` each connection that the workers have, and no other host reports.
     fn each_present(&self, take: &mut dyn FnMut(NamedFlow)) {
         self.shared.dataplane.connections(&mut |connections| {
-            let directory = &self.history().directory;
+            let directory = &locked(&self.history).directory;
             for connection in connections {
                 let own = directory.owner(connection.owner, connection.last);
                 own.and_then(|own| NamedFlow::new(directory, own, connection)).map(&mut *take);
@@ -224,7 +220,7 @@ impl Observer {
 
     /// Why connections are missing in `flows` or in the log.
     pub(super) fn problems(&self) -> impl Iterator<Item = Fault> {
-        let names = self.crowded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let names = locked(&self.crowded).clone();
         let crowded = (!names.is_empty()).then(|| {
             let what = format!(
                 "`vxmesh flows` lacks connections of {}, because a container has {MOST_OF_CONTAINER} at most there, and a host {MOST_OF_HOST}; they work, and `vxmesh top` shows who has so many",

@@ -30,11 +30,12 @@ pub(super) use self::journal::{Batch, Before, Journal, Progress, Writer};
 pub(super) use self::problems::{Fault, Problems};
 pub(super) use self::sessions::LastPeerConfig;
 use crate::core::Now;
+use crate::core::cluster::entry::Node;
 use crate::core::cluster::machine::Machine;
 use crate::core::cluster::secret::token::Token;
 use crate::core::node::{Attachment, Host};
 use crate::core::plan::{Plan, PortId};
-use crate::core::tables::{Endpoint, Id, Tables};
+use crate::core::tables::{Endpoint, Holder, Id, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::Options;
 use crate::host::error::Error;
@@ -116,6 +117,22 @@ impl State {
         Some(Token::new(self.host.machine.token()?.0, self.cluster.tag))
     }
 
+    /// The descriptions of all members, with this host.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        let replica = self.host.machine.replica();
+        replica.members().filter_map(|id| replica.node(&id))
+    }
+
+    /// The endpoints of this host.
+    pub(super) fn endpoints_here(&self) -> impl Iterator<Item = &Endpoint> {
+        self.host.tables.endpoints().filter(|e| e.holder == Holder::Here)
+    }
+
+    /// The endpoint with exactly this id, if this host has it.
+    pub(super) fn endpoint_here(&self, id: &Id) -> Option<&Endpoint> {
+        self.host.tables.get_endpoint(id).filter(|e| e.holder == Holder::Here)
+    }
+
     /// The endpoint at a port, its interface, and the network's MTU.
     pub(super) fn attached_at(&self, port: PortId) -> Option<(Endpoint, Attachment, u16)> {
         self.attached(self.host.tables.port_owner(port)?)
@@ -183,9 +200,7 @@ impl Shared {
     /// Locks the state. Hold the lock only briefly: never over disk or network I/O, nor over work
     /// in a namespace, nor over an answer of the data plane.
     pub(super) fn lock(&self) -> Locked<'_> {
-        // A panic elsewhere ends the daemon; in tests the state is still whole.
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        Locked { state, _rule: NoWaiting::begin() }
+        Locked { state: locked(&self.state), _rule: NoWaiting::begin() }
     }
 
     /// The machine's time: the time since the daemon's start.
@@ -212,6 +227,11 @@ impl DerefMut for Locked<'_> {
     fn deref_mut(&mut self) -> &mut State {
         &mut self.state
     }
+}
+
+/// Locks a mutex, also a poisoned one. A panic elsewhere ends the daemon; in tests the value is still whole.
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A new random id.
