@@ -1,7 +1,6 @@
 //! Tests backends of this host from a socket in their own network namespace, at their own address.
 //! [`crate::core::health`] decides when, and which state follows.
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +9,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::Empty;
 use hyper::body::Bytes;
-use hyper::{Request, header};
+use hyper::client::conn::http1;
+use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -21,7 +21,7 @@ use crate::core::balance::Standing;
 use crate::core::health::{Attempt, Tests};
 use crate::core::node::Sandbox;
 use crate::core::tables::{self, Backing, Endpoint, Id, Probe};
-use crate::host::error::{Error, failed};
+use crate::host::error::blocking;
 use crate::host::sockets;
 
 /// How long to wait if no backend is tested.
@@ -46,7 +46,7 @@ impl Health {
             for attempt in self.tests.start(self.shared.now()) {
                 let shared = self.shared.clone();
                 running.push(async move {
-                    let well = test(&shared, &attempt).await.is_ok();
+                    let well = is_well(&shared, &attempt).await;
                     (attempt, well)
                 });
             }
@@ -147,51 +147,35 @@ fn backends_here(state: &State) -> impl Iterator<Item = (&Endpoint, &Backing)> {
     bound.filter_map(|e| Some((e, e.service.as_ref()?)))
 }
 
-/// Tests a backend. The error says what is wrong with it.
-async fn test(shared: &Shared, attempt: &Attempt<Id>) -> Result<(), Error> {
+/// Tests a backend once.
+async fn is_well(shared: &Shared, attempt: &Attempt<Id>) -> bool {
     let attached = shared.lock().attached(&attempt.backend);
-    let Some((Some(ip), place)) = attached.map(|(e, a, _)| (e.addresses.first().copied(), a))
-    else {
-        return Err(Error::Failed("it is gone".to_owned()));
-    };
+    let Some((endpoint, place, _)) = attached else { return false };
+    let Some(&ip) = endpoint.addresses.first() else { return false };
     let (Probe::Tcp(port) | Probe::Http { port, .. }) = &attempt.probe;
     let at = SocketAddr::new(ip, *port);
-    let socket = tokio::task::spawn_blocking(move || sockets::tcp_in(&place, ip))
-        .await
-        .map_err(failed("the test was not made"))??;
+    let Ok(socket) = blocking(move || sockets::tcp_in(&place, ip)).await else { return false };
+    let is_good = |status: StatusCode| status.is_success() || status.is_redirection();
     let tried = async {
-        let stream = socket.connect(at).await?;
+        let Ok(stream) = socket.connect(at).await else { return false };
         match &attempt.probe {
-            Probe::Tcp(_) => Ok(()),
-            Probe::Http { path, .. } => get(stream, at, path).await,
+            Probe::Tcp(_) => true,
+            Probe::Http { path, .. } => get(stream, at, path).await.is_some_and(is_good),
         }
     };
-    match timeout(attempt.timeout, tried).await {
-        Ok(result) => result.map_err(failed("it does not answer")),
-        Err(_) => Err(Error::Failed("it did not answer in time".to_owned())),
-    }
+    timeout(attempt.timeout, tried).await.unwrap_or(false)
 }
 
-/// Sends an HTTP GET. A status from 200 to 399 is a success.
-async fn get(stream: TcpStream, at: SocketAddr, path: &str) -> io::Result<()> {
+/// Sends an HTTP GET. Returns the status of the answer, if there is one.
+async fn get(stream: TcpStream, at: SocketAddr, path: &str) -> Option<StatusCode> {
     let request = Request::get(path)
         .header(header::HOST, at.to_string())
         .header(header::USER_AGENT, concat!("vxmesh/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(io::Error::other)?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(io::Error::other)?;
-    let answer = async {
-        let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-        let status = answer.status();
-        if status.is_success() || status.is_redirection() {
-            Ok(())
-        } else {
-            Err(io::Error::other(format!("it answers {status}")))
-        }
-    };
+        .ok()?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
+    let answer = async { Some(sender.send_request(request).await.ok()?.status()) };
     // The connection only moves bytes while it is polled. `answer` reports its errors.
     tokio::pin!(connection, answer);
     tokio::select! {
