@@ -63,7 +63,8 @@ fn datagrams(at: SocketAddr) -> io::Result<UdpSocket> {
 /// Runs until the runtime ends.
 pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
     let mut probes = control.dataplane.probes();
-    let mut acceptor = Acceptor::default();
+    let callers = Arc::new(Semaphore::new(CALLERS));
+    let mut acceptor = Acceptor { unknown: VecDeque::new(), callers };
     let mut buffer = vec![0; DATAGRAM];
     loop {
         let due = dispatch(&control, &sockets);
@@ -149,12 +150,6 @@ fn receive(control: &Control, udp: &UdpSocket, buffer: &mut [u8]) {
 struct Acceptor {
     unknown: VecDeque<AbortHandle>,
     callers: Arc<Semaphore>,
-}
-
-impl Default for Acceptor {
-    fn default() -> Acceptor {
-        Acceptor { unknown: VecDeque::new(), callers: Arc::new(Semaphore::new(CALLERS)) }
-    }
 }
 
 impl Acceptor {

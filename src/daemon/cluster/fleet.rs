@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
@@ -78,9 +79,11 @@ async fn run(control: Arc<Control>, fleet: Fleet) {
 /// Asks all hosts of the list once. Fails with the reason to wait.
 async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<(), Error> {
     let path = fleet.token_file.clone();
-    let token = Arc::new(blocking(move || read_token(&path)).await?);
+    let token = blocking(move || read_token(&path)).await?;
     control.expect_token(&token);
-    let answers = ask_all(control, &token, &fleet.join).await;
+    let lookups = Semaphore::new(LOOKUPS);
+    let answers =
+        join_all(fleet.join.iter().map(|host| ask(control, &token, host, &lookups))).await;
     let said: Vec<Answer> =
         answers.iter().map(|answer| *answer.as_ref().unwrap_or(&Answer::Nothing)).collect();
     let me = control.lock().host.machine.me();
@@ -104,41 +107,24 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
     }
 }
 
-/// The answer of each host, or a few words on why there is none.
-async fn ask_all(
-    control: &Arc<Control>,
-    token: &Arc<Token>,
-    hosts: &[String],
-) -> Vec<Result<Answer, String>> {
-    let lookups = Arc::new(Semaphore::new(LOOKUPS));
-    let ask = |host: &String| {
-        tokio::spawn(ask(control.clone(), token.clone(), host.clone(), lookups.clone()))
-    };
-    let asked: Vec<_> = hosts.iter().map(ask).collect();
-    let mut answers = Vec::new();
-    for answer in asked {
-        answers.push(answer.await.unwrap_or_else(|e| Err(e.to_string())));
-    }
-    answers
-}
-
+/// The answer of a host, or a few words on why there is none.
 async fn ask(
-    control: Arc<Control>,
-    token: Arc<Token>,
-    host: String,
-    lookups: Arc<Semaphore>,
+    control: &Control,
+    token: &Token,
+    host: &str,
+    lookups: &Semaphore,
 ) -> Result<Answer, String> {
     let own = control.lock().host.machine.own().clone();
-    let (name, port) = (host.clone(), own.control.port());
+    let (name, port) = (host.to_owned(), own.control.port());
     let permit = lookups.acquire().await;
     let found = blocking(move || resolve(&name, port).map_err(Error::Failed)).await;
     drop(permit);
     let mut why = format!("{host} does not answer");
     for at in found.map_err(|_| format!("{host} has no address"))? {
-        if is_own(&host, at, &own.name, own.control) {
+        if is_own(host, at, &own.name, own.control) {
             return Ok(Answer::Waiting(control.lock().host.machine.me()));
         }
-        match stream::join(&control.identity(), &token, at, &Request::Ping).await {
+        match stream::join(&control.identity(), token, at, &Request::Ping).await {
             Ok(response) => match Answer::of(&response) {
                 Answer::Nothing => why = format!("{host} was removed from the cluster"),
                 answer => return Ok(answer),
@@ -177,15 +163,10 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<Answer, String>]) -> St
 
 fn read_token(path: &Path) -> Result<Token, Error> {
     let mut saved = Zeroizing::new(Vec::new());
-    File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_end(&mut saved)).map_err(
-        failed(format!(
-            "this host cannot join its cluster without the token in {}",
-            path.display()
-        )),
-    )?;
-    let wrong = |why| {
-        Error::invalid(format!("this host cannot join its cluster by {}: {why}", path.display()))
-    };
+    let read = File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_end(&mut saved));
+    let path = path.display();
+    read.map_err(failed(format!("this host cannot join its cluster without the token in {path}")))?;
+    let wrong = |why| Error::invalid(format!("this host cannot join its cluster by {path}: {why}"));
     let text = text::decode(&saved).map_err(wrong)?;
     Token::parse(&text).map_err(|e| wrong(e.to_string()))
 }

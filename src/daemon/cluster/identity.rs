@@ -61,8 +61,8 @@ impl Control {
     pub(in crate::daemon) async fn identity_decided(&self) {
         let decided = async {
             loop {
-                let mut changed = std::pin::pin!(self.decided.notified());
-                changed.as_mut().enable();
+                // Made before the look: a decision in between is not missed.
+                let changed = self.decided.notified();
                 if !self.lock().host.machine.is_deciding() {
                     return;
                 }

@@ -27,17 +27,21 @@ impl Control {
                 let machine = &state.host.machine;
                 let is_lost = machine.replica().members().count() > 1 && machine.up().is_empty();
                 drop(state);
-                return if is_lost { self.rejoin(&request.hosts, &token) } else { self.cluster() };
+                if is_lost {
+                    self.rejoin(&request.hosts, &token)?;
+                }
+                return Ok(self.cluster());
             }
             check_alone(&state)?;
             state.cluster.newcomer()?.clone()
         };
         let entries = self.ask_to_join(&request.hosts, &token, &newcomer.identity())?;
-        self.become_member(&token, newcomer, entries)
+        self.become_member(&token, newcomer, entries)?;
+        Ok(self.cluster())
     }
 
     /// Lets members know this host again: they were away when it was admitted, and have changed the token since.
-    fn rejoin(&self, hosts: &[String], token: &Token) -> Result<api::Cluster, Error> {
+    fn rejoin(&self, hosts: &[String], token: &Token) -> Result<(), Error> {
         let (identity, question) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.host.machine.join_request())
@@ -47,7 +51,7 @@ impl Control {
         // Entries are never refused.
         let _ =
             self.with_machine(|machine, now| machine.absorb(now, me, Response::Entries(entries)));
-        self.cluster()
+        Ok(())
     }
 
     /// Asks one host after the other to admit a new node. Returns the entries for its start.
@@ -70,50 +74,27 @@ impl Control {
     ) -> Result<Vec<Entry>, Error> {
         let mut problems = Vec::new();
         for host in hosts {
-            match self.join_by(host, token, identity, question) {
-                Ok(entries) => return Ok(entries),
-                Err(Joining::Refused(why)) => {
-                    return Err(Error::conflict(format!("{host} did not admit this host: {why}")));
+            let addresses = match resolve(host, self.options.gossip_port) {
+                Ok(addresses) => addresses,
+                Err(why) => {
+                    problems.push(format!("{host}: {why}"));
+                    continue;
                 }
-                Err(Joining::Unreached(why)) => problems.push(format!("{host}: {why}")),
+            };
+            let mut problem = "it has no address".to_owned();
+            for at in addresses {
+                problem = match self.runtime.block_on(stream::join(identity, token, at, question)) {
+                    Ok(Response::Entries(entries)) => return Ok(entries),
+                    Ok(Response::Refused(why)) => {
+                        let refusal = format!("{host} did not admit this host: {why}");
+                        return Err(Error::conflict(refusal));
+                    }
+                    answer => why_unreached(at, answer),
+                };
             }
+            problems.push(format!("{host}: {problem}"));
         }
         Err(Error::Failed(format!("no cluster was joined: {}", problems.join("; "))))
-    }
-
-    fn join_by(
-        &self,
-        host: &str,
-        token: &Token,
-        identity: &Identity,
-        question: &Request,
-    ) -> Result<Vec<Entry>, Joining> {
-        let mut last = None;
-        for at in resolve(host, self.options.gossip_port).map_err(Joining::Unreached)? {
-            match self.runtime.block_on(stream::join(identity, token, at, question)) {
-                Ok(Response::Entries(entries)) => return Ok(entries),
-                Ok(Response::Refused(why)) => return Err(Joining::Refused(why)),
-                Ok(Response::Waiting(_)) => {
-                    last = Some(format!(
-                        "{at} belongs to no cluster yet: `vxmesh status` there says what it waits for"
-                    ));
-                }
-                Ok(_) => last = Some("it answered something else".to_owned()),
-                // A member closes the connection without an answer if the token is wrong.
-                Err(e) if is_hang_up(&e) => {
-                    last = Some(format!(
-                        "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints the one that counts"
-                    ));
-                }
-                Err(e) => {
-                    last = Some(format!(
-                        "{at} cannot be reached ({e}): is its daemon running, and is TCP port {} open?",
-                        at.port()
-                    ))
-                }
-            }
-        }
-        Err(Joining::Unreached(last.unwrap_or_else(|| "it has no address".to_owned())))
     }
 
     fn become_member(
@@ -121,7 +102,7 @@ impl Control {
         token: &Token,
         newcomer: StoredIdentity,
         entries: Vec<Entry>,
-    ) -> Result<api::Cluster, Error> {
+    ) -> Result<(), Error> {
         self.change(|state| {
             // The daemon may have joined by itself meanwhile.
             if is_member_of(state, token)? {
@@ -129,8 +110,7 @@ impl Control {
             }
             check_alone(state)?;
             let tag = token.tag().0;
-            let stored_identity = StoredIdentity { tag, ..newcomer };
-            self.start_anew(state, stored_identity, entries)
+            self.start_anew(state, StoredIdentity { tag, ..newcomer }, entries)
         })?;
         let nodes = self.lock().host.machine.replica().members().count();
         tracing::info!(nodes, "joined a cluster");
@@ -138,16 +118,26 @@ impl Control {
         // their owners from others.
         let knows = |state: &State| state.host.machine.owned_ranges(Resource::Vni).next().is_some();
         drop(self.lock_knowing(knows));
-        self.cluster()
+        Ok(())
     }
 }
 
-/// Why joining by a host has failed.
-enum Joining {
-    /// The host has refused.
-    Refused(String),
-    /// The host was not reached. Another host may work.
-    Unreached(String),
+/// Why an address has neither admitted nor refused this host. Another address may work.
+fn why_unreached(at: SocketAddr, answer: std::io::Result<Response>) -> String {
+    match answer {
+        Ok(Response::Waiting(_)) => {
+            format!("{at} belongs to no cluster yet: `vxmesh status` there says what it waits for")
+        }
+        Ok(_) => "it answered something else".to_owned(),
+        // A member closes the connection without an answer if the token is wrong.
+        Err(e) if is_hang_up(&e) => format!(
+            "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints the one that counts"
+        ),
+        Err(e) => format!(
+            "{at} cannot be reached ({e}): is its daemon running, and is TCP port {} open?",
+            at.port()
+        ),
+    }
 }
 
 pub(super) fn is_hang_up(e: &std::io::Error) -> bool {

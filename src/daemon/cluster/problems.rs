@@ -24,7 +24,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
     let mut problems: Vec<Fault> =
         Fault::about("address", twins::find(state, control.now())).collect();
     problems.extend(claims(machine));
-    problems.extend(namesakes(machine));
+    problems.extend(namesakes(state));
     problems.extend(Fault::about("cluster", left_out(machine)));
     problems.extend(too_old(machine));
     problems.extend(silent(machine));
@@ -53,9 +53,8 @@ fn claims(machine: &Machine) -> Vec<Fault> {
 }
 
 /// Nodes whose names differ only in case.
-fn namesakes(machine: &Machine) -> Vec<Fault> {
-    let members = || machine.replica().members().filter_map(|id| machine.replica().node(&id));
-    let pairs = tables::namesakes(|| members().map(|node| ((), node.name.as_str())));
+fn namesakes(state: &State) -> Vec<Fault> {
+    let pairs = tables::namesakes(|| state.nodes().map(|node| ((), node.name.as_str())));
     let sentence = |((), one, other)| {
         let what = format!(
             "nodes {one} and {other} have names that differ only in case: start the daemon of one of them with another --name"
@@ -79,40 +78,29 @@ fn left_out(machine: &Machine) -> Option<String> {
 
 /// Sentences about nodes whose version cannot read the cluster's tables.
 fn too_old(machine: &Machine) -> Vec<Fault> {
-    let sentence = |id| {
-        let (name, release) = (machine.name_of(&id), machine.release_of(&id));
-        let level = machine.level();
+    let sentence = |id, name: &str| {
+        let (release, level) = (machine.release_of(&id), machine.level());
         format!(
             "node {name} runs vxmesh {release}, which cannot read the cluster's tables any more: install vxmesh {level} or later there"
         )
     };
-    few(
-        machine,
-        machine.too_old().collect(),
-        sentence,
-        "run a version that cannot read the cluster's tables",
-    )
+    few(machine, machine.too_old(), sentence, "run a version that cannot read the cluster's tables")
 }
 
 fn silent(machine: &Machine) -> Vec<Fault> {
-    let members = machine.replica().members();
-    let silent: Vec<NodeId> =
-        members.filter(|id| *id != machine.me() && !machine.is_up(id)).collect();
+    let silent = machine.replica().others().filter(|id| !machine.is_up(id));
     // If this host has another address, too, neither finds the other.
     let moved = match machine.up().is_empty() {
         true => ", run `vxmesh cluster join` with its new address if it has one",
         false => "",
     };
-    let sentence = |id| {
-        let name = machine.name_of(&id);
-        match replaced(machine, &id) {
-            Some(lost) => format!(
-                "node {name} ({id:?}) has lost its state, and is a new node at the same address: {lost}remove the old one with `vxmesh node rm {id:?}`"
-            ),
-            None => format!(
-                "node {name} does not answer, and its containers are out of reach: start its daemon{moved}, or remove it with `vxmesh node rm {name}`"
-            ),
-        }
+    let sentence = |id, name: &str| match replaced(machine, &id) {
+        Some(lost) => format!(
+            "node {name} ({id:?}) has lost its state, and is a new node at the same address: {lost}remove the old one with `vxmesh node rm {id:?}`"
+        ),
+        None => format!(
+            "node {name} does not answer, and its containers are out of reach: start its daemon{moved}, or remove it with `vxmesh node rm {name}`"
+        ),
     };
     few(machine, silent, sentence, "do not answer")
 }
@@ -169,8 +157,8 @@ fn unsettled(machine: &Machine) -> Option<String> {
 fn closed(machine: &Machine, port: u16) -> Vec<Fault> {
     let me = machine.name_of(&machine.me());
     let with = |fault: fn(&DataPath) -> bool| {
-        let has = |id: &NodeId| machine.data_path(id).is_some_and(|path| fault(&path));
-        machine.data_peers().filter(|id| machine.is_up(id)).filter(has).collect::<Vec<_>>()
+        let has = move |id: &NodeId| machine.data_path(id).is_some_and(|path| fault(&path));
+        machine.data_peers().filter(|id| machine.is_up(id)).filter(has)
     };
     let sentence = |from: &str, to: &str| {
         format!(
@@ -179,40 +167,34 @@ fn closed(machine: &Machine, port: u16) -> Vec<Fault> {
     };
     let there = with(|path| matches!(path.standing, Standing::Silent(_)));
     let here = with(|path| !path.is_heard);
-    let mut problems = few(
-        machine,
-        there,
-        |id| sentence(&me, &machine.name_of(&id)),
-        "do not get this host's frames",
-    );
-    let unheard = |id| sentence(&machine.name_of(&id), &me);
+    let unreached = |_, name: &str| sentence(&me, name);
+    let unheard = |_, name: &str| sentence(name, &me);
+    let mut problems = few(machine, there, unreached, "do not get this host's frames");
     problems.extend(few(machine, here, unheard, "send frames that do not arrive here"));
     problems
 }
 
 fn narrow(machine: &Machine) -> Vec<Fault> {
     let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
-    let sentence = |id| {
-        let name = machine.name_of(&id);
+    let sentence = |_, name: &str| {
         format!(
             "large packets do not arrive at {name}, and containers use smaller ones: `vxmesh ping {name}` shows the size that passes, and what to repair"
         )
     };
-    few(
-        machine,
-        machine.data_peers().filter(is_narrow).collect(),
-        sentence,
-        "do not get large packets",
-    )
+    few(machine, machine.data_peers().filter(is_narrow), sentence, "do not get large packets")
 }
 
-/// A sentence for each of the first nodes, and one that says `what` of the others.
+/// A sentence for each of the first nodes, and one that says `what` of the others. `sentence` gets a
+/// node's id and name.
 fn few(
     machine: &Machine,
-    nodes: Vec<NodeId>,
-    sentence: impl Fn(NodeId) -> String,
+    nodes: impl Iterator<Item = NodeId>,
+    sentence: impl Fn(NodeId, &str) -> String,
     what: &str,
 ) -> Vec<Fault> {
-    let all = nodes.into_iter().map(|id| Fault::of("node", &machine.name_of(&id), sentence(id)));
+    let all = nodes.map(|id| {
+        let name = machine.name_of(&id);
+        Fault::of("node", &name, sentence(id, &name))
+    });
     Fault::few("node", all, &format!("nodes {what}: `vxmesh node ls` shows them"))
 }

@@ -37,7 +37,7 @@ impl Control {
         if self.lock().host.machine.is_waiting() {
             self.found_cluster()?;
         }
-        self.cluster()
+        Ok(self.cluster())
     }
 
     /// The token with which hosts join. `rotate` makes a new one first.
@@ -66,7 +66,7 @@ impl Control {
             state.host.machine.rotate_key(self.now());
             Ok(())
         })?;
-        self.cluster()
+        Ok(self.cluster())
     }
 
     /// Leaves the cluster. Afterwards, this host has a new identity, and a cluster of its own.
@@ -99,7 +99,7 @@ impl Control {
         // Soon after its start, this host does not know yet which nodes are lost.
         let until_known = self.lock().host.machine.until_known(self.now());
         thread::sleep(until_known);
-        let before = {
+        let mut before = {
             let state = self.lock();
             state.host.check_belongs()?;
             members(&state)
@@ -111,11 +111,8 @@ impl Control {
             state.host.machine.follow_recovery(false);
             let recovered = state.host.machine.recover(self.now());
             let left = members(state);
-            let lost: Vec<String> = before
-                .iter()
-                .filter(|(id, _)| !left.contains_key(id))
-                .map(|(_, name)| name.clone())
-                .collect();
+            before.retain(|id, _| !left.contains_key(id));
+            let lost: Vec<String> = before.into_values().collect();
             match recovered {
                 Err(why) if lost.is_empty() => Err(Error::conflict(why)),
                 _ => Ok(lost),

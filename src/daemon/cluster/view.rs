@@ -17,16 +17,15 @@ use crate::core::tables::NetworkBody;
 use crate::daemon::Control;
 use crate::daemon::seal::view::Sessions;
 use crate::daemon::state::State;
-use crate::host::error::Error;
 
 impl Control {
     /// The cluster as it is.
-    pub fn cluster(&self) -> Result<api::Cluster, Error> {
+    pub fn cluster(&self) -> api::Cluster {
         let sessions = self.dataplane.sessions();
         let state = self.lock();
         let machine = &state.host.machine;
         let pools = machine.pools();
-        Ok(api::Cluster {
+        api::Cluster {
             id: state.cluster.tag.to_string(),
             default_addr_pool: pools.map(|p| p.pools.clone()).unwrap_or_default(),
             default_addr_pool_mask_length: pools.map_or(0, |p| p.length),
@@ -34,12 +33,7 @@ impl Control {
             next_key: machine.next_key_number(),
             level: machine.level().to_string(),
             nodes: nodes(&state, self.now(), &sessions),
-        })
-    }
-
-    /// All members, this host first.
-    pub fn nodes(&self) -> Result<Vec<api::Node>, Error> {
-        Ok(self.cluster()?.nodes)
+        }
     }
 }
 
@@ -122,22 +116,20 @@ pub(in crate::daemon) fn state(state: &State, now: Now) -> api::ClusterState {
 
 fn refused(state: &State) -> Vec<api::Refused> {
     let machine = &state.host.machine;
-    let entries = machine.replica().refused().iter().map(|((node, refusal), count)| api::Refused {
-        node: machine.name_of(node),
-        reason: refusal.name().to_owned(),
-        count: *count,
-    });
-    let datagrams = machine.counters().refused.iter().map(|(reason, count)| api::Refused {
-        node: String::new(),
-        reason: (*reason).to_owned(),
-        count: *count,
-    });
-    let connections = (state.cluster.refused_connections > 0).then(|| api::Refused {
-        node: String::new(),
-        reason: "connection".to_owned(),
-        count: state.cluster.refused_connections,
-    });
-    entries.chain(datagrams).chain(connections).collect()
+    let mut all = Vec::new();
+    let mut add = |node, reason: &str, count| {
+        all.push(api::Refused { node, reason: reason.to_owned(), count });
+    };
+    for ((node, refusal), count) in machine.replica().refused() {
+        add(machine.name_of(node), refusal.name(), *count);
+    }
+    for (reason, count) in &machine.counters().refused {
+        add(String::new(), reason, *count);
+    }
+    if state.cluster.refused_connections > 0 {
+        add(String::new(), "connection", state.cluster.refused_connections);
+    }
+    all
 }
 
 /// The resources for allocation: VNIs, default subnets, and each network's addresses.
