@@ -6,7 +6,7 @@ use super::source::Source;
 use super::story::{Stop, Story};
 use crate::core::Now;
 use crate::core::node::Host;
-use crate::core::tables::{Id, Network, Service};
+use crate::core::tables::{Id, Network};
 use crate::host::names::Unresolved;
 
 /// The tables' record for a name without addresses in DNS.
@@ -33,11 +33,9 @@ pub(super) fn look_closer(
         };
         is(own) || aliases.iter().any(|alias| is(alias))
     };
-    let on = |service: &Service| {
-        service.networks.iter().filter_map(|id| tables.get_network(id)).collect::<Vec<_>>()
-    };
-    let services =
-        tables.services().flat_map(|s| on(s).into_iter().map(move |network| (s, network)));
+    let services = tables.services().flat_map(|service| {
+        service.networks.iter().filter_map(move |id| Some((service, tables.get_network(id)?)))
+    });
     let services: Vec<_> =
         services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
     if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
@@ -56,11 +54,7 @@ pub(super) fn look_closer(
         story.ok("name", format!("{name} was {ip} on {}", network.name));
         return Ok(Known::Away(ip));
     }
-    let elsewhere = services
-        .iter()
-        .map(|(_, network)| *network)
-        .chain(endpoints.iter().map(|(_, n)| *n))
-        .next();
+    let elsewhere = services.first().map(|(_, n)| n).or(endpoints.first().map(|(_, n)| n));
     Err(match elsewhere {
         Some(network) => story.fail(
             "name",

@@ -19,6 +19,7 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::tables::{Id, listed};
 use crate::daemon::Control;
 use crate::daemon::question::Question;
+use crate::daemon::service::view::Survey;
 use crate::host::error::{Error, blocking};
 use crate::host::names::{Unresolved, look_up};
 use crate::host::sockets;
@@ -59,13 +60,13 @@ impl Walk<'_> {
         }
         targets.truncate(TARGETS);
         self.paths(&targets).await?;
-        if called.is_none() {
+        let Some(called) = called else {
             let problem = format!(
                 "DNS has no address for {} at present, but all else is well: try again",
                 self.to.host
             );
             return Err(self.story.fail("name", "no address in DNS", problem));
-        }
+        };
         if port == 0 {
             self.story.note(
                 "listener",
@@ -74,16 +75,12 @@ impl Walk<'_> {
             );
             return Ok(());
         }
-        let connected = match called
-            .filter(|_| protocol == Protocol::Tcp && !self.source.is_machine())
-        {
-            Some(ip) => Some((SocketAddr::new(ip, port), self.connect((ip, port).into()).await)),
-            None => None,
-        };
+        let to = SocketAddr::new(called, port);
+        let connected = self.connect(to, protocol).await;
         // A container's own firewall may lead a port to another one.
-        let is_served = targets.len() == 1 && matches!(connected, Some((_, Ok(_))));
+        let is_served = targets.len() == 1 && connected.is_ok();
         self.listeners(&targets, protocol, is_served).await?;
-        self.tell_connection(connected, targets.first().map(|(target, _)| &*target.name))
+        self.tell_connection(to, connected, targets.first().map(|(target, _)| &*target.name))
     }
 
     /// The destination's addresses, or what the tables have under a name without addresses.
@@ -139,17 +136,14 @@ impl Walk<'_> {
             Lead::Service(service, network) => (service, network),
         };
         let state = self.control.lock();
-        let shown = self.control.shown_service(&state, &service);
+        let tables = &state.host.tables;
+        let shown = tables.get_service(&service).map(|s| Survey::new(self.control, &state).show(s));
         let (name, mut backends) = shown.map(|s| (s.name, s.backends)).unwrap_or_default();
-        let network = state.host.tables.get_network(&network).map_or("", |network| &network.name);
+        let network = tables.get_network(&network).map_or("", |network| &network.name);
         backends.retain(|backend| backend.network == network);
         let target = |backend: &api::Backend| {
-            let endpoint = state
-                .host
-                .tables
-                .endpoint(&backend.id)
-                .ok()
-                .filter(|_| backend.reason.is_none())?;
+            let endpoint =
+                tables.endpoint(&backend.id).ok().filter(|_| backend.reason.is_none())?;
             let fits = |ip: &&IpAddr| called.is_none_or(|called| called.is_ipv4() == ip.is_ipv4());
             Some(Target::new(&state.host, endpoint, *backend.addresses.iter().find(fits)?))
         };
@@ -261,8 +255,12 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Connects from the container's namespace, and closes at once. Returns the time, or the kind of the error.
-    async fn connect(&self, to: SocketAddr) -> Result<Duration, ErrorKind> {
+    /// Connects from the container's namespace, and closes at once. Returns the time, or the kind of the error:
+    /// `Unsupported` if no connection can be tried.
+    async fn connect(&self, to: SocketAddr, protocol: Protocol) -> Result<Duration, ErrorKind> {
+        if protocol != Protocol::Tcp || self.source.is_machine() {
+            return Err(ErrorKind::Unsupported);
+        }
         let place = self.source.place.clone();
         let socket = blocking(move || sockets::tcp_in(&place, to.ip())).await;
         let (socket, start) = (socket.map_err(|_| ErrorKind::Unsupported)?, Instant::now());
@@ -273,32 +271,30 @@ impl Walk<'_> {
 
     fn tell_connection(
         &mut self,
-        connected: Option<(SocketAddr, Result<Duration, ErrorKind>)>,
+        to: SocketAddr,
+        connected: Result<Duration, ErrorKind>,
         container: Option<&str>,
     ) -> Result<(), Stop> {
         let (story, from) = (&mut self.story, &self.source.name);
-        let (to, kind) = match connected {
-            None | Some((_, Err(ErrorKind::Unsupported))) => {
+        let found = match connected {
+            Ok(time) => {
+                let milliseconds = time.as_secs_f64() * 1000.0;
+                story.ok("connect", format!("{to} accepts in {milliseconds:.1} ms"));
+                return Ok(());
+            }
+            Err(ErrorKind::Unsupported) => {
                 story.note("connect", StepResult::Untried, "only TCP from a container is tried");
                 return Ok(());
             }
-            Some((to, Ok(time))) => {
-                story.ok(
-                    "connect",
-                    format!("{to} accepts in {:.1} ms", time.as_secs_f64() * 1000.0),
-                );
-                return Ok(());
+            Err(ErrorKind::ConnectionRefused) => format!("{to} refuses the connection"),
+            Err(ErrorKind::TimedOut) => {
+                format!("{to} does not answer within {} s", PATIENCE.as_secs())
             }
-            Some((to, Err(kind))) => (to, kind),
+            Err(kind) => format!("{to} cannot be reached ({kind})"),
         };
-        let found = match kind {
-            ErrorKind::ConnectionRefused => format!("{to} refuses the connection"),
-            ErrorKind::TimedOut => format!("{to} does not answer within {} s", PATIENCE.as_secs()),
-            _ => format!("{to} cannot be reached ({kind})"),
-        };
-        let advice = match (container, kind) {
+        let advice = match (container, connected) {
             (Some(to), _) => format!("look at the firewalls and routes inside {from} and {to}"),
-            (None, ErrorKind::ConnectionRefused) => {
+            (None, Err(ErrorKind::ConnectionRefused)) => {
                 "start the server there, or call another port".to_owned()
             }
             (None, _) => format!(

@@ -13,20 +13,21 @@ pub(super) mod view;
 
 use std::time::SystemTime;
 
+use self::view::Survey;
 use super::Control;
-use super::state::{State, new_id};
+use super::state::new_id;
 use crate::api;
 use crate::core::node::NetworkChange;
-use crate::core::tables::{Id, Service};
+use crate::core::tables::Id;
 use crate::host::error::Error;
 
 impl Control {
     /// All services, by name.
     pub fn services(&self) -> Vec<api::Service> {
         let state = self.lock();
-        let survey = view::Survey::new(self, &state);
+        let survey = Survey::new(self, &state);
         let shown = state.host.tables.shown_services();
-        let mut all: Vec<_> = shown.map(|s| view::service(self, &state, &survey, s)).collect();
+        let mut all: Vec<_> = shown.map(|s| survey.show(s)).collect();
         all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         all
     }
@@ -34,13 +35,7 @@ impl Control {
     /// One service.
     pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
         let (state, service) = self.find_service(reference, None)?;
-        Ok(view::service(self, &state, &view::Survey::new(self, &state), &service))
-    }
-
-    /// The service with exactly this id, if there is one.
-    pub(super) fn shown_service(&self, state: &State, id: &Id) -> Option<api::Service> {
-        let service = state.host.tables.get_service(id)?;
-        Some(view::service(self, state, &view::Survey::new(self, state), service))
+        Ok(Survey::new(self, &state).show(&service))
     }
 
     /// Creates a service.
@@ -56,7 +51,7 @@ impl Control {
         let service = self.decide(|host, now| host.create_service(now, &service))?;
         self.edge.tend();
         tracing::info!(service = service.name, "service created");
-        Ok(self.shown(&service))
+        Ok(Survey::new(self, &self.lock()).show(&service))
     }
 
     /// Changes a service.
@@ -73,12 +68,7 @@ impl Control {
         let service = self.decide(|host, now| host.update_service(now, &id, &networks, request))?;
         self.edge.tend();
         tracing::info!(service = service.name, "service changed");
-        Ok(self.shown(&service))
-    }
-
-    fn shown(&self, service: &Service) -> api::Service {
-        let state = self.lock();
-        view::service(self, &state, &view::Survey::new(self, &state), service)
+        Ok(Survey::new(self, &self.lock()).show(&service))
     }
 
     /// Removes a service. The service's endpoints stay attached.

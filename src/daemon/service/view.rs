@@ -6,15 +6,20 @@ use std::net::IpAddr;
 use crate::api;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
-use crate::core::tables::{Backing, Endpoint, Holder, Id, Mode, Network, Probe, Service, listed};
+use crate::core::tables::{Endpoint, Holder, Id, Mode, Probe, Service, listed};
 use crate::daemon::Control;
 use crate::daemon::state::{Fault, State};
+
+/// An endpoint of a silent host: its node, its network, its id, and its entry.
+type Away<'a> = (NodeId, Id, Id, &'a EndpointBody);
 
 /// The relations of services with each other, with endpoints, and with silent hosts. Computed once
 /// for all services that are shown.
 pub(in crate::daemon) struct Survey<'a> {
+    control: &'a Control,
+    state: &'a State,
     /// Endpoints of services on hosts that do not answer, by service: the tables hide them.
-    away: BTreeMap<&'a Id, Vec<(NodeId, Id, Id, &'a EndpointBody)>>,
+    away: BTreeMap<&'a Id, Vec<Away<'a>>>,
     /// Services by name, in lower case.
     names: BTreeMap<String, Vec<&'a Service>>,
     /// Services by network and virtual IP.
@@ -24,7 +29,7 @@ pub(in crate::daemon) struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    pub(in crate::daemon) fn new(control: &Control, state: &'a State) -> Survey<'a> {
+    pub(in crate::daemon) fn new(control: &'a Control, state: &'a State) -> Survey<'a> {
         let (mut names, mut vips) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         for service in state.host.tables.services() {
             names.entry(service.name.to_ascii_lowercase()).or_default().push(service);
@@ -42,157 +47,171 @@ impl<'a> Survey<'a> {
                 }
             }
         }
-        Survey { away: away(control, state), names, vips, taken }
+        let (now, machine) = (control.now(), &state.host.machine);
+        let mut away = BTreeMap::<_, Vec<_>>::new();
+        for (node, network, id, body) in machine.endpoints() {
+            let Some(backing) = &body.service else { continue };
+            if !machine.is_visible(now, &node) {
+                away.entry(&backing.service).or_default().push((node, network, id, body));
+            }
+        }
+        Survey { control, state, away, names, vips, taken }
     }
-}
 
-fn away<'a>(
-    control: &Control,
-    state: &'a State,
-) -> BTreeMap<&'a Id, Vec<(NodeId, Id, Id, &'a EndpointBody)>> {
-    let (now, machine) = (control.now(), &state.host.machine);
-    let mut away = BTreeMap::<_, Vec<_>>::new();
-    for (node, network, id, body) in machine.endpoints() {
-        let Some(backing) = &body.service else { continue };
-        if !machine.is_visible(now, &node) {
-            let of_service = away.entry(&backing.service).or_default();
-            of_service.push((node, network, id, body));
+    /// A service.
+    pub(in crate::daemon) fn show(&self, service: &Service) -> api::Service {
+        let tables = &self.state.host.tables;
+        let here = tables.backends_of(&service.id).filter_map(|e| self.backend(service, e));
+        let away = self.away.get(&service.id).into_iter().flatten();
+        let away = away.filter_map(|endpoint| self.absent(service, *endpoint));
+        let mut backends: Vec<api::Backend> = here.chain(away).collect();
+        backends.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
+        let networks = service.networks.iter().filter_map(|id| {
+            let network = tables.get_network(id)?;
+            let vips = tables.vips(&service.id, id).filter(|_| service.mode == Mode::Vip);
+            Some(api::ServiceNetwork {
+                name: network.name.clone(),
+                id: network.id.to_string(),
+                vips: vips.copied().collect(),
+            })
+        });
+        api::Service {
+            id: service.id.to_string(),
+            name: service.name.clone(),
+            created: service.created.clone(),
+            mode: service.mode.into(),
+            scheduler: service.scheduler.into(),
+            affinity: service.affinity,
+            affinity_seconds: service.affinity,
+            health: service.health.clone().map(Into::into),
+            drain: service.drain,
+            drain_seconds: Some(service.drain),
+            aliases: service.aliases.clone(),
+            published: service.published.iter().cloned().map(Into::into).collect(),
+            closed: self.control.edge.closed_ports(&service.id),
+            networks: networks.collect(),
+            ready: backends.iter().filter(|b| b.reason.is_none()).count(),
+            backends,
+            warnings: self.warnings(service),
         }
     }
-    away
-}
 
-/// A service.
-pub(in crate::daemon) fn service(
-    control: &Control,
-    state: &State,
-    survey: &Survey<'_>,
-    service: &Service,
-) -> api::Service {
-    let here = state.host.tables.backends_of(&service.id);
-    let here = here.filter_map(|e| Some(backend(control, state, service, e, e.service.as_ref()?)));
-    let away = survey.away.get(&service.id).into_iter().flatten();
-    let away = away.filter_map(|(node, network, id, body)| {
-        let backing = body.service.as_ref()?;
-        Some(absent(state, service, *node, (network, id), body, backing))
-    });
-    let mut backends: Vec<api::Backend> = here.chain(away).collect();
-    backends.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
-    let networks = service.networks.iter().filter_map(|id| {
-        let network = state.host.tables.get_network(id)?;
-        let vips = state.host.tables.vips(&service.id, id).filter(|_| service.mode == Mode::Vip);
-        Some(api::ServiceNetwork {
-            name: network.name.clone(),
-            id: network.id.to_string(),
-            vips: vips.copied().collect(),
+    /// An endpoint that the tables show.
+    fn backend(&self, service: &Service, endpoint: &Endpoint) -> Option<api::Backend> {
+        let (host, backing) = (&self.state.host, endpoint.service.as_ref()?);
+        let weight = service.weight_of(&endpoint.id, backing);
+        let network = host.tables.network_of(endpoint).map_or("", |n| &n.name);
+        let (state, reason) = match backing.standing {
+            _ if !service.is_on(&endpoint.network) => {
+                let reason = format!(
+                    "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` brings it back there",
+                    service.name
+                );
+                (api::BackendState::OffNetwork, Some(reason))
+            }
+            _ if !host.tables.is_made(endpoint) => {
+                (api::BackendState::Starting, Some("its interface is being made".to_owned()))
+            }
+            standing => (standing.into(), why_unused(service, standing, weight)),
+        };
+        Some(api::Backend {
+            name: endpoint.name.clone(),
+            id: endpoint.id.to_string(),
+            network: network.to_owned(),
+            addresses: endpoint.addresses.clone(),
+            node: match endpoint.holder {
+                Holder::Here => self.control.options.name.clone(),
+                Holder::Vtep(_) => host.node_of(endpoint),
+            },
+            weight,
+            state,
+            reason,
         })
-    });
-    api::Service {
-        id: service.id.to_string(),
-        name: service.name.clone(),
-        created: service.created.clone(),
-        mode: service.mode.into(),
-        scheduler: service.scheduler.into(),
-        affinity: service.affinity,
-        affinity_seconds: service.affinity,
-        health: service.health.clone().map(Into::into),
-        drain: service.drain,
-        drain_seconds: Some(service.drain),
-        aliases: service.aliases.clone(),
-        published: service.published.iter().cloned().map(Into::into).collect(),
-        closed: control.edge.closed_ports(&service.id),
-        networks: networks.collect(),
-        ready: backends.iter().filter(|b| b.reason.is_none()).count(),
-        backends,
-        warnings: warnings(state, survey, service),
     }
-}
 
-/// An endpoint that the tables show.
-fn backend(
-    control: &Control,
-    state: &State,
-    service: &Service,
-    endpoint: &Endpoint,
-    backing: &Backing,
-) -> api::Backend {
-    let weight = service.weight_of(&endpoint.id, backing);
-    let network = state.host.tables.network_of(endpoint);
-    let (shown, reason) = match backing.standing {
-        _ if !service.is_on(&endpoint.network) => off_network(service, network),
-        _ if !state.host.tables.is_made(endpoint) => {
-            (api::BackendState::Starting, Some("its interface is being made".to_owned()))
+    /// An endpoint of a host that does not answer.
+    fn absent(&self, service: &Service, (node, network, id, body): Away) -> Option<api::Backend> {
+        let host = &self.state.host;
+        let node = host.machine.name_of(&node);
+        Some(api::Backend {
+            name: body.name.clone(),
+            id: id.to_string(),
+            network: host.tables.get_network(&network).map(|n| n.name.clone()).unwrap_or_default(),
+            addresses: body.addresses.clone(),
+            weight: service.weight_of(&id, body.service.as_ref()?),
+            state: api::BackendState::Away,
+            reason: Some(format!("host {node} does not answer")),
+            node,
+        })
+    }
+
+    fn warnings(&self, service: &Service) -> Vec<String> {
+        let (state, name) = (self.state, &service.name);
+        let idle = (!is_usable(state, service)).then(|| {
+            if state.host.tables.backends_of(&service.id).next().is_some() {
+                return format!("no endpoint of service {name} takes traffic");
+            }
+            format!(
+                "service {name} has no endpoint within reach: attach some with --service {name}"
+            )
+        });
+        idle.into_iter().chain(self.conflicts(service)).collect()
+    }
+
+    /// Conflicts that only a fault or a split cluster can cause.
+    fn conflicts(&self, service: &Service) -> Vec<String> {
+        let tables = &self.state.host.tables;
+        let other = |s: &&&Service| s.id != service.id;
+        let namesakes = self.names.get(&service.name.to_ascii_lowercase());
+        let namesake = namesakes.into_iter().flatten().find(other).map(|other| {
+            format!(
+                "services {} and {} are both called {}: remove one of them by its id",
+                service.id.short(),
+                other.id.short(),
+                service.name
+            )
+        });
+        let mut conflicts = Vec::from_iter(namesake);
+        for id in service.networks.iter().filter(|_| service.mode == Mode::Vip) {
+            let Some(network) = tables.get_network(id) else { continue };
+            for ip in tables.vips(&service.id, id) {
+                let twin = self.vips.get(&(id, *ip)).into_iter().flatten().find(other);
+                let has_it = || tables.vip_holders(id).get(ip).is_some_and(|s| s.id == service.id);
+                let what = match (self.taken.get(&(id, *ip)), twin) {
+                    (Some(endpoint), _) => {
+                        format!("the address of endpoint {}, which has it", endpoint.name)
+                    }
+                    (None, Some(twin)) => {
+                        let verb = if has_it() { "does not have" } else { "has" };
+                        format!("named by service {} too, which {verb} it", twin.name)
+                    }
+                    (None, None) => continue,
+                };
+                conflicts.push(format!(
+                    "virtual IP {ip} of service {} on network {} is {what}: remove one of the two",
+                    service.name, network.name
+                ));
+            }
         }
-        standing => standing_of(service, standing, weight),
-    };
-    api::Backend {
-        name: endpoint.name.clone(),
-        id: endpoint.id.to_string(),
-        network: network.map(|n| n.name.clone()).unwrap_or_default(),
-        addresses: endpoint.addresses.clone(),
-        node: match endpoint.holder {
-            Holder::Here => control.options.name.clone(),
-            Holder::Vtep(_) => state.host.node_of(endpoint),
-        },
-        weight,
-        state: shown,
-        reason,
+        conflicts
     }
 }
 
-/// An endpoint of a host that does not answer.
-fn absent(
-    state: &State,
-    service: &Service,
-    node: NodeId,
-    (network, id): (&Id, &Id),
-    body: &EndpointBody,
-    backing: &Backing,
-) -> api::Backend {
-    let node = state.host.machine.name_of(&node);
-    api::Backend {
-        name: body.name.clone(),
-        id: id.to_string(),
-        network: state.host.tables.get_network(network).map(|n| n.name.clone()).unwrap_or_default(),
-        addresses: body.addresses.clone(),
-        weight: service.weight_of(id, backing),
-        state: api::BackendState::Away,
-        reason: Some(format!("host {node} does not answer")),
-        node,
-    }
-}
-
-fn off_network(
-    service: &Service,
-    network: Option<&Network>,
-) -> (api::BackendState, Option<String>) {
-    let network = network.map_or("", |n| &n.name);
-    let reason = format!(
-        "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` brings it back there",
-        service.name
-    );
-    (api::BackendState::OffNetwork, Some(reason))
-}
-
-fn standing_of(
-    service: &Service,
-    standing: Standing,
-    weight: u16,
-) -> (api::BackendState, Option<String>) {
+/// Why a backend takes no new flows, if it takes none.
+fn why_unused(service: &Service, standing: Standing, weight: u16) -> Option<String> {
     let check = service.health.as_ref().map(|h| match &h.probe {
         Probe::Tcp(port) => format!(" (tcp:{port})"),
         Probe::Http { port, path } => format!(" (http:{port}{path})"),
     });
     let check = check.unwrap_or_default();
-    let reason = match standing {
+    match standing {
         Standing::Ready if weight == 0 => Some("its weight is 0".to_owned()),
         Standing::Ready => None,
         Standing::Starting => Some(format!("its first health check{check} has not ended")),
         Standing::Unhealthy => Some(format!("it fails its health check{check}")),
         Standing::Draining => Some("it is about to be detached".to_owned()),
         Standing::Silent => Some("its host does not answer".to_owned()),
-    };
-    (standing.into(), reason)
+    }
 }
 
 /// The service of an endpoint, if there is such a service.
@@ -224,7 +243,7 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<F
         Fault::of("service", &object, what)
     });
     let conflicts = state.host.tables.services().flat_map(|s| {
-        conflicts(state, &survey, s).into_iter().map(|what| Fault::of("service", &s.name, what))
+        survey.conflicts(s).into_iter().map(|what| Fault::of("service", &s.name, what))
     });
     idle.into_iter().chain(conflicts).collect()
 }
@@ -253,61 +272,12 @@ fn is_idle(state: &State, service: &Service) -> bool {
         }
 }
 
-fn warnings(state: &State, survey: &Survey<'_>, service: &Service) -> Vec<String> {
-    let name = &service.name;
-    let idle = (!is_usable(state, service)).then(|| {
-        if state.host.tables.backends_of(&service.id).next().is_some() {
-            return format!("no endpoint of service {name} takes traffic");
-        }
-        format!("service {name} has no endpoint within reach: attach some with --service {name}")
-    });
-    idle.into_iter().chain(conflicts(state, survey, service)).collect()
-}
-
 /// Whether an endpoint takes new flows.
 fn is_usable(state: &State, service: &Service) -> bool {
     state.host.tables.backends_of(&service.id).any(|e| {
         let usable = e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
         usable && service.is_on(&e.network) && state.host.tables.is_made(e)
     })
-}
-
-/// Conflicts that only a fault or a split cluster can cause.
-fn conflicts(state: &State, survey: &Survey<'_>, service: &Service) -> Vec<String> {
-    let other = |s: &&&Service| s.id != service.id;
-    let namesakes = survey.names.get(&service.name.to_ascii_lowercase());
-    let namesake = namesakes.into_iter().flatten().find(other).map(|other| {
-        format!(
-            "services {} and {} are both called {}: remove one of them by its id",
-            service.id.short(),
-            other.id.short(),
-            service.name
-        )
-    });
-    let doubled = service.networks.iter().filter(|_| service.mode == Mode::Vip).flat_map(|id| {
-        state.host.tables.vips(&service.id, id).filter_map(move |ip| {
-            let at = (id, *ip);
-            let twin = survey.vips.get(&at).into_iter().flatten().find(other);
-            let has_it =
-                || state.host.tables.vip_holders(id).get(ip).is_some_and(|s| s.id == service.id);
-            let what = match (survey.taken.get(&at), twin) {
-                (Some(endpoint), _) => {
-                    format!("the address of endpoint {}, which has it", endpoint.name)
-                }
-                (None, Some(twin)) if has_it() => {
-                    format!("named by service {} too, which does not have it", twin.name)
-                }
-                (None, Some(twin)) => format!("named by service {} too, which has it", twin.name),
-                (None, None) => return None,
-            };
-            let network = state.host.tables.get_network(id)?;
-            Some(format!(
-                "virtual IP {ip} of service {} on network {} is {what}: remove one of the two",
-                service.name, network.name
-            ))
-        })
-    });
-    namesake.into_iter().chain(doubled).collect()
 }
 
 impl From<Standing> for api::BackendState {
