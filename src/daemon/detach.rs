@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Control;
 use super::drain::patience;
 use super::state::State;
+use crate::core::Now;
 use crate::core::cluster::entry::{Key, NodeId};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
@@ -109,16 +110,16 @@ impl Control {
         let state = self.lock_knowing(|state| {
             let found = state.host.endpoint(self.now(), reference);
             !matches!(found, Err(Refusal::NotFound(_)))
-                || unlisted(self, state, reference).is_some()
+                || unlisted(state, self.now(), reference).is_some()
         });
         match state.host.endpoint(self.now(), reference) {
             Ok(endpoint) if endpoint.holder == Holder::Here => Ok(Place::Here(endpoint.id)),
             Ok(endpoint) => remote(&state, endpoint, drain)
                 .map(Place::There)
                 .ok_or_else(|| Error::Failed(format!("endpoint {reference} is on no host"))),
-            Err(refusal) => match unlisted(self, &state, reference) {
-                Some(found) if found.node == state.host.machine.me() => Ok(Place::Here(found.id)),
-                Some(found) => Err(is_away(&found.name, &state.host.machine.name_of(&found.node))),
+            Err(refusal) => match unlisted(&state, self.now(), reference) {
+                Some((node, id, _)) if node == state.host.machine.me() => Ok(Place::Here(id)),
+                Some((node, _, name)) => Err(is_away(name, &state.host.machine.name_of(&node))),
                 None => Err(refusal.into()),
             },
         }
@@ -188,24 +189,15 @@ fn remote(state: &State, endpoint: &Endpoint, drain: Option<u32>) -> Option<Remo
     })
 }
 
-/// An endpoint that the cluster's tables have, and this host's do not.
-struct Unlisted {
-    id: Id,
-    name: String,
-    node: NodeId,
-}
-
 /// Finds an endpoint that is not listed here: its host does not answer, or the endpoint is this
-/// host's and missing from a restored backup.
-fn unlisted(control: &Control, state: &State, reference: &str) -> Option<Unlisted> {
+/// host's and missing from a restored backup. Returns the endpoint's node, id and name.
+fn unlisted<'a>(state: &'a State, now: Now, reference: &str) -> Option<(NodeId, Id, &'a str)> {
     let machine = &state.host.machine;
-    let is_away = |node: &NodeId| !machine.is_visible(control.now(), node);
+    let is_away = |node: &NodeId| !machine.is_visible(now, node);
     let all = machine.endpoints().filter(|(node, ..)| *node == machine.me() || is_away(node));
-    let all: Vec<_> = all.map(|(node, _, id, body)| (node, id, &body.name)).collect();
+    let all: Vec<_> = all.map(|(node, _, id, body)| (node, id, body.name.as_str())).collect();
     let named = all.iter().find(|(.., name)| name.eq_ignore_ascii_case(reference));
-    let (node, id, name) =
-        named.or_else(|| all.iter().find(|(_, id, _)| id.begins_with(reference)))?;
-    Some(Unlisted { id: *id, name: (*name).clone(), node: *node })
+    named.or_else(|| all.iter().find(|(_, id, _)| id.begins_with(reference))).copied()
 }
 
 fn is_away(endpoint: &str, host: &str) -> Error {

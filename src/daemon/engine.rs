@@ -17,12 +17,12 @@ use super::Control;
 use super::state::State;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::Node;
-use crate::core::node::{Attachment, NamespaceId, Sandbox, TapKind};
+use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{
     Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service,
 };
 use crate::host::error::Error;
-use crate::host::interface::{Made, gso_max_size, one_per_family, open_tap, own_link};
+use crate::host::interface::{Made, one_per_family, open_tap, own_link};
 use crate::host::netlink::{Netlink, Route, Setup};
 use crate::host::netns::{self, Namespace};
 use crate::host::store::ENGINE_NETWORKS;
@@ -221,9 +221,7 @@ impl Control {
     fn make_loose(&self, setup: &Setup) -> Result<Made, Error> {
         let netlink = Netlink::open()?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
-        let fast = made.tap.kind() == TapKind::Fast;
-        let gso_max_size = setup.gso_max_size.filter(|_| fast).or(Some(gso_max_size(setup.mtu)));
-        netlink.prepare(&Setup { gso_max_size, ..setup.clone() }, made.tap.queue())?;
+        netlink.prepare(setup, made.tap.queue())?;
         Ok(made)
     }
 

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -123,28 +122,22 @@ impl Control {
         node: &str,
         after: Option<u64>,
     ) -> Result<Vec<api::Event>, Error> {
-        let Some((name, exchange, at)) = self.contact(node)? else {
-            return Ok(self.events(after).await);
+        let (name, is_here, contact) = {
+            let state = self.lock();
+            let (id, machine) = (find_node(&state, node)?, &state.host.machine);
+            let contact = machine.contact(&id).filter(|_| machine.down_since(&id).is_none());
+            (machine.name_of(&id), id == machine.me(), contact)
         };
+        if is_here {
+            return Ok(self.events(after).await);
+        }
+        let (exchange, at) = contact.ok_or_else(|| silent("it is down"))?;
         let answer = self.ask(&exchange, at, &Request::Events { after }).await;
         match answer.map_err(silent)? {
             Response::Events(json) => read_answer(&json, &name),
             Response::Refused(why) => Err(silent(why)),
             _ => Err(silent("it answers something else: run the same version on all hosts")),
         }
-    }
-
-    /// The name, the key and the address of a host that is up; `None` for this host.
-    fn contact(&self, node: &str) -> Result<Option<(String, [u8; 32], SocketAddr)>, Error> {
-        let state = self.lock();
-        let machine = &state.host.machine;
-        let id = find_node(&state, node)?;
-        if id == machine.me() {
-            return Ok(None);
-        }
-        let contact = machine.contact(&id).filter(|_| machine.down_since(&id).is_none());
-        let (exchange, at) = contact.ok_or_else(|| silent("it is down"))?;
-        Ok(Some((machine.name_of(&id), exchange, at)))
     }
 }
 

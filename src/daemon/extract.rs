@@ -78,13 +78,8 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Path<T>, Failure> {
-        match axum::extract::Path::from_request_parts(parts, state).await {
-            Ok(axum::extract::Path(value)) => Ok(Path(value)),
-            Err(e) => Err(Failure(
-                StatusCode::BAD_REQUEST,
-                format!("the request's path cannot be read: {}", e.body_text()),
-            )),
-        }
+        let read = axum::extract::Path::from_request_parts(parts, state).await;
+        read.map(|path| Path(path.0)).map_err(|e| unreadable("path", e.body_text()))
     }
 }
 
@@ -96,12 +91,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Params<T>, Failure> {
-        match Query::from_request_parts(parts, state).await {
-            Ok(Query(value)) => Ok(Params(value)),
-            Err(e) => Err(Failure(
-                StatusCode::BAD_REQUEST,
-                format!("the request's parameters cannot be read: {}", e.body_text()),
-            )),
-        }
+        let read = Query::from_request_parts(parts, state).await;
+        read.map(|query| Params(query.0)).map_err(|e| unreadable("parameters", e.body_text()))
     }
+}
+
+fn unreadable(part: &str, why: String) -> Failure {
+    Failure(StatusCode::BAD_REQUEST, format!("the request's {part} cannot be read: {why}"))
 }

@@ -97,8 +97,8 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks/prune", post(whole(Control::prune)))
         .route("/v1/networks/{network}", get(named(Control::network)))
         .route("/v1/networks/{network}", delete(removal(Control::remove_network)))
-        .route("/v1/networks/{network}/update", post(update_network))
-        .route("/v1/networks/{network}/verify", post(verify))
+        .route("/v1/networks/{network}/update", post(with_body(Control::update_network)))
+        .route("/v1/networks/{network}/verify", post(with_body(Control::verify)))
         .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
@@ -111,7 +111,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
-        .route("/v1/services/{service}/update", post(update_service))
+        .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
@@ -143,6 +143,15 @@ fn named<T: Serialize + Send + 'static>(
 ) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
     move |State(control), Path(name)| {
         answer(StatusCode::OK, move || method(&control, &name)).boxed()
+    }
+}
+
+/// As [`named`], for a method that takes the request's body too.
+fn with_body<B: Send + 'static, T: Serialize + Send + 'static>(
+    method: fn(&Control, &str, &B) -> Result<T, Error>,
+) -> impl Fn(Daemon, Path<String>, Json<B>) -> BoxFuture<'static, Reply> + Clone {
+    move |State(control), Path(name), Json(body)| {
+        answer(StatusCode::OK, move || method(&control, &name, &body)).boxed()
     }
 }
 
@@ -181,22 +190,6 @@ async fn create_network(State(control): Daemon, Json(request): Json<api::Network
     answer(StatusCode::CREATED, move || control.create_network(request)).await
 }
 
-async fn update_network(
-    State(control): Daemon,
-    Path(network): Path<String>,
-    Json(request): Json<api::NetworkUpdate>,
-) -> Reply {
-    answer(StatusCode::OK, move || control.update_network(&network, &request)).await
-}
-
-async fn verify(
-    State(control): Daemon,
-    Path(network): Path<String>,
-    Json(request): Json<api::Verify>,
-) -> Reply {
-    answer(StatusCode::OK, move || control.verify(&network, request.node.as_deref())).await
-}
-
 async fn add_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
     let ip = address(&ip)?;
     done(move || control.add_vtep(&network, ip)).await
@@ -233,7 +226,7 @@ async fn detach(
 ) -> Reply {
     // A separate task goes on when the client does not wait.
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
-    detached.map_err(|e| Error::Failed(format!("the request was not carried out: {e}")))??;
+    detached.map_err(failed("the request was not carried out"))??;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -265,14 +258,6 @@ async fn explain(State(control): Daemon, Json(request): Json<api::Explain>) -> R
 
 async fn create_service(State(control): Daemon, Json(request): Json<api::ServiceCreate>) -> Reply {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
-}
-
-async fn update_service(
-    State(control): Daemon,
-    Path(service): Path<String>,
-    Json(request): Json<api::ServiceUpdate>,
-) -> Reply {
-    answer(StatusCode::OK, move || control.update_service(&service, &request)).await
 }
 
 async fn cluster_init(State(control): Daemon, Json(request): Json<api::ClusterInit>) -> Reply {

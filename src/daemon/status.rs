@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::problems;
-use super::seal;
 use super::state::State;
-use super::{Control, cluster};
+use super::{Control, cluster, problems, seal};
 use crate::api;
 use crate::core::drops::Reason;
 use crate::core::node::TapKind;
-use crate::core::seal::SessionReport;
 use crate::dataplane::WorkerState;
 use crate::host::config::Mode;
 
@@ -17,51 +14,47 @@ impl Control {
     /// The daemon's state.
     pub fn status(&self) -> api::Status {
         let sessions = self.dataplane.sessions();
-        status(self, &self.lock(), &sessions)
-    }
-}
-
-/// The daemon's state.
-fn status(control: &Control, state: &State, sessions: &[SessionReport]) -> api::Status {
-    let counters = control.dataplane.counters();
-    let mut named: BTreeMap<String, u64> =
-        counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
-    named.insert("endpoints_released".to_owned(), state.released);
-    named.extend(control.dns.counters().map(|(name, n)| (name.to_owned(), n)));
-    let drops = Reason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
-    let uptime = control.started.elapsed().as_secs();
-    let endpoints = state.endpoints_here().count();
-    api::Status {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        name: control.options.name.clone(),
-        pid: std::process::id(),
-        uptime,
-        uptime_seconds: Some(uptime),
-        data_dir: control.options.data_dir.display().to_string(),
-        docker: control.docker().map(|socket| socket.display().to_string()),
-        underlay: api::Underlay {
-            vtep: state.underlay.vtep,
-            interface: state.underlay.interface.clone(),
-            mtu: state.underlay.mtu,
-            port: control.options.data_port,
-        },
-        offload: offload(control, state),
-        workers: control.dataplane.workers().into_iter().map(worker).collect(),
-        cluster: cluster::view::state(state, control.now()),
-        encrypted: seal::view::encrypted(&control.ability, state, sessions),
-        networks: state.host.tables.networks().count(),
-        services: state.host.tables.shown_services().count(),
-        endpoints,
-        remote_endpoints: state.host.tables.endpoints().count() - endpoints,
-        counters: named,
-        drops: drops
-            .map(|(reason, frames)| api::Drop {
-                reason: reason.name().to_owned(),
-                frames,
-                explanation: reason.explain().trim().to_owned(),
-            })
-            .collect(),
-        problems: problems::present(control, state),
+        let state = &*self.lock();
+        let counters = self.dataplane.counters();
+        let mut named: BTreeMap<String, u64> =
+            counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
+        named.insert("endpoints_released".to_owned(), state.released);
+        named.extend(self.dns.counters().map(|(name, n)| (name.to_owned(), n)));
+        let drops = Reason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
+        let uptime = self.started.elapsed().as_secs();
+        let endpoints = state.endpoints_here().count();
+        api::Status {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            name: self.options.name.clone(),
+            pid: std::process::id(),
+            uptime,
+            uptime_seconds: Some(uptime),
+            data_dir: self.options.data_dir.display().to_string(),
+            docker: self.docker().map(|socket| socket.display().to_string()),
+            underlay: api::Underlay {
+                vtep: state.underlay.vtep,
+                interface: state.underlay.interface.clone(),
+                mtu: state.underlay.mtu,
+                port: self.options.data_port,
+            },
+            offload: offload(self, state),
+            workers: self.dataplane.workers().into_iter().map(worker).collect(),
+            cluster: cluster::view::state(state, self.now()),
+            encrypted: seal::view::encrypted(&self.ability, state, &sessions),
+            networks: state.host.tables.networks().count(),
+            services: state.host.tables.shown_services().count(),
+            endpoints,
+            remote_endpoints: state.host.tables.endpoints().count() - endpoints,
+            counters: named,
+            drops: drops
+                .map(|(reason, frames)| api::Drop {
+                    reason: reason.name().to_owned(),
+                    frames,
+                    explanation: reason.explain().trim().to_owned(),
+                })
+                .collect(),
+            problems: problems::present(self, state),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use super::state::{Fault, State};
 use super::{Control, service};
 use crate::api;
 use crate::core::node::TapKind;
-use crate::core::tables::{Endpoint, Holder, Network};
+use crate::core::tables::{Endpoint, Holder, Network, Tables};
 
 /// A network in the shape of `docker network inspect`.
 pub(super) fn network(control: &Control, state: &State, network: &Network) -> api::Network {
@@ -88,7 +88,7 @@ pub(super) fn network_problems(state: &State) -> Vec<Fault> {
         );
         Fault::of("network", &one.name, what)
     });
-    too_large(state).into_iter().chain(displaced).chain(namesakes(state)).collect()
+    too_large(&state.host.tables).chain(displaced).chain(namesakes(state)).collect()
 }
 
 /// Names that differ only in case.
@@ -111,21 +111,17 @@ fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
 }
 
 /// Networks whose MTU the underlay no longer carries.
-fn too_large(state: &State) -> Vec<Fault> {
-    let largest =
-        |n: &Network| state.host.tables.underlay().largest_mtu(n.encrypted(), n.has_ipv6());
-    let too_large = state.host.tables.networks().filter(|n| state.host.tables.mtu(n) > largest(n));
-    too_large
-        .map(|n| {
+fn too_large(tables: &Tables) -> impl Iterator<Item = Fault> {
+    tables.networks().filter_map(|network| {
+        let (name, mtu) = (&network.name, tables.mtu(network));
+        let largest = tables.underlay().largest_mtu(network.encrypted(), network.has_ipv6());
+        (mtu > largest).then(|| {
             let what = format!(
-                "network {} has an MTU of {}, but the underlay takes {} only: raise the underlay's, or create the network anew",
-                n.name,
-                state.host.tables.mtu(n),
-                largest(n)
+                "network {name} has an MTU of {mtu}, but the underlay takes {largest} only: raise the underlay's, or create the network anew"
             );
-            Fault::of("network", &n.name, what)
+            Fault::of("network", name, what)
         })
-        .collect()
+    })
 }
 
 /// Endpoints without DNS.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use crate::core::plan::{Entrance, Exit, PortId, Rules};
 use crate::core::tables::{Opening, OwnAddress};
 use crate::daemon::state::{Shared, State};
+use crate::host::interface::gso_max_size;
+use crate::host::netlink::{Setup, usable};
 use crate::wire::mac::Mac;
 
 /// The MAC of the interface in the edge's namespace.
@@ -20,6 +22,12 @@ const METRICS_PORT: u16 = 9105;
 pub(super) fn outside_mtus(shared: &Shared) -> [u16; 2] {
     let underlay = shared.lock().host.tables.underlay();
     [false, true].map(|ipv6| underlay.largest_mtu(true, ipv6))
+}
+
+/// The settings of the edge's or the host's interface. Neither has a default route.
+pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) -> Setup {
+    let (gso_max_size, addresses) = (Some(gso_max_size(mtu)), usable(addresses));
+    Setup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
 }
 
 /// Opens the exit. `host` is the port of the host's interface, `entrances` are by listener.

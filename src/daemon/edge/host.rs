@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::IpNet;
 
-use super::exit::outside_mtus;
+use super::exit::{outside_mtus, setup};
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::daemon::state::Shared;
 use crate::host::error::{Error, failed};
-use crate::host::interface::{gso_max_size, open_tap};
-use crate::host::netlink::{Link, Netlink, Route, Setup, usable};
+use crate::host::interface::open_tap;
+use crate::host::netlink::{Link, Netlink, Route, usable};
 use crate::host::underlay::HOST_PORT as IFNAME;
 
 const ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
@@ -33,15 +33,7 @@ impl HostPort {
             let made = open_tap(IFNAME, shared.options.offload)?;
             if !there {
                 let [_, mtu] = outside_mtus(shared);
-                let setup = Setup {
-                    ifname: IFNAME.to_owned(),
-                    mac: HOST_MAC,
-                    mtu,
-                    gso_max_size: Some(gso_max_size(mtu)),
-                    addresses: usable(ADDRESSES),
-                    gateways: Vec::new(),
-                };
-                netlink.configure(&setup, made.tap.queue())?;
+                netlink.configure(&setup(IFNAME, HOST_MAC, mtu, ADDRESSES), made.tap.queue())?;
                 netlink.without_neighbours(IFNAME)?;
                 made.tap.persist(true).map_err(failed(format!("cannot keep {IFNAME}")))?;
             }
@@ -85,7 +77,8 @@ impl HostPort {
             let netlink = Netlink::open()?;
             let Some(link) = netlink.link(IFNAME)? else { return Ok(BTreeSet::new()) };
             let routes = netlink.routes()?;
-            let own: BTreeSet<IpNet> = of(&link, &routes).map(|route| route.destination).collect();
+            let own = routes.iter().filter(|route| route.index == Some(link.index));
+            let own: BTreeSet<IpNet> = own.map(|route| route.destination).collect();
             let (open, left_out): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
                 usable(wanted).into_iter().partition(|net| is_free(*net, &link, &routes));
             for net in own.difference(&open).filter(|net| is_ours(**net)) {
@@ -107,10 +100,6 @@ fn is_whole() -> Result<bool, Error> {
     let addresses = netlink.addresses()?;
     let has = |net: &IpNet| addresses.iter().any(|a| a.index == link.index && a.net == *net);
     Ok(link.up && link.mac == Some(HOST_MAC) && usable(ADDRESSES).iter().all(has))
-}
-
-fn of<'a>(link: &'a Link, routes: &'a [Route]) -> impl Iterator<Item = &'a Route> {
-    routes.iter().filter(|route| route.index == Some(link.index))
 }
 
 /// Whether this daemon has made a route. The kernel makes others for the interface's own addresses.
@@ -135,8 +124,7 @@ fn is_private(net: IpNet) -> bool {
             let shared = net.addr().octets()[0] == 100 && net.addr().octets()[1] & 0xc0 == 64;
             (net.addr().is_private() && net.broadcast().is_private()) || shared
         }
-        IpNet::V6(net) => Ipv6Net::new(std::net::Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7)
-            .is_ok_and(|unique_local| unique_local.contains(&net)),
+        IpNet::V6(net) => net.network().is_unique_local() && net.broadcast().is_unique_local(),
     }
 }
 

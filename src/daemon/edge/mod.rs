@@ -4,7 +4,6 @@
 //! socket.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -23,8 +22,8 @@ use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Binding, Id};
 use crate::dataplane::edge::Link;
 use crate::host::error::{Error, failed};
-use crate::host::interface::{Made, gso_max_size, open_tap};
-use crate::host::netlink::{Netlink, Setup, has_ipv6, usable};
+use crate::host::interface::{Made, open_tap};
+use crate::host::netlink::{Netlink, has_ipv6};
 
 mod ending;
 mod exit;
@@ -217,13 +216,11 @@ impl Edge {
             Sharer::Listener(number) => {
                 let edge = locked(&self.tended);
                 let mut bindings = edge.running.iter().flat_map(|running| &running.bindings);
-                match bindings.find(|(_, listener)| **listener == number) {
-                    Some((binding, _)) if binding.udp => {
-                        format!("published port {}/udp", binding.at.port())
-                    }
-                    Some((binding, _)) => format!("published port {}/tcp", binding.at.port()),
-                    None => "a published port".to_owned(),
-                }
+                let Some((binding, _)) = bindings.find(|(_, listener)| **listener == number) else {
+                    return "a published port".to_owned();
+                };
+                let protocol = if binding.udp { "udp" } else { "tcp" };
+                format!("published port {}/{protocol}", binding.at.port())
             }
         }
     }
@@ -268,14 +265,7 @@ impl Edge {
         }
         let made = open_tap(IFNAME, self.shared.options.offload)?;
         let [mtu_v4, mtu] = exit::outside_mtus(&self.shared);
-        let setup = Setup {
-            ifname: IFNAME.to_owned(),
-            mac: exit::MAC,
-            mtu,
-            gso_max_size: Some(gso_max_size(mtu)),
-            addresses: usable([IpAddr::from(EDGE_V4), IpAddr::from(EDGE_V6)]),
-            gateways: Vec::new(),
-        };
+        let setup = exit::setup(IFNAME, exit::MAC, mtu, [EDGE_V4.into(), EDGE_V6.into()]);
         netlink.configure(&setup, made.tap.queue())?;
         netlink.without_neighbours(IFNAME)?;
         if let Some(link) = netlink.link(IFNAME)? {
@@ -303,10 +293,6 @@ fn host_problems(host: &Result<HostPort, String>) -> Vec<String> {
 }
 
 fn binding(report: &Report) -> Option<(Binding, u32)> {
-    match report {
-        Report::Listening { listener, udp, at } => {
-            Some((Binding { at: *at, udp: *udp }, *listener))
-        }
-        _ => None,
-    }
+    let Report::Listening { listener, udp, at } = *report else { return None };
+    Some((Binding { at, udp }, listener))
 }

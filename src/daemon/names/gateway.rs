@@ -30,10 +30,9 @@ pub(in crate::daemon) async fn run(
         let Some((port, frame)) = question else { return };
         let Ok(view) = View::parse(&frame) else { continue };
         let service = shared.dns.service.clone();
-        let (asker, transport) = match shared.dns.asker_at(port, view.destination) {
-            Some((asker, mtu)) => (asker, Transport::DatagramOnly(gateway::room(&view, mtu))),
-            None => continue, // it was detached meanwhile
-        };
+        // The endpoint may have been detached meanwhile.
+        let Some((asker, mtu)) = shared.dns.asker_at(port, view.destination) else { continue };
+        let transport = Transport::DatagramOnly(gateway::room(&view, mtu));
         match service.decide(&asker, transport, gateway::message(&frame, &view)) {
             Verdict::Answer(answer) => reply(&shared, port, &view, &answer),
             Verdict::Forward(question) => waiting.push(async move {

@@ -30,7 +30,7 @@ use self::directory::Census;
 use self::history::History;
 use self::log::FlowLog;
 use self::parties::{NamedFlow, Sieve};
-use super::state::{Fault, Shared, locked};
+use super::state::{Fault, Shared, generation, locked};
 use crate::api;
 use crate::core::connections::{MOST_OF_CONTAINER, MOST_OF_HOST, Report, Stage};
 use crate::core::plan::Plan;
@@ -68,10 +68,9 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn new(shared: Arc<Shared>) -> Result<Observer, Error> {
-        // Numbers rise across restarts, so followers miss nothing.
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(Observer {
-            history: Mutex::new(History::new(since.as_micros() as u64)),
+            // Numbers rise across restarts, so followers miss nothing.
+            history: Mutex::new(History::new(generation())),
             counted: Mutex::new((Weak::new(), Instant::now())),
             crowded: Mutex::default(),
             log: shared.options.flow_log.clone().map(FlowLog::start).transpose()?,

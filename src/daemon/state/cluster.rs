@@ -190,12 +190,12 @@ impl Cluster {
 
 /// Whether a host is alone in its cluster, and has no networks, services or endpoints.
 pub(in crate::daemon) fn is_unused(entries: &[Entry]) -> bool {
-    let of_use = |entry: &&Entry| {
+    let of_use = |entry: &Entry| {
         let made = matches!(entry.key, Key::Network(_) | Key::Service(_) | Key::Endpoint(..));
         made && entry.body.is_some()
     };
     let members = entries.iter().filter(|entry| matches!(entry.key, Key::Member(_))).count();
-    members < 2 && !entries.iter().any(|entry| of_use(&entry))
+    members < 2 && !entries.iter().any(of_use)
 }
 
 /// This host's [`Node`], with a random number for this start of the daemon.

@@ -18,7 +18,7 @@ use crossbeam::channel::Receiver;
 use self::capture::Capture;
 use super::state::random;
 use super::{Control, cluster};
-use crate::api::{Check, PeerVerification, Verification};
+use crate::api::{Check, PeerVerification, Verification, Verify};
 use crate::core::drops::Reason;
 use crate::host::error::{Error, failed};
 use crate::wire::mac::Mac;
@@ -37,8 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Control {
     /// Verifies an encrypted network with each host, or one, that has endpoints on it.
-    pub fn verify(&self, reference: &str, node: Option<&str>) -> Result<Verification, Error> {
-        let (network, peers) = self.to_verify(reference, node)?;
+    pub fn verify(&self, reference: &str, request: &Verify) -> Result<Verification, Error> {
+        let (network, peers) = self.to_verify(reference, request.node.as_deref())?;
         let _alone = self.verifying.lock();
         let mut verification = Verification { network, passed: true, peers: Vec::new() };
         for (name, subject) in peers {
@@ -156,9 +156,7 @@ fn check(name: &str, passed: bool, found: String) -> Check {
 
 /// The marks of one trial.
 #[derive(Clone)]
-struct Marks {
-    marks: Vec<Vec<u8>>,
-}
+struct Marks(Vec<Vec<u8>>);
 
 impl Marks {
     fn new() -> Result<Marks, Error> {
@@ -167,11 +165,11 @@ impl Marks {
             let mark: [u8; MARK] = random()?;
             Ok(mark.into_iter().cycle().take(MARK + fill).collect())
         };
-        Ok(Marks { marks: (0..FRAMES).map(|_| mark()).collect::<Result<_, _>>()? })
+        Ok(Marks((0..FRAMES).map(|_| mark()).collect::<Result<_, _>>()?))
     }
 
     fn frames(&self, router: Mac) -> Vec<Vec<u8>> {
-        self.marks.iter().map(|mark| verify::frame(router, Kind::Request, mark)).collect()
+        self.0.iter().map(|mark| verify::frame(router, Kind::Request, mark)).collect()
     }
 
     /// The frames as plain VXLAN.
@@ -182,7 +180,7 @@ impl Marks {
 
     /// The length of a sealed datagram with a frame of this trial.
     fn sealed_len(&self) -> usize {
-        let mark = self.marks.first().map_or(0, Vec::len);
+        let mark = self.0.first().map_or(0, Vec::len);
         sealed::HEADROOM + verify::HEADER + mark + sealed::TAG
     }
 
@@ -194,7 +192,7 @@ impl Marks {
     /// Whether the bytes have a mark in clear.
     fn shows(&self, bytes: &[u8]) -> bool {
         let found = |mark: &Vec<u8>| bytes.windows(MARK).any(|window| *window == mark[..MARK]);
-        self.marks.iter().any(found)
+        self.0.iter().any(found)
     }
 
     /// The sealed datagrams with frames of this trial, which the kernel may have joined.
@@ -240,15 +238,13 @@ impl Trial<'_> {
         let deadline = Instant::now() + PATIENCE;
         while !missing.is_empty() && Instant::now() < deadline {
             for frame in frames.iter().filter(|frame| missing.contains(&mark_of(frame))) {
-                let Subject { to, vni, .. } = *self.subject;
-                self.control.dataplane.send(to, vni, frame.clone());
+                self.control.dataplane.send(self.subject.to, self.subject.vni, frame.clone());
             }
             let again = Instant::now() + PATIENCE / 4;
-            while let Ok(frame) = self.heard.recv_deadline(again) {
+            while !missing.is_empty()
+                && let Ok(frame) = self.heard.recv_deadline(again)
+            {
                 missing.remove(&mark_of(&frame));
-                if missing.is_empty() {
-                    break;
-                }
             }
         }
         frames.len() - missing.len()
@@ -307,8 +303,7 @@ impl Trial<'_> {
         let mut heard = 0;
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            let Subject { to, vni, .. } = *self.subject;
-            self.control.dataplane.send(to, vni, fence.clone());
+            self.control.dataplane.send(self.subject.to, self.subject.vni, fence.clone());
             while let Ok(frame) = self.heard.recv_timeout(PATIENCE / 4) {
                 let answered = mark_of(&frame);
                 if answered == mark {
