@@ -117,11 +117,12 @@ impl Control {
             Ok(endpoint) => remote(&state, endpoint, drain)
                 .map(Place::There)
                 .ok_or_else(|| Error::Failed(format!("endpoint {reference} is on no host"))),
-            Err(refusal) => match unlisted(&state, self.now(), reference) {
+            Err(refusal @ Refusal::NotFound(_)) => match unlisted(&state, self.now(), reference) {
                 Some((node, id, _)) if node == state.host.machine.me() => Ok(Place::Here(id)),
                 Some((node, _, name)) => Err(is_away(name, &state.host.machine.name_of(&node))),
                 None => Err(refusal.into()),
             },
+            Err(ambiguous) => Err(ambiguous.into()),
         }
     }
 

@@ -51,6 +51,26 @@ fn a_named_container_has_its_endpoint_back() {
     host.ok(&format!("attach red --netns {} --ip 10.1.0.7", other.name()));
 }
 
+#[test]
+fn a_name_of_two_followed_endpoints_is_refused_by_detach() {
+    need!(root());
+    let host = one_host();
+    let container = Netns::new("box");
+    for network in ["red", "blue"] {
+        host.ok(&format!("network create {network}"));
+        host.ok(&format!(
+            "attach {network} --netns {} --ifname {network} --follow",
+            container.name()
+        ));
+    }
+    let refused = host.try_line(&format!("detach {}", container.name()));
+    assert!(!refused.ok() && refused.err.contains("several networks"), "{refused:?}");
+    end(&container);
+    wait_until("the endpoints go with the container", || host.endpoints().is_empty());
+    start(&container);
+    wait_until("both endpoints are back", || host.endpoints().len() == 2);
+}
+
 /// A container whose processes have a cgroup, and whose namespace has no name.
 struct Nspawn {
     cgroup: PathBuf,

@@ -71,11 +71,10 @@ impl Followed {
 
     /// The last endpoint of a followed container that does not run, by the endpoint's name or id.
     pub(super) fn awaited(&self, reference: &str) -> Option<Id> {
-        let all = locked(&self.all);
-        let is_meant = |(id, followed): &(&Id, &Container)| {
+        let is_meant = |(id, followed): &(Id, Container)| {
             followed.request.name.as_deref() == Some(reference) || id.begins_with(reference)
         };
-        all.iter().find(is_meant).map(|(id, _)| *id)
+        self.away().into_iter().find(is_meant).map(|(id, _)| id)
     }
 
     /// A sentence for each container that is back without its endpoint.
