@@ -104,18 +104,23 @@ impl Host {
             let names = iter::once(&body.name).chain(&body.aliases);
             self.stale |= self.tables.note_names(&network, names);
         }
-        let is_remote = node != machine.me();
+        // Keys of several nodes may name one id. Nobody replaces this host's record, or removes another node's.
+        let me = machine.me();
+        let is_here = self.tables.get_endpoint(&id).is_some_and(|e| e.holder == Holder::Here);
+        let owner = if is_here { Some(me) } else { self.remote_nodes.get(&id).copied() };
         if let (Some(body), Some(holder)) = (body, self.holder(now, node, id)) {
-            if is_remote {
+            if node == me {
+                self.remote_nodes.remove(&id);
+            } else if is_here {
+                return;
+            } else {
                 self.remote_nodes.insert(id, node);
             }
             let silent = machine.is_silent(now, &node);
             let endpoint = records::endpoint(machine, (node, network, id), body, holder);
             self.stale |= self.tables.put_endpoint(Endpoint { silent, ..endpoint });
-        } else {
-            if is_remote {
-                self.remote_nodes.remove(&id);
-            }
+        } else if owner.is_none_or(|owner| owner == node) {
+            self.remote_nodes.remove(&id);
             self.stale |= self.tables.remove_endpoint(&id);
         }
     }

@@ -299,3 +299,25 @@ fn stored_names_that_differ_only_in_case_stay() {
     assert!(renamed.unwrap_err().to_string().contains("network WEB exists already"));
     assert_eq!(host.tables.network_namesakes().len(), 1);
 }
+
+#[test]
+fn an_entry_with_the_id_of_another_hosts_endpoint_does_not_remove_it() {
+    let [mut first, _] = pair();
+    let network = create(&mut first, "web", "10.1.0.0/24");
+    let endpoint = attach(&mut first, &network, 1);
+    first.tables.bind(&endpoint.id, PortId(1));
+    let mut other = start(2, first.machine.replica().entries().cloned().collect());
+    let copy = Endpoint { name: "copy".into(), ..endpoint.clone() };
+    for written in [Some(&copy), None] {
+        records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, written);
+        let entries = other.machine.replica().entries().cloned().collect();
+        first.machine.absorb(NOW, other.machine.me(), Response::Entries(entries)).unwrap();
+        assert_eq!(first.machine.endpoints().count(), 1 + usize::from(written.is_some()));
+        first.follow(NOW);
+        assert_eq!(first.tables.get_endpoint(&endpoint.id), Some(&endpoint));
+        assert_eq!(first.tables.port(&endpoint.id), Some(PortId(1)));
+        // Nor does a host remove the record of another host's endpoint for such an entry.
+        other.follow(NOW);
+        assert_eq!(other.tables.get_endpoint(&endpoint.id).unwrap().name, "c1");
+    }
+}
