@@ -24,6 +24,8 @@ use crate::core::Now;
 pub const MOST_IN_FLIGHT: usize = 1024;
 /// Most waiting questions of one client. Others still get answers while one client floods.
 pub const MOST_OF_ONE: usize = 128;
+/// If so many clients have failures at a resolver, those whose rest is over are forgotten.
+pub const MOST_REMEMBERED: usize = 4096;
 /// How long one resolver has to answer.
 pub const PATIENCE: Duration = Duration::from_millis(1500);
 /// How long all resolvers together have. Most clients ask again after five seconds, and should get
@@ -159,6 +161,12 @@ impl<C: Clone + Ord> Forwarder<C> {
         self.in_flight
     }
 
+    /// The number of records of single clients' failures.
+    #[cfg(test)]
+    pub(super) fn remembered(&self) -> usize {
+        self.upstreams.iter().map(|upstream| upstream.for_one.len()).sum()
+    }
+
     /// Begins a question from [`super::Verdict::Forward`]. If the client or all clients have too
     /// many, the error is the answer for the client: SERVFAIL.
     pub fn begin(&mut self, now: Now, client: C, message: Vec<u8>) -> Result<Question<C>, Vec<u8>> {
@@ -248,6 +256,9 @@ impl<C: Clone + Ord> Forwarder<C> {
     pub fn failed(&mut self, now: Now, question: &Question<C>) {
         if let Some(upstream) = self.asked_last(question) {
             upstream.for_all.fail(now);
+            if upstream.for_one.len() >= MOST_REMEMBERED {
+                upstream.for_one.retain(|_, record| now < record.rests_until);
+            }
             upstream.for_one.entry(question.client.clone()).or_default().fail(now);
         }
     }

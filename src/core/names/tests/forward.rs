@@ -204,6 +204,19 @@ fn where_nobody_can_be_reached_it_is_said_at_once() {
 }
 
 #[test]
+fn failures_of_past_clients_are_forgotten() {
+    let mut f = forwarder(1);
+    for client in 0..3 * MOST_REMEMBERED as u32 {
+        let now = ms(10) * client;
+        let mut question = f.begin(now, client, message()).unwrap();
+        assert_eq!(asked(&mut f, now, &mut question), Some(1));
+        f.failed(now, &question);
+        f.end(&question);
+        assert!(f.remembered() <= MOST_REMEMBERED, "{}", f.remembered());
+    }
+}
+
+#[test]
 fn a_dead_first_one_is_passed_over() {
     let mut f = forwarder(2);
     for _ in 0..3 {
