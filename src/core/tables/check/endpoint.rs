@@ -161,7 +161,7 @@ impl Tables {
         }
         // The entry of a virtual IP may come before that of its service.
         let is_vip = self.vips.iter().any(|((of, _), vips)| *of == net.id && vips.contains(&ip));
-        if let Some(holder) = self.address_holder(net, ip).or(is_vip.then(|| "service ".into())) {
+        if let Some(holder) = self.address_holder(net, ip).or(is_vip.then(|| "a service".into())) {
             return Err(Refusal::Conflict(format!(
                 "address {ip} is taken by {holder}: choose another, or leave it out"
             )));

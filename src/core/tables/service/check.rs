@@ -85,14 +85,13 @@ impl Service {
 
     /// Checks that the service's mode allows its published ports.
     fn check_reachable(&self) -> Result<(), Refusal> {
-        let everywhere = |port: &&Published| port.mode == PublishMode::Ingress;
+        let everywhere =
+            |port: &&Published| port.mode == PublishMode::Ingress && port.protocol.opens_on_hosts();
         match self.published.iter().find(everywhere) {
-            Some(port) if self.mode == Mode::Dnsrr && port.protocol.opens_on_hosts() => {
-                Err(Refusal::Invalid(format!(
-                    "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
-                    self.name
-                )))
-            }
+            Some(port) if self.mode == Mode::Dnsrr => Err(Refusal::Invalid(format!(
+                "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
+                self.name
+            ))),
             _ => Ok(()),
         }
     }

@@ -220,6 +220,15 @@ fn names_that_would_be_ambiguous_are_refused() {
 }
 
 #[test]
+fn a_port_on_every_host_needs_a_virtual_ip_also_behind_one_of_sctp() {
+    let port = |protocol| Published::new(Some(80), 80, protocol);
+    let with = |published| Service { mode: Mode::Dnsrr, published, ..service(2, "shop") };
+    tables().check_service(&with(vec![port(Protocol::Sctp)])).unwrap();
+    let both = with(vec![port(Protocol::Sctp), port(Protocol::Tcp)]);
+    refused(tables().check_service(&both), "has no virtual IP in mode dnsrr");
+}
+
+#[test]
 fn services_are_found_by_name_then_id_then_prefix() {
     let mut tables = web();
     put(&mut tables, service(0x20, "shop"), &[]);
