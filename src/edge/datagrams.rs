@@ -81,6 +81,7 @@ impl Datagrams {
             self.make_room(user.side(), who, shared);
             if self.shares.add(user).is_err() {
                 self.ports.release(port, shared);
+                shared.numbers.ended(flow, shared.now);
                 return shared.link.tell(&Report::Ended { flow });
             }
         }

@@ -31,7 +31,8 @@ pub(super) fn send(socket: &OwnedFd, group: &[Arrival<'_>], way: Way, joined: bo
         }
     }
     for arrival in group {
-        for datagram in arrival.bytes.chunks(arrival.size.max(1)) {
+        let empty = arrival.bytes.is_empty().then_some(arrival.bytes);
+        for datagram in arrival.bytes.chunks(arrival.size.max(1)).chain(empty) {
             // Errors of the network come by the error queue.
             let _ = send_once(socket, &[IoSlice::new(datagram)], datagram.len(), way);
         }
@@ -80,6 +81,33 @@ impl Source {
         match self {
             Source::V4(info) => ControlMessage::Ipv4PacketInfo(info),
             Source::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::time::Duration;
+
+    use nix::sys::socket::{setsockopt, sockopt};
+
+    use super::*;
+
+    #[test]
+    fn a_datagram_leaves_in_spite_of_an_earlier_ones_error() {
+        let [sender, receiver, closed] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let [from, to, nobody] = [&sender, &receiver, &closed].map(|s| s.local_addr().unwrap());
+        // A connected socket takes no datagrams of others, and keeps the port from other tests.
+        closed.connect(to).unwrap();
+        setsockopt(&sender, sockopt::Ipv4RecvErr, &true).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        for bytes in [&b"full"[..], b""] {
+            sender.send_to(b"refused", nobody).unwrap();
+            let arrival = Arrival { from, bytes, size: bytes.len(), hop_limit: None, called: None };
+            let way = Way { to, source: None, hop_limit: None };
+            send(&sender.try_clone().unwrap().into(), &[arrival], way, true);
+            assert_eq!(receiver.recv(&mut [0; 8]).unwrap(), bytes.len());
         }
     }
 }

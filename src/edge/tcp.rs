@@ -111,7 +111,9 @@ impl Tcp {
         if shared.shares.add(User::of(&origin)).is_err() {
             return;
         }
-        let inner = shared.numbers.choose(shared.now).zip(inside.caller());
+        // The number comes last, because it stays in use until its flow ends.
+        let inner =
+            inside.caller().and_then(|caller| Some((shared.numbers.choose(shared.now)?, caller)));
         let Some((flow, caller)) = inner else {
             shared.shares.remove(User::of(&origin), true);
             return;
