@@ -150,7 +150,7 @@ fn read_answer(json: &str, name: &str) -> Result<Vec<api::Event>, Error> {
     if json.len() > MOST_JSON {
         return Err(silent(format!("the answer has more than {MOST_JSON} bytes")));
     }
-    let mut events: Vec<api::Event> = serde_json::from_str(json).map_err(silent)?;
+    let mut events: Vec<api::Event> = serde_json::from_slice(json.as_bytes()).map_err(silent)?;
     events.iter_mut().for_each(|event| name.clone_into(&mut event.node));
     Ok(events)
 }

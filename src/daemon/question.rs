@@ -50,7 +50,7 @@ impl Shared {
         question: &Question,
     ) -> Result<T, Error> {
         let json = self.inquire_for_json(node, question).await.map_err(Error::Failed)?;
-        serde_json::from_str(&json)
+        serde_json::from_slice(json.as_bytes())
             .map_err(|e| Error::Failed(format!("the host's answer makes no sense: {e}")))
     }
 

@@ -1,5 +1,6 @@
 //! Why a request was not carried out.
 
+use std::any::Any;
 use std::io::{self, ErrorKind};
 
 use crate::core::tables::Refusal;
@@ -58,6 +59,10 @@ pub(crate) fn failed<E: std::fmt::Display>(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
+    // In boxes, all work has one type, and tokio's task is compiled once.
+    type Done = Box<dyn Any + Send>;
+    let work: Box<dyn FnOnce() -> Done + Send> = Box::new(move || Box::new(work()));
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|e| Error::Failed(format!("the request was not carried out: {e}")))?
+    let done = done.map_err(|e| Error::Failed(format!("the request was not carried out: {e}")))?;
+    *done.downcast().expect("the box has the work's result")
 }

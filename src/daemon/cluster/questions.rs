@@ -25,7 +25,7 @@ impl Control {
         let Ok(_turn) = TURNS.try_acquire() else {
             return Response::Refused(format!("host {name} has too many questions: try again"));
         };
-        let Ok(question) = serde_json::from_str(question) else {
+        let Ok(question) = serde_json::from_slice(question.as_bytes()) else {
             let version = env!("CARGO_PKG_VERSION");
             return Response::Refused(format!(
                 "host {name} runs vxmesh {version}, and does not know this question: upgrade it"
