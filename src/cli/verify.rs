@@ -32,7 +32,7 @@ impl Verify {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let at = path(&["networks", &self.network, "verify"]);
         let request = api::Verify { node: self.node };
-        let found: Verification = output::meanwhile("verifying", || client.post(&at, &request))?;
+        let found: Verification = output::meanwhile("Verifying", || client.post(&at, &request))?;
         self.output.show(&found, &table(&found))?;
         if !found.passed {
             bail!(

@@ -44,7 +44,7 @@ const SOCKET_OVERFLOW: &str = "socket_overflow";
 /// Declares the counters, their explanations and their names in one place.
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// The counters of one group, in cache lines of their own. Processors fetch two lines at once.
+        /// The counters of one group. They share no cache line with other data. Processors fetch two lines at once.
         #[derive(Debug, Default)]
         #[repr(align(128))]
         pub(super) struct Counters {

@@ -172,7 +172,7 @@ impl Flows {
         self.live_flows(|_| true).into_iter().for_each(|flow| self.remove(flow));
     }
 
-    /// The wanted ones of the flows that are not over.
+    /// The live flows for which `is_wanted` holds.
     fn live_flows(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Flow> {
         let found = self.entries.iter().filter(|(_, entry)| is_live(entry) && is_wanted(entry));
         found.map(|(flow, _)| *flow).collect()

@@ -75,7 +75,7 @@ impl Endpoint {
     }
 
     /// Whether the endpoint takes new flows as a backend of its service.
-    pub(super) fn takes_flows(&self, service: &Service) -> bool {
+    pub fn takes_flows(&self, service: &Service) -> bool {
         self.service.as_ref().is_some_and(|backing| service.can_use(&self.id, backing))
     }
 

@@ -142,7 +142,7 @@ pub(super) fn problems(failed: &BTreeMap<Binding, String>) -> Vec<String> {
     let mut ranges: Vec<(bool, &String, u16, u16)> = Vec::new();
     for (udp, reason, port) in ports {
         match ranges.last_mut() {
-            Some((same, why, _, last)) if (*same, *why, *last + 1) == (udp, reason, port) => {
+            Some((same, why, _, last)) if (*same, *why) == (udp, reason) && port - *last == 1 => {
                 *last = port;
             }
             _ => ranges.push((udp, reason, port, port)),

@@ -10,7 +10,7 @@ use crate::core::tables::{Endpoint, Holder, Id, Mode, Probe, Service, listed};
 use crate::daemon::Control;
 use crate::daemon::state::{Fault, State};
 
-/// An endpoint of a silent host: its node, its network, its id, and its entry.
+/// Node, network, id and entry of an endpoint on a silent host.
 type Away<'a> = (NodeId, Id, Id, &'a EndpointBody);
 
 /// The relations of services with each other, with endpoints, and with silent hosts. Computed once
@@ -274,10 +274,9 @@ fn is_idle(state: &State, service: &Service) -> bool {
 
 /// Whether an endpoint takes new flows.
 fn is_usable(state: &State, service: &Service) -> bool {
-    state.host.tables.backends_of(&service.id).any(|e| {
-        let usable = e.service.as_ref().is_some_and(|b| service.can_use(&e.id, b));
-        usable && service.is_on(&e.network) && state.host.tables.is_made(e)
-    })
+    let tables = &state.host.tables;
+    let mut backends = tables.backends_of(&service.id);
+    backends.any(|e| e.takes_flows(service) && service.is_on(&e.network) && tables.is_made(e))
 }
 
 impl From<Standing> for api::BackendState {

@@ -108,7 +108,7 @@ impl Environment {
 
 /// The configuration of a network, as `vxmesh install cni` writes it, with what the engine has added.
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase", expecting = "struct Text")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Config {
     #[serde(rename = "cniVersion")]
     pub(super) version: String,

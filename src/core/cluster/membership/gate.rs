@@ -25,8 +25,8 @@ impl Membership {
         Some(packet)
     }
 
-    /// Removes news of strangers, and of this node's other identities. Returns the highest generation that such
-    /// news gives this node, unless it is below the current one.
+    /// Removes news about strangers, and about this node in other generations. Returns the highest generation
+    /// of this node in the removed news; generations below the current one do not count.
     pub(super) fn sift(&self, news: &mut Vec<Member<Peer>>) -> Option<u64> {
         let me = *self.me();
         let mut overtaken = None;

@@ -16,7 +16,7 @@ pub(super) fn of(node: NodeId) -> RangeInclusive<Key> {
 }
 
 impl Replica {
-    /// The keys of all extensions, also of deleted ones. No other kind of key is greater.
+    /// The keys of all extensions, live or deleted. No other kind of key is greater.
     fn extensions(&self) -> impl Iterator<Item = Key> {
         let first = Extension { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
         self.entries.range(Key::Extension(first)..).map(|(key, _)| *key)

@@ -51,8 +51,8 @@ pub struct Replica {
     refused: BTreeMap<(NodeId, EntryRefusal), u64>,
     /// Entries on this node's disk that the rules refuse.
     left_out: Vec<(Key, EntryRefusal)>,
-    /// The change that has removed this node. Its decision is not among the entries, because it would delete this
-    /// node's own entries, which stay until the node leaves.
+    /// The change that has removed this node. The decision is kept out of the entries: this node's own
+    /// entries must stay until the node leaves.
     own_removal: Option<Change>,
     /// This node's own entries up to this version are on its disk, and may be gossiped.
     stored: Version,

@@ -6,7 +6,7 @@
 //! | `managed` | the plug-in that dockerd manages |
 //! | `context` | the Docker context in which `overlay` means vxmesh |
 //! | `bundle` | the files of this plug-in |
-//! | `steps` | says what is done, and leaves out what is there already |
+//! | `dockerd` | dockerd's API for a command |
 
 mod bundle;
 mod context;
