@@ -166,7 +166,7 @@ async fn is_well(shared: &Shared, attempt: &Attempt<Id>) -> bool {
     timeout(attempt.timeout, tried).await.unwrap_or(false)
 }
 
-/// Sends an HTTP GET. Returns the status of the answer, if there is one.
+/// Sends an HTTP GET. Returns the answer's status, or `None` without an answer.
 async fn get(stream: TcpStream, at: SocketAddr, path: &str) -> Option<StatusCode> {
     let request = Request::get(path)
         .header(header::HOST, at.to_string())

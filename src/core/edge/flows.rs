@@ -39,7 +39,7 @@ impl Ends {
         matches!(self.protocol, protocol::TCP | protocol::UDP)
     }
 
-    /// The other end, as a client of whatever container.
+    /// The outside end, as a key in the tables of clients.
     pub(super) fn client(&self) -> Client {
         (self.vni, self.protocol, self.outside)
     }

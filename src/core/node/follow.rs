@@ -104,7 +104,8 @@ impl Host {
             let names = iter::once(&body.name).chain(&body.aliases);
             self.stale |= self.tables.note_names(&network, names);
         }
-        // Keys of several nodes may name one id. Nobody replaces this host's record, or removes another node's.
+        // Keys of several nodes may name one id. A local record always stays; of remote ones, the latest counts.
+        // Only the node that has the record removes it.
         let me = machine.me();
         let is_here = self.tables.get_endpoint(&id).is_some_and(|e| e.holder == Holder::Here);
         let owner = if is_here { Some(me) } else { self.remote_nodes.get(&id).copied() };

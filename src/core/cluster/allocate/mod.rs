@@ -54,7 +54,7 @@ pub struct Owner {
     pub alive: bool,
 }
 
-/// The result of a choice among the ranges that this node owns.
+/// What was chosen from this node's ranges, or why nothing was.
 pub type Choice<T> = Result<T, Missing>;
 
 /// Why a choice cannot be made.
