@@ -161,8 +161,7 @@ fn ethernet(ethertype: [u8; 2]) -> Vec<u8> {
 /// Ethernet and IPv4 headers, and the sum of the addresses.
 fn v4(protocol: u8, len: u16) -> (Vec<u8>, u64) {
     let addresses = [10, 0, 0, 1, 10, 0, 0, 2];
-    let mut ip =
-        [&[0x45, 0][..], &pair(20 + len, 7), &[0x40, 0, 64, protocol, 0, 0], &addresses].concat();
+    let mut ip = [&[0x45, 0][..], &pair(20 + len, 7), &[0x40, 0, 64, protocol, 0, 0], &addresses].concat();
     let sum = !checksum::fold(checksum::sum(&ip));
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
     ([ethernet([0x08, 0x00]), ip].concat(), checksum::sum(&addresses))
@@ -202,8 +201,7 @@ fn coalesce(wire: Wire, size: usize) -> Work {
     let first = frames[0].clone();
     Box::new(move || {
         frames[0].copy_from_slice(&first);
-        let mut flow =
-            GroFlow::start(&frames[0], &views[0], Checksum::Complete).expect("it can be joined");
+        let mut flow = GroFlow::start(&frames[0], &views[0], Checksum::Complete).expect("it can be joined");
         for (frame, view) in frames.iter().zip(&views).skip(1) {
             assert_ne!(flow.append(black_box(frame), view, Checksum::Complete), Append::No);
         }
@@ -260,12 +258,7 @@ fn serving(remotes: u32, vips: Vec<Arc<Vip>>) -> Network {
     let spec = Spec {
         mtu: 1450,
         subnets: vec![subnet],
-        ports: vec![Port {
-            id: PortId(0),
-            mac: mac(1),
-            addresses: vec![address(1)],
-            machine: false,
-        }],
+        ports: vec![Port { id: PortId(0), mac: mac(1), addresses: vec![address(1)], machine: false }],
         remotes: (2..2 + remotes).map(remote).collect(),
         vips,
         ..Spec::default()
@@ -319,8 +312,7 @@ fn balance(of: u32, backends: u32) -> Work {
         at = if at + 1 == requests.len() { 0 } else { at + 1 };
         let frame = black_box(&mut frame[..]);
         let view = View::parse(frame).expect("a whole frame");
-        let verdict =
-            switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
+        let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
         assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
     };
     (0..1_000).for_each(|_| next());
@@ -363,11 +355,7 @@ fn connections(wire: Wire) -> Work {
         frame[view.l4..view.l4 + 2].copy_from_slice(&at.to_be_bytes());
         let (frame, view) = black_box((&frame[..], &view));
         let volume = Volume::new(1, view.end - view.payload);
-        table.count(
-            &plan,
-            Duration::ZERO,
-            Passage { port: PortId(0), way: Way::Sent, frame, view, volume },
-        );
+        table.count(&plan, Duration::ZERO, Passage { port: PortId(0), way: Way::Sent, frame, view, volume });
     };
     (0..1_000).for_each(|_| next());
     Box::new(next)
@@ -376,9 +364,8 @@ fn connections(wire: Wire) -> Work {
 /// Looks up MACs in an order without locality.
 fn fdb(endpoints: u32) -> Work {
     let network = network(endpoints);
-    let order: Vec<Mac> = (0..endpoints)
-        .map(|i| mac(2 + (u64::from(i) * 7_919 % u64::from(endpoints)) as u32))
-        .collect();
+    let order: Vec<Mac> =
+        (0..endpoints).map(|i| mac(2 + (u64::from(i) * 7_919 % u64::from(endpoints)) as u32)).collect();
     let mut at = 0;
     Box::new(move || {
         black_box(network.lookup(black_box(order[at]))).expect("it is there");
@@ -394,8 +381,7 @@ fn from_port() -> Work {
     let view = View::parse(&frame).expect("a whole frame");
     Box::new(move || {
         let frame = black_box(&mut frame[..]);
-        let verdict =
-            switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
+        let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
         assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
     })
 }

@@ -36,9 +36,7 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 
 /// The daemon is older than this program, and does not know a request.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the daemon still runs vxmesh {0}, which does not know this request of vxmesh {OWN}: restart the daemon"
-)]
+#[error("the daemon still runs vxmesh {0}, which does not know this request of vxmesh {OWN}: restart the daemon")]
 pub struct Unknown(String);
 
 /// The part of [`api::Status`] that no version changes.
@@ -76,21 +74,15 @@ impl Client {
         let request = Request::get(path).header(header::HOST, "vxmesh").body(Full::default());
         let request = request.ok()?;
         let answer = self.runtime.block_on(async {
-            timeout(patience, async {
-                self.exchange_over(UnixStream::connect(&self.socket).await?, request).await
-            })
-            .await
+            timeout(patience, async { self.exchange_over(UnixStream::connect(&self.socket).await?, request).await })
+                .await
         });
         let (status, body) = answer.ok()?.ok()?;
         if status.is_success() { serde_json::from_slice(&body).ok() } else { None }
     }
 
     /// Posts `body` to `path`, and reads the answer.
-    pub fn post<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> anyhow::Result<T> {
+    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         self.decode(&self.call(Method::POST, path, serde_json::to_vec(body)?.into())?)
     }
 
@@ -125,13 +117,7 @@ impl Client {
         self.call_for(PATIENCE, method, path, body)
     }
 
-    fn call_for(
-        &self,
-        patience: Duration,
-        method: Method,
-        path: &str,
-        body: Bytes,
-    ) -> anyhow::Result<Bytes> {
+    fn call_for(&self, patience: Duration, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         let what = format!("{method} {path}");
         let request = Request::builder()
             .method(method)
@@ -159,9 +145,7 @@ impl Client {
             return Ok(body);
         }
         let Ok(error) = serde_json::from_slice::<api::Error>(&body) else {
-            bail!(
-                "the daemon answers {what} with {status}: check that it has the same version as this program"
-            );
+            bail!("the daemon answers {what} with {status}: check that it has the same version as this program");
         };
         if is_unknown(status, &error.message)
             && let Some(theirs) = self.other_version()
@@ -208,12 +192,7 @@ impl Client {
         stream: UnixStream,
         request: Request<Full<Bytes>>,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        let lost = || {
-            format!(
-                "the daemon at {} broke off while it answered: look at its log",
-                self.socket.display()
-            )
-        };
+        let lost = || format!("the daemon at {} broke off while it answered: look at its log", self.socket.display());
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.with_context(lost)?;
         let receive = async {
@@ -280,9 +259,7 @@ pub fn encode(text: &str) -> String {
 fn is_unknown(status: StatusCode, message: &str) -> bool {
     match status {
         StatusCode::NOT_FOUND => message.starts_with("there is nothing at "),
-        StatusCode::BAD_REQUEST => {
-            ["unknown field `", "unknown variant `"].iter().any(|words| message.contains(words))
-        }
+        StatusCode::BAD_REQUEST => ["unknown field `", "unknown variant `"].iter().any(|words| message.contains(words)),
         _ => status == StatusCode::METHOD_NOT_ALLOWED,
     }
 }
@@ -295,10 +272,7 @@ mod tests {
     fn names_cannot_leave_their_segment() {
         assert_eq!(path(&["networks", "web"]), "/v1/networks/web");
         assert_eq!(path(&["networks", "a/b?c#d %ü"]), "/v1/networks/a%2Fb%3Fc%23d%20%25%C3%BC");
-        assert_eq!(
-            path(&["networks", "n", "vteps", "fd00::1"]),
-            "/v1/networks/n/vteps/fd00%3A%3A1"
-        );
+        assert_eq!(path(&["networks", "n", "vteps", "fd00::1"]), "/v1/networks/n/vteps/fd00%3A%3A1");
     }
 
     #[test]

@@ -100,8 +100,7 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
 #[test]
 fn a_signal_takes_everything_down() {
     let directory = TempDir::new().unwrap();
-    let mut child =
-        bench(&directory).args(["--row", "tcp-1"]).stdout(Stdio::null()).spawn().unwrap();
+    let mut child = bench(&directory).args(["--row", "tcp-1"]).stdout(Stdio::null()).spawn().unwrap();
     // The lab is up as soon as a daemon's directory is in the lab's directory.
     let start = Instant::now();
     let lab = || fs::read_dir(directory.path()).unwrap().next().map(|entry| entry.unwrap().path());
@@ -122,16 +121,7 @@ fn lists_its_rows_and_refuses_others() {
     let rows: Vec<&str> = text.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert_eq!(
         rows,
-        [
-            "ROW",
-            "rr-tcp",
-            "rr-udp",
-            "workers-rr-tcp",
-            "aes-rr-tcp",
-            "chacha-rr-tcp",
-            "vip-rr-tcp",
-            "edges-in-rr"
-        ]
+        ["ROW", "rr-tcp", "rr-udp", "workers-rr-tcp", "aes-rr-tcp", "chacha-rr-tcp", "vip-rr-tcp", "edges-in-rr"]
     );
 
     let output = bench(&directory).args(["--row", "sctp"]).output().unwrap();

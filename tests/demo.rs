@@ -132,14 +132,10 @@ fn complaint(prepare: impl Fn() -> nix::Result<()> + Send + Sync + 'static) -> S
 fn says_what_is_missing() {
     let file = tempfile::NamedTempFile::new().unwrap(); // mode 0600
     let path = file.path().to_owned();
-    let said = complaint(move || {
-        mount(Some(&path), "/dev/net/tun", None::<&str>, MsFlags::MS_BIND, None::<&str>)
-    });
+    let said = complaint(move || mount(Some(&path), "/dev/net/tun", None::<&str>, MsFlags::MS_BIND, None::<&str>));
     let start = "vxmesh: /dev/net/tun must not be opened by this user: run this as root";
     assert!(said.starts_with(start), "{said}");
 
-    let said = complaint(|| {
-        mount(Some("none"), "/dev/net", Some("tmpfs"), MsFlags::empty(), None::<&str>)
-    });
+    let said = complaint(|| mount(Some("none"), "/dev/net", Some("tmpfs"), MsFlags::empty(), None::<&str>));
     assert!(said.starts_with("vxmesh: the TUN driver is missing: /dev/net/tun"), "{said}");
 }

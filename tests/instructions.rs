@@ -34,17 +34,13 @@ fn hot_functions_stay_within_their_limits() {
     if let Err(why) = able() {
         return skip(why);
     }
-    let limits: BTreeMap<String, u64> =
-        toml::from_str(&fs::read_to_string(LIMITS).unwrap()).unwrap();
+    let limits: BTreeMap<String, u64> = toml::from_str(&fs::read_to_string(LIMITS).unwrap()).unwrap();
     let names: Vec<&str> = SUBJECTS.iter().map(|s| s.name).collect();
     for name in limits.keys() {
         assert!(names.contains(&name.as_str()), "{LIMITS} has a limit for {name}, which is gone");
     }
-    let over: Vec<&str> = SUBJECTS
-        .iter()
-        .filter(|s| !within(count(s), *limits.get(s.name).unwrap_or(&0), s))
-        .map(|s| s.name)
-        .collect();
+    let over: Vec<&str> =
+        SUBJECTS.iter().filter(|s| !within(count(s), *limits.get(s.name).unwrap_or(&0), s)).map(|s| s.name).collect();
     assert!(
         over.is_empty(),
         "too many instructions in {over:?}: make them cheaper again or, if what they do now is \

@@ -18,9 +18,7 @@ fn pair() -> (Namespace, Namespace) {
     let (a, b) = (Namespace::new().unwrap(), Namespace::new().unwrap());
     let end = |namespace| End { namespace, name: "eth0" };
     link::veth(end(&a), end(&b), 1500).unwrap();
-    for (namespace, addresses) in
-        [(&a, ["10.9.0.1/24", "fd09::1/64"]), (&b, ["10.9.0.2/24", "fd09::2/64"])]
-    {
+    for (namespace, addresses) in [(&a, ["10.9.0.1/24", "fd09::1/64"]), (&b, ["10.9.0.2/24", "fd09::2/64"])] {
         for address in addresses {
             link::add_address(namespace, "eth0", address.parse().unwrap()).unwrap();
         }

@@ -9,9 +9,7 @@ use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
 use crate::core::edge::message::{Order, Report, decode};
 use crate::core::edge::{EDGE_V4, Flow, HOST_NEXT_HOP_MAC, HOST_V4, INCOMING, PORT};
 use crate::core::plan::Rules;
-use crate::core::plan::{
-    Entrance, Exit, Network, Plan, Port, PortId, Remote, Spec, Subnet, Target,
-};
+use crate::core::plan::{Entrance, Exit, Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
 use crate::core::switch::{Encap, Switch, Verdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
@@ -68,8 +66,7 @@ fn plan(exit: Arc<Exit>) -> Plan {
     let (here, there) = (everybody(0), everybody(1));
     let backend = |ip| Backend { ip, weight: 1, standing: Standing::Ready };
     let (ip, backends) = (everybody(2), vec![backend(here), backend(there)]);
-    let vip =
-        VipSpec { ip, version: 1, scheduler: Scheduler::RoundRobin, affinity: None, backends };
+    let vip = VipSpec { ip, version: 1, scheduler: Scheduler::RoundRobin, affinity: None, backends };
     let net = "10.0.0.0/24".parse().expect("a subnet");
     let mac = |ip| Mac::for_ip(ip);
     let spec = Spec {

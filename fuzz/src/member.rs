@@ -49,8 +49,7 @@ fn machine(me: Identity, peer: &Identity) -> Machine {
         me.sign_entry(Key::Secret(1), Version(2), Some(Body::Secret(Secret(KEY)))),
         peer.sign_entry(Key::Node(peer.id()), Version(2), Some(Body::Node(node("b", 2)))),
     ];
-    let start =
-        Start { identity: me, origin: Origin::Made, node: node("a", 1), generation: 1, entries };
+    let start = Start { identity: me, origin: Origin::Made, node: node("a", 1), generation: 1, entries };
     Machine::new(Duration::ZERO, start, [3; 32], [4; 16])
 }
 

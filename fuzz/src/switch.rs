@@ -42,19 +42,12 @@ fn vni(number: u32) -> Vni {
 }
 
 fn plan() -> Plan {
-    let port = |id, last, machine| Port {
-        id,
-        mac: mac(last),
-        addresses: addresses(last).to_vec(),
-        machine,
-    };
+    let port = |id, last, machine| Port { id, mac: mac(last), addresses: addresses(last).to_vec(), machine };
     let subnets = ["10.0.0.0/24", "fd00::/64"].into_iter().zip(addresses(1));
-    let subnets: Vec<Subnet> = subnets
-        .map(|(net, gateway)| Subnet { net: net.parse().expect("a subnet"), gateway })
-        .collect();
+    let subnets: Vec<Subnet> =
+        subnets.map(|(net, gateway)| Subnet { net: net.parse().expect("a subnet"), gateway }).collect();
     let vip = |family: usize| {
-        let backend =
-            |last| Backend { ip: addresses(last)[family], weight: 1, standing: Standing::Ready };
+        let backend = |last| Backend { ip: addresses(last)[family], weight: 1, standing: Standing::Ready };
         let (ip, backends) = (addresses(9)[family], [2, 3, 4].map(backend).to_vec());
         let scheduler = Scheduler::RoundRobin;
         Arc::new(Vip::new(VipSpec { ip, version: 1, scheduler, affinity: None, backends }))
@@ -64,18 +57,13 @@ fn plan() -> Plan {
         subnets: subnets.clone(),
         multicast: true,
         ports: vec![port(PORTS[0], 2, true), port(PORTS[3], 4, false)],
-        remotes: vec![Remote {
-            mac: mac(3),
-            addresses: addresses(3).to_vec(),
-            vtep: VTEPS[0].into(),
-        }],
+        remotes: vec![Remote { mac: mac(3), addresses: addresses(3).to_vec(), vtep: VTEPS[0].into() }],
         foreign: vec![VTEPS[1].into()],
         vips: vec![vip(0), vip(1)],
         exit: Some(Arc::new(crate::edge::exit())),
         ..Spec::default()
     };
-    let other =
-        Spec { mtu: 1450, subnets, ports: vec![port(OTHER_TENANT, 2, false)], ..Spec::default() };
+    let other = Spec { mtu: 1450, subnets, ports: vec![port(OTHER_TENANT, 2, false)], ..Spec::default() };
     let networks = [(7, spec), (8, other)].map(|(n, spec)| Arc::new(Network::new(1, vni(n), spec)));
     Plan::new(1, [192, 0, 2, 1].into(), networks)
 }
@@ -102,8 +90,7 @@ pub fn run(mut input: &[u8]) {
             Some(port) => switch.from_port(&plan, now, *port, &mut frame, &view, &Offload::NONE),
             None => {
                 let vtep = VTEPS[sender - PORTS.len()].into();
-                let admitted =
-                    Switch::admit(&plan, vtep, vni(7), Encap::Plain).expect("it is known");
+                let admitted = Switch::admit(&plan, vtep, vni(7), Encap::Plain).expect("it is known");
                 switch.from_vtep(&plan, now, admitted, &mut frame, &view)
             }
         };

@@ -13,9 +13,7 @@
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::wire::frame::{Net, View};
 use vxmesh_fuzz::wire::vnet::Offload;
-use vxmesh_fuzz::{
-    checksum_field, header_is_right, is_right, make_partial, repair, successor, testing,
-};
+use vxmesh_fuzz::{checksum_field, header_is_right, is_right, make_partial, repair, successor, testing};
 
 fuzz_target!(|input: &[u8]| {
     let frames = frames(input);

@@ -37,9 +37,7 @@ fuzz_target!(|input: &[u8]| {
     table.close(port, now, &|_, _| None);
     reports.extend(table.take_reports());
     let links = reports.iter().flat_map(|report| &report.links).map(|(_, share)| share);
-    let ended =
-        reports.iter().flat_map(|report| &report.connections).filter(|it| it.stage != Stage::Open);
-    let of_links =
-        links.fold((0, 0), |sum, it| (sum.0 + it.connections, sum.1 + it.traffic.bytes()));
+    let ended = reports.iter().flat_map(|report| &report.connections).filter(|it| it.stage != Stage::Open);
+    let of_links = links.fold((0, 0), |sum, it| (sum.0 + it.connections, sum.1 + it.traffic.bytes()));
     assert_eq!(of_links, ended.fold((0, 0), |sum, it| (sum.0 + 1, sum.1 + it.traffic.bytes())));
 });

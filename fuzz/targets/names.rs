@@ -56,8 +56,7 @@ fn forward(question: Vec<u8>, answer: &[u8]) {
     let mut forwarder = Forwarder::new();
     forwarder.set_upstreams([at([192, 0, 2, 1].into())]);
     let id = u16::from_be_bytes([question[0], question[1]]);
-    let mut pending =
-        forwarder.begin(Duration::ZERO, (), question.clone()).expect("it is a whole question");
+    let mut pending = forwarder.begin(Duration::ZERO, (), question.clone()).expect("it is a whole question");
     forwarder.next(Duration::ZERO, &mut pending, id).expect("there is a resolver");
     for bytes in [answer, &question] {
         let mut bytes = bytes.to_vec();

@@ -45,8 +45,7 @@ impl FromStr for Destination {
             (Ok(ip), _) => (ip.to_string(), None),
             (_, Ok(at)) => (at.ip().to_string(), Some(at.port())),
             _ => {
-                let (name, port) =
-                    place.split_once(':').map_or((place, None), |(n, p)| (n, Some(p)));
+                let (name, port) = place.split_once(':').map_or((place, None), |(n, p)| (n, Some(p)));
                 let is_letter = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
                 if !(1..=253).contains(&name.len()) || !name.chars().all(is_letter) {
                     return Err(wrong());

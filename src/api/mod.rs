@@ -88,8 +88,8 @@ use std::net::IpAddr;
 
 pub use capture::{Capture, CaptureRequest, CapturedFrame};
 pub use cluster::{
-    Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, Joined, Node,
-    NodeState, Refused, Share, Token,
+    Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, Joined, Node, NodeState, Refused, Share,
+    Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use explain::{Destination, Explain, Explanation, Step, StepResult};
@@ -100,8 +100,8 @@ pub use path::{DataPath, EndpointPing, Ping};
 pub(crate) use peer_query::{Question, UnderlayAnswer};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
 pub use traffic::{
-    Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts,
-    Flows, Link, MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
+    Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
+    MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
 };
 pub use verify::{Check, PeerVerification, Verification, Verify};
 
@@ -110,12 +110,10 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::guest::GuestAddress;
-pub use crate::core::node::{
-    NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice,
-};
+pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::tables::{
-    Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe,
-    Protocol, PublishMode, Published, ServiceCreate,
+    Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,
+    Published, ServiceCreate,
 };
 use crate::wire::mac::Mac;
 

@@ -121,11 +121,7 @@ pub struct Pruned {
 impl Network {
     /// Shows a record of these tables.
     pub fn new(tables: &Tables, network: &tables::Network, peers: Vec<NetworkVtep>) -> Network {
-        let config = network.pools.iter().map(|p| IpamConfig {
-            subnet: p.net,
-            ip_range: p.range,
-            gateway: p.gateway,
-        });
+        let config = network.pools.iter().map(|p| IpamConfig { subnet: p.net, ip_range: p.range, gateway: p.gateway });
         let local = tables.endpoints_of(&network.id).filter(|e| e.holder == Holder::Here);
         let allocator = match network.allocator {
             Allocator::Vxmesh => "vxmesh",
@@ -138,11 +134,7 @@ impl Network {
             scope: "swarm".to_owned(),
             driver: "vxmesh".to_owned(),
             enable_ipv6: network.has_ipv6(),
-            ipam: Ipam {
-                driver: "default".to_owned(),
-                allocator: allocator.to_owned(),
-                config: config.collect(),
-            },
+            ipam: Ipam { driver: "default".to_owned(), allocator: allocator.to_owned(), config: config.collect() },
             internal: network.internal,
             vni: network.vni,
             mtu: tables.mtu(network),

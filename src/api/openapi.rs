@@ -145,8 +145,8 @@ fn add_routes(api: &mut OpenApi) {
 }
 
 fn document() -> Value {
-    let settings = SchemaSettings::draft2020_12()
-        .with(|settings| settings.definitions_path = "/components/schemas".into());
+    let settings =
+        SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut api = OpenApi { schemas: settings.into_generator(), paths: json!({}) };
     add_routes(&mut api);
     let error = json!({ "application/json": { "schema": api.schemas.subschema_for::<Error>() } });

@@ -65,17 +65,13 @@ impl Ping {
     /// The first fault, and what to do. `here` stands for the host that has tried.
     pub fn advice(&self, here: &str) -> Option<String> {
         let Ping { node, control_port, data_port, packet_limit, .. } = self;
-        let closed = |port: String| {
-            Some(format!("{port} does not arrive: open it in firewalls and security groups"))
-        };
+        let closed = |port: String| Some(format!("{port} does not arrive: open it in firewalls and security groups"));
         match self {
             Ping { control_tcp: None, control_udp: None, .. } => Some(format!(
                 "{node} does not answer: start its daemon, and open TCP and UDP {control_port} in firewalls"
             )),
             Ping { control_tcp: None, .. } => closed(format!("TCP {control_port} to {node}")),
-            Ping { control_udp: None, .. } => {
-                closed(format!("UDP {control_port} between {here} and {node}"))
-            }
+            Ping { control_udp: None, .. } => closed(format!("UDP {control_port} between {here} and {node}")),
             Ping { data_there: None, .. } => closed(format!("UDP {data_port} to {node}")),
             Ping { data_back: None, .. } => closed(format!("UDP {data_port} from {node}")),
             Ping { packet, .. } if *packet != Some(*packet_limit) => Some(format!(

@@ -144,11 +144,7 @@ impl Attach {
 }
 
 /// Creates an endpoint, and prints its warnings and its id.
-pub(super) fn send(
-    client: &Client,
-    request: &api::Attach,
-    output: &FormatArg,
-) -> anyhow::Result<()> {
+pub(super) fn send(client: &Client, request: &api::Attach, output: &FormatArg) -> anyhow::Result<()> {
     let endpoint: api::Endpoint = client.post(&path(&["endpoints"]), request)?;
     for warning in &endpoint.warnings {
         anstream::eprintln!("warning: {warning}");

@@ -65,8 +65,7 @@ impl Bench {
         if self.list {
             return list(&rows, self.output.format);
         }
-        let (rounds, time) =
-            if self.quick { (2, Duration::from_millis(200)) } else { (5, Duration::from_secs(1)) };
+        let (rounds, time) = if self.quick { (2, Duration::from_millis(200)) } else { (5, Duration::from_secs(1)) };
         let options = Options {
             rows,
             rounds: self.rounds.unwrap_or(rounds),
@@ -75,8 +74,7 @@ impl Bench {
         };
         let report = bench::run(&options)?;
         if let Some(file) = &self.plot {
-            fs::write(file, plot::svg(&report))
-                .with_context(|| format!("cannot write {}", file.display()))?;
+            fs::write(file, plot::svg(&report)).with_context(|| format!("cannot write {}", file.display()))?;
         }
         self.output.show(&report, &page(&report))
     }
@@ -97,11 +95,8 @@ const COLUMNS: usize = 80;
 fn page(report: &Report) -> String {
     let Report { version, machine, date, rounds, seconds, .. } = report;
     let Machine { cpu, cores, kernel } = machine;
-    let mut page =
-        wrapped("", &format!("vxmesh {version} on {cpu} ({cores} cores), Linux {kernel}, {date}"));
-    page += &format!(
-        "Medians of {rounds} rounds of {seconds} s, with the lowest and the highest value.\n"
-    );
+    let mut page = wrapped("", &format!("vxmesh {version} on {cpu} ({cores} cores), Linux {kernel}, {date}"));
+    page += &format!("Medians of {rounds} rounds of {seconds} s, with the lowest and the highest value.\n");
     for row in &report.rows {
         page += "\n";
         page += &wrapped("", &format!("{}: {} [{}]", row.id, row.title, row.unit));
@@ -121,8 +116,7 @@ fn page(report: &Report) -> String {
 fn lines(Measured { lane, value, ratio, details, .. }: &Measured) -> String {
     let range = format!("{}-{}", three_digits(value.min), three_digits(value.max));
     let ratio = ratio.map_or(String::new(), |ratio| format!("{:5.2} times", ratio.median));
-    let line =
-        format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), three_digits(value.median));
+    let line = format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), three_digits(value.median));
     let details: Vec<String> = details.iter().map(|(name, value)| detail(name, *value)).collect();
     format!("{}\n{}", line.trim_end(), wrapped("      ", &details.join(", ")))
 }
@@ -164,10 +158,7 @@ mod tests {
         let page = page(&example());
         let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.starts_with("vxmesh 1.2.3 on A & B <CPU> (2 cores), Linux 6.1, 2026-"));
-        assert!(
-            words.contains("tcp-1: TCP, 1 stream [Gbit/s] kernel VXLAN 10.0 9.00-11.0 1.00 times"),
-            "{page}"
-        );
+        assert!(words.contains("tcp-1: TCP, 1 stream [Gbit/s] kernel VXLAN 10.0 9.00-11.0 1.00 times"), "{page}");
         assert!(words.contains("vxmesh 20.0 18.0-22.0 2.00 times p50 20 µs"), "{page}");
         assert!(words.contains("vxmesh, idle 0.10 0.10-0.10 p50"), "{page}");
     }
@@ -177,8 +168,7 @@ mod tests {
         let mut report = example();
         report.remarks.push("a long remark ".repeat(20));
         for row in rows::ROWS {
-            (report.rows[0].id, report.rows[0].title, report.rows[0].unit) =
-                (row.id, row.title, row.unit);
+            (report.rows[0].id, report.rows[0].title, report.rows[0].unit) = (row.id, row.title, row.unit);
             let page = page(&report);
             assert!(page.lines().all(|line| line.chars().count() <= 80), "{page}");
         }

@@ -174,9 +174,8 @@ impl Init {
         if self.output.format == Format::Json {
             return output::json(&cluster);
         }
-        let token: api::Token = client
-            .get(&path(&["cluster", "token"]))
-            .context("the cluster is set up, but its token cannot be shown")?;
+        let token: api::Token =
+            client.get(&path(&["cluster", "token"])).context("the cluster is set up, but its token cannot be shown")?;
         output::print(&format!(
             "Cluster {} is set up, and this host is its first node. Subnets that nobody chooses \
              are /{} of {}.\n\n{}",
@@ -197,10 +196,7 @@ fn invitation(token: &api::Token) -> String {
 /// A command that reads the token from stdin, and the token. In the command itself, other users would see the
 /// token in the process list, and the shell would keep it.
 pub(super) fn with_token(command: &str, token: &api::Token) -> String {
-    format!(
-        "    {command}\n\nThe command asks for the token. Paste this one:\n\n    {}\n",
-        token.token
-    )
+    format!("    {command}\n\nThe command asks for the token. Paste this one:\n\n    {}\n", token.token)
 }
 
 /// An address as it stands in a command. Shells take brackets for a pattern.
@@ -247,8 +243,7 @@ impl Join {
         let token = token(self.token)?;
         let what = format!("Joining by {}", self.hosts.join(", "));
         let request = api::ClusterJoin { token, hosts: self.hosts };
-        let joined: api::Joined =
-            output::meanwhile(&what, || client.post(&path(&["cluster", "join"]), &request))?;
+        let joined: api::Joined = output::meanwhile(&what, || client.post(&path(&["cluster", "join"]), &request))?;
         joined.warnings.iter().for_each(|warning| output::say(&format!("warning: {warning}")));
         let (id, nodes) = (&joined.cluster.id, joined.cluster.nodes.len());
         let sentence = format!("This host is in cluster {id} now, one of {nodes} nodes.");
@@ -275,8 +270,7 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
     const LIMIT: u64 = 4096;
     let (mut stream, mut read) = (stream.take(LIMIT), Vec::new());
     loop {
-        let count =
-            stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
+        let count = stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
         let text = text::decode(&read).map_err(|why| anyhow!("the token on stdin: {why}"))?;
         match Secret::parse(&text) {
             Ok(token) => return Ok(token.reveal().to_string()),
@@ -296,15 +290,12 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
 fn leave(client: &Client, force: bool, output: &FormatArg) -> anyhow::Result<()> {
     let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
     let request = api::ClusterLeave { force };
-    output::meanwhile("Leaving the cluster", || {
-        client.tell(&path(&["cluster", "leave"]), &request)
-    })?;
+    output::meanwhile("Leaving the cluster", || client.tell(&path(&["cluster", "leave"]), &request))?;
     output.line(&[&cluster.id], &format!("This host has left cluster {}.", cluster.id))
 }
 
 fn recover(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
-    let lost: Vec<String> =
-        output::meanwhile("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
+    let lost: Vec<String> = output::meanwhile("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
     let text = format!(
         "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
         output::visible(&lost.join(", ")),
@@ -348,38 +339,29 @@ mod tests {
 
     #[test]
     fn a_token_is_found_below_other_lines() {
-        let token =
-            api::Token { token: new_token().unwrap(), address: "192.0.2.1:1".parse().unwrap() };
+        let token = api::Token { token: new_token().unwrap(), address: "192.0.2.1:1".parse().unwrap() };
         // Nothing after the token is waited for.
         let open = io::BufReader::new(io::repeat(b'\n'));
         let saved = invitation(&token);
         assert_eq!(read_token(Read::chain(saved.as_bytes(), open), false).unwrap(), token.token);
-        let utf16: Vec<u8> =
-            format!("\u{feff}{saved}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = format!("\u{feff}{saved}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(read_token(&utf16[..], false).unwrap(), token.token);
         assert_eq!(read_token(&b"\nabc\nd"[..], true).unwrap(), "abc", "a user gets an answer");
     }
 
     #[test]
     fn a_shell_takes_the_invitation_as_it_stands() {
-        let invitation = |address: &str| {
-            invitation(&api::Token { token: "t".into(), address: address.parse().unwrap() })
-        };
-        assert!(
-            invitation("192.0.2.1:7946")
-                .contains("\n    vxmesh cluster join --token - 192.0.2.1:7946\n")
-        );
+        let invitation =
+            |address: &str| invitation(&api::Token { token: "t".into(), address: address.parse().unwrap() });
+        assert!(invitation("192.0.2.1:7946").contains("\n    vxmesh cluster join --token - 192.0.2.1:7946\n"));
         assert!(invitation("[fd00::1]:7946").contains(" --token - '[fd00::1]:7946'\n"));
         assert!(invitation("[fd00::1]:7946").ends_with("\n    t\n"));
     }
 
     #[test]
     fn the_token_is_not_in_what_debug_shows() {
-        let join = Join {
-            token: "secret".into(),
-            hosts: vec!["host-a".into()],
-            output: FormatArg { format: Format::Table },
-        };
+        let join =
+            Join { token: "secret".into(), hosts: vec!["host-a".into()], output: FormatArg { format: Format::Table } };
         let shown = format!("{join:?}");
         assert!(shown.contains("host-a") && !shown.contains("secret"), "{shown}");
     }

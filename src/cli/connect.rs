@@ -87,29 +87,19 @@ impl Disconnect {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
         let found = local_endpoints(client, Some(network.clone()), &netns)?;
-        ensure!(
-            !found.is_empty(),
-            "{netns} is not connected to network {network}: see `vxmesh endpoint ls --here`"
-        );
+        ensure!(!found.is_empty(), "{netns} is not connected to network {network}: see `vxmesh endpoint ls --here`");
         let references: Vec<_> = found.into_iter().map(|e| (e.name, e.id)).collect();
         detach::send(client, &references, self.force.then_some(0), &self.output)
     }
 }
 
-fn local_endpoints(
-    client: &Client,
-    network: Option<String>,
-    netns: &str,
-) -> anyhow::Result<Vec<api::Endpoint>> {
+fn local_endpoints(client: &Client, network: Option<String>, netns: &str) -> anyhow::Result<Vec<api::Endpoint>> {
     let netns = Some(netns.to_owned());
     endpoint::list(client, &EndpointFilter { network, netns, here: true, away: false })
 }
 
 fn free_ifname(endpoints: &[api::Endpoint]) -> Option<String> {
-    let is_taken = |name: &String| {
-        endpoints
-            .iter()
-            .any(|e| matches!(&e.holder, Holder::Local { ifname, .. } if ifname == name))
-    };
+    let is_taken =
+        |name: &String| endpoints.iter().any(|e| matches!(&e.holder, Holder::Local { ifname, .. } if ifname == name));
     (0..=endpoints.len()).map(|n| format!("eth{n}")).find(|name| !is_taken(name))
 }

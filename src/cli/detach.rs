@@ -87,8 +87,7 @@ pub(super) fn send(
 impl Several {
     /// The names and ids of the endpoints. Endpoints of different networks can have one name.
     fn find(self, client: &Client) -> anyhow::Result<Vec<(String, String)>> {
-        let filter =
-            EndpointFilter { network: self.network, netns: self.netns, here: true, away: false };
+        let filter = EndpointFilter { network: self.network, netns: self.netns, here: true, away: false };
         let found = endpoint::list(client, &filter)?;
         Ok(found.into_iter().map(|endpoint| (endpoint.name, endpoint.id)).collect())
     }

@@ -64,8 +64,7 @@ impl Doctor {
         let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
         let ports = ports::examine(wanted, daemon.map(|daemon| daemon.pid));
         let obstacles = config.into_iter().chain(obstacles(&kernel, &ports)).collect();
-        let report =
-            Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
+        let report = Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
         let report = Findings { works: works(&report), ..report };
         self.output.show(&report, &page(&report))
     }
@@ -120,8 +119,7 @@ fn verdict(report: &Findings) -> String {
         Some(true) => format!("{good}vxmesh works here{good:#}\n"),
         None => "vxmesh may work here: run the command as root to find out\n".to_owned(),
         Some(false) => {
-            let obstacles =
-                report.obstacles.iter().map(|what| format!("  {}\n", output::visible(what)));
+            let obstacles = report.obstacles.iter().map(|what| format!("  {}\n", output::visible(what)));
             format!("{bad}vxmesh does not work here{bad:#}\n{}", obstacles.collect::<String>())
         }
     }
@@ -140,8 +138,7 @@ fn failures(failures: &[Failure]) -> String {
         let instead = f.instead.unwrap_or("-").to_owned();
         vec![f.feature.to_owned(), name(f.lacks).to_owned(), answer(Some(f.silent)), instead]
     };
-    let table =
-        output::table(&["FAILS HERE", "LACKS", "SILENT", "INSTEAD"], failures.iter().map(row));
+    let table = output::table(&["FAILS HERE", "LACKS", "SILENT", "INSTEAD"], failures.iter().map(row));
     match failures.iter().any(|f| f.silent) {
         true => table + "Silent: the commands succeed, but no traffic arrives.\n",
         false => table,
@@ -151,8 +148,7 @@ fn failures(failures: &[Failure]) -> String {
 fn fallbacks(fallbacks: &[Fallback]) -> Option<String> {
     let row = |f: &Fallback| [f.feature, f.since, f.instead].map(str::to_owned).to_vec();
     let table = output::table(&["NOT USED", "SINCE LINUX", "FALLBACK"], fallbacks.iter().map(row));
-    (!fallbacks.is_empty())
-        .then(|| table + "Missing, refused or switched off: `--format json` says which.\n")
+    (!fallbacks.is_empty()).then(|| table + "Missing, refused or switched off: `--format json` says which.\n")
 }
 
 fn ports(ports: &[Port]) -> String {
@@ -220,8 +216,7 @@ mod tests {
         let obstacles = obstacles(&kernel, &ports);
         let (kernel, engines) = (kernel.into(), engines.into());
         let fallbacks = Vec::new();
-        let report =
-            Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
+        let report = Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
         Findings { works: works(&report), ..report }
     }
 
@@ -301,8 +296,6 @@ PORT       FOR          STATE
     #[test]
     fn a_kernel_with_everything_has_no_table_of_failures() {
         let page = page(&report(&[], &[Engine::Vxmesh, Engine::Docker]));
-        assert!(
-            page.contains("\nNo feature of an installed container engine is known to fail here.\n")
-        );
+        assert!(page.contains("\nNo feature of an installed container engine is known to fail here.\n"));
     }
 }

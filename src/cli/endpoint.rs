@@ -85,9 +85,7 @@ impl Ls {
 
 /// The endpoints that pass a filter.
 pub(super) fn list(client: &Client, filter: &EndpointFilter) -> anyhow::Result<Vec<api::Endpoint>> {
-    let text = |key: &str, value: &Option<String>| {
-        value.as_ref().map(|value| format!("{key}={}", encode(value)))
-    };
+    let text = |key: &str, value: &Option<String>| value.as_ref().map(|value| format!("{key}={}", encode(value)));
     let flag = |key: &str, set: bool| set.then(|| format!("{key}=true"));
     let conditions = [
         text("network", &filter.network),
@@ -142,10 +140,7 @@ fn summary(e: &api::Endpoint) -> String {
         rows.push(row(["ALLOWED", &output::list(&e.allowed)]));
     }
     if let Some(s) = &e.service {
-        rows.push(row([
-            "SERVICE",
-            &format!("{}, weight {}, {}", s.name, s.weight, s.state.name()),
-        ]));
+        rows.push(row(["SERVICE", &format!("{}, weight {}, {}", s.name, s.weight, s.state.name())]));
     }
     if let Holder::Local { tap, .. } = &e.holder {
         rows.push(row(["TAP", tap]));

@@ -32,12 +32,8 @@ pub(super) struct Explain {
 impl Explain {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::Explain { from: self.from, to: self.to.to_string() };
-        let told: Explanation =
-            output::meanwhile("Trying", || client.post(&path(&["explain"]), &request))?;
-        self.output.show(
-            &told,
-            &output::table(&["STEP", "NODE", "RESULT", "FOUND"], told.steps.iter().map(row)),
-        )?;
+        let told: Explanation = output::meanwhile("Trying", || client.post(&path(&["explain"]), &request))?;
+        self.output.show(&told, &output::table(&["STEP", "NODE", "RESULT", "FOUND"], told.steps.iter().map(row)))?;
         match told.problem {
             // The sentence comes from another host, which must not write lines of its own.
             Some(problem) => bail!(problem.replace('\n', " ")),

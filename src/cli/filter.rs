@@ -20,10 +20,7 @@ pub(super) trait Listed {
 }
 
 /// Keeps the objects that pass the conditions.
-pub(super) fn apply<T: Listed>(
-    conditions: &[(String, String)],
-    mut objects: Vec<T>,
-) -> anyhow::Result<Vec<T>> {
+pub(super) fn apply<T: Listed>(conditions: &[(String, String)], mut objects: Vec<T>) -> anyhow::Result<Vec<T>> {
     let keys = [&["name", "id"], T::FILTER_KEYS].concat();
     for (key, _) in conditions {
         ensure!(keys.contains(&&**key), "there is no filter {key:?}: use {}", keys.join(", "));

@@ -52,10 +52,7 @@ impl FlowsVerb {
         let (mut warnings, mut lines) = (Warnings::default(), Lines::default());
         let mut answer: Flows = client.get(&self.path(("last", &self.last.to_string())))?;
         if answer.left_out > 0 && !self.follow {
-            anstream::eprintln!(
-                "{} earlier connections are left out: see --last, --from and --to",
-                answer.left_out
-            );
+            anstream::eprintln!("{} earlier connections are left out: see --last, --from and --to", answer.left_out);
         }
         loop {
             warnings.tell(&answer.missing);
@@ -69,22 +66,16 @@ impl FlowsVerb {
             sleep(INTERVAL);
             answer = client.get(&self.path(("after", &answer.next)))?;
             if answer.left_out > 0 {
-                anstream::eprintln!(
-                    "{} connections are left out: choose some with --from or --to",
-                    answer.left_out
-                );
+                anstream::eprintln!("{} connections are left out: choose some with --from or --to", answer.left_out);
             }
         }
     }
 
     fn path(&self, more: (&str, &str)) -> String {
         let refused = self.refused.then_some("true");
-        let given =
-            [("from", self.from.as_deref()), ("to", self.to.as_deref()), ("refused", refused)];
+        let given = [("from", self.from.as_deref()), ("to", self.to.as_deref()), ("refused", refused)];
         let given = given.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let query = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs(given.chain([more]))
-            .finish();
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(given.chain([more])).finish();
         format!("{}?{query}", path(&["flows"]))
     }
 }
@@ -114,21 +105,15 @@ impl Lines {
 }
 
 fn cells(flow: &Flow) -> [String; HEADER.len()] {
-    let (protocol, ports) =
-        flow.l4.iter().next().map_or(("", Default::default()), |(p, at)| (&**p, *at));
-    let (amounts, called) =
-        (flow.amounts, flow.destination_service.as_ref().map(|service| &service.name));
+    let (protocol, ports) = flow.l4.iter().next().map_or(("", Default::default()), |(p, at)| (&**p, *at));
+    let (amounts, called) = (flow.amounts, flow.destination_service.as_ref().map(|service| &service.name));
     let protocol = match protocol {
         "TCP" => String::new(),
         "ICMPv4" | "ICMPv6" => "/icmp".to_owned(),
         other => format!("/{}", other.to_ascii_lowercase()),
     };
     let to = match called.filter(|_| flow.destination.kind != PartyKind::Service) {
-        Some(service) => format!(
-            "{}{protocol}>{}",
-            place(service, ports.destination_port),
-            flow.destination.name
-        ),
+        Some(service) => format!("{}{protocol}>{}", place(service, ports.destination_port), flow.destination.name),
         None => place(&flow.destination.name, ports.destination_port) + &protocol,
     };
     let verdict = match (flow.fate.verdict, &flow.fate.drop_reason_desc) {

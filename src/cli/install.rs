@@ -151,13 +151,9 @@ impl Install {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Install::Docker(verb) => verb.run(client),
-            Install::Podman { network, how } => {
-                podman::install(client, network.as_deref(), &how.steps())
-            }
+            Install::Podman { network, how } => podman::install(client, network.as_deref(), &how.steps()),
             Install::Wireshark(how) => wireshark::install(&how.steps()),
-            Install::Cni { network, allow, how } => {
-                cni::install(client, &network, &allow, &how.steps())
-            }
+            Install::Cni { network, allow, how } => cni::install(client, &network, &allow, &how.steps()),
         }
     }
 }
@@ -176,9 +172,7 @@ impl Uninstall {
 impl Docker {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let join = match self.join.zip(self.token) {
-            Some((host, token)) => {
-                Some(api::ClusterJoin { token: cluster::token(token)?, hosts: vec![host] })
-            }
+            Some((host, token)) => Some(api::ClusterJoin { token: cluster::token(token)?, hosts: vec![host] }),
             None => None,
         };
         install::install(&host(client), join.as_ref(), self.overlay, &self.how.steps())?;
@@ -201,8 +195,7 @@ fn next(token: &api::Token, overlay: bool) -> String {
     } else {
         "docker network create -d vxmesh:swarm --attachable my-net"
     };
-    let install =
-        format!("vxmesh install docker --join {} --token -", cluster::for_shell(token.address));
+    let install = format!("vxmesh install docker --join {} --token -", cluster::for_shell(token.address));
     format!(
         "\nOn the next host, run:\n\n{}\nCreate a network for the containers of a swarm:\n\n    {create}\n",
         cluster::with_token(&install, token)

@@ -49,8 +49,7 @@ pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> Leve
         }
     };
     // Events do not depend on -v and RUST_LOG.
-    let events =
-        Targets::new().with_default(LevelFilter::WARN).with_target("vxmesh", LevelFilter::INFO);
+    let events = Targets::new().with_default(LevelFilter::WARN).with_target("vxmesh", LevelFilter::INFO);
     let events = Recorder.with_filter(events);
     registry().with(lines.with_filter(filter)).with(events).init();
     LevelHandle { verbose, filter: handle }
@@ -59,10 +58,8 @@ pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> Leve
 /// Lines for people, without the time if they go to systemd's journal, which adds its own.
 fn text() -> Box<dyn Layer<Registry> + Send + Sync> {
     let stderr = anstream::AutoStream::choice(&io::stderr());
-    let lines = lines::layer()
-        .with_writer(io::stderr)
-        .with_target(false)
-        .with_ansi(stderr != anstream::ColorChoice::Never);
+    let lines =
+        lines::layer().with_writer(io::stderr).with_target(false).with_ansi(stderr != anstream::ColorChoice::Never);
     match env::var_os("JOURNAL_STREAM") {
         Some(_) => lines.without_time().boxed(),
         None => lines.boxed(),
@@ -85,27 +82,16 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let event = events::read(event, SystemTime::now());
-        let line = Line {
-            time: event.time,
-            level: event.level,
-            message: event.message,
-            fields: event.fields,
-        };
+        let line = Line { time: event.time, level: event.level, message: event.message, fields: event.fields };
         writeln!(writer, "{}", serde_json::to_string(&line).map_err(|_| fmt::Error)?)
     }
 }
 
 /// Other crates' lines come only with `-vvv`.
 fn targets(verbose: u8, level: &str) -> Targets {
-    const LEVELS: [LevelFilter; 4] =
-        [LevelFilter::WARN, LevelFilter::INFO, LevelFilter::DEBUG, LevelFilter::TRACE];
+    const LEVELS: [LevelFilter; 4] = [LevelFilter::WARN, LevelFilter::INFO, LevelFilter::DEBUG, LevelFilter::TRACE];
     let start = LEVELS.iter().position(|l| l.to_string() == level).unwrap_or(0);
     let own = LEVELS[(start + usize::from(verbose)).min(LEVELS.len() - 1)];
     let others = if verbose >= 3 { LevelFilter::DEBUG } else { LevelFilter::WARN };

@@ -19,10 +19,7 @@ const FILES: &[(&str, &str)] = &[
     ("/run/vxmesh/vxmesh.sock", "The daemon's API socket."),
     ("/var/lib/vxmesh", "The daemon's state."),
     ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reads it again."),
-    (
-        "/etc/netns/NAME/resolv.conf",
-        "Leads the programs of the namespace NAME to the names of its networks.",
-    ),
+    ("/etc/netns/NAME/resolv.conf", "Leads the programs of the namespace NAME to the names of its networks."),
 ];
 
 const EXIT_STATUS: &[(&str, &str)] = &[

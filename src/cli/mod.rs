@@ -173,10 +173,7 @@ pub fn main() -> ExitCode {
 /// As [`Parser::parse`], whose errors repeat an argument however long it is.
 fn parse() -> Cli {
     Cli::try_parse().unwrap_or_else(|error| {
-        let (whole, is_help) = (
-            error.to_string(),
-            error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
-        );
+        let (whole, is_help) = (error.to_string(), error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
         let short = abridge(&whole);
         if !error.use_stderr() || is_help || short == whole {
             error.exit();

@@ -181,12 +181,8 @@ impl Network {
             Network::Connect(verb) => verb.run(client),
             Network::Disconnect(verb) => verb.run(client),
             Network::Verify(verb) => verb.run(client),
-            Network::Inspect { names, output } => {
-                objects::inspect(client, "networks", &names, &output, summary)
-            }
-            Network::Rm { names, output } => {
-                objects::remove(client, "networks", &names, output.format)
-            }
+            Network::Inspect { names, output } => objects::inspect(client, "networks", &names, &output, summary),
+            Network::Rm { names, output } => objects::remove(client, "networks", &names, output.format),
             Network::Prune { force, output } => prune(client, force, &output),
         }
     }

@@ -69,9 +69,7 @@ impl Node {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
             Node::Ls(listing) => ls(client, &listing),
-            Node::Inspect { nodes, output } => {
-                objects::inspect(client, "nodes", &nodes, &output, summary)
-            }
+            Node::Inspect { nodes, output } => objects::inspect(client, "nodes", &nodes, &output, summary),
             Node::Rm { nodes, output } => remove(client, &nodes, &output),
         }
     }
@@ -101,9 +99,7 @@ pub(super) fn table(nodes: &[api::Node], id: impl Fn(&str) -> String) -> String 
                 if n.this { format!("{} *", n.name) } else { n.name.clone() },
                 id(&n.id),
                 match n.state {
-                    NodeState::Down { .. } | NodeState::Removed { .. } => {
-                        output::bad(state(&n.state))
-                    }
+                    NodeState::Down { .. } | NodeState::Removed { .. } => output::bad(state(&n.state)),
                     _ => state(&n.state),
                 },
                 n.vtep.to_string(),
@@ -127,9 +123,7 @@ fn state(state: &NodeState) -> String {
 
 fn data(path: Option<&DataPath>) -> String {
     match path {
-        Some(DataPath { silent: Some(seconds), .. }) => {
-            output::bad(format!("none for {}", brief(*seconds)))
-        }
+        Some(DataPath { silent: Some(seconds), .. }) => output::bad(format!("none for {}", brief(*seconds))),
         Some(DataPath { arrives: false, .. }) => output::bad("one way"),
         Some(DataPath { round_trip: Some(micros), .. }) => format!("ok {}", milliseconds(*micros)),
         _ => "-".into(),
@@ -161,7 +155,8 @@ fn summary(n: &api::Node) -> String {
 }
 
 /// For whoever removes nodes.
-pub(super) const OLD_TOKEN: &str = "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
+pub(super) const OLD_TOKEN: &str =
+    "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
 
 fn remove(client: &Client, nodes: &[String], output: &FormatArg) -> anyhow::Result<()> {
     let list = nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");

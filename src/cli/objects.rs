@@ -23,11 +23,7 @@ enum FormatOrTemplate {
 
 impl FormatOrTemplate {
     /// A template is applied to each element of a list.
-    fn show(
-        &self,
-        value: &impl Serialize,
-        table: impl FnOnce() -> anyhow::Result<String>,
-    ) -> anyhow::Result<()> {
+    fn show(&self, value: &impl Serialize, table: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
         match self {
             FormatOrTemplate::Format(Format::Table) => output::print(&table()?),
             FormatOrTemplate::Format(Format::Json) => output::json(value),
@@ -49,12 +45,7 @@ struct FormatParser;
 impl TypedValueParser for FormatParser {
     type Value = FormatOrTemplate;
 
-    fn parse_ref(
-        &self,
-        command: &Command,
-        arg: Option<&Arg>,
-        value: &OsStr,
-    ) -> Result<FormatOrTemplate, clap::Error> {
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<FormatOrTemplate, clap::Error> {
         if value.to_string_lossy().contains("{{") {
             let parser = StringValueParser::new().try_map(|text| Template::parse(&text));
             return parser.parse_ref(command, arg, value).map(FormatOrTemplate::Template);
@@ -154,12 +145,7 @@ pub(super) fn inspect<T: Serialize + DeserializeOwned>(
 }
 
 /// Removes objects of a `kind`, and prints their names. Fails if some stay.
-pub(super) fn remove(
-    client: &Client,
-    kind: &str,
-    names: &[String],
-    format: Format,
-) -> anyhow::Result<()> {
+pub(super) fn remove(client: &Client, kind: &str, names: &[String], format: Format) -> anyhow::Result<()> {
     let remove = |name: &str| client.delete(&path(&[kind, name])).map(|()| name.to_owned());
     let (removed, result) = output::each(names, remove);
     output::names(&removed, format).and(result)

@@ -251,9 +251,11 @@ pub(super) fn each_at_once<I: Sync, T: Send>(
         thread::scope(|scope| {
             let work = &work;
             let threads: Vec<_> = items.iter().map(|i| scope.spawn(move || work(i))).collect();
-            results.extend(threads.into_iter().map(|thread| {
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            }));
+            results.extend(
+                threads
+                    .into_iter()
+                    .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
+            );
         });
     }
     sort_out(results.into_iter())
@@ -299,17 +301,13 @@ mod tests {
 
     #[test]
     fn wide_tables_are_folded_for_a_terminal() {
-        let cells =
-            ["0123456789ab", "shop", "10.1.0.0/24,fd00:1::/64", "it fails its health check"];
+        let cells = ["0123456789ab", "shop", "10.1.0.0/24,fd00:1::/64", "it fails its health check"];
         let rows = vec![cells.map(String::from).to_vec()];
-        let lines =
-            |width| fit(rows.clone(), width, "  ").lines().map(String::from).collect::<Vec<_>>();
+        let lines = |width| fit(rows.clone(), width, "  ").lines().map(String::from).collect::<Vec<_>>();
         assert_eq!(lines(None).len(), 1, "a pipe has one line for each row");
         assert_eq!(lines(Some(80)), lines(None));
-        let lists = [
-            "  0123456789ab   shop   10.1.0.0/24,   it fails its health check",
-            "                        fd00:1::/64",
-        ];
+        let lists =
+            ["  0123456789ab   shop   10.1.0.0/24,   it fails its health check", "                        fd00:1::/64"];
         assert_eq!(lines(Some(70)), lists);
         let sentences = [
             "  0123456789ab   shop   10.1.0.0/24,   it fails its",

@@ -11,24 +11,21 @@ use crate::wire::vxlan::Vni;
 
 /// `10.1.0.0/24`.
 pub(super) fn subnet(text: &str) -> Result<IpNet, String> {
-    text.parse().map_err(|_| {
-        "not a subnet: write an address and a prefix length, 10.1.0.0/24 or fd00:1::/64".into()
-    })
+    text.parse().map_err(|_| "not a subnet: write an address and a prefix length, 10.1.0.0/24 or fd00:1::/64".into())
 }
 
 /// `10.0.0.0/8`.
 pub(super) fn pool(text: &str) -> Result<Ipv4Net, String> {
-    text.parse().map_err(|_| {
-        "not an IPv4 pool: write an address and a prefix length, such as 10.0.0.0/8".into()
-    })
+    text.parse().map_err(|_| "not an IPv4 pool: write an address and a prefix length, such as 10.0.0.0/8".into())
 }
 
 /// `2026-12-24T18:00:00Z`, or `10m` for ten minutes ago.
 pub(super) fn time(text: &str) -> Result<SystemTime, String> {
     let ago = || SystemTime::now().checked_sub(humantime::parse_duration(text).ok()?);
-    humantime::parse_rfc3339_weak(text).ok().or_else(ago).ok_or_else(|| {
-        "not a time: write 2026-12-24T18:00:00Z (UTC), or 10m for ten minutes ago".into()
-    })
+    humantime::parse_rfc3339_weak(text)
+        .ok()
+        .or_else(ago)
+        .ok_or_else(|| "not a time: write 2026-12-24T18:00:00Z (UTC), or 10m for ten minutes ago".into())
 }
 
 /// `libvirt-qemu` or `64055`.
@@ -42,8 +39,7 @@ pub(super) fn user(text: &str) -> Result<u32, String> {
 
 /// A number of 24 bits.
 pub(super) fn vni(text: &str) -> Result<Vni, String> {
-    let number: u32 =
-        text.parse().map_err(|_| format!("not a VNI: write a number from 1 to {}", Vni::MAX))?;
+    let number: u32 = text.parse().map_err(|_| format!("not a VNI: write a number from 1 to {}", Vni::MAX))?;
     Vni::try_from(number)
 }
 
@@ -103,23 +99,11 @@ mod tests {
 
     #[test]
     fn hosts_are_names_or_addresses_with_or_without_a_port() {
-        let good =
-            ["host-a", "a.example:7947", "192.0.2.1", "192.0.2.1:1", "fd00::1", "[fd00::1]:7946"];
+        let good = ["host-a", "a.example:7947", "192.0.2.1", "192.0.2.1:1", "fd00::1", "[fd00::1]:7946"];
         for text in good {
             assert_eq!(host(text).as_deref(), Ok(text));
         }
-        let bad = [
-            "",
-            ":7946",
-            "a:",
-            "a:0",
-            "a:65536",
-            "192.0.2.1:0",
-            "a b",
-            "[fd00::1]:0",
-            "a/b",
-            "a:1:2",
-        ];
+        let bad = ["", ":7946", "a:", "a:0", "a:65536", "192.0.2.1:0", "a b", "[fd00::1]:0", "a/b", "a:1:2"];
         for text in bad {
             assert!(host(text).unwrap_err().contains("brackets"), "{text}");
         }

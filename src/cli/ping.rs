@@ -103,9 +103,7 @@ fn rows(found: &Found) -> Vec<Vec<String>> {
         row(format!("data, UDP {data_port}, from {name}"), time(node.data_back));
         let size = match node.packet {
             None => output::bad("none arrives"),
-            Some(size) if size < node.packet_limit => {
-                output::bad(format!("{size} of {} bytes", node.packet_limit))
-            }
+            Some(size) if size < node.packet_limit => output::bad(format!("{size} of {} bytes", node.packet_limit)),
             Some(size) => format!("{size} of {} bytes", node.packet_limit),
         };
         row("largest packet".to_owned(), size);

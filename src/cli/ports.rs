@@ -58,10 +58,7 @@ pub(super) fn closed(closed: &[ClosedPort]) -> Vec<(String, String)> {
 }
 
 /// Joins consecutive ports that are open, or closed for one reason.
-fn ranges<'a>(
-    published: &[Known<Published>],
-    closed: &'a [ClosedPort],
-) -> Vec<(String, Option<&'a str>)> {
+fn ranges<'a>(published: &[Known<Published>], closed: &'a [ClosedPort]) -> Vec<(String, Option<&'a str>)> {
     let explained = closed.iter().filter_map(|it| Some((known(&it.port)?, it.reason.as_str())));
     let reasons: BTreeMap<&Published, &str> = explained.collect();
     let reason = |port: &Known<Published>| reasons.get(known(port)?).copied();
@@ -175,9 +172,7 @@ pub(super) fn targets(text: &str) -> Result<Targets, String> {
         (Some((first, last)), Some(protocol)) => {
             Ok(Targets((first..=last).map(|target| Target { target, protocol }).collect()))
         }
-        _ => {
-            Err("not a port: write one from 1 to 65535, and /udp or /sctp if it is not tcp".into())
-        }
+        _ => Err("not a port: write one from 1 to 65535, and /udp or /sctp if it is not tcp".into()),
     }
 }
 

@@ -11,8 +11,7 @@ pub(super) fn ciphers(e: &api::Encrypted) -> Rows {
 
 /// Encrypted networks with their traffic, and the hosts that they do not reach.
 pub(super) fn networks(e: &api::Encrypted) -> Rows {
-    let header =
-        ["NETWORK", "SEALED", "OPENED", "CLEAR REFUSED", "CLEAR SENT", "CLEAR TAKEN", "STATE"];
+    let header = ["NETWORK", "SEALED", "OPENED", "CLEAR REFUSED", "CLEAR SENT", "CLEAR TAKEN", "STATE"];
     let of = |n: &api::EncryptedNetwork| {
         let counts = [n.sealed, n.opened, n.clear_refused, n.clear_sent, n.clear_accepted];
         let counts = counts.map(|n| n.to_string());
@@ -127,9 +126,6 @@ mod tests {
             unreachable,
         };
         assert_eq!(reach(&network(Vec::new())), "ok");
-        assert_eq!(
-            reach(&network(vec![host("b"), host("c")])),
-            "no traffic to b: b sleeps; no traffic to c: c sleeps"
-        );
+        assert_eq!(reach(&network(vec![host("b"), host("c")])), "no traffic to b: b sleeps; no traffic to c: c sleeps");
     }
 }

@@ -193,12 +193,8 @@ impl Service {
             Service::Update(verb) => verb.run(client),
             Service::Ls(listing) => ls(client, &listing),
             Service::Ps { services, output } => ps(client, &services, &output),
-            Service::Inspect { services, output } => {
-                objects::inspect(client, "services", &services, &output, summary)
-            }
-            Service::Rm { services, output } => {
-                objects::remove(client, "services", &services, output.format)
-            }
+            Service::Inspect { services, output } => objects::inspect(client, "services", &services, &output, summary),
+            Service::Rm { services, output } => objects::remove(client, "services", &services, output.format),
         }
     }
 }
@@ -263,9 +259,7 @@ fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
         vec![listing.id(&s.id), s.name.clone(), ready(s), vips, networks, ports]
     };
     let header = ["ID", "NAME", "BACKENDS", "VIRTUAL IPS", "NETWORKS", "PORTS"];
-    listing.show(services, |services| {
-        Ok(output::table(&header, services.iter().map(cells)) + &closed(services))
-    })
+    listing.show(services, |services| Ok(output::table(&header, services.iter().map(cells)) + &closed(services)))
 }
 
 fn ps(client: &Client, names: &[String], format: &TableFormatArg) -> anyhow::Result<()> {
@@ -338,9 +332,7 @@ fn backend_table(backends: &[api::Backend]) -> String {
             b.node.clone(),
             b.weight.to_string(),
             match b.state {
-                api::BackendState::Unhealthy | api::BackendState::Away => {
-                    output::bad(b.state.name())
-                }
+                api::BackendState::Unhealthy | api::BackendState::Away => output::bad(b.state.name()),
                 state => state.name().to_owned(),
             },
             b.reason.clone().unwrap_or_default(),

@@ -132,9 +132,7 @@ mod tests {
         }
         let short = health("http:80").unwrap();
         assert_eq!(health_check(&short), "http:80/,interval=5s,timeout=2s,retries=3");
-        for bad in
-            ["", "80", "tcp:", "tcp:0", "tcp:65536", "icmp:1", "http:/x", "tcp:80,", "tcp:80,x=1"]
-        {
+        for bad in ["", "80", "tcp:", "tcp:0", "tcp:65536", "icmp:1", "http:/x", "tcp:80,", "tcp:80,x=1"] {
             assert!(health(bad).is_err(), "{bad}");
         }
         assert!(health("tcp:80,interval=5").unwrap_err().contains("interval=5s"));

@@ -51,11 +51,7 @@ fn page(s: &api::Status, all: bool) -> String {
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
     let mut page = format!("{style}{}{style:#}\n", verdict(s.problems.len()));
-    page.extend(
-        s.problems
-            .iter()
-            .map(|problem| format!("  {}{}\n", output::visible(&problem.what), since(problem))),
-    );
+    page.extend(s.problems.iter().map(|problem| format!("  {}{}\n", output::visible(&problem.what), since(problem))));
     for (title, rows) in sections.into_iter().filter(|(_, rows)| !rows.is_empty()) {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
@@ -127,11 +123,7 @@ fn level(c: &api::ClusterState) -> String {
     if c.older.is_empty() {
         return c.level.clone();
     }
-    format!(
-        "{}, until these hosts are upgraded, or removed with `vxmesh node rm`: {}",
-        c.level,
-        named(&c.older)
-    )
+    format!("{}, until these hosts are upgraded, or removed with `vxmesh node rm`: {}", c.level, named(&c.older))
 }
 
 /// Names the first ten hosts, and counts the others.
@@ -157,25 +149,18 @@ const SHARES: usize = 4;
 /// A table; the largest shares first, all of them in the JSON only.
 fn capacity(c: &api::ClusterState) -> Rows {
     let of = |resource: &api::Capacity| {
-        row([
-            &resource.resource,
-            &number(resource.total),
-            &number(resource.used),
-            &shares(&resource.shares),
-        ])
+        row([&resource.resource, &number(resource.total), &number(resource.used), &shares(&resource.shares)])
     };
-    output::headed(
-        row(["RESOURCE", "TOTAL", "USED", "SHARES"]),
-        c.capacity.iter().map(of).collect(),
-    )
+    output::headed(row(["RESOURCE", "TOTAL", "USED", "SHARES"]), c.capacity.iter().map(of).collect())
 }
 
 fn shares(shares: &[api::Share]) -> String {
     let mut shares: Vec<&api::Share> = shares.iter().collect();
     shares.sort_by_key(|share| std::cmp::Reverse(share.owned));
-    let shown = shares.iter().take(SHARES).map(|share| {
-        format!("{} {} ({} free)", share.node, number(share.owned), number(share.free))
-    });
+    let shown = shares
+        .iter()
+        .take(SHARES)
+        .map(|share| format!("{} {} ({} free)", share.node, number(share.owned), number(share.free)));
     let more = shares.len().saturating_sub(SHARES);
     let more = (more > 0).then(|| format!("{more} more"));
     shown.chain(more).collect::<Vec<_>>().join(", ")

@@ -36,8 +36,8 @@ impl TapSocket {
         }
         let monitor = Monitor::open(&self.tap)?;
         let path = self.path.display();
-        let (listener, _file) = socket_file::listen(&self.path, None)
-            .with_context(|| format!("cannot listen at {path}"))?;
+        let (listener, _file) =
+            socket_file::listen(&self.path, None).with_context(|| format!("cannot listen at {path}"))?;
         output::print(&format!("{} is at {path}\n", self.tap))?;
         monitor.serve(&listener).with_context(|| format!("cannot serve {path}"))
     }

@@ -84,9 +84,7 @@ impl TemplateNode {
                 Some(Value::String(text)) => visible(text),
                 Some(other) => visible(&other.to_string()),
             },
-            TemplateNode::Json(path) => {
-                visible(&path.find(object).unwrap_or(&Value::Null).to_string())
-            }
+            TemplateNode::Json(path) => visible(&path.find(object).unwrap_or(&Value::Null).to_string()),
             TemplateNode::Range(path, body) => match path.find(object) {
                 Some(Value::Array(items)) => items.iter().map(|item| body.render(item)).collect(),
                 Some(Value::Object(map)) => map.values().map(|item| body.render(item)).collect(),
@@ -99,9 +97,7 @@ impl TemplateNode {
 impl FieldPath {
     fn parse(text: &str) -> Option<FieldPath> {
         let keys = text.strip_prefix('.')?.split_terminator('.');
-        keys.map(|key| (!key.is_empty()).then(|| key.to_owned()))
-            .collect::<Option<_>>()
-            .map(FieldPath)
+        keys.map(|key| (!key.is_empty()).then(|| key.to_owned())).collect::<Option<_>>().map(FieldPath)
     }
 
     /// Docker's templates say `.ID` and `.NetworkID` where the JSON has `Id` and `network_id`, so a

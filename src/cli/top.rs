@@ -40,8 +40,7 @@ impl Top {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         loop {
             let traffic: Traffic = client.get(&path(&["traffic"]))?;
-            let terminal =
-                terminal_size::terminal_size_of(io::stdout()).filter(|_| !self.no_stream);
+            let terminal = terminal_size::terminal_size_of(io::stdout()).filter(|_| !self.no_stream);
             let (Format::Table, Some((_, height))) = (self.output.format, terminal) else {
                 Warnings::default().tell(&traffic.missing);
                 return self.output.show(&traffic, &table(&traffic.containers, usize::MAX));
@@ -64,8 +63,7 @@ fn table(containers: &[ContainerTraffic], most: usize) -> String {
     let mut namesakes: BTreeMap<&str, usize> = BTreeMap::new();
     containers.iter().for_each(|it| *namesakes.entry(&it.container.name).or_default() += 1);
     let row = |it: &ContainerTraffic| {
-        let (name, network) =
-            (&it.container.name, it.container.network.as_deref().unwrap_or_default());
+        let (name, network) = (&it.container.name, it.container.network.as_deref().unwrap_or_default());
         vec![
             if namesakes[&**name] > 1 { format!("{name}.{network}") } else { name.clone() },
             it.container.node_name.clone().unwrap_or_default(),

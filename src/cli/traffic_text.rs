@@ -58,9 +58,6 @@ mod tests {
     #[test]
     fn amounts_have_three_digits() {
         let all = [0, 999, 1000, 9996, 12_345, 999_499, 999_500, 48_000_000, u64::MAX].map(bytes);
-        assert_eq!(
-            all,
-            ["0B", "999B", "1.00kB", "10.0kB", "12.3kB", "999kB", "1.00MB", "48.0MB", "18.4EB"]
-        );
+        assert_eq!(all, ["0B", "999B", "1.00kB", "10.0kB", "12.3kB", "999kB", "1.00MB", "48.0MB", "18.4EB"]);
     }
 }

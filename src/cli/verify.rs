@@ -35,10 +35,7 @@ impl Verify {
         let found: Verification = output::meanwhile("Verifying", || client.post(&at, &request))?;
         self.output.show(&found, &table(&found))?;
         if !found.passed {
-            bail!(
-                "network {} did not pass: look at `vxmesh status`, and do not trust it until it does",
-                found.network
-            );
+            bail!("network {} did not pass: look at `vxmesh status`, and do not trust it until it does", found.network);
         }
         Ok(())
     }

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, Ipv4Packet, Ipv4Repr,
-    Ipv6Packet, Ipv6Repr,
+    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, Ipv4Packet, Ipv4Repr, Ipv6Packet, Ipv6Repr,
 };
 
 use crate::wire::checksum;
@@ -42,8 +41,7 @@ impl Envelope {
         let (next_header, hop_limit) = (protocol.into(), self.hop_limit);
         let addresses = match (self.from.1, self.to.1) {
             (IpAddr::V4(src_addr), IpAddr::V4(dst_addr)) => {
-                let header =
-                    Ipv4Repr { src_addr, dst_addr, next_header, payload_len: len, hop_limit };
+                let header = Ipv4Repr { src_addr, dst_addr, next_header, payload_len: len, hop_limit };
                 ethernet(out, self.from.0, self.to.0, EthernetProtocol::Ipv4);
                 out.resize(View::L3 + 20, 0);
                 let mut packet = Ipv4Packet::new_unchecked(&mut out[View::L3..]);
@@ -51,8 +49,7 @@ impl Envelope {
                 View::L3 + 12
             }
             (IpAddr::V6(src_addr), IpAddr::V6(dst_addr)) => {
-                let header =
-                    Ipv6Repr { src_addr, dst_addr, next_header, payload_len: len, hop_limit };
+                let header = Ipv6Repr { src_addr, dst_addr, next_header, payload_len: len, hop_limit };
                 ethernet(out, self.from.0, self.to.0, EthernetProtocol::Ipv6);
                 out.resize(View::L3 + 40, 0);
                 header.emit(&mut Ipv6Packet::new_unchecked(&mut out[View::L3..]));
@@ -85,11 +82,7 @@ impl Envelope {
 pub fn ethernet(out: &mut Vec<u8>, from: Mac, to: Mac, ethertype: EthernetProtocol) {
     out.clear();
     out.resize(View::L3, 0);
-    let header = EthernetRepr {
-        src_addr: EthernetAddress(from.0),
-        dst_addr: EthernetAddress(to.0),
-        ethertype,
-    };
+    let header = EthernetRepr { src_addr: EthernetAddress(from.0), dst_addr: EthernetAddress(to.0), ethertype };
     header.emit(&mut EthernetFrame::new_unchecked(out));
 }
 

@@ -152,11 +152,7 @@ mod tests {
     #[test]
     fn a_busy_worker_gives_away_the_group_that_evens_best() {
         assert_eq!(moved(2, &[100, 200, 350, 0, 500]), [(3, 1)]);
-        assert_eq!(
-            moved(3, &[1000, 600, 100, 0, 350]),
-            [(5, 2)],
-            "beside one that nobody can help"
-        );
+        assert_eq!(moved(3, &[1000, 600, 100, 0, 350]), [(5, 2)], "beside one that nobody can help");
     }
 
     #[test]

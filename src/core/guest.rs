@@ -198,8 +198,7 @@ mod tests {
     #[test]
     fn arp_names_the_endpoint_outside() {
         let arp = |sender: GuestAddress, target: GuestAddress| {
-            let start: [&[u8]; 4] =
-                [&target.mac.0, &sender.mac.0, &[8, 6], &[0, 1, 8, 0, 6, 4, 0, 2]];
+            let start: [&[u8]; 4] = [&target.mac.0, &sender.mac.0, &[8, 6], &[0, 1, 8, 0, 6, 4, 0, 2]];
             let macs = [(sender.mac, sender.ip), (target.mac, target.ip)];
             let macs = macs.map(|(mac, ip)| [&mac.0[..], &ip.octets()].concat());
             [start.concat(), macs.concat()].concat()

@@ -20,9 +20,7 @@ pub struct Pool {
 impl Pool {
     /// The subnet's [reserved](Pool::reserved) addresses; some may come twice.
     pub fn all_reserved(&self) -> impl Iterator<Item = IpAddr> {
-        [self.net.network(), self.net.broadcast(), self.gateway]
-            .into_iter()
-            .filter(|ip| self.reserved(*ip).is_some())
+        [self.net.network(), self.net.broadcast(), self.gateway].into_iter().filter(|ip| self.reserved(*ip).is_some())
     }
 
     /// The part that addresses are chosen from.

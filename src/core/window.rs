@@ -33,9 +33,7 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
     pub fn is_fresh(&self, counter: u64) -> bool {
         // The blocks after that of the highest seen counter hold bits of counters from long ago.
         let begun = counter / BLOCK < self.next.div_ceil(BLOCK);
-        !begun
-            || self.next.saturating_sub(counter) <= Self::SIZE
-                && self.seen[Self::place(counter)] & bit(counter) == 0
+        !begun || self.next.saturating_sub(counter) <= Self::SIZE && self.seen[Self::place(counter)] & bit(counter) == 0
     }
 
     /// Marks a counter as seen. Returns whether it was fresh.
@@ -73,18 +71,13 @@ mod tests {
         let (mut window, mut seen) = (Window::<BLOCKS>::seen_below(first), BTreeSet::new());
         for (forward, step) in steps {
             let next = window.next();
-            let counter =
-                if *forward { next.saturating_add(*step) } else { next - step.min(&next) };
+            let counter = if *forward { next.saturating_add(*step) } else { next - step.min(&next) };
             let is_new = counter >= first && !seen.contains(&counter);
-            let fresh =
-                is_new && u128::from(counter) + u128::from(Window::<BLOCKS>::SIZE) >= next.into();
+            let fresh = is_new && u128::from(counter) + u128::from(Window::<BLOCKS>::SIZE) >= next.into();
             prop_assert_eq!(window.is_fresh(counter), fresh, "{} at {}", counter, next);
             prop_assert_eq!(window.mark(counter), fresh);
             prop_assert!(!window.is_fresh(counter));
-            prop_assert_eq!(
-                window.next(),
-                if fresh { next.max(counter.saturating_add(1)) } else { next }
-            );
+            prop_assert_eq!(window.next(), if fresh { next.max(counter.saturating_add(1)) } else { next });
             seen.insert(counter);
         }
         Ok(())

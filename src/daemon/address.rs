@@ -33,23 +33,16 @@ const PAUSE: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The underlay to start with, and the problem for `status` if this host does not have it yet. Blocks.
-pub(super) fn at_start(
-    own: &Namespace,
-    options: &Options,
-    store: &Store,
-) -> Result<(Underlay, Option<String>), Error> {
+pub(super) fn at_start(own: &Namespace, options: &Options, store: &Store) -> Result<(Underlay, Option<String>), Error> {
     let identity: Option<(String, StoredIdentity)> = store.all(store::NODE)?.pop();
     let me = identity.map(|(_, stored)| stored.identity().id());
-    let (mine, others): (Vec<_>, Vec<_>) =
-        store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
+    let (mine, others): (Vec<_>, Vec<_>) = store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
     let last = mine.first().map(|(_, node)| Underlay::absent(node.vtep, node.mtu));
     let peers: Vec<IpAddr> = others.iter().map(|(_, node)| node.vtep).collect();
     let advertise = options.advertise.as_deref();
     let selection = Selection { advertise, last: last.as_ref(), peers: &peers };
     match own.run(|| underlay::select(&Netlink::open()?, &selection)) {
-        Err(e @ Error::Refused(_)) => {
-            Ok((Underlay::awaited(advertise, last.as_ref())?, Some(unreachable(&e))))
-        }
+        Err(e @ Error::Refused(_)) => Ok((Underlay::awaited(advertise, last.as_ref())?, Some(unreachable(&e)))),
         found => Ok((found?, None)),
     }
 }
@@ -100,9 +93,7 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
 
 /// Waits until the kernel tells of an interface, an address or a default route. The messages end if the kernel had to
 /// leave some out.
-async fn changed<A>(
-    messages: &mut Option<impl Stream<Item = (NetlinkMessage<RouteNetlinkMessage>, A)> + Unpin>,
-) {
+async fn changed<A>(messages: &mut Option<impl Stream<Item = (NetlinkMessage<RouteNetlinkMessage>, A)> + Unpin>) {
     let Some(heard) = messages else { return pending().await };
     while let Some((message, _)) = heard.next().await {
         match message.payload {

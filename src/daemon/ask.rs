@@ -16,12 +16,7 @@ impl Shared {
     }
 
     /// Sends a request to a member, after all entries that the request may reveal are stored.
-    pub(super) async fn ask(
-        &self,
-        exchange: &[u8; 32],
-        at: SocketAddr,
-        request: &Request,
-    ) -> io::Result<Response> {
+    pub(super) async fn ask(&self, exchange: &[u8; 32], at: SocketAddr, request: &Request) -> io::Result<Response> {
         let (identity, tag) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.cluster.tag)
@@ -42,6 +37,5 @@ impl Shared {
 
 /// Whether neither a request nor the answer to it reveals this host's entries.
 pub(super) fn tells_nothing(request: &Request) -> bool {
-    request.is_without_entries()
-        || matches!(request, Request::Digests { .. } | Request::Detach { .. })
+    request.is_without_entries() || matches!(request, Request::Digests { .. } | Request::Detach { .. })
 }

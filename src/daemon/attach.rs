@@ -22,8 +22,8 @@ use crate::host::config::Mode;
 use crate::host::error::{Error, failed};
 use crate::host::home;
 use crate::host::interface::{
-    Made, clear_left_behind, delete_interface, gso_max_size, left_behind, make_for_machine,
-    one_per_family, open_tap, own_link,
+    Made, clear_left_behind, delete_interface, gso_max_size, left_behind, make_for_machine, one_per_family, open_tap,
+    own_link,
 };
 use crate::host::names;
 use crate::host::netlink::{Netlink, Setup};
@@ -31,11 +31,7 @@ use crate::host::netns::{self, Namespace};
 
 impl Control {
     /// Makes a container's interface and puts it on a network. `caller` is the process that asks for it.
-    pub fn attach(
-        &self,
-        request: api::Attach,
-        caller: Option<i32>,
-    ) -> Result<api::Endpoint, Error> {
+    pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
         check_options_of_machines(&request)?;
@@ -62,17 +58,11 @@ impl Control {
     }
 
     /// The namespace of a sandbox, and the interface's name in it.
-    fn place(
-        &self,
-        request: &api::Attach,
-        caller: Option<i32>,
-    ) -> Result<(Namespace, String), Error> {
+    fn place(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
         let ifname = match (&request.sandbox, &request.ifname) {
             (Sandbox::Tap(name), None) => name.clone(),
             (Sandbox::Tap(name), Some(ifname)) if name != ifname => {
-                return Err(Error::invalid(format!(
-                    "the TAP is named twice, {name} and {ifname}: leave --ifname out"
-                )));
+                return Err(Error::invalid(format!("the TAP is named twice, {name} and {ifname}: leave --ifname out")));
             }
             (_, ifname) => ifname.clone().unwrap_or_else(|| "eth0".to_owned()),
         };
@@ -103,8 +93,7 @@ impl Control {
         if !chosen
             && attachment.kind != TapKind::Machine
             && let Some((mac, ips)) = namespace.run(|| left_behind(&attachment.ifname))?
-            && let Ok(endpoint) =
-                self.reserve(&api::Attach { ips, mac: Some(mac), ..request.clone() }, attachment)
+            && let Ok(endpoint) = self.reserve(&api::Attach { ips, mac: Some(mac), ..request.clone() }, attachment)
         {
             return Ok(endpoint);
         }
@@ -352,9 +341,7 @@ fn check_origin(origin: &Origin) -> Result<(), Error> {
     for (field, text, max) in [("engine", origin.engine.as_str(), 1024), ("domain", domain, 253)] {
         if text.len() > max {
             let len = text.len();
-            return Err(Error::invalid(format!(
-                "the origin's {field} has {len} bytes: give at most {max}"
-            )));
+            return Err(Error::invalid(format!("the origin's {field} has {len} bytes: give at most {max}")));
         }
     }
     Ok(())

@@ -41,8 +41,7 @@ impl Control {
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
         let (endpoint, attachment, _) = state.attached(&id).ok_or_else(gone)?;
         let network = state.host.tables.network_of(&endpoint).ok_or_else(gone)?;
-        let (owner, is_encrypted) =
-            (Owner { vni: network.vni, mac: endpoint.mac }, network.encrypted());
+        let (owner, is_encrypted) = (Owner { vni: network.vni, mac: endpoint.mac }, network.encrypted());
         let by = by.map(|node| state.host.machine.name_of(&node));
         drop(state);
         let (host, captures) = (&self.options.name, &self.observer.captures);
@@ -53,9 +52,7 @@ impl Control {
         }
         let refusal = match (&by, self.options.remote_capture) {
             (Some(_), RemoteCapture::Off) => Some(("frames", "plain")),
-            (Some(_), RemoteCapture::Plain) if is_encrypted => {
-                Some(("frames of encrypted networks", "all"))
-            }
+            (Some(_), RemoteCapture::Plain) if is_encrypted => Some(("frames of encrypted networks", "all")),
             _ => None,
         };
         if let Some((frames, value)) = refusal {

@@ -42,10 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 impl Shared {
     /// Makes a change, and returns when it is on the disk. Blocks. After an error, of `work`
     /// or of the disk, nothing has changed.
-    pub(super) fn change<T>(
-        &self,
-        work: impl FnOnce(&mut State) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    pub(super) fn change<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
             state.host.begin();
@@ -69,10 +66,7 @@ impl Shared {
 
     /// As [`Shared::change`], for changes that cannot be undone. If the disk refuses the change,
     /// the caller gets the error, and the change is written as soon as the disk takes it.
-    pub(super) fn change_for_good<T>(
-        &self,
-        work: impl FnOnce(&mut State) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    pub(super) fn change_for_good<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
             let made = work(&mut state);
@@ -173,9 +167,7 @@ impl Shared {
             machine.set_store_failed(false);
         }
         // A host that has joined or left a cluster meanwhile has another machine.
-        if machine.me() == batch.node
-            && state.cluster.stored_identity.generation == batch.generation
-        {
+        if machine.me() == batch.node && state.cluster.stored_identity.generation == batch.generation {
             state.host.machine.stored(self.now(), batch.version);
         }
         self.writer.progress.send_modify(|progress| progress.stored = batch.number);
@@ -221,9 +213,7 @@ impl Shared {
             };
             match stored && !store_failed {
                 true => Ok(()),
-                false => {
-                    Err(Error::Failed("this host cannot write its state at present".to_owned()))
-                }
+                false => Err(Error::Failed("this host cannot write its state at present".to_owned())),
             }
         }
     }

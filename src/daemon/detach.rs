@@ -53,11 +53,7 @@ impl Control {
     /// Detaches an endpoint of any host, once no host has flows to it as a backend. `drain` is the
     /// time for which running flows may continue, in seconds; the service's setting if `None`. A name that
     /// one container has on several networks detaches it from all of them.
-    pub async fn detach(
-        self: Arc<Self>,
-        reference: String,
-        drain: Option<u32>,
-    ) -> Result<(), Error> {
+    pub async fn detach(self: Arc<Self>, reference: String, drain: Option<u32>) -> Result<(), Error> {
         let finder = self.clone();
         let locate = move || match finder.locate(&reference, drain) {
             // The container may have ended, while its endpoint waits for the next start.
@@ -107,9 +103,7 @@ impl Control {
         let end = Instant::now() + MARGIN;
         loop {
             match self.detach_local(id) {
-                Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => {
-                    std::thread::sleep(PACE)
-                }
+                Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => std::thread::sleep(PACE),
                 // An attach with `--follow` may have ended meanwhile.
                 done => return done.and_then(|()| self.followed.forget(id)),
             }
@@ -121,8 +115,7 @@ impl Control {
     fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Vec<Place>, Error> {
         let state = self.lock_knowing(|state| {
             let found = state.host.endpoint(self.now(), reference);
-            !matches!(found, Err(Refusal::NotFound(_)))
-                || unlisted(state, self.now(), reference).is_some()
+            !matches!(found, Err(Refusal::NotFound(_))) || unlisted(state, self.now(), reference).is_some()
         });
         let place = |endpoint: &Endpoint| match endpoint.holder {
             Holder::Here => Ok(Place::Here(endpoint.id)),
@@ -147,10 +140,9 @@ impl Control {
         let request = Request::Detach { endpoint: remote.id, drain };
         match self.ask(&exchange, at, &request).await {
             Ok(Response::Done) => self.await_detached(remote).await,
-            Ok(Response::Refused(why)) => Err(Error::conflict(format!(
-                "host {} does not detach endpoint {}: {why}",
-                remote.host, remote.name
-            ))),
+            Ok(Response::Refused(why)) => {
+                Err(Error::conflict(format!("host {} does not detach endpoint {}: {why}", remote.host, remote.name)))
+            }
             _ => Err(remote.is_away()),
         }
     }

@@ -87,8 +87,7 @@ impl Drains {
             (request, contacts(&state, done))
         };
         let mut all = self.flows_to(id, reset).await == 0;
-        let ask =
-            async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
+        let ask = async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
         for (node, answer) in join_all(contacts.into_iter().map(ask)).await {
             match answer {
                 Ok(Response::Flows(0)) => {

@@ -18,8 +18,10 @@ pub(super) fn problems(state: &State) -> Vec<Fault> {
         );
         Some(Fault::of("endpoint", &body.name, what))
     };
-    let all = state.host.endpoint_owners.duplicates().flat_map(|(id, owners)| {
-        owners[1..].iter().filter_map(move |later| fault(id, owners[0], *later))
-    });
+    let all = state
+        .host
+        .endpoint_owners
+        .duplicates()
+        .flat_map(|(id, owners)| owners[1..].iter().filter_map(move |later| fault(id, owners[0], *later)));
     Fault::few("endpoint", all, "endpoints have the id of another one")
 }

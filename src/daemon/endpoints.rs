@@ -44,26 +44,18 @@ impl Control {
             Ok(endpoint) => return Ok(view::endpoint(self, &state, endpoint)),
             Err(refusal) => refusal,
         };
-        let is_meant =
-            |e: &Endpoint| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
+        let is_meant = |e: &Endpoint| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
         match state.host.away_endpoints(self.now()).find(|(_, e)| is_meant(e)) {
-            Some((host, e)) if matches!(refusal, Refusal::NotFound(_)) => {
-                Ok(away_from(self, &state, host, &e))
-            }
+            Some((host, e)) if matches!(refusal, Refusal::NotFound(_)) => Ok(away_from(self, &state, host, &e)),
             _ => Err(refusal.into()),
         }
     }
 
     /// Where a container of this host listens. `None` for a virtual machine. Blocks.
-    pub(super) fn listeners(
-        &self,
-        id: &Id,
-        protocol: Protocol,
-    ) -> Result<Option<Vec<SocketAddr>>, Error> {
+    pub(super) fn listeners(&self, id: &Id, protocol: Protocol) -> Result<Option<Vec<SocketAddr>>, Error> {
         let place = self.lock().host.attachments.get(id).cloned();
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
-        let place =
-            Some(place.ok_or_else(gone)?).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
+        let place = Some(place.ok_or_else(gone)?).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
         place.map(|place| sockets::listening_in(&place, protocol)).transpose()
     }
 }

@@ -18,9 +18,7 @@ use super::state::State;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::Node;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
-use crate::core::tables::{
-    Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service,
-};
+use crate::core::tables::{Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service};
 use crate::host::error::Error;
 use crate::host::interface::{Made, one_per_family, open_tap, own_link};
 use crate::host::netlink::{Netlink, Route, Setup};
@@ -127,9 +125,7 @@ impl Control {
 
     /// A subnet for a network that the engine is about to create, apart from `taken`.
     pub fn offer_subnet(&self, taken: &[IpNet]) -> Result<IpNet, Error> {
-        self.choose_subnet(|routes| {
-            self.decide(|host, now| host.find_subnet(now, &[routes, taken].concat()))
-        })
+        self.choose_subnet(|routes| self.decide(|host, now| host.find_subnet(now, &[routes, taken].concat())))
     }
 
     /// An address of a subnet for an endpoint that the engine is about to create.
@@ -233,8 +229,7 @@ impl Control {
     /// The endpoints of a container of the engine, on any host.
     pub fn endpoints_of_container(&self, container: &str) -> Vec<Id> {
         let state = self.lock();
-        let own =
-            state.host.tables.endpoints().filter(|e| e.container.as_deref() == Some(container));
+        let own = state.host.tables.endpoints().filter(|e| e.container.as_deref() == Some(container));
         own.map(|e| e.id).collect()
     }
 
@@ -305,17 +300,9 @@ impl Control {
 
     /// Stores the engine's configuration of an interface. `routes` has the MACs of the container's
     /// interfaces with a default route.
-    fn keep_interface(
-        &self,
-        id: &Id,
-        ifname: &str,
-        identity: NamespaceId,
-        routes: &[Mac],
-    ) -> Result<(), Error> {
+    fn keep_interface(&self, id: &Id, ifname: &str, identity: NamespaceId, routes: &[Mac]) -> Result<(), Error> {
         self.change(|state| {
-            state
-                .host
-                .change_attachment(id, |attachment| ifname.clone_into(&mut attachment.ifname));
+            state.host.change_attachment(id, |attachment| ifname.clone_into(&mut attachment.ifname));
             for sibling in of_sandbox(state, identity) {
                 let default_route = routes.contains(&sibling.mac);
                 if default_route != sibling.default_route {
@@ -338,13 +325,8 @@ impl Control {
                 standing: *standing,
             });
             let (name, aliases) = state.host.tables.free_names(old, &told.name, &told.aliases);
-            let described = Endpoint {
-                name,
-                aliases,
-                container: Some(told.container.clone()),
-                service: backing,
-                ..old.clone()
-            };
+            let described =
+                Endpoint { name, aliases, container: Some(told.container.clone()), service: backing, ..old.clone() };
             if described != *old {
                 state.host.publish_endpoint(self.now(), &described);
             }
@@ -353,16 +335,10 @@ impl Control {
     }
 
     /// Adds or updates a service of the engine, which chooses the id, virtual IPs and ports.
-    pub fn provide_service(
-        &self,
-        service: &Service,
-        vips: &BTreeMap<Id, BTreeSet<IpAddr>>,
-    ) -> Result<(), Error> {
+    pub fn provide_service(&self, service: &Service, vips: &BTreeMap<Id, BTreeSet<IpAddr>>) -> Result<(), Error> {
         let is_known = {
             let tables = &self.lock().host.tables;
-            let same = |network| {
-                tables.vips(&service.id, network).eq(vips.get(network).into_iter().flatten())
-            };
+            let same = |network| tables.vips(&service.id, network).eq(vips.get(network).into_iter().flatten());
             tables.get_service(&service.id) == Some(service) && service.networks.iter().all(same)
         };
         if is_known {

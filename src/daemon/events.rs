@@ -117,11 +117,7 @@ impl Control {
     }
 
     /// Events of any host of the cluster.
-    pub(super) async fn events_of(
-        &self,
-        node: &str,
-        after: Option<u64>,
-    ) -> Result<Vec<api::Event>, Error> {
+    pub(super) async fn events_of(&self, node: &str, after: Option<u64>) -> Result<Vec<api::Event>, Error> {
         let (name, is_here, contact) = {
             let state = self.lock();
             let (id, machine) = (find_node(&state, node)?, &state.host.machine);

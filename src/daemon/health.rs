@@ -69,9 +69,7 @@ impl Health {
     /// The tested backends of this host, each with its test and its state.
     fn tested(&self) -> Vec<(Id, tables::Health, Standing)> {
         let state = self.shared.lock();
-        let of = |(e, b): (&Endpoint, &Backing)| {
-            Some((e.id, health_of(&state, e, b)?.clone(), b.standing))
-        };
+        let of = |(e, b): (&Endpoint, &Backing)| Some((e.id, health_of(&state, e, b)?.clone(), b.standing));
         backends_here(&state).filter_map(of).collect()
     }
 
@@ -79,8 +77,7 @@ impl Health {
     fn free_untested(&self) {
         let free: Vec<Id> = {
             let state = self.shared.lock();
-            let waits =
-                |b: &Backing| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
+            let waits = |b: &Backing| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
             let untested = |e: &Endpoint, b: &Backing| health_of(&state, e, b).is_none();
             let free = backends_here(&state).filter(|(e, b)| waits(b) && untested(e, b));
             free.map(|(e, _)| e.id).collect()
@@ -93,10 +90,8 @@ impl Health {
     /// Ends the drains of the daemon before. Users must start them again.
     fn forget_drains(&self) {
         let drains = |b: &Backing| b.standing == Standing::Draining;
-        let draining: Vec<Id> = backends_here(&self.shared.lock())
-            .filter(|(_, b)| drains(b))
-            .map(|(e, _)| e.id)
-            .collect();
+        let draining: Vec<Id> =
+            backends_here(&self.shared.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
         for id in draining {
             self.shared.take_in(|state| stand(state, self.shared.now(), &id, Standing::Starting));
         }
@@ -131,11 +126,7 @@ fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
 
 /// The health check of a backend of this host. Virtual machines have none, because they have no
 /// namespace here.
-fn health_of<'a>(
-    state: &'a State,
-    endpoint: &Endpoint,
-    backing: &Backing,
-) -> Option<&'a tables::Health> {
+fn health_of<'a>(state: &'a State, endpoint: &Endpoint, backing: &Backing) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
     let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
     state.host.tables.get_service(&backing.service)?.health.as_ref().filter(|_| !machine)

@@ -181,9 +181,7 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         vtep: underlay.vtep,
         port: options.data_port,
         no_udp_gso: match options.udp_gso {
-            Mode::Auto => uname()
-                .ok()
-                .and_then(|kernel| dataplane::gso_distrust(&kernel.release().to_string_lossy())),
+            Mode::Auto => uname().ok().and_then(|kernel| dataplane::gso_distrust(&kernel.release().to_string_lossy())),
             Mode::Off => Some("switched off by --udp-gso off".to_owned()),
         },
         seed,
@@ -192,8 +190,7 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         secret,
         workers: descriptors::affordable_workers(options.workers),
     };
-    let (dataplane, events) =
-        Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
+    let (dataplane, events) = Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
     let held = held::take(&options.data_dir);
     let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
     shared.lock().problems.address = no_address;
@@ -212,10 +209,9 @@ fn restore_flows(shared: &Shared) {
     let clients = shared.lock().host.tables.clients();
     let saved = flows::read(&shared.options.data_dir);
     match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.group_of(vni, ip)) {
-        (flows, false) => tracing::warn!(
-            flows,
-            "some connections begin anew: what the daemon before left of them cannot be read"
-        ),
+        (flows, false) => {
+            tracing::warn!(flows, "some connections begin anew: what the daemon before left of them cannot be read")
+        }
         (0, true) => {}
         (flows, true) => tracing::info!(flows, "connections go on"),
     }

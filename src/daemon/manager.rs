@@ -14,8 +14,8 @@ const LEAST_LIFE: Duration = Duration::from_secs(2);
 /// Sends a state to the service manager.
 pub(super) fn notify(state: &str) {
     let Some(address) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let sent = address_of(&address)
-        .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
+    let sent =
+        address_of(&address).and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(e) = sent {
         tracing::warn!("cannot tell the service manager {state}: {e}");
     }

@@ -16,8 +16,7 @@ impl Control {
     /// All networks, by name.
     pub fn networks(&self) -> Vec<api::Network> {
         let state = self.lock();
-        let mut all: Vec<_> =
-            state.host.tables.networks().map(|n| view::network(self, &state, n)).collect();
+        let mut all: Vec<_> = state.host.tables.networks().map(|n| view::network(self, &state, n)).collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all
     }
@@ -38,9 +37,7 @@ impl Control {
     pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
         check_settled(&self.lock())?;
         let created = SystemTime::now();
-        let create = |routes: &[IpNet]| {
-            self.decide(|host, now| host.create_network(now, new, seed, created, routes))
-        };
+        let create = |routes: &[IpNet]| self.decide(|host, now| host.create_network(now, new, seed, created, routes));
         let network = match new.subnets.is_empty() {
             true => self.choose_subnet(create)?,
             false => create(&self.host_routes()?)?,
@@ -52,11 +49,7 @@ impl Control {
     }
 
     /// Changes a network while containers use it.
-    pub fn update_network(
-        &self,
-        reference: &str,
-        update: &api::NetworkUpdate,
-    ) -> Result<api::Network, Error> {
+    pub fn update_network(&self, reference: &str, update: &api::NetworkUpdate) -> Result<api::Network, Error> {
         let id = self.find_network(reference)?.1.id;
         let routes = self.host_routes()?;
         let network = self.decide(|host, now| host.update_network(now, &id, update, &routes))?;

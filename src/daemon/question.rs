@@ -22,9 +22,7 @@ impl UnderlayAnswer {
 impl Question {
     pub(super) fn underlay(call_back: bool) -> Request {
         // A variant with one flag is always valid JSON.
-        Request::Question(
-            serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default(),
-        )
+        Request::Question(serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default())
     }
 
     /// How long the answer may take. A slow host must not hold up the lists of all others.
@@ -39,11 +37,7 @@ impl Question {
 
 impl Shared {
     /// Asks another host. The error says in a few words why there is no answer, or has the host's own refusal.
-    pub(super) async fn inquire<T: DeserializeOwned>(
-        &self,
-        node: &NodeId,
-        question: &Question,
-    ) -> Result<T, Error> {
+    pub(super) async fn inquire<T: DeserializeOwned>(&self, node: &NodeId, question: &Question) -> Result<T, Error> {
         let json = self.inquire_for_json(node, question).await.map_err(Error::Failed)?;
         serde_json::from_slice(json.as_bytes())
             .map_err(|e| Error::Failed(format!("the host's answer makes no sense: {e}")))
@@ -58,12 +52,9 @@ impl Shared {
         let silent = || format!("host {name} does not answer: see `vxmesh status`");
         let (exchange, at) = contact.ok_or_else(silent)?;
         if release == Release::FIRST {
-            return Err(format!(
-                "host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"
-            ));
+            return Err(format!("host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"));
         }
-        let request =
-            Request::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
+        let request = Request::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
         match timeout(question.patience(), self.ask(&exchange, at, &request)).await {
             Ok(Ok(Response::Answer(json))) => Ok(json),
             Ok(Ok(Response::Refused(why))) => Err(why),

@@ -174,8 +174,7 @@ pub(super) fn unopened(state: &State) -> Vec<Fault> {
     let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
     let sentence = |(id, why): (&Id, &String)| {
         let name = state.host.tables.get_endpoint(id).map(|e| e.name.as_str()).unwrap_or_default();
-        let what =
-            format!("endpoint {name} has no network until its interface can be opened: {why}");
+        let what = format!("endpoint {name} has no network until its interface can be opened: {why}");
         Fault::of("endpoint", name, what)
     };
     Fault::few("endpoint", failed.map(sentence), "endpoints have no network either")

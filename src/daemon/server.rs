@@ -39,8 +39,7 @@ impl Socket {
     /// runtime.
     pub fn bind(path: &FsPath) -> Result<Socket, Error> {
         if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)
-                .map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
+            fs::create_dir_all(dir).map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
         }
         let bound = socket_file::listen(path, Some(MODE)).and_then(|(listener, file)| {
             listener.set_nonblocking(true)?;
@@ -48,9 +47,9 @@ impl Socket {
         });
         let path = path.display();
         bound.map_err(|e| match e.kind() {
-            io::ErrorKind::AddrInUse => Error::conflict(format!(
-                "a daemon is listening at {path} already: stop it, or give another --socket"
-            )),
+            io::ErrorKind::AddrInUse => {
+                Error::conflict(format!("a daemon is listening at {path} already: stop it, or give another --socket"))
+            }
             _ => failed(format!("cannot listen at {path}; give another --socket"))(e),
         })
     }
@@ -123,18 +122,14 @@ fn whole<T: Serialize + Send + 'static>(
 fn named<T: Serialize + Send + 'static>(
     method: fn(&Control, &str) -> Result<T, Error>,
 ) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
-    move |State(control), Path(name)| {
-        answer(StatusCode::OK, move || method(&control, &name)).boxed()
-    }
+    move |State(control), Path(name)| answer(StatusCode::OK, move || method(&control, &name)).boxed()
 }
 
 /// As [`named`], for a method that takes the request's body too.
 fn with_body<B: Send + 'static, T: Serialize + Send + 'static>(
     method: fn(&Control, &str, &B) -> Result<T, Error>,
 ) -> impl Fn(Daemon, Path<String>, Json<B>) -> BoxFuture<'static, Reply> + Clone {
-    move |State(control), Path(name), Json(body)| {
-        answer(StatusCode::OK, move || method(&control, &name, &body)).boxed()
-    }
+    move |State(control), Path(name), Json(body)| answer(StatusCode::OK, move || method(&control, &name, &body)).boxed()
 }
 
 /// As [`named`], for an answer without content.
@@ -205,11 +200,7 @@ struct Drain {
     drain: Option<u32>,
 }
 
-async fn detach(
-    State(control): Daemon,
-    Path(endpoint): Path<String>,
-    Params(Drain { drain }): Params<Drain>,
-) -> Reply {
+async fn detach(State(control): Daemon, Path(endpoint): Path<String>, Params(Drain { drain }): Params<Drain>) -> Reply {
     // A separate task goes on when the client does not wait.
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(failed("the request was not carried out"))??;
@@ -223,8 +214,7 @@ async fn capture(
     Json(request): Json<api::CaptureRequest>,
 ) -> Reply {
     if !caller.is_root {
-        let message =
-            "only root may capture packets, which show all that a container says: use sudo";
+        let message = "only root may capture packets, which show all that a container says: use sudo";
         return Err(Failure(StatusCode::FORBIDDEN, message.to_owned()));
     }
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
@@ -273,9 +263,7 @@ async fn unknown_method(method: Method, uri: Uri) -> Failure {
 }
 
 fn address(text: &str) -> Result<IpAddr, Error> {
-    text.parse().map_err(|_| {
-        Error::invalid(format!("{text:?} is no address: give a VTEP's, such as 192.0.2.7"))
-    })
+    text.parse().map_err(|_| Error::invalid(format!("{text:?} is no address: give a VTEP's, such as 192.0.2.7")))
 }
 
 async fn answer<T: Serialize + Send + 'static>(

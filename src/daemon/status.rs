@@ -72,9 +72,10 @@ fn offload(control: &Control, state: &State) -> Vec<api::OffloadState> {
     let lacking = state.host.attachments.values().find_map(|a| a.reason.clone());
     let reason = match plain {
         _ if off => "switched off by --offload off".to_owned(),
-        Some(plain) => plain.reason.clone().unwrap_or_else(|| {
-            "some TAPs were made with --offload off; attach them anew".to_owned()
-        }),
+        Some(plain) => plain
+            .reason
+            .clone()
+            .unwrap_or_else(|| "some TAPs were made with --offload off; attach them anew".to_owned()),
         None => lacking.unwrap_or_default(),
     };
     let active = !off && plain.is_none();

@@ -154,8 +154,7 @@ async fn what_is_too_long_to_be_kept_is_refused() {
 async fn a_host_alone_allocates_from_all_there_is() {
     let dir = tempfile::tempdir().unwrap();
     let daemon = Daemon::start(dir.path());
-    let pools =
-        json!({"default_addr_pool": ["172.31.0.0/16"], "default_addr_pool_mask_length": 20});
+    let pools = json!({"default_addr_pool": ["172.31.0.0/16"], "default_addr_pool_mask_length": 20});
     let (status, _) = daemon.call("POST", "/cluster/init", &pools.to_string()).await;
     assert_eq!(status, 200);
     let create = async |body: Value| daemon.call("POST", "/networks", &body.to_string()).await.1;
@@ -238,9 +237,7 @@ async fn bad_requests_get_a_sentence_and_change_nothing() {
     ] {
         daemon.refused(method, path, body, status, part).await;
     }
-    let attach = |sandbox: Value| {
-        json!({"network": "web", "sandbox": sandbox, "ifname": "eth0"}).to_string()
-    };
+    let attach = |sandbox: Value| json!({"network": "web", "sandbox": sandbox, "ifname": "eth0"}).to_string();
     let own = json!({"pid": std::process::id()});
     for (body, status, part) in [
         (attach(json!({"netns": "vxmesh-none"})), 404, "/run/netns/vxmesh-none"),
@@ -291,11 +288,7 @@ async fn only_the_host_that_holds_an_endpoint_drains_it() {
         assert_eq!(control.drains.answer(holder, Id([7; 32]), reset).await, Response::Flows(0));
         let refused = control.drains.answer(other, Id([7; 32]), reset).await;
         assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
-        assert_eq!(
-            control.drains.answer(other, Id([8; 32]), reset).await,
-            Response::Flows(0),
-            "unknown"
-        );
+        assert_eq!(control.drains.answer(other, Id([8; 32]), reset).await, Response::Flows(0), "unknown");
     }
 }
 
@@ -348,9 +341,6 @@ async fn services_that_name_one_address_say_which_has_it() {
         let warnings = &shown.iter().find(|s| s.name == name).unwrap().warnings;
         assert!(warnings.iter().any(|w| w.contains(words)), "{name}: {warnings:?}");
     };
-    said(
-        "shop",
-        "virtual IP 10.1.0.9 of service shop on network web is named by service cart too, which has it",
-    );
+    said("shop", "virtual IP 10.1.0.9 of service shop on network web is named by service cart too, which has it");
     said("cart", "is named by service shop too, which does not have it");
 }

@@ -53,23 +53,17 @@ impl Control {
     }
 
     /// The connections of all hosts that pass a filter.
-    pub(super) async fn flows(
-        self: &Arc<Self>,
-        mut filter: api::FlowFilter,
-    ) -> Result<api::Flows, Error> {
+    pub(super) async fn flows(self: &Arc<Self>, mut filter: api::FlowFilter) -> Result<api::Flows, Error> {
         let mut cursors = filter.after.take().map(|text| read_cursors(&text)).transpose()?;
         // A follower hears all of a host that has joined meanwhile.
-        let after =
-            |node: &NodeId| cursors.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at));
+        let after = |node: &NodeId| cursors.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at));
         let me = self.lock().host.machine.me();
         let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
         let here = blocking(move || Ok(observer.flows(&own, own_after)));
-        let question =
-            |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
+        let question = |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
         let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&question));
         told.push(Told { node: me, name: self.options.name.clone(), answer: here? });
-        let (mut all, cursors) =
-            (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
+        let (mut all, cursors) = (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
         for Told::<HostFlows> { node, name, mut answer } in told {
             answer.flows.iter_mut().for_each(|flow| flow.node_name.clone_from(&name));
             all.flows.extend(answer.flows);
@@ -80,8 +74,7 @@ impl Control {
         let most = filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS);
         let earlier = all.flows.drain(..all.flows.len().saturating_sub(most)).count();
         all.left_out = all.left_out.saturating_add(earlier as u64);
-        all.next =
-            cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
+        all.next = cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
         Ok(all)
     }
 
@@ -94,16 +87,13 @@ impl Control {
             let machine = &self.lock().host.machine;
             machine.replica().others().map(|node| (node, machine.name_of(&node))).collect()
         };
-        let ask =
-            |(node, name)| async move { (node, name, self.inquire(&node, &question(&node)).await) };
+        let ask = |(node, name)| async move { (node, name, self.inquire(&node, &question(&node)).await) };
         let mut answers = stream::iter(others).map(ask).buffer_unordered(AT_ONCE);
         let (mut told, mut missing) = (Vec::new(), Vec::new());
         while let Some((node, name, answer)) = answers.next().await {
             match answer {
                 Ok(answer) => told.push(Told { node, name, answer }),
-                Err(why) => {
-                    missing.push(api::MissingNode { node_name: name, reason: why.to_string() })
-                }
+                Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
         }
         missing.sort_unstable_by(|a, b| a.node_name.cmp(&b.node_name));
@@ -122,9 +112,8 @@ fn read_cursors(text: &str) -> Result<BTreeMap<String, u64>, Error> {
         let (node, at) = part.split_once('-')?;
         Some((node.to_owned(), at.parse().ok()?))
     };
-    text.split('.').map(read).collect::<Option<_>>().ok_or_else(|| {
-        Error::invalid(format!(
-            "there are no flows after {text:?}: give the field `next` of an answer"
-        ))
-    })
+    text.split('.')
+        .map(read)
+        .collect::<Option<_>>()
+        .ok_or_else(|| Error::invalid(format!("there are no flows after {text:?}: give the field `next` of an answer")))
 }

@@ -37,9 +37,7 @@ pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) ->
             ifname: attachment.ifname.clone(),
             tap: kind(attachment.kind).to_owned(),
         },
-        (Holder::Here, None) => {
-            api::Holder::Remote { vtep: state.host.tables.underlay().vtep, node: String::new() }
-        }
+        (Holder::Here, None) => api::Holder::Remote { vtep: state.host.tables.underlay().vtep, node: String::new() },
         (Holder::Vtep(vtep), _) => api::Holder::Remote { vtep, node: state.host.node_of(endpoint) },
     };
     api::Endpoint {

@@ -75,8 +75,7 @@ impl Control {
             self.name_unseen(Vec::new());
             return Ok(());
         }
-        let held: BTreeSet<NamespaceId> =
-            netns::of_processes()?.into_iter().map(|(id, _)| id).collect();
+        let held: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).collect();
         let gone = |a: &Attachment| !held.contains(&a.namespace) && !kept.contains(&a.namespace);
         let mut unseen = Vec::new();
         for (id, attachment) in missing.iter().filter(|(_, a)| gone(a)) {
@@ -86,8 +85,7 @@ impl Control {
             }
         }
         self.name_unseen(unseen);
-        let in_use: BTreeSet<NamespaceId> =
-            self.lock().host.attachments.values().map(|a| a.namespace).collect();
+        let in_use: BTreeSet<NamespaceId> = self.lock().host.attachments.values().map(|a| a.namespace).collect();
         netns::keep_only(|id| in_use.contains(id) && !held.contains(id));
         Ok(())
     }
@@ -107,8 +105,7 @@ impl Control {
     fn orphans(&self) -> Vec<Id> {
         let state = self.lock();
         let tables = &state.host.tables;
-        let is_orphan =
-            |e: &&Endpoint| tables.network_of(e).is_none() && tables.port(&e.id).is_some();
+        let is_orphan = |e: &&Endpoint| tables.network_of(e).is_none() && tables.port(&e.id).is_some();
         state.endpoints_here().filter(is_orphan).map(|e| e.id).collect()
     }
 

@@ -43,11 +43,7 @@ impl<T> Answer<T> {
 }
 
 fn assert_may_wait() {
-    debug_assert_eq!(
-        FORBIDDEN.get(),
-        0,
-        "this thread waits for the worker, and holds a lock or runs all tasks"
-    );
+    debug_assert_eq!(FORBIDDEN.get(), 0, "this thread waits for the worker, and holds a lock or runs all tasks");
 }
 
 /// While a thread has this value, it must not wait for the worker. A test build panics if it does.

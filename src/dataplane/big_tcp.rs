@@ -36,9 +36,8 @@ impl BigTcp {
 /// Sends the longest frame that a worker would write. The TAP's namespace must have no TCP sockets, and know the
 /// envelope's sender as a neighbour.
 pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
-    let refused = |why: &dyn std::fmt::Display| {
-        io::Error::other(format!("a packet of {MAX_BIG_PACKET} bytes is refused: {why}"))
-    };
+    let refused =
+        |why: &dyn std::fmt::Display| io::Error::other(format!("a packet of {MAX_BIG_PACKET} bytes is refused: {why}"));
     let big = send(tap, envelope, MAX_BIG_PACKET).map_err(|e| refused(&e))?;
     // A flow keeps its order, so the reset for an ordinary frame ends the wait for the first one.
     send(tap, envelope, 2 * usize::from(SEGMENT))?;

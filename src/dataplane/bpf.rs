@@ -94,16 +94,9 @@ pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Resu
 }
 
 /// Attaches a program to a network namespace, until the returned descriptor is closed.
-pub(crate) fn attach(
-    Kind(_, place): Kind,
-    program: &OwnedFd,
-    namespace: BorrowedFd<'_>,
-) -> io::Result<OwnedFd> {
+pub(crate) fn attach(Kind(_, place): Kind, program: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const LINK_CREATE: libc::c_int = 28;
-    new_descriptor(
-        LINK_CREATE,
-        &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0],
-    )
+    new_descriptor(LINK_CREATE, &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0])
 }
 
 /// Calls bpf(2) with a command that returns a descriptor.
@@ -130,8 +123,7 @@ fn raise_memlock_limit() {
 fn explain(error: io::Error) -> io::Error {
     match getrlimit(Resource::Memlock).current {
         Some(bytes) if error.raw_os_error() == Some(libc::EPERM) => {
-            let advice =
-                "before Linux 5.11, raise LimitMEMLOCK of the daemon's unit, or its `ulimit -l`";
+            let advice = "before Linux 5.11, raise LimitMEMLOCK of the daemon's unit, or its `ulimit -l`";
             io::Error::new(error.kind(), format!("{error}; {advice}, from {} KiB", bytes >> 10))
         }
         _ => error,
@@ -141,7 +133,6 @@ fn explain(error: io::Error) -> io::Error {
 fn call<T>(command: libc::c_int, attributes: &T) -> io::Result<RawFd> {
     // SAFETY: the kernel reads the attributes, and what they point to, within the call, and
     // takes what lies beyond their length for zero.
-    let result =
-        unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
 }

@@ -111,8 +111,7 @@ impl Budget {
 
     /// Whether the ring is certainly empty after these frames, which are not counted yet.
     pub(super) fn is_empty_after(&self, frames: usize, bytes: usize) -> bool {
-        self.accuracy.get() == Accuracy::Exact
-            && self.read_after(frames, bytes) == self.shared().queued.0.load(Relaxed)
+        self.accuracy.get() == Accuracy::Exact && self.read_after(frames, bytes) == self.shared().queued.0.load(Relaxed)
     }
 
     fn read_after(&self, frames: usize, bytes: usize) -> u64 {
@@ -169,9 +168,7 @@ fn make_map() -> io::Result<OwnedFd> {
 fn map_page(map: &OwnedFd) -> io::Result<NonNull<Shared>> {
     let (access, shared) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
     // SAFETY: a new mapping of the map's only value, where the kernel likes.
-    let page = unsafe {
-        libc::mmap(ptr::null_mut(), size_of::<Shared>(), access, shared, map.as_raw_fd(), 0)
-    };
+    let page = unsafe { libc::mmap(ptr::null_mut(), size_of::<Shared>(), access, shared, map.as_raw_fd(), 0) };
     match NonNull::new(page.cast()).filter(|_| page != libc::MAP_FAILED) {
         Some(page) => Ok(page),
         None => Err(io::Error::last_os_error()),
@@ -184,15 +181,7 @@ mod tests {
 
     #[test]
     fn counters_are_exact_only_after_they_have_agreed_for_a_while() {
-        let reads = [
-            (0, true),
-            (400, true),
-            (450, false),
-            (2000, true),
-            (2400, true),
-            (2500, true),
-            (2501, false),
-        ];
+        let reads = [(0, true), (400, true), (450, false), (2000, true), (2400, true), (2500, true), (2501, false)];
         let mut accuracy = Accuracy::Unknown;
         let exact = reads.map(|(millis, agree)| {
             accuracy = accuracy.after(Now::from_millis(millis), agree);

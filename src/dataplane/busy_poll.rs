@@ -31,12 +31,7 @@ pub(super) struct BusyPoll {
 
 impl BusyPoll {
     /// Waits until there are events, or `patience` has passed. `None` waits forever.
-    pub(super) fn wait(
-        &mut self,
-        poll: &mut Poll,
-        events: &mut Events,
-        patience: Option<Duration>,
-    ) -> io::Result<()> {
+    pub(super) fn wait(&mut self, poll: &mut Poll, events: &mut Events, patience: Option<Duration>) -> io::Result<()> {
         if patience == Some(Duration::ZERO) {
             return poll.poll(events, patience);
         }

@@ -58,12 +58,7 @@ pub(super) struct Crew {
 
 impl Crew {
     /// Deals out the shards of all groups of containers. `polls` are the workers'.
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        shards: Vec<Shard>,
-        polls: &[Poll],
-        mover: &Parker,
-    ) -> io::Result<Crew> {
+    pub(super) fn new(shared: Arc<Shared>, shards: Vec<Shard>, polls: &[Poll], mover: &Parker) -> io::Result<Crew> {
         let roster = Roster::new(polls.len());
         let (mut members, mut slots) = (Vec::new(), Vec::new());
         for registry in polls.iter().map(Poll::registry) {
@@ -86,12 +81,7 @@ impl Crew {
     }
 
     /// Lets a worker give a group its turn, unless the group has moved. Returns when the worker must call again.
-    pub(super) fn serve(
-        &self,
-        worker: usize,
-        group: Group,
-        turn: impl FnOnce(&mut Shard) -> bool,
-    ) -> Option<Now> {
+    pub(super) fn serve(&self, worker: usize, group: Group, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
         let (slot, member) = (self.slot(group), &self.members[worker]);
         let is_ours = || {
             fence(SeqCst);
@@ -99,9 +89,7 @@ impl Crew {
         };
         // If the worker before is still in its turn, it rings afterwards.
         let mut shard = is_ours().then(|| slot.shard.try_lock())?.ok()?;
-        member
-            .turn
-            .store((self.shared.now().as_micros() as u64) << 4 | group.index() as u64, Relaxed);
+        member.turn.store((self.shared.now().as_micros() as u64) << 4 | group.index() as u64, Relaxed);
         self.mover.unpark();
         shard.take_if(|shard| !turn(shard));
         let due = shard.as_ref().and_then(Shard::due);

@@ -71,12 +71,7 @@ impl Datagrams {
     }
 
     /// Writes the datagram of a frame that needs no cutting.
-    pub(super) fn frame(
-        &mut self,
-        now: Now,
-        tunnel: Tunnel,
-        frame: &[u8],
-    ) -> Result<Written, Reason> {
+    pub(super) fn frame(&mut self, now: Now, tunnel: Tunnel, frame: &[u8]) -> Result<Written, Reason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + frame.len() + tail;
         let range = self.room(size);
@@ -88,12 +83,7 @@ impl Datagrams {
     }
 
     /// Writes the datagrams of all segments of a super-frame.
-    pub(super) fn segments(
-        &mut self,
-        now: Now,
-        tunnel: Tunnel,
-        split: &Split<'_>,
-    ) -> Result<Written, Reason> {
+    pub(super) fn segments(&mut self, now: Now, tunnel: Tunnel, split: &Split<'_>) -> Result<Written, Reason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + split.segment_len() + tail;
         let room = self.room(split.segments() * size);
@@ -128,19 +118,12 @@ fn margins(encap: Encap) -> (usize, usize) {
 }
 
 /// Writes the VXLAN header, or seals the datagram.
-fn finish(
-    sessions: &mut Sessions,
-    now: Now,
-    tunnel: Tunnel,
-    datagram: &mut [u8],
-) -> Result<Option<Route>, Reason> {
+fn finish(sessions: &mut Sessions, now: Now, tunnel: Tunnel, datagram: &mut [u8]) -> Result<Option<Route>, Reason> {
     match tunnel.encap {
         Encap::Plain => {
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));
             Ok(None)
         }
-        Encap::Sealed => {
-            sessions.seal(now, (tunnel.vtep, tunnel.group), tunnel.vni, datagram).map(Some)
-        }
+        Encap::Sealed => sessions.seal(now, (tunnel.vtep, tunnel.group), tunnel.vni, datagram).map(Some),
     }
 }

@@ -23,8 +23,7 @@ pub(crate) enum Feature {
 }
 
 /// The first error of each feature. Workers write here too, so there is no lock.
-static ERRORS: [OnceLock<String>; Feature::ALL.len()] =
-    [const { OnceLock::new() }; Feature::ALL.len()];
+static ERRORS: [OnceLock<String>; Feature::ALL.len()] = [const { OnceLock::new() }; Feature::ALL.len()];
 
 impl Feature {
     pub(crate) const ALL: [Feature; 11] = [

@@ -137,8 +137,7 @@ impl Gro {
                 return;
             }
         }
-        let flow =
-            checksum.and_then(|checksum| GroFlow::start(&memory[range.clone()], view, checksum));
+        let flow = checksum.and_then(|checksum| GroFlow::start(&memory[range.clone()], view, checksum));
         let Some(mut flow) = flow else {
             return ports.deliver(now, port, &mut memory[range], view, &mut offload);
         };

@@ -63,12 +63,7 @@ impl GsoPaths {
 
     /// The largest inner IP packet that reaches the VTEP. `probe` returns the largest outer packet,
     /// and is called at most once a second.
-    pub(super) fn inner_mtu(
-        &mut self,
-        to: IpAddr,
-        now: Now,
-        probe: impl FnOnce() -> io::Result<u16>,
-    ) -> Option<u16> {
+    pub(super) fn inner_mtu(&mut self, to: IpAddr, now: Now, probe: impl FnOnce() -> io::Result<u16>) -> Option<u16> {
         if let Some((mtu, until)) = self.mtus.get(&to)
             && *until > now
         {

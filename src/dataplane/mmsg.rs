@@ -103,9 +103,7 @@ pub(super) fn send(socket: &Socket, messages: &[Message<'_>]) -> io::Result<usiz
     // SAFETY: `headers` point to names, pieces and controls that outlive the
     // call and do not move (`controls` was allocated for all of them); IoSlice
     // has the layout of iovec; sendmsg only reads what they point to.
-    let sent = unsafe {
-        libc::sendmmsg(socket.as_raw_fd(), headers.as_mut_ptr(), headers.len() as libc::c_uint, 0)
-    };
+    let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), headers.as_mut_ptr(), headers.len() as libc::c_uint, 0) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
@@ -295,24 +293,8 @@ mod tests {
         let batch = [&[1u8; 100][..], &[2; 100], &[3; 7]].concat();
         let single = [4; 55];
         let messages = [
-            Message {
-                sender: 3,
-                to,
-                ecn: Ecn::Ect0,
-                bytes: &batch,
-                size: 100,
-                first: 0,
-                fragments: false,
-            },
-            Message {
-                sender: 3,
-                to,
-                ecn: Ecn::NotEct,
-                bytes: &single,
-                size: 55,
-                first: 3,
-                fragments: false,
-            },
+            Message { sender: 3, to, ecn: Ecn::Ect0, bytes: &batch, size: 100, first: 0, fragments: false },
+            Message { sender: 3, to, ecn: Ecn::NotEct, bytes: &single, size: 55, first: 3, fragments: false },
         ];
         let sender = underlay.senders.with(3, &underlay.receivers[0], Socket::try_clone).unwrap();
         let from = sender.local_addr().unwrap().as_socket().unwrap();
@@ -352,8 +334,7 @@ mod tests {
     #[test]
     fn a_message_falls_apart_into_its_datagrams() {
         let (to, ecn) = ("127.0.0.1:1".parse().unwrap(), Ecn::NotEct);
-        let message =
-            Message { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5, fragments: false };
+        let message = Message { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5, fragments: false };
         assert_eq!(message.datagrams(), 2);
         let alone: Vec<_> = message.alone().map(|m| (m.first, m.bytes.len())).collect();
         assert_eq!(alone, [(5, 28), (6, 11)]);

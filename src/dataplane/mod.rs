@@ -212,14 +212,10 @@ impl Dataplane {
     /// # Errors
     /// A sentence, if the port is taken, the address is not this host's, or the
     /// system is out of descriptors or threads.
-    pub fn start(
-        config: Config,
-        plan: Arc<ArcSwap<Plan>>,
-    ) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
+    pub fn start(config: Config, plan: Arc<ArcSwap<Plan>>) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
         let workers = config.workers.min(MOST_WORKERS);
         let underlay = Underlay::bind(config.vtep, config.port, config.seed, workers > 1)?;
-        let polls =
-            underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
+        let polls = underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
         let shared = Arc::new(Shared::new(plan, &polls)?);
         let mut plane = Dataplane {
             shared: shared.clone(),
@@ -261,18 +257,15 @@ impl Dataplane {
         let (grouped, receiver) = (self.shared.is_grouped(), &underlay.receivers[group.index()]);
         let counters = Arc::new(Counters::default());
         let paths = GsoPaths::new(self.no_gso.is_some(), self.gso_refused.clone());
-        let sender =
-            Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
+        let sender = Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
         let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);
         let sessions = match group {
             Group::COMMON => Sessions::Common(Box::new(seal())),
             _ => Sessions::OfGroup(GroupSeal::new(group, seed)),
         };
         let outbox = Outbox::new(sender, Datagrams::new(sessions), grouped.then_some(group), seed);
-        let switch =
-            if grouped { Switch::of_group(seed, group, flows.clone()) } else { Switch::new(seed) };
-        let forwarder =
-            Forwarder::new(group, self.shared.clone(), switch, outbox, counters.clone(), seed);
+        let switch = if grouped { Switch::of_group(seed, group, flows.clone()) } else { Switch::new(seed) };
+        let forwarder = Forwarder::new(group, self.shared.clone(), switch, outbox, counters.clone(), seed);
         let (commands, orders) = channel::unbounded();
         self.doors.push(Door {
             commands,
@@ -435,9 +428,7 @@ impl Dataplane {
     /// The datagrams exchanged with each VTEP. Waits for the workers that are not stalled.
     pub fn peer_traffic(&self) -> BTreeMap<IpAddr, Traffic> {
         let mut sums: BTreeMap<IpAddr, Traffic> = BTreeMap::new();
-        let query = |group: Group| {
-            self.query(group, Command::PeerTraffic, &self.doors[group.index()].last_traffic)
-        };
+        let query = |group: Group| self.query(group, Command::PeerTraffic, &self.doors[group.index()].last_traffic);
         for wait in self.shared.groups().map(query).collect::<Vec<_>>() {
             for (vtep, traffic) in wait().iter() {
                 *sums.entry(*vtep).or_default() += *traffic;
@@ -477,16 +468,11 @@ impl Dataplane {
 
     /// Takes over the flows that the daemon before has saved. Call this before the first TAP is added. `group_of` finds
     /// a client's group. Returns the number of flows, and whether all could be read.
-    pub fn restore_flows(
-        &self,
-        saved: &[u8],
-        group_of: &dyn Fn(Vni, IpAddr) -> Group,
-    ) -> (usize, bool) {
+    pub fn restore_flows(&self, saved: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (usize, bool) {
         let Some((saved, elapsed)) = flows::undated(saved, SystemTime::now()) else {
             return (0, saved.is_empty());
         };
-        let restore =
-            |(group, flows)| self.ask(group, |tell| Command::RestoreFlows(flows, elapsed, tell));
+        let restore = |(group, flows)| self.ask(group, |tell| Command::RestoreFlows(flows, elapsed, tell));
         if !self.shared.is_grouped() {
             return restore((Group::COMMON, saved.to_vec())).wait();
         }
@@ -579,10 +565,8 @@ impl Dataplane {
             active: never.is_none(),
             reason: reason.or(never.cloned()).unwrap_or_default(),
         };
-        let mut all = vec![
-            state("udp-gso", self.no_gso.as_ref(), refused),
-            state("udp-gro", self.no_gro.as_ref(), None),
-        ];
+        let mut all =
+            vec![state("udp-gso", self.no_gso.as_ref(), refused), state("udp-gro", self.no_gro.as_ref(), None)];
         let off = |name, reason| OffloadState { name, active: false, reason };
         all.extend(self.source_ports.load().shortage().map(|why| off("source-ports", why)));
         for (feature, error) in fallback::missing() {
@@ -613,16 +597,11 @@ impl Dataplane {
     }
 
     fn ask_all<T: Default>(&self, question: impl Fn(channel::Sender<T>) -> Command) -> Vec<T> {
-        let answers: Vec<_> =
-            self.shared.groups().map(|group| self.ask(group, &question)).collect();
+        let answers: Vec<_> = self.shared.groups().map(|group| self.ask(group, &question)).collect();
         answers.into_iter().map(Answer::wait).collect()
     }
 
-    fn ask<T>(
-        &self,
-        group: Group,
-        question: impl FnOnce(channel::Sender<T>) -> Command,
-    ) -> Answer<T> {
+    fn ask<T>(&self, group: Group, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
         let (tell, told) = channel::bounded(1);
         self.tell(group, question(tell));
         Answer(told)
@@ -672,14 +651,12 @@ pub(crate) fn try_read_ahead(tap: &Tap) {
 /// Why UDP_SEGMENT should not be used on a kernel of this release (as
 /// `uname -r` prints it): 7.0 to 7.1.4 corrupt segmented datagrams.
 pub fn gso_distrust(release: &str) -> Option<String> {
-    let mut numbers = release
-        .split(|c: char| !c.is_ascii_digit())
-        .map(|number| number.parse::<u32>().unwrap_or(0));
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().unwrap_or(0));
     let mut next = || numbers.next().unwrap_or(0);
     let version = (next(), next(), next());
-    ((7, 0, 0)..=(7, 1, 4)).contains(&version).then(|| {
-        format!("Linux {release} corrupts datagrams that it segments; 7.1.5 has the correction")
-    })
+    ((7, 0, 0)..=(7, 1, 4))
+        .contains(&version)
+        .then(|| format!("Linux {release} corrupts datagrams that it segments; 7.1.5 has the correction"))
 }
 
 #[cfg(test)]
@@ -691,19 +668,9 @@ mod tests {
     fn start(workers: usize) -> Dataplane {
         use seal::cipher::{Backend, Suite};
         let vtep = IpAddr::from([127, 0, 0, 1]);
-        let offer =
-            seal::Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
+        let offer = seal::Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
         let secret = [1; 32].into();
-        let config = Config {
-            vtep,
-            port: 0,
-            no_udp_gso: None,
-            seed: 1,
-            offer,
-            generation: 1,
-            secret,
-            workers,
-        };
+        let config = Config { vtep, port: 0, no_udp_gso: None, seed: 1, offer, generation: 1, secret, workers };
         let plan = Arc::new(ArcSwap::from_pointee(Plan::new(1, vtep, [])));
         Dataplane::start(config, plan).unwrap().0
     }

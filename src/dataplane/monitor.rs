@@ -141,10 +141,7 @@ mod tests {
         let (machine, end) = UnixStream::pair().unwrap();
         let tap = File::from(std::os::fd::OwnedFd::from(tap));
         (&end).write_all(&[0, 0, 0, 3, 7, 8, 9, 0, 2, 0, 0]).unwrap();
-        assert_eq!(
-            from_machine(&machine, &tap).unwrap_err().to_string(),
-            "it has announced a frame of 131072 bytes"
-        );
+        assert_eq!(from_machine(&machine, &tap).unwrap_err().to_string(), "it has announced a frame of 131072 bytes");
         let mut frame = [1; vnet::LEN + 3];
         (&far).read_exact(&mut frame).unwrap();
         assert_eq!(frame, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7, 8, 9]);

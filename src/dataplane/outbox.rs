@@ -144,12 +144,7 @@ struct Ready {
 }
 
 impl Outbox {
-    pub(super) fn new(
-        sender: Sender,
-        datagrams: Datagrams,
-        group: Option<Group>,
-        seed: u64,
-    ) -> Outbox {
+    pub(super) fn new(sender: Sender, datagrams: Datagrams, group: Option<Group>, seed: u64) -> Outbox {
         Outbox {
             group,
             sender,
@@ -225,8 +220,7 @@ impl Outbox {
         }
         self.keep(len);
         let hash = self.hash.hash_one(flow_of(view));
-        let (sender, ecn) =
-            (sender_of(hash, view, self.group.and(Some(out.group))), Ecn::from_tos(view.tos));
+        let (sender, ecn) = (sender_of(hash, view, self.group.and(Some(out.group))), Ecn::from_tos(view.tos));
         for vtep in to.iter().copied() {
             self.queue.push(Queued {
                 hash,
@@ -297,8 +291,7 @@ impl Outbox {
         let mut ready = std::mem::take(&mut self.ready);
         for (queued, q) in self.queue.iter().enumerate() {
             let written = self.datagrams.frame(now, q.tunnel, &self.memory[q.frame.clone()]);
-            let checked =
-                written.and_then(|w| check(plan, &self.datagrams, self.group, q.tunnel, w, 1));
+            let checked = written.and_then(|w| check(plan, &self.datagrams, self.group, q.tunnel, w, 1));
             match checked {
                 Ok(Written { range, route, .. }) => {
                     let (sender, to) = way(&self.sender, route, q.sender, q.tunnel.vtep);
@@ -354,8 +347,7 @@ impl Outbox {
             .and_then(|w| check(plan, &self.datagrams, self.group, tunnel, w, segments))
             .map_err(|reason| (reason, segments))?;
         let hash = self.hash.hash_one(flow_of(view));
-        let (sender, to) =
-            way(&self.sender, route, sender_of(hash, view, self.group.and(Some(out.group))), vtep);
+        let (sender, to) = way(&self.sender, route, sender_of(hash, view, self.group.and(Some(out.group))), vtep);
         let ecn = Ecn::from_tos(view.tos);
         let head = start..start + split.segment_len();
         let (bytes, view, fragments) = (range, *view, needs_fragments(view, head.len()));
@@ -366,9 +358,7 @@ impl Outbox {
     fn send_gso_batches(&mut self, now: Now) {
         self.gso_batches.sort_by_key(|t| (t.sender, t.hash, t.tunnel.vtep));
         let mut messages = Vec::with_capacity(self.gso_batches.len());
-        for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, fragments, .. } in
-            &self.gso_batches
-        {
+        for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, fragments, .. } in &self.gso_batches {
             let volume = Volume::new(bytes.len().div_ceil(size), bytes.len());
             self.peers.count_sent(tunnel.vtep, volume);
             let most = self.sender.most(to.ip(), size, now) * size;
@@ -488,10 +478,7 @@ fn flow_of(view: &View) -> (u64, u64) {
         IpAddr::V6(ip) => ip.to_bits() as u64,
     };
     let ports = u64::from(view.ports.0) << 16 | u64::from(view.ports.1);
-    (
-        bits(view.source).rotate_left(32) ^ bits(view.destination),
-        u64::from(view.protocol) << 32 | ports,
-    )
+    (bits(view.source).rotate_left(32) ^ bits(view.destination), u64::from(view.protocol) << 32 | ports)
 }
 
 /// Sorts the queue by VTEP, source port and size, because equal neighbours can leave as one
@@ -504,8 +491,7 @@ fn flow_of(view: &View) -> (u64, u64) {
 /// than the others. Sealed frames are longer by their tag, and are sorted apart.
 fn arrange(queue: &mut [Queued]) {
     let are_alike = |a: &Queued, b: &Queued| {
-        (a.hash, a.ecn, a.frame.len()) == (b.hash, b.ecn, b.frame.len())
-            && a.tunnel.vtep == b.tunnel.vtep
+        (a.hash, a.ecn, a.frame.len()) == (b.hash, b.ecn, b.frame.len()) && a.tunnel.vtep == b.tunnel.vtep
     };
     // A burst of one flow is in order already.
     if queue.is_sorted_by(are_alike) {

@@ -143,14 +143,7 @@ impl Ports {
 
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
     /// the checksum, it removes the checksum from `offload`.
-    pub(super) fn deliver(
-        &mut self,
-        now: Now,
-        id: PortId,
-        frame: &mut [u8],
-        view: &View,
-        offload: &mut Offload,
-    ) {
+    pub(super) fn deliver(&mut self, now: Now, id: PortId, frame: &mut [u8], view: &View, offload: &mut Offload) {
         self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload));
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
@@ -201,21 +194,10 @@ impl Ports {
 
     /// Counts and captures a frame to a TAP of this group. The first piece has the headers.
     #[inline(always)]
-    fn observe(
-        &mut self,
-        now: Now,
-        port: PortId,
-        pieces: &[IoSlice<'_>],
-        view: &View,
-        volume: Volume,
-    ) {
+    fn observe(&mut self, now: Now, port: PortId, pieces: &[IoSlice<'_>], view: &View, volume: Volume) {
         let (Some(_), [frame, ..]) = (self.tap(port), pieces) else { return };
         let plan = &self.post.plan;
-        self.connections.count(
-            plan,
-            now,
-            Passage { port, way: Way::Received, frame, view, volume },
-        );
+        self.connections.count(plan, now, Passage { port, way: Way::Received, frame, view, volume });
         if self.captures.are_on() {
             self.captures.received(plan, port, pieces);
         }
@@ -289,8 +271,7 @@ impl Port {
         let mut headers = [0; MAX_HEADERS];
         for i in 0..split.segments() {
             let payload = split.segment(i, &mut headers);
-            let pieces =
-                [IoSlice::new(&headers[..split.headers_len()]), IoSlice::new(&frame[payload])];
+            let pieces = [IoSlice::new(&headers[..split.headers_len()]), IoSlice::new(&frame[payload])];
             self.write(counters, &[0; vnet::LEN], &pieces);
         }
     }

@@ -69,9 +69,7 @@ impl Post {
         let Parcel { labels, bytes } = &mut parcels[to.index()];
         if bytes.capacity() == 0 {
             let free = sent.iter_mut().position(|block| block.try_reclaim(BLOCK));
-            *bytes = free
-                .and_then(|at| sent.remove(at))
-                .unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
+            *bytes = free.and_then(|at| sent.remove(at)).unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
         }
         frame.iter().for_each(|piece| bytes.extend_from_slice(piece));
         labels.push_back((label, len));

@@ -57,8 +57,7 @@ impl ReadAhead {
         let mut queue = ring.submission();
         for (n, slot) in (0..).zip(self.memory.chunks_exact_mut(SLOT).take(count)) {
             // The kernel does such reads within the call, one after the other, so the frames keep their order.
-            let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), SLOT as u32)
-                .rw_flags(libc::RWF_NOWAIT);
+            let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), SLOT as u32).rw_flags(libc::RWF_NOWAIT);
             // SAFETY: each read has a slot of its own. The memory is not touched until all reads are complete, and is
             // never freed if one is missing.
             unsafe { queue.push(&read.build().user_data(n)) }.map_err(io::Error::other)?;
@@ -74,9 +73,7 @@ impl ReadAhead {
             let start = entry.user_data() as usize * SLOT;
             match -entry.result() {
                 ..0 => self.frames.push_back(start..start + entry.result() as usize),
-                error @ (libc::EOPNOTSUPP | libc::EINVAL) => {
-                    result = Err(io::Error::from_raw_os_error(error))
-                }
+                error @ (libc::EOPNOTSUPP | libc::EINVAL) => result = Err(io::Error::from_raw_os_error(error)),
                 // The TAP is empty or gone, and the next `read` says so.
                 _ => {}
             }

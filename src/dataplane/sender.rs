@@ -78,11 +78,7 @@ impl Sender {
 
     /// The most datagrams of `size` bytes in one message to this VTEP.
     pub(super) fn most(&mut self, to: IpAddr, size: usize, now: Now) -> usize {
-        if self.paths.segments(to, now) {
-            (MAX_BYTES / size.max(1)).clamp(1, MAX_SEGMENTS)
-        } else {
-            1
-        }
+        if self.paths.segments(to, now) { (MAX_BYTES / size.max(1)).clamp(1, MAX_SEGMENTS) } else { 1 }
     }
 
     /// The largest inner IP packet that reaches a VTEP.

@@ -30,16 +30,9 @@ impl Sessions {
     }
 
     /// Opens a sealed frame, or handles a handshake or a keepalive.
-    pub(super) fn open(
-        &mut self,
-        now: Now,
-        source: SocketAddr,
-        datagram: &mut [u8],
-    ) -> Result<Option<Opened>, Reason> {
+    pub(super) fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<Opened>, Reason> {
         match self {
-            Sessions::Common(seal) if datagram[0] == sealed::DATA => {
-                seal.open(now, source, datagram)
-            }
+            Sessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),
             Sessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),
             Sessions::OfGroup(seal) => {
                 let header = Header::parse(datagram).ok_or(Reason::SealedMalformed)?;

@@ -246,9 +246,7 @@ impl Shard {
                 answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
             }
             Command::PeerTraffic(asker) => answer(&asker, forwarder.outbox.peers.read()),
-            Command::Flows(vni, backends, asker) => {
-                answer(&asker, forwarder.switch.flows(vni, &backends))
-            }
+            Command::Flows(vni, backends, asker) => answer(&asker, forwarder.switch.flows(vni, &backends)),
             Command::ResetFlows(vni, backends) => forwarder.switch.reset_flows(vni, &backends),
             Command::SaveFlows(scope, asker) => {
                 answer(&asker, forwarder.switch.checkpoint_flows(scope, now));

@@ -58,12 +58,7 @@ impl SourcePorts {
     }
 
     /// Calls `send` with the socket of this index, or with `fallback` if there is none.
-    pub(super) fn with<T>(
-        &self,
-        index: usize,
-        fallback: &Socket,
-        send: impl FnOnce(&Socket) -> T,
-    ) -> T {
+    pub(super) fn with<T>(&self, index: usize, fallback: &Socket, send: impl FnOnce(&Socket) -> T) -> T {
         let Some(slot) = self.slots.get(index) else { return send(fallback) };
         send(slot.load().as_ref().map_or(fallback, |bound| &bound.socket))
     }
@@ -111,11 +106,7 @@ impl SourcePorts {
 }
 
 /// All ports of a range that fit the socket of this index, in an order that depends on `start`.
-fn candidates(
-    range: &RangeInclusive<u16>,
-    index: usize,
-    start: usize,
-) -> impl Iterator<Item = u16> + use<> {
+fn candidates(range: &RangeInclusive<u16>, index: usize, start: usize) -> impl Iterator<Item = u16> + use<> {
     // Odd, so it reaches each of 1,024 ports. Large, so a few steps leave a range that another program has.
     const STRIDE: usize = 633;
     let first = usize::from(*range.start()) + Group::numbered(index).index();

@@ -122,9 +122,8 @@ mod tests {
     fn a_container_is_slow_once() {
         let start = Instant::now();
         let mut stalls = Stalls::new(start);
-        let slow: Vec<u32> = (0..20)
-            .filter(|n| stalls.note(start + Duration::from_millis(u64::from(*n) * 100), MOST / 5))
-            .collect();
+        let slow: Vec<u32> =
+            (0..20).filter(|n| stalls.note(start + Duration::from_millis(u64::from(*n) * 100), MOST / 5)).collect();
         assert_eq!(slow, [4]);
     }
 

@@ -16,8 +16,8 @@ use std::io;
 use std::net::IpAddr;
 
 use libc::{
-    BPF_A, BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_JEQ, BPF_JGT, BPF_JMP, BPF_LD, BPF_MISC, BPF_RET,
-    BPF_RSH, BPF_TAX, BPF_X, BPF_XOR, sock_filter,
+    BPF_A, BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_JEQ, BPF_JGT, BPF_JMP, BPF_LD, BPF_MISC, BPF_RET, BPF_RSH, BPF_TAX,
+    BPF_X, BPF_XOR, sock_filter,
 };
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::Socket;

@@ -75,13 +75,9 @@ impl Tap {
             ));
         }
         let opened = match kind {
-            TapKind::Fast | TapKind::Threaded => {
-                open_fast(name, kind).map(|(file, lack)| (Device::Fast(file), lack))
-            }
+            TapKind::Fast | TapKind::Threaded => open_fast(name, kind).map(|(file, lack)| (Device::Fast(file), lack)),
             TapKind::Plain => open_plain(name).map(|iface| (Device::Plain(iface), None)),
-            TapKind::Machine => {
-                packet::open(name).map(|end| (Device::Machine(Box::new(end)), None))
-            }
+            TapKind::Machine => packet::open(name).map(|end| (Device::Machine(Box::new(end)), None)),
         };
         let (device, lack) = opened.map_err(|e| explain(name, kind, &e))?;
         if kind == TapKind::Machine {
@@ -153,9 +149,7 @@ impl Tap {
             return if yes { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) };
         }
         // SAFETY: TUNSETPERSIST takes its argument by value; the descriptor is open.
-        check(unsafe {
-            libc::ioctl(self.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(yes))
-        })
+        check(unsafe { libc::ioctl(self.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(yes)) })
     }
 
     /// Its kind.
@@ -175,9 +169,7 @@ impl Tap {
             Device::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
             Device::Machine(end) => {
                 let length = end.read(slot)?.saturating_sub(Tap::HEADROOM);
-                if let (Some(guest), Some((header, frame))) =
-                    (&self.guest, slot.split_first_chunk_mut())
-                {
+                if let (Some(guest), Some((header, frame))) = (&self.guest, slot.split_first_chunk_mut()) {
                     guest.leave(*header, &mut frame[..length]);
                 }
                 Ok(length)
@@ -192,8 +184,7 @@ impl Tap {
 
     /// The descriptor from which the next frames can be read as they are, with virtio headers.
     pub(super) fn for_read_ahead(&self) -> Option<RawFd> {
-        (matches!(self.device, Device::Fast(_)) && self.unread.borrow().is_empty())
-            .then(|| self.as_raw_fd())
+        (matches!(self.device, Device::Fast(_)) && self.unread.borrow().is_empty()).then(|| self.as_raw_fd())
     }
 
     /// Keeps a frame that was read ahead for [`Tap::read`].
@@ -377,13 +368,9 @@ fn check(result: libc::c_int) -> io::Result<()> {
 
 fn explain(name: &str, kind: TapKind, error: &io::Error) -> io::Error {
     let advice = match error.raw_os_error() {
-        Some(libc::ENOENT | libc::ENODEV | libc::ENXIO) => {
-            "; load the tun module or give the sandbox /dev/net/tun"
-        }
+        Some(libc::ENOENT | libc::ENODEV | libc::ENXIO) => "; load the tun module or give the sandbox /dev/net/tun",
         Some(libc::EPERM | libc::EACCES) => "; CAP_NET_ADMIN and access to /dev/net/tun are needed",
-        Some(libc::EINVAL) if kind == TapKind::Machine => {
-            "; the interface may be no TAP, or made with --multi-queue"
-        }
+        Some(libc::EINVAL) if kind == TapKind::Machine => "; the interface may be no TAP, or made with --multi-queue",
         Some(libc::EINVAL) => "; an interface of this name and another kind may exist",
         Some(libc::EBUSY) => "; another program has it open",
         _ => "",

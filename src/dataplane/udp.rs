@@ -130,8 +130,7 @@ pub(super) fn overflow(receiver: &Socket) -> u64 {
 /// and a whole burst leaves as one datagram.
 pub(crate) fn gso_unsupported() -> Option<String> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None);
-    let error =
-        socket.and_then(|socket| set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0)).err()?;
+    let error = socket.and_then(|socket| set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0)).err()?;
     Feature::UdpGso.note_missing(&error);
     Some(format!("the kernel does not segment datagrams (UDP_SEGMENT): {error}"))
 }
@@ -228,12 +227,7 @@ fn set_buffer(socket: &Socket, force: libc::c_int, plain: libc::c_int) {
 }
 
 /// Sets an option that is one int.
-pub(super) fn set(
-    socket: &Socket,
-    level: libc::c_int,
-    option: libc::c_int,
-    value: libc::c_int,
-) -> io::Result<()> {
+pub(super) fn set(socket: &Socket, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     // SAFETY: the kernel reads one int from the pointer, which outlives the call.
     let result = unsafe {
         libc::setsockopt(
@@ -316,8 +310,7 @@ mod tests {
             for n in 0..WAYS * Group::COUNT {
                 let sender = &senders.with(n, &receivers[0], Socket::try_clone).unwrap();
                 arrives(sender, &[8, 0, 0, 0, 0, 0, 1, 0], Group::numbered(n));
-                let header =
-                    Header { lane: (n * 37) as u8, index: 1_000_003 * n as u32, counter: 0 };
+                let header = Header { lane: (n * 37) as u8, index: 1_000_003 * n as u32, counter: 0 };
                 arrives(sender, &header.bytes(), crate::core::seal::opener(&header));
                 arrives(sender, &[sealed::INITIATION; 9], Group::COMMON);
                 arrives(sender, &[sealed::PROBE; 10], Group::COMMON);

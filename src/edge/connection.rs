@@ -49,22 +49,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(
-        origin: Origin,
-        stage: Stage,
-        outer: End,
-        inner: Option<End>,
-        now: Instant,
-    ) -> Connection {
-        Connection {
-            origin,
-            stage,
-            outer,
-            inner,
-            ways: Default::default(),
-            since: now,
-            pulse: Pulse::new(now),
-        }
+    pub(super) fn new(origin: Origin, stage: Stage, outer: End, inner: Option<End>, now: Instant) -> Connection {
+        Connection { origin, stage, outer, inner, ways: Default::default(), since: now, pulse: Pulse::new(now) }
     }
 
     /// The container's connection has arrived.
@@ -86,13 +72,7 @@ impl Connection {
     }
 
     /// Handles an event of either socket.
-    pub(super) fn event(
-        &mut self,
-        inside: bool,
-        event: &Event,
-        now: Instant,
-        tools: &mut Tools,
-    ) -> Outcome {
+    pub(super) fn event(&mut self, inside: bool, event: &Event, now: Instant, tools: &mut Tools) -> Outcome {
         let other = if inside { Some(&mut self.outer) } else { self.inner.as_mut() };
         if let Some(other) = other {
             other.is_ahead |= other.readable;
@@ -147,14 +127,9 @@ impl Connection {
     }
 
     /// Describes the connection for the new process, and lists its descriptors.
-    pub(super) fn give(
-        &self,
-        flow: Flow,
-        now: Instant,
-    ) -> (handover::Connection, Vec<BorrowedFd<'_>>) {
+    pub(super) fn give(&self, flow: Flow, now: Instant) -> (handover::Connection, Vec<BorrowedFd<'_>>) {
         let inner = self.inner.as_ref().map(|end| end.socket.as_fd());
-        let mut descriptors: Vec<_> =
-            [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
+        let mut descriptors: Vec<_> = [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
         let ways = self.ways.each_ref().map(|way| way.give(&mut descriptors));
         let Connection { origin, stage, .. } = *self;
         let age = now.saturating_duration_since(self.since);

@@ -60,13 +60,7 @@ impl Datagrams {
     }
 
     /// Begins a flow from a container's port to a host outside.
-    pub(super) fn relay(
-        &mut self,
-        flow: Flow,
-        from: Container,
-        to: SocketAddr,
-        shared: &mut Shared,
-    ) {
+    pub(super) fn relay(&mut self, flow: Flow, from: Container, to: SocketAddr, shared: &mut Shared) {
         let port = self.ports.of_container(from, to.is_ipv6(), shared);
         let Some(port) = port else { return shared.link.tell(&Report::Ended { flow }) };
         let origin = Origin::Container { from, to, udp: true };
@@ -128,13 +122,7 @@ impl Datagrams {
 
     /// Sends to the containers what has arrived outside, at the socket of this number. `inside`:
     /// the sockets in the edge's namespace.
-    pub(super) fn send_in(
-        &mut self,
-        port: u32,
-        arrivals: &[Arrival<'_>],
-        inside: &[&OwnedFd],
-        shared: &mut Shared,
-    ) {
+    pub(super) fn send_in(&mut self, port: u32, arrivals: &[Arrival<'_>], inside: &[&OwnedFd], shared: &mut Shared) {
         for group in groups(arrivals) {
             let flow = self.flow_from(port, &group[0], shared);
             let remote = flow.and_then(|flow| self.flows.get_mut(&flow));
@@ -172,12 +160,7 @@ impl Datagrams {
     }
 
     /// Begins a flow for a TFTP server that a container has asked. Such a server answers from a new port (RFC 1350).
-    fn tftp_transfer(
-        &mut self,
-        port: u32,
-        arrival: &Arrival<'_>,
-        shared: &mut Shared,
-    ) -> Option<Flow> {
+    fn tftp_transfer(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<Flow> {
         let to = arrival.from;
         let request = self.peers.get(&(port, SocketAddr::new(to.ip(), TFTP), None))?;
         let Origin::Container { from, .. } = self.flows.get(request)?.origin else { return None };

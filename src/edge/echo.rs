@@ -37,8 +37,7 @@ pub(super) fn parse(v6: bool, received: &[u8]) -> Option<Heard<'_>> {
         return Some(Heard::Answer { identifier, sequence, payload: &message[HEADER..] });
     }
     // Over IPv4 the MTU is the second half of the word.
-    let mtu =
-        u32::from(word(message, 6)?) | if v6 { u32::from(word(message, 4)?) << 16 } else { 0 };
+    let mtu = u32::from(word(message, 6)?) | if v6 { u32::from(word(message, 4)?) << 16 } else { 0 };
     let failure = failure::of_icmp(v6, kind, code, mtu)?;
     let (to, request) = quoted(v6, &message[HEADER..])?;
     let identifier = word(request, 4)?;
@@ -109,8 +108,7 @@ mod tests {
     #[test]
     fn a_request_has_its_checksum() {
         let message = request(false, 0x1234, 1, b"abc");
-        let words =
-            message.chunks(2).map(|w| u32::from(w[0]) << 8 | w.get(1).map_or(0, |b| u32::from(*b)));
+        let words = message.chunks(2).map(|w| u32::from(w[0]) << 8 | w.get(1).map_or(0, |b| u32::from(*b)));
         let sum: u32 = words.sum();
         assert_eq!((sum >> 16) + (sum & 0xffff), 0xffff);
     }

@@ -3,8 +3,8 @@
 use std::env::consts::ARCH;
 
 use seccompiler::{
-    BpfProgram, Error, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
-    SeccompFilter, SeccompRule, apply_filter,
+    BpfProgram, Error, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+    apply_filter,
 };
 
 use super::relay::SIOCATMARK;
@@ -77,11 +77,7 @@ fn program() -> Result<BpfProgram, Error> {
     let options = SeccompRule::new(headers.into_iter().collect::<Result<_, _>>()?)?;
     let mark = SeccompRule::new(vec![compare(1, SeccompCmpOp::Eq, SIOCATMARK)?])?;
     let calls = CALLS.iter().map(|call| (*call, Vec::new()));
-    let some = [
-        (libc::SYS_socket, sockets),
-        (libc::SYS_setsockopt, vec![options]),
-        (libc::SYS_ioctl, vec![mark]),
-    ];
+    let some = [(libc::SYS_socket, sockets), (libc::SYS_setsockopt, vec![options]), (libc::SYS_ioctl, vec![mark])];
     let rules = calls.chain(some).collect();
     let refusal = SeccompAction::Errno(libc::EPERM as u32);
     let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, ARCH.try_into()?)?;

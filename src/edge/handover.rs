@@ -55,8 +55,7 @@ impl Line {
         self.say(READY)?;
         let (item, descriptors) = self.take()?;
         let mut descriptors = descriptors.into_iter();
-        let (Item::Process { next }, Some(namespace), Some(daemons)) =
-            (item, descriptors.next(), descriptors.next())
+        let (Item::Process { next }, Some(namespace), Some(daemons)) = (item, descriptors.next(), descriptors.next())
         else {
             return Err(wrong());
         };

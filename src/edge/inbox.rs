@@ -6,9 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::cmsg_space;
 use nix::errno::Errno;
-use nix::sys::socket::{
-    ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage, recvmmsg,
-};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage, recvmmsg};
 
 /// Messages that one call takes.
 pub(super) const BATCH: usize = 32;
@@ -46,16 +44,13 @@ impl Inbox {
         // The kernel changes the headers, so each call needs fresh ones.
         let space = cmsg_space!(i32, i32, u32, libc::in6_pktinfo);
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(BATCH, Some(space));
-        let mut slots: Vec<[IoSliceMut<'_>; 1]> =
-            self.0.chunks_mut(SLOT).map(|slot| [IoSliceMut::new(slot)]).collect();
+        let mut slots: Vec<[IoSliceMut<'_>; 1]> = self.0.chunks_mut(SLOT).map(|slot| [IoSliceMut::new(slot)]).collect();
         let flags = MsgFlags::MSG_DONTWAIT;
         let messages = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slots, flags, None)?;
         let mut drops = 0;
-        let heads: Vec<_> =
-            messages.map(|message| (head(&message, &mut drops), message.bytes)).collect();
+        let heads: Vec<_> = messages.map(|message| (head(&message, &mut drops), message.bytes)).collect();
         let arrivals = heads.into_iter().zip(self.0.chunks(SLOT));
-        let filled = arrivals
-            .filter_map(|((head, length), slot)| Some(Arrival { bytes: &slot[..length], ..head? }));
+        let filled = arrivals.filter_map(|((head, length), slot)| Some(Arrival { bytes: &slot[..length], ..head? }));
         Ok((filled.collect(), drops))
     }
 }
@@ -91,9 +86,7 @@ pub(super) fn address(name: &SockaddrStorage) -> Option<SocketAddr> {
 
 /// Splits arrivals into groups that can each leave as one message. The datagrams of a group have
 /// the same sender and size; the last may be shorter.
-pub(super) fn groups<'a>(
-    mut arrivals: &'a [Arrival<'a>],
-) -> impl Iterator<Item = &'a [Arrival<'a>]> {
+pub(super) fn groups<'a>(mut arrivals: &'a [Arrival<'a>]) -> impl Iterator<Item = &'a [Arrival<'a>]> {
     std::iter::from_fn(move || {
         let (group, rest) = arrivals.split_at_checked(group_length(arrivals))?;
         arrivals = rest;
@@ -106,8 +99,7 @@ fn group_length(arrivals: &[Arrival<'_>]) -> usize {
     let mut bytes = first.bytes.len();
     let most = LONGEST.min(SEGMENTS * first.size);
     let fits = |next: &&Arrival<'_>| {
-        let alike =
-            (next.from, next.hop_limit, next.called) == (first.from, first.hop_limit, first.called);
+        let alike = (next.from, next.hop_limit, next.called) == (first.from, first.hop_limit, first.called);
         let length = next.bytes.len();
         let whole = first.size > 0 && bytes.is_multiple_of(first.size);
         bytes += length;

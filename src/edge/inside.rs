@@ -82,11 +82,7 @@ pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
 }
 
 /// Enters the namespace of the old edge process, and takes over its sockets.
-pub(super) fn enter(
-    namespace: File,
-    sockets: Vec<Sockets>,
-    user: Identity,
-) -> io::Result<(File, Vec<Inside>)> {
+pub(super) fn enter(namespace: File, sockets: Vec<Sockets>, user: Identity) -> io::Result<(File, Vec<Inside>)> {
     let enter = || {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         Ok((namespace, sockets))

@@ -107,13 +107,7 @@ fn segments(socket: &OwnedFd) -> Option<u32> {
     let mut length = size_of_val(&info) as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes to `info`, which is that long.
     let result = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut length,
-        )
+        libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
     };
     let is_there = length as usize > offset_of!(libc::tcp_info, tcpi_segs_in);
     (result == 0 && is_there).then_some(info.tcpi_segs_in)

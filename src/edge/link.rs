@@ -11,8 +11,7 @@ use std::path::Path;
 use nix::sys::stat::{Mode, umask};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
-    AddressFamily, SendFlags, SocketAddrUnix, SocketType, accept_with, bind, connect, listen,
-    socket_with,
+    AddressFamily, SendFlags, SocketAddrUnix, SocketType, accept_with, bind, connect, listen, socket_with,
 };
 
 use super::socket::{self, FLAGS};
@@ -144,9 +143,7 @@ impl Link {
     /// is no message; a daemon that has closed the connection is forgotten.
     pub(super) fn read(&mut self) -> Option<(Vec<Order>, Option<OwnedFd>)> {
         match socket::receive(self.daemon.as_ref()?, &mut self.buffer) {
-            Ok((length @ 1.., sockets)) => {
-                Some((decode(&self.buffer[..length]).collect(), sockets.into_iter().next()))
-            }
+            Ok((length @ 1.., sockets)) => Some((decode(&self.buffer[..length]).collect(), sockets.into_iter().next())),
             Err(Errno::AGAIN) => None,
             Ok(_) | Err(_) => {
                 tracing::info!("the daemon has closed its connection");

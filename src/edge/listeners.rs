@@ -59,15 +59,13 @@ impl Listeners {
         let Some(at) = socket::address(&socket) else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
-        let ready =
-            rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| prepare(&socket));
+        let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| prepare(&socket));
         let watched = shared.watch(&socket, Source::Listener(number));
         if let Err(e) = ready.map_err(Into::into).and(watched) {
             return tracing::warn!("cannot accept connections at {at}: {e}");
         }
         self.ready.insert(number);
-        self.all
-            .insert(number, Listener { socket, at, v6, ready: true, starved: false, early: true });
+        self.all.insert(number, Listener { socket, at, v6, ready: true, starved: false, early: true });
     }
 
     pub(super) fn close(&mut self, number: u32, shared: &Shared) {
@@ -94,12 +92,7 @@ impl Listeners {
 
     /// Accepts the clients that wait, while there is room and a daemon that knows their
     /// containers. Returns whether more can be accepted at once.
-    pub(super) fn accept(
-        &mut self,
-        tcp: &mut Tcp,
-        inside: &mut [Inside],
-        shared: &mut Shared,
-    ) -> bool {
+    pub(super) fn accept(&mut self, tcp: &mut Tcp, inside: &mut [Inside], shared: &mut Shared) -> bool {
         if shared.link.daemon.is_none() {
             return false;
         }

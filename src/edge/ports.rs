@@ -46,23 +46,15 @@ impl Ports {
 
     /// The socket of a container's port, made if there is none. `None` if the container has too
     /// many.
-    pub(super) fn of_container(
-        &mut self,
-        from: Container,
-        v6: bool,
-        shared: &mut Shared,
-    ) -> Option<u32> {
+    pub(super) fn of_container(&mut self, from: Container, v6: bool, shared: &mut Shared) -> Option<u32> {
         if let Some(number) = self.containers.get(&from) {
             return Some(*number);
         }
         let user = User::Container(from.at.ip());
         shared.shares.add(user).ok()?;
         shared.shares.opened(user);
-        let socket = socket::open(v6, SocketType::DGRAM)
-            .inspect_err(|e| shared.shortages.note_error(*e))
-            .ok();
-        let port =
-            socket.map(|socket| Port { socket, owner: Owner::Container(from), v6, flows: 0 });
+        let socket = socket::open(v6, SocketType::DGRAM).inspect_err(|e| shared.shortages.note_error(*e)).ok();
+        let port = socket.map(|socket| Port { socket, owner: Owner::Container(from), v6, flows: 0 });
         let number = port.and_then(|port| self.open(port, v6, shared));
         if number.is_none() {
             shared.shares.remove(user, false);

@@ -50,14 +50,9 @@ impl Identity {
         let uid = free(&read("/proc/self/uid_map"), &users);
         let gid = free(&read("/proc/self/gid_map"), &groups);
         if uid.is_none() {
-            tracing::warn!(
-                "the edge process has no user of its own: other processes of this user can end it"
-            );
+            tracing::warn!("the edge process has no user of its own: other processes of this user can end it");
         }
-        Identity::new(
-            uid.unwrap_or_else(|| getuid().as_raw()),
-            gid.unwrap_or_else(|| getgid().as_raw()),
-        )
+        Identity::new(uid.unwrap_or_else(|| getuid().as_raw()), gid.unwrap_or_else(|| getgid().as_raw()))
     }
 }
 

@@ -39,14 +39,7 @@ pub(super) struct End {
 impl End {
     /// Takes a socket. A connected one is writable.
     pub(super) fn new(socket: OwnedFd, connected: bool) -> End {
-        End {
-            socket,
-            readable: false,
-            writable: connected,
-            finished: false,
-            urgent: false,
-            is_ahead: false,
-        }
+        End { socket, readable: false, writable: connected, finished: false, urgent: false, is_ahead: false }
     }
 
     /// Notes what an event says.

@@ -186,9 +186,7 @@ impl Edge {
     }
 
     fn is_needed(&self) -> bool {
-        self.shared.link.daemon.is_some()
-            || !self.shared.shares.is_empty()
-            || self.datagrams.has_flows()
+        self.shared.link.daemon.is_some() || !self.shared.shares.is_empty() || self.datagrams.has_flows()
     }
 
     fn patience(&self) -> Duration {

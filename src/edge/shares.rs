@@ -165,13 +165,10 @@ impl Shares {
             Counted::Here(who) => Some((share.flows, *who)),
             Counted::Client(_) => None,
         });
-        let (containers, ports): (Vec<_>, Vec<_>) =
-            here.partition(|(_, who)| matches!(who, Sharer::Container(_)));
+        let (containers, ports): (Vec<_>, Vec<_>) = here.partition(|(_, who)| matches!(who, Sharer::Container(_)));
         let sides = [(container, containers), (client, ports)].into_iter();
         let refused = sides.filter(|(refused, _)| *refused);
-        refused
-            .filter_map(|(_, all)| Some(all.into_iter().max_by_key(|(flows, _)| *flows)?.1))
-            .collect()
+        refused.filter_map(|(_, all)| Some(all.into_iter().max_by_key(|(flows, _)| *flows)?.1)).collect()
     }
 }
 

@@ -7,9 +7,8 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 
 use rustix::io::{Result, retry_on_intr};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, getsockname, recvmsg, sendmsg,
-    socket_with,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, SocketFlags, SocketType, getsockname, recvmsg, sendmsg, socket_with,
 };
 
 use crate::core::edge::handover::DESCRIPTORS;

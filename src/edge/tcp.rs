@@ -50,13 +50,7 @@ impl Tcp {
     }
 
     /// Begins to connect to a server outside.
-    pub(super) fn connect(
-        &mut self,
-        flow: Flow,
-        from: Container,
-        to: SocketAddr,
-        shared: &mut Shared,
-    ) {
+    pub(super) fn connect(&mut self, flow: Flow, from: Container, to: SocketAddr, shared: &mut Shared) {
         let origin = Origin::Container { from, to, udp: false };
         // Without room the container hears nothing, and tries again later.
         if shared.shares.add(User::of(&origin)).is_err() {

@@ -60,8 +60,6 @@ pub(super) fn allowed(text: &str) -> Result<Vec<IpNet>, String> {
 }
 
 /// Takes `null` for an empty list or map. Engines are written in Go, which does so.
-pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
-) -> Result<T, D::Error> {
+pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }

@@ -21,8 +21,7 @@ pub(crate) fn create(daemon: &Client, mut request: NetworkCreate) -> anyhow::Res
     let (gateways_add, gateways) = request.gateways.drain(..).partition(of_ipv6);
     (request.subnets, request.gateways) = (subnets, gateways);
     let network: api::Network = daemon.post(&path(&["networks"]), &request)?;
-    let mut update =
-        NetworkUpdate { subnets_add, gateways: gateways_add, ..NetworkUpdate::default() };
+    let mut update = NetworkUpdate { subnets_add, gateways: gateways_add, ..NetworkUpdate::default() };
     if update.subnets_add.is_empty() {
         update.subnets_add.push(own_subnet(&network.id));
     }

@@ -42,12 +42,7 @@ struct Feature {
     instead: Option<&'static str>,
 }
 
-const fn feature(
-    engine: Engine,
-    name: &'static str,
-    needs: &'static [Part],
-    instead: Option<&'static str>,
-) -> Feature {
+const fn feature(engine: Engine, name: &'static str, needs: &'static [Part], instead: Option<&'static str>) -> Feature {
     Feature { engine, name, needs, instead }
 }
 
@@ -77,19 +72,9 @@ const FEATURES: &[Feature] = &[
         ATTACH,
     ),
     feature(Engine::Podman, "podman run, not as root", &[Part::Namespaces, Part::Tun], None),
-    feature(
-        Engine::Kubernetes,
-        "kubernetes: pods, services",
-        &[Part::Namespaces, Part::Veth, Part::Nat],
-        None,
-    ),
+    feature(Engine::Kubernetes, "kubernetes: pods, services", &[Part::Namespaces, Part::Veth, Part::Nat], None),
     feature(Engine::Kubernetes, "kubernetes: flannel's VXLAN", &[Part::Vxlan], None),
-    feature(
-        Engine::Kubernetes,
-        "kube-proxy --proxy-mode=ipvs",
-        &[Part::IpVs],
-        Some("--proxy-mode=iptables"),
-    ),
+    feature(Engine::Kubernetes, "kube-proxy --proxy-mode=ipvs", &[Part::IpVs], Some("--proxy-mode=iptables")),
 ];
 
 /// The engines that this host has; vxmesh is always the first.
@@ -113,8 +98,7 @@ fn is_program(name: &str) -> bool {
 
 /// The features of these engines that fail, by what was found in the kernel.
 pub fn failures(engines: &[Engine], findings: &[Finding]) -> Vec<Failure> {
-    let is_missing =
-        |part: &&Part| findings.iter().any(|f| f.part == **part && f.works == Some(false));
+    let is_missing = |part: &&Part| findings.iter().any(|f| f.part == **part && f.works == Some(false));
     let vxmesh_works = !FEATURES[0].needs.iter().any(|part| is_missing(&part));
     let failure = |feature: &Feature| {
         let lacks = *feature.needs.iter().find(is_missing)?;
@@ -144,11 +128,7 @@ mod tests {
         let engines = [Engine::Vxmesh, Engine::Docker];
         let found = failures(&engines, &without(&[Part::IpVs, Part::Esp]));
         let names: Vec<&str> = found.iter().map(|f| f.feature).collect();
-        let expected = [
-            "docker network: --opt encrypted",
-            "docker service: virtual IPs",
-            "docker service: --publish",
-        ];
+        let expected = ["docker network: --opt encrypted", "docker service: virtual IPs", "docker service: --publish"];
         assert_eq!(names, expected);
         assert!(found.iter().all(|f| f.silent));
         let found = failures(&engines, &without(&[Part::Vxlan, Part::IpVs]));

@@ -19,11 +19,7 @@ pub(super) fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
 }
 
 /// Refuses the first misspelt key. `what` is the engine's word for a key.
-pub(super) fn check<'a>(
-    what: &str,
-    keys: impl IntoIterator<Item = &'a String>,
-    known: &[&str],
-) -> Result<(), String> {
+pub(super) fn check<'a>(what: &str, keys: impl IntoIterator<Item = &'a String>, known: &[&str]) -> Result<(), String> {
     match keys.into_iter().find_map(|key| Some((key, meant(key, known)?))) {
         Some((key, meant)) => Err(sentence(what, key, meant)),
         None => Ok(()),

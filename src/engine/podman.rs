@@ -14,16 +14,13 @@ use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
 /// Podman's settings for vxmesh.
 const SETTINGS: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
 /// vxmesh listens at published ports. By default, Podman opens the same ports, to keep other programs out.
-const NO_RESERVATION: &str = "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
+const NO_RESERVATION: &str =
+    "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
 /// The settings that vxmesh has written have these words.
 const MARK: &str = "# vxmesh opens the published ports";
 /// Where netavark looks for plug-ins.
-const PLUGINS: [&str; 4] = [
-    "/usr/local/libexec/netavark",
-    "/usr/libexec/netavark",
-    "/usr/local/lib/netavark",
-    "/usr/lib/netavark",
-];
+const PLUGINS: [&str; 4] =
+    ["/usr/local/libexec/netavark", "/usr/libexec/netavark", "/usr/local/lib/netavark", "/usr/lib/netavark"];
 /// The first version in which netavark runs plug-ins.
 const WITH_PLUGINS: (u32, u32) = (4, 5);
 
@@ -52,11 +49,7 @@ pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     files.try_for_each(|file| remove(&file, steps))
 }
 
-fn install_netavark(
-    daemon: &Client,
-    network: Option<&str>,
-    steps: &Steps<'_>,
-) -> anyhow::Result<()> {
+fn install_netavark(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<()> {
     let is_there = |directory: &&&str| Path::new(directory).is_dir();
     let directory = PLUGINS.iter().find(is_there).unwrap_or(&PLUGINS[0]);
     link(&Path::new(directory).join(netavark::DRIVER), steps)?;

@@ -27,18 +27,13 @@ pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
 /// The link's place in the directory that Wireshark names for all users.
 fn place() -> anyhow::Result<PathBuf> {
     let said = Command::new("tshark").args(["-G", "folders"]).output();
-    let said =
-        said.context("cannot run tshark, which knows Wireshark's directories: install it first")?;
+    let said = said.context("cannot run tshark, which knows Wireshark's directories: install it first")?;
     let directory = directory(&String::from_utf8_lossy(&said.stdout));
-    Ok(directory
-        .context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?
-        .join(LINK))
+    Ok(directory.context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?.join(LINK))
 }
 
 fn directory(folders: &str) -> Option<PathBuf> {
-    let path = |line: &str| {
-        line.trim_start_matches("Global ").strip_prefix("Extcap path:").map(|it| it.trim().into())
-    };
+    let path = |line: &str| line.trim_start_matches("Global ").strip_prefix("Extcap path:").map(|it| it.trim().into());
     folders.lines().find_map(path)
 }
 
@@ -48,13 +43,9 @@ mod tests {
 
     #[test]
     fn the_directory_is_that_of_all_users() {
-        let later =
-            "Personal Extcap path:\t/root/extcap\nGlobal Extcap path:\t/usr/libexec/extcap\n";
+        let later = "Personal Extcap path:\t/root/extcap\nGlobal Extcap path:\t/usr/libexec/extcap\n";
         assert_eq!(directory(later), Some("/usr/libexec/extcap".into()));
-        assert_eq!(
-            directory("Temp: \t/tmp\nExtcap path:   \t/usr/lib/extcap\n"),
-            Some("/usr/lib/extcap".into())
-        );
+        assert_eq!(directory("Temp: \t/tmp\nExtcap path:   \t/usr/lib/extcap\n"), Some("/usr/lib/extcap".into()));
         assert_eq!(directory("Temp: \t/tmp\n"), None);
     }
 }

@@ -8,10 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, bind};
-use smoltcp::wire::{
-    ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol,
-    EthernetRepr,
-};
+use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::error::nothing_came;
@@ -22,9 +19,8 @@ const PATIENCE: Duration = Duration::from_millis(200);
 /// Asks for a machine with this host's address `ip`, in the calling thread's namespace. Returns its
 /// MAC.
 pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<EthernetAddress>> {
-    let links: Vec<(String, LinkAddr)> = getifaddrs()?
-        .filter_map(|found| Some((found.interface_name, *found.address?.as_link_addr()?)))
-        .collect();
+    let links: Vec<(String, LinkAddr)> =
+        getifaddrs()?.filter_map(|found| Some((found.interface_name, *found.address?.as_link_addr()?))).collect();
     let named = links.iter().find(|(name, _)| name == interface);
     let (_, link) = named.ok_or(ErrorKind::NotFound)?;
     let own = EthernetAddress(link.addr().ok_or(ErrorKind::Unsupported)?);
@@ -54,11 +50,8 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
 
 /// An ARP probe (RFC 5227): without a sender's IP address, neighbours do not cache the MAC address.
 fn question(own: EthernetAddress, ip: Ipv4Addr) -> Vec<u8> {
-    let ethernet = EthernetRepr {
-        src_addr: own,
-        dst_addr: EthernetAddress::BROADCAST,
-        ethertype: EthernetProtocol::Arp,
-    };
+    let ethernet =
+        EthernetRepr { src_addr: own, dst_addr: EthernetAddress::BROADCAST, ethertype: EthernetProtocol::Arp };
     let arp = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
         source_hardware_addr: own,

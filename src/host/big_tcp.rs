@@ -44,18 +44,10 @@ fn probe_here() -> io::Result<BigTcp> {
     };
     let v4 = [1, 2].map(|n| Ipv4Addr::new(192, 0, 2, n).into());
     let v6 = [1, 2].map(|n| Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, n).into());
-    Ok(BigTcp {
-        ipv4: passes(Feature::BigTcpIpv4, v4),
-        ipv6: has_ipv6() && passes(Feature::BigTcpIpv6, v6),
-    })
+    Ok(BigTcp { ipv4: passes(Feature::BigTcpIpv4, v4), ipv6: has_ipv6() && passes(Feature::BigTcpIpv6, v6) })
 }
 
-fn probe_family(
-    netlink: &Netlink,
-    link: &Link,
-    tap: &Tap,
-    [own, sender]: [IpAddr; 2],
-) -> io::Result<()> {
+fn probe_family(netlink: &Netlink, link: &Link, tap: &Tap, [own, sender]: [IpAddr; 2]) -> io::Result<()> {
     netlink.add_address(link, IpNet::new_assert(own, 24))?;
     if let IpAddr::V6(own) = own {
         netlink.add_local_route(link, own);

@@ -146,9 +146,7 @@ mod tests {
             assert_eq!(chosen(Cipher::Aes256Gcm, &cpu).unwrap(), [AES]);
             assert_eq!(chosen(Cipher::Aegis256X2, &cpu).unwrap(), [AEGIS]);
         }
-        for (wanted, cpu) in
-            [(Cipher::Aes256Gcm, &[CHACHA][..]), (Cipher::Aegis256X2, &[AES, CHACHA])]
-        {
+        for (wanted, cpu) in [(Cipher::Aes256Gcm, &[CHACHA][..]), (Cipher::Aegis256X2, &[AES, CHACHA])] {
             let refused = chosen(wanted, cpu).unwrap_err().to_string();
             assert!(refused.contains("needs a processor with AES instructions"), "{refused}");
         }

@@ -273,12 +273,12 @@ fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<Fleet>
     match (join.is_empty(), token_file) {
         (true, None) => Ok(None),
         (false, Some(token_file)) => Ok(Some(Fleet { join, token_file })),
-        (false, None) => Err(Error::invalid(
-            "this host is to join a cluster without its token: give token-file as well as join",
-        )),
-        (true, Some(_)) => Err(Error::invalid(
-            "there is a token file and no host to join by: give join as well as token-file",
-        )),
+        (false, None) => {
+            Err(Error::invalid("this host is to join a cluster without its token: give token-file as well as join"))
+        }
+        (true, Some(_)) => {
+            Err(Error::invalid("there is a token file and no host to join by: give join as well as token-file"))
+        }
     }
 }
 
@@ -305,8 +305,7 @@ mod tests {
 
     #[test]
     fn flags_go_over_the_file_and_the_file_over_defaults() {
-        let file = load("name = \"a\"\ndata-port = 8472\ngossip-port = 7947\noffload = \"off\"\n")
-            .unwrap();
+        let file = load("name = \"a\"\ndata-port = 8472\ngossip-port = 7947\noffload = \"off\"\n").unwrap();
         let flags = Settings { name: Some("b".into()), ..Settings::default() };
         let options = flags.over(file).resolve().unwrap();
         assert_eq!(options.name, "b");
@@ -328,8 +327,7 @@ mod tests {
     #[test]
     fn containers_may_be_let_to_an_address_or_a_subnet() {
         let options = load("allow-egress = [\"192.0.2.1\", \"fd00::/64\"]").unwrap().resolve();
-        let allowed: Vec<String> =
-            options.unwrap().allow_egress.iter().map(ToString::to_string).collect();
+        let allowed: Vec<String> = options.unwrap().allow_egress.iter().map(ToString::to_string).collect();
         assert_eq!(allowed, ["192.0.2.1/32", "fd00::/64"]);
         let message = load("allow-egress = [\"192.0.2\"]").unwrap_err().to_string();
         assert!(message.contains("\"192.0.2\" is not an address or subnet"), "{message}");

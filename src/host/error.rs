@@ -52,9 +52,7 @@ pub(crate) fn nothing_came(e: &io::Error) -> bool {
 }
 
 /// For `map_err`: what was being done, then why it failed.
-pub(crate) fn failed<E: std::fmt::Display>(
-    what: impl std::fmt::Display,
-) -> impl FnOnce(E) -> Error {
+pub(crate) fn failed<E: std::fmt::Display>(what: impl std::fmt::Display) -> impl FnOnce(E) -> Error {
     move |why| Error::Failed(format!("{what}: {why}"))
 }
 

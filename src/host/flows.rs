@@ -21,10 +21,7 @@ pub(crate) fn read(dir: &Path) -> Vec<u8> {
     let path = dir.join(NAME);
     fs::read(&path).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(
-                "connections to services begin anew: cannot read {}: {e}",
-                path.display()
-            );
+            tracing::warn!("connections to services begin anew: cannot read {}: {e}", path.display());
         }
         Vec::new()
     })
@@ -71,9 +68,7 @@ impl Keeper {
     pub(crate) fn keep(&mut self, dataplane: &Dataplane, dir: &Path) {
         let counters = dataplane.counters();
         let count = |name| counters.get(name);
-        let counted =
-            ["flows_made", "flows_expired", "flows_evicted", "flows_reset", "flows_moved"]
-                .map(count);
+        let counted = ["flows_made", "flows_expired", "flows_evicted", "flows_reset", "flows_moved"].map(count);
         let checkpoint = Checkpoint::new(count("flows_active"), counted, dataplane.flow_tally());
         let now = Instant::now();
         if !self.is_due(checkpoint, now) {
@@ -143,11 +138,7 @@ mod tests {
     #[test]
     fn a_checkpoint_follows_each_change_of_what_it_includes() {
         let now = Instant::now();
-        let tally = |tracked, flow_serial, return_path_serial| FlowTally {
-            tracked,
-            flow_serial,
-            return_path_serial,
-        };
+        let tally = |tracked, flow_serial, return_path_serial| FlowTally { tracked, flow_serial, return_path_serial };
         let of = |tally| Checkpoint::new(1, [1; 5], tally);
         let mut keeper = Keeper::default();
         keeper.note_saved(of(tally(1, 1, 1)), &[1], now);

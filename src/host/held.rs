@@ -18,8 +18,8 @@ use std::time::Duration;
 use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, accept, recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, accept,
+    recvmsg, sendmsg,
 };
 use rustix::process::getuid;
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -174,8 +174,7 @@ mod tests {
     #[test]
     fn the_next_daemon_gets_each_descriptor_with_its_id() {
         let dir = tempfile::tempdir().unwrap();
-        let files: Vec<_> =
-            (0..2 * MOST + 1).map(|_| tempfile::tempfile_in(dir.path()).unwrap()).collect();
+        let files: Vec<_> = (0..2 * MOST + 1).map(|_| tempfile::tempfile_in(dir.path()).unwrap()).collect();
         let id = |n: usize| Id([n as u8; ID]);
         let inode = |file: &File| file.metadata().unwrap().ino();
         let inodes: Vec<_> = files.iter().map(inode).collect();

@@ -58,8 +58,7 @@ pub fn find(sandbox: &Sandbox, cgroup: Option<&Path>, own: NamespaceId) -> Optio
         let place = places.get(at)?.clone();
         let processes = fs::read_to_string(place.join("cgroup.procs")).unwrap_or_default();
         let processes = processes.lines().filter_map(|pid| pid.parse().ok()).map(Sandbox::Pid);
-        let mut inside = processes
-            .filter(|process| netns::path(process).ok().flatten().is_some_and(|p| is_other(&p)));
+        let mut inside = processes.filter(|process| netns::path(process).ok().flatten().is_some_and(|p| is_other(&p)));
         if let Some(process) = inside.next() {
             return Some(process);
         }
@@ -78,19 +77,10 @@ mod tests {
     fn containers_are_named_by_their_cgroups() {
         let named = |path| of_container(path).map(|path| path.display().to_string());
         for (path, container) in [
-            (
-                "/machine.slice/machine-web.scope/payload/init.scope",
-                "machine.slice/machine-web.scope",
-            ),
-            (
-                "/machine.slice/systemd-nspawn@web.service/payload",
-                "machine.slice/systemd-nspawn@web.service",
-            ),
+            ("/machine.slice/machine-web.scope/payload/init.scope", "machine.slice/machine-web.scope"),
+            ("/machine.slice/systemd-nspawn@web.service/payload", "machine.slice/systemd-nspawn@web.service"),
             ("/lxc.payload.web/system.slice/cron.service", "lxc.payload.web"),
-            (
-                "/user.slice/session-1.scope/lxc.payload.web",
-                "user.slice/session-1.scope/lxc.payload.web",
-            ),
+            ("/user.slice/session-1.scope/lxc.payload.web", "user.slice/session-1.scope/lxc.payload.web"),
         ] {
             assert_eq!(named(path).as_deref(), Some(container));
         }

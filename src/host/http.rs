@@ -45,8 +45,7 @@ pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Ha
             oldest.abort();
         }
         let handler = handler.clone();
-        let answer =
-            move |request: Request<_>| handler(request.into_parts().0).map(Ok::<_, Infallible>);
+        let answer = move |request: Request<_>| handler(request.into_parts().0).map(Ok::<_, Infallible>);
         let connection = http1::Builder::new()
             .keep_alive(false)
             .max_buf_size(MAX_HEAD)

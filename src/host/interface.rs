@@ -34,11 +34,7 @@ pub(crate) struct Made {
 
 /// Finds an endpoint's interface, which can have been renamed. The MAC must still be the endpoint's:
 /// after a reboot, another interface can have the index.
-pub(crate) fn own_link(
-    netlink: &Netlink,
-    attachment: &Attachment,
-    endpoint: &Endpoint,
-) -> Result<Option<Link>, Error> {
+pub(crate) fn own_link(netlink: &Netlink, attachment: &Attachment, endpoint: &Endpoint) -> Result<Option<Link>, Error> {
     let own = |link: &Link| link.mac == Some(attachment.kind.mac(endpoint));
     if let Some(index) = attachment.index {
         return Ok(netlink.link_at(index)?.filter(own));
@@ -57,20 +53,14 @@ impl Made {
             IpAddr::V6(_) => None,
         });
         match attachment.guest.zip(own) {
-            Some((inside, own)) => {
-                Made { tap: self.tap.translate(Guest::new(inside, own)), ..self }
-            }
+            Some((inside, own)) => Made { tap: self.tap.translate(Guest::new(inside, own)), ..self },
             None => self,
         }
     }
 }
 
 /// Opens the TAP of an interface that was made before. `None` if the interface is gone for certain.
-pub(crate) fn reopen(
-    attachment: &Attachment,
-    endpoint: &Endpoint,
-    mtu: u16,
-) -> Result<Option<Made>, Error> {
+pub(crate) fn reopen(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> Result<Option<Made>, Error> {
     at_interface(attachment, endpoint, mtu, |netlink, link| {
         // The packet socket of a machine's TAP hears nothing then, and fails at each start.
         if attachment.kind == TapKind::Machine && !link.up {
@@ -79,15 +69,12 @@ pub(crate) fn reopen(
                 link.name
             )));
         }
-        let (tap, mut reason) =
-            reopen_tap(&link.name, attachment.kind).map_err(|e| Error::Failed(e.to_string()))?;
+        let (tap, mut reason) = reopen_tap(&link.name, attachment.kind).map_err(|e| Error::Failed(e.to_string()))?;
         fit_queue(netlink, &link.name, attachment.kind, tap.queue());
         if attachment.kind == TapKind::Threaded
             && let Err(e) = receive_in_thread(&link.name)
         {
-            reason = Some(format!(
-                "the container receives slowly, and the kernel has no thread for that: {e}"
-            ));
+            reason = Some(format!("the container receives slowly, and the kernel has no thread for that: {e}"));
         }
         Ok(Made { tap, index: Some(link.index), reason }.for_guest(attachment, endpoint))
     })
@@ -95,12 +82,7 @@ pub(crate) fn reopen(
 
 /// Gives an interface that was made before the MTU and the [`Tap::queue`] of today, and marks the interface as one of
 /// vxmesh.
-pub(crate) fn adjust(
-    attachment: &Attachment,
-    endpoint: &Endpoint,
-    mtu: u16,
-    queue: u32,
-) -> Result<(), Error> {
+pub(crate) fn adjust(attachment: &Attachment, endpoint: &Endpoint, mtu: u16, queue: u32) -> Result<(), Error> {
     let fit = |netlink: &Netlink, link: &Link| {
         fit_queue(netlink, &link.name, attachment.kind, queue);
         Ok(())
@@ -240,8 +222,7 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
     if !link.is_ours() {
         return Err(interface_exists(ifname).into());
     }
-    let (tap, _) =
-        reopen_tap(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
+    let (tap, _) = reopen_tap(ifname, TapKind::Plain).map_err(|e| Error::conflict(e.to_string()))?;
     tap.persist(false).map_err(failed(format!("cannot delete the earlier interface {ifname}")))
 }
 
@@ -250,10 +231,8 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
 fn is_heard(link: &Link) -> Result<bool, Error> {
     let index = link.index.to_string();
     let is_there = |line: &str| line.split_whitespace().nth(4) == Some(&index);
-    let look =
-        || fs::read_to_string("/proc/thread-self/net/packet").map(|s| s.lines().any(is_there));
-    once_let_go(look, |heard| matches!(heard, Ok(true)))
-        .map_err(failed("cannot look for programs at an interface"))
+    let look = || fs::read_to_string("/proc/thread-self/net/packet").map(|s| s.lines().any(is_there));
+    once_let_go(look, |heard| matches!(heard, Ok(true))).map_err(failed("cannot look for programs at an interface"))
 }
 
 /// Makes a TAP for a virtual machine's monitor, and opens its interface. Takes over a TAP that an earlier daemon has left

@@ -17,16 +17,11 @@ use std::pin::Pin;
 use futures_util::{StreamExt, TryStreamExt};
 use ipnet::IpNet;
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST,
-    NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
-};
-use rtnetlink::packet_route::link::{
-    InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State,
-};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::{Handle, LinkGetRequest, LinkUnspec};
 use tokio::runtime::Runtime;
@@ -116,8 +111,7 @@ impl Netlink {
             .build()
             .map_err(failed("cannot start a runtime for netlink"))?;
         let inside = runtime.enter();
-        let (connection, handle, _) =
-            rtnetlink::new_connection().map_err(failed("cannot open a netlink socket"))?;
+        let (connection, handle, _) = rtnetlink::new_connection().map_err(failed("cannot open a netlink socket"))?;
         runtime.spawn(connection);
         drop(inside);
         Ok(Netlink { runtime, handle })
@@ -158,19 +152,12 @@ impl Netlink {
     }
 
     /// Reads a whole table.
-    fn dump(
-        &self,
-        question: &RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
+    fn dump(&self, question: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
         whole(|| self.ask(question.clone(), NLM_F_DUMP))
     }
 
     /// Sends a request for which rtnetlink has no method, and returns all answers.
-    fn ask(
-        &self,
-        message: RouteNetlinkMessage,
-        flags: u16,
-    ) -> Result<Vec<Answer>, rtnetlink::Error> {
+    fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<Vec<Answer>, rtnetlink::Error> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         self.wait(async { Ok(self.handle.clone().request(request)?.collect().await) })
@@ -224,9 +211,7 @@ impl Netlink {
     pub fn prepare(&self, setup: &Setup, queue: u32) -> Result<Link, Error> {
         let name = &setup.ifname;
         let Some(link) = self.link(name)? else {
-            return Err(Error::Failed(format!(
-                "interface {name} is gone before it was configured"
-            )));
+            return Err(Error::Failed(format!("interface {name} is gone before it was configured")));
         };
         let of = |index: u32| LinkUnspec::new_with_index(index);
         self.change(
@@ -341,8 +326,7 @@ impl Netlink {
 
     /// Gives an interface an address, which can be used at once.
     pub fn add_address(&self, link: &Link, address: IpNet) -> Result<(), Error> {
-        let mut request =
-            self.handle.address().add(link.index, address.addr(), address.prefix_len());
+        let mut request = self.handle.address().add(link.index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
             if !has_ipv6() {
                 return Err(Error::Failed(format!(
@@ -353,8 +337,7 @@ impl Netlink {
             // Addresses are unique by allocation; detection would only delay them.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        self.wait(request.execute())
-            .map_err(refused(format!("cannot give address {address} to {}", link.name)))
+        self.wait(request.execute()).map_err(refused(format!("cannot give address {address} to {}", link.name)))
     }
 }
 

@@ -83,11 +83,8 @@ impl Namespace {
     /// Opens the network namespace at a path.
     pub fn open(path: &Path) -> Result<Namespace, Error> {
         // O_NONBLOCK: a FIFO must not keep us waiting for its writer.
-        let file = File::options()
-            .read(true)
-            .custom_flags(libc::O_NONBLOCK)
-            .open(path)
-            .map_err(|e| unopened(path, e))?;
+        let file =
+            File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).map_err(|e| unopened(path, e))?;
         descriptors::check_room(&file)?;
         let meta = file.metadata().map_err(|e| unopened(path, e))?;
         if !is_nsfs(&file) || !is_network_namespace(&file)? {
@@ -116,8 +113,7 @@ impl Namespace {
 
     /// Another descriptor of the same namespace.
     pub fn try_clone(&self) -> Result<Namespace, Error> {
-        let file =
-            self.file.try_clone().map_err(failed("cannot open a network namespace again"))?;
+        let file = self.file.try_clone().map_err(failed("cannot open a network namespace again"))?;
         Ok(Namespace { file, id: self.id })
     }
 
@@ -147,8 +143,7 @@ impl Namespace {
                 Ok(())
             };
             let thread = thread::Builder::new().name("netns".to_owned());
-            let started =
-                thread.spawn_scoped(scope, inside).map_err(failed("cannot start a thread"))?;
+            let started = thread.spawn_scoped(scope, inside).map_err(failed("cannot start a thread"))?;
             let died = |_| Error::Failed("the work in the network namespace panicked".to_owned());
             started.join().map_err(died)?
         })
@@ -171,11 +166,9 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
         Sandbox::Tap(_) => Ok(None),
         Sandbox::Pid(pid) => Ok(Some(format!("/proc/{pid}/ns/net").into())),
         Sandbox::Netns(name) if name.starts_with('/') => Ok(Some(name.into())),
-        Sandbox::Netns(name) if name.is_empty() || name.contains('/') || name.starts_with('.') => {
-            Err(Error::invalid(format!(
-                "{name:?} is no namespace's name: give one under /run/netns, or an absolute path"
-            )))
-        }
+        Sandbox::Netns(name) if name.is_empty() || name.contains('/') || name.starts_with('.') => Err(Error::invalid(
+            format!("{name:?} is no namespace's name: give one under /run/netns, or an absolute path"),
+        )),
         Sandbox::Netns(name) => {
             let [first, second] = ["/run/netns", "/var/run/netns"].map(|d| Path::new(d).join(name));
             // Where neither exists, the first makes the better error.
@@ -264,8 +257,7 @@ fn is_network_namespace(file: &File) -> Result<bool, Error> {
 }
 
 fn is_nsfs(file: &File) -> bool {
-    nix::sys::statfs::fstatfs(file)
-        .is_ok_and(|fs| fs.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
+    nix::sys::statfs::fstatfs(file).is_ok_and(|fs| fs.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
 }
 
 fn unopened(path: &Path, e: io::Error) -> Error {

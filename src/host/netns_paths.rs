@@ -63,8 +63,7 @@ impl NetnsPaths {
         }
         let unfinished = self.file.with_extension("new");
         let mut options = fs::File::options();
-        let mut file =
-            options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
         file.write_all(&serde_json::to_vec(&new)?)?;
         fs::rename(unfinished, &self.file)?;
         self.record.store(Arc::new(new));
@@ -116,8 +115,7 @@ mod tests {
         // Any file can stand for the namespace.
         let path = run.join("box");
         fs::write(&path, "").unwrap();
-        let (sandbox, id) =
-            (Sandbox::Netns(path.display().to_string()), netns::id_at(&path).unwrap());
+        let (sandbox, id) = (Sandbox::Netns(path.display().to_string()), netns::id_at(&path).unwrap());
         let own = NamespaceId { dev: 1, ino: 1 };
         NetnsPaths::open(dir.path(), own).update(&[(sandbox.clone(), id)]).unwrap();
         let unseen = |own| NetnsPaths::open(dir.path(), own).why_unseen(&sandbox, id);

@@ -21,10 +21,7 @@ pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error>
 }
 
 /// The addresses at which programs of a container listen, sorted. Blocks.
-pub(crate) fn listening_in(
-    place: &Attachment,
-    protocol: Protocol,
-) -> Result<Vec<SocketAddr>, Error> {
+pub(crate) fn listening_in(place: &Attachment, protocol: Protocol) -> Result<Vec<SocketAddr>, Error> {
     namespace(place)?.run(|| {
         let mut found = Vec::new();
         for family in ["", "6"] {

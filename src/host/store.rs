@@ -12,8 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use redb::{
-    Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageError,
-    TableDefinition, TableHandle, WriteTransaction,
+    Database, DatabaseError, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageError, TableDefinition,
+    TableHandle, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,8 +27,7 @@ pub type Table = TableDefinition<'static, &'static str, &'static [u8]>;
 
 /// The cluster's [`Entry`]s by their keys: networks, endpoints and everything else that hosts
 /// gossip. Keys and values are postcard.
-const ENTRIES: TableDefinition<'static, &'static [u8], &'static [u8]> =
-    TableDefinition::new("entries");
+const ENTRIES: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("entries");
 /// [`Attachment`](crate::core::node::Attachment) by endpoint id.
 pub const ATTACHMENTS: Table = TableDefinition::new("attachments");
 /// Foreign VTEPs, a list of addresses by network id.
@@ -136,9 +135,8 @@ impl Store {
             let mut out = Vec::new();
             for record in records.iter().map_err(unread)? {
                 let (key, value) = record.map_err(unread)?;
-                let value = serde_json::from_slice(value.value()).map_err(|e| {
-                    unread(format!("record {} of {}: {e}", key.value(), table.name()))
-                })?;
+                let value = serde_json::from_slice(value.value())
+                    .map_err(|e| unread(format!("record {} of {}: {e}", key.value(), table.name())))?;
                 out.push((key.value().to_owned(), value));
             }
             Ok(out)
@@ -146,10 +144,7 @@ impl Store {
     }
 
     /// Makes all changes at once, or none on an error.
-    pub fn commit(
-        &self,
-        change: impl FnOnce(&Changes<'_>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    pub fn commit(&self, change: impl FnOnce(&Changes<'_>) -> Result<(), Error>) -> Result<(), Error> {
         self.with(|database| {
             let transaction = database.begin_write().map_err(unwritten)?;
             change(&Changes(&transaction))?;
@@ -304,8 +299,7 @@ fn open(path: &Path) -> Result<Database, DatabaseError> {
 /// and whoever can open the lock can take it.
 fn open_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
-    let file =
-        options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     Ok(file)
 }
@@ -343,8 +337,7 @@ pub fn exposure(dir: &Path) -> Option<String> {
 /// Returns also whether a daemon has had a state in the directory before.
 fn lock(dir: &Path) -> Result<(File, bool), Error> {
     let path = dir.join("lock");
-    let mut file =
-        open_private(&path).map_err(failed(format!("cannot open {}", path.display())))?;
+    let mut file = open_private(&path).map_err(failed(format!("cannot open {}", path.display())))?;
     match lock_soon(&file) {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -473,8 +466,7 @@ mod tests {
         let identity = Identity::from_seed(&[7; 32]);
         let sign = |key, version| identity.sign_entry(key, Version(version), None);
         let [token, secret, network] =
-            [Key::Token, Key::Secret(300), Key::Network(crate::core::tables::Id([9; 32]))]
-                .map(|key| sign(key, 1));
+            [Key::Token, Key::Secret(300), Key::Network(crate::core::tables::Id([9; 32]))].map(|key| sign(key, 1));
         {
             let store = Store::open(dir.path()).unwrap();
             let all = [&token, &secret, &network];
@@ -536,8 +528,7 @@ mod tests {
         drop(Store::open(dir.path()).unwrap());
         let path = dir.path().join("state.redb");
         let whole = fs::read(&path).unwrap();
-        for damaged in [vec![0xa5; whole.len()], whole[..100].to_vec(), b"not a database".to_vec()]
-        {
+        for damaged in [vec![0xa5; whole.len()], whole[..100].to_vec(), b"not a database".to_vec()] {
             fs::write(&path, damaged).unwrap();
             let refused = Store::open(dir.path()).unwrap_err();
             assert!(matches!(refused, Error::Setup(_)), "{refused:?}");

@@ -43,12 +43,7 @@ pub(crate) async fn ask(
 }
 
 /// Asks a host to be admitted, by the token.
-pub(crate) async fn join(
-    me: &Identity,
-    token: &Token,
-    at: SocketAddr,
-    request: &Request,
-) -> io::Result<Response> {
+pub(crate) async fn join(me: &Identity, token: &Token, at: SocketAddr, request: &Request) -> io::Result<Response> {
     initiate(Handshake::initiate_join(me, token, &seed()?), Kind::Join, at, request, EXCHANGE).await
 }
 
@@ -144,11 +139,7 @@ impl Caller {
     }
 }
 
-async fn shake(
-    stream: &mut TcpStream,
-    handshake: &mut Handshake,
-    mut my_turn: bool,
-) -> io::Result<()> {
+async fn shake(stream: &mut TcpStream, handshake: &mut Handshake, mut my_turn: bool) -> io::Result<()> {
     while !handshake.is_finished() {
         if my_turn {
             stream.write_all(&handshake.write().map_err(broken)?).await?;
@@ -166,11 +157,7 @@ async fn hear(stream: &mut TcpStream, handshake: &mut Handshake) -> io::Result<(
     handshake.read(&message).map_err(broken)
 }
 
-async fn send<T: Serialize>(
-    stream: &mut TcpStream,
-    session: &mut Session,
-    message: &T,
-) -> io::Result<()> {
+async fn send<T: Serialize>(stream: &mut TcpStream, session: &mut Session, message: &T) -> io::Result<()> {
     let bytes = postcard::to_allocvec(message).map_err(broken)?;
     stream.write_all(&session.seal(&bytes).map_err(broken)?).await
 }
@@ -186,11 +173,7 @@ async fn receive(stream: &mut TcpStream, session: &mut Session) -> io::Result<Op
         let mut input = &buffer[..read];
         if let Some(message) = session.open(&mut input).map_err(broken)? {
             // One message at a time: nothing may follow it unasked.
-            return if input.is_empty() {
-                Ok(Some(message))
-            } else {
-                Err(ErrorKind::InvalidData.into())
-            };
+            return if input.is_empty() { Ok(Some(message)) } else { Err(ErrorKind::InvalidData.into()) };
         }
     }
 }
@@ -198,10 +181,7 @@ async fn receive(stream: &mut TcpStream, session: &mut Session) -> io::Result<Op
 fn decode<T: DeserializeOwned>(message: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(message) {
         Ok((message, [])) => Ok(message),
-        _ => Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "the message is damaged, or of a later version of vxmesh",
-        )),
+        _ => Err(io::Error::new(ErrorKind::InvalidData, "the message is damaged, or of a later version of vxmesh")),
     }
 }
 

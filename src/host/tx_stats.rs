@@ -30,8 +30,7 @@ pub(crate) fn read(attachment: &Attachment, endpoint: &Endpoint) -> Result<Optio
 
 /// A row of /proc/net/dev has eight numbers about receiving, then the sent bytes, packets, errors and drops.
 fn parse(table: &str, ifname: &str) -> Option<TxStats> {
-    let row =
-        table.lines().find_map(|row| row.trim_start().strip_prefix(ifname)?.strip_prefix(':'))?;
+    let row = table.lines().find_map(|row| row.trim_start().strip_prefix(ifname)?.strip_prefix(':'))?;
     let column = |at| row.split_whitespace().nth(at)?.parse().ok();
     Some(TxStats { packets: column(9)?, dropped: column(11)? })
 }

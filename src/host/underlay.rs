@@ -43,10 +43,7 @@ impl Underlay {
 
     /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
     /// containers have its MTU. Fails if `advertise` can never appear.
-    pub(crate) fn awaited(
-        advertise: Option<&str>,
-        last: Option<&Underlay>,
-    ) -> Result<Underlay, Error> {
+    pub(crate) fn awaited(advertise: Option<&str>, last: Option<&Underlay>) -> Result<Underlay, Error> {
         let named = advertise.map(select::check_advertise).transpose()?.flatten();
         let vtep = named.or(last.map(|last| last.vtep)).unwrap_or(Ipv4Addr::LOCALHOST.into());
         Ok(Underlay::absent(vtep, last.map_or(DEFAULT_MTU, |last| last.mtu)))
@@ -64,11 +61,7 @@ pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<Underlay, 
 }
 
 /// Finds the VTEP of a running daemon without peers.
-pub fn follow(
-    netlink: &Netlink,
-    before: &Underlay,
-    advertise: Option<&str>,
-) -> Result<Underlay, Error> {
+pub fn follow(netlink: &Netlink, before: &Underlay, advertise: Option<&str>) -> Result<Underlay, Error> {
     select(netlink, &Selection { advertise, last: Some(before), peers: &[] })
 }
 

@@ -50,12 +50,7 @@ impl IdleSince {
 }
 
 /// Serves until `end` is ready, then lets running requests finish. Bodies may have `body_limit` bytes.
-pub(crate) async fn serve(
-    listener: UnixListener,
-    router: Router,
-    body_limit: usize,
-    end: impl Future<Output = ()>,
-) {
+pub(crate) async fn serve(listener: UnixListener, router: Router, body_limit: usize, end: impl Future<Output = ()>) {
     let (ending, ends) = watch::channel(());
     let (mut open, mut end) = (Vec::new(), pin!(end));
     loop {
@@ -74,10 +69,7 @@ pub(crate) async fn serve(
     }
 }
 
-async fn accept(
-    listener: &UnixListener,
-    open: &mut Vec<(JoinHandle<()>, IdleSince)>,
-) -> UnixStream {
+async fn accept(listener: &UnixListener, open: &mut Vec<(JoinHandle<()>, IdleSince)>) -> UnixStream {
     loop {
         open.retain(|(task, _)| !task.is_finished());
         if open.len() < MAX_CONNECTIONS
@@ -86,8 +78,7 @@ async fn accept(
             return stream;
         }
         // No place is left, or no descriptor.
-        let idle =
-            open.iter().enumerate().filter_map(|(at, (_, idle))| Some(((*idle.lock())?, at)));
+        let idle = open.iter().enumerate().filter_map(|(at, (_, idle))| Some(((*idle.lock())?, at)));
         match idle.min().filter(|(since, _)| since.elapsed() >= MIN_IDLE) {
             Some((_, at)) => {
                 let (task, _) = open.swap_remove(at);

@@ -69,8 +69,7 @@ impl Bulk {
     pub fn start(from: &Namespace, to: &Namespace, ip: IpAddr, limit: Limit) -> io::Result<Bulk> {
         let listener = to.run_io(|| TcpListener::bind((ip, 0)))?;
         let address: SocketAddr = listener.local_addr()?;
-        let client =
-            from.run_io(|| TcpStream::connect_timeout(&address, Duration::from_secs(5)))?;
+        let client = from.run_io(|| TcpStream::connect_timeout(&address, Duration::from_secs(5)))?;
         let (server, _) = listener.accept()?;
         client.set_write_timeout(Some(STALLED))?;
         server.set_read_timeout(Some(STALLED))?;
@@ -127,8 +126,7 @@ fn send(mut to: TcpStream, noise: &[u8], limit: Limit, stop: &AtomicBool) -> io:
 
 fn receive(mut from: TcpStream, noise: &[u8], received: &AtomicU64) -> io::Result<Transfer> {
     let mut block = vec![0; BLOCK];
-    let mut transfer =
-        Transfer { bytes: 0, elapsed: Duration::ZERO, longest_pause: Duration::ZERO };
+    let mut transfer = Transfer { bytes: 0, elapsed: Duration::ZERO, longest_pause: Duration::ZERO };
     let start = Instant::now();
     let mut last = start;
     loop {

@@ -20,12 +20,7 @@ const SFEATURES_HEADER: usize = 2;
 
 /// Switches every feature of the interface whose name is in `names` on or off. Ignores names that
 /// the kernel does not know, and features that the device cannot change.
-pub fn set_features(
-    namespace: &Namespace,
-    ifname: &str,
-    names: &[&str],
-    on: bool,
-) -> io::Result<()> {
+pub fn set_features(namespace: &Namespace, ifname: &str, names: &[&str], on: bool) -> io::Result<()> {
     namespace.run_io(|| {
         let known = feature_names(ifname)?;
         // A block is two words: which features are meant, and their values.
@@ -55,8 +50,7 @@ fn feature_names(ifname: &str) -> io::Result<Vec<String>> {
     let mut strings = vec![0; GSTRINGS_HEADER + count * STRING / size_of::<u32>()];
     strings[..GSTRINGS_HEADER].copy_from_slice(&[GSTRINGS, STRING_SET_FEATURES, count as u32]);
     ethtool(ifname, &mut strings)?;
-    let bytes: Vec<u8> =
-        strings[GSTRINGS_HEADER..].iter().flat_map(|word| word.to_ne_bytes()).collect();
+    let bytes: Vec<u8> = strings[GSTRINGS_HEADER..].iter().flat_map(|word| word.to_ne_bytes()).collect();
     let text = |raw: &[u8]| {
         let end = raw.iter().position(|b| *b == 0).unwrap_or(raw.len());
         String::from_utf8_lossy(&raw[..end]).into_owned()

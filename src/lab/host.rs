@@ -135,12 +135,7 @@ impl Host {
     }
 
     /// Creates a service, and returns its virtual IP.
-    pub fn serve(
-        &self,
-        name: &str,
-        network: &str,
-        published: Vec<Published>,
-    ) -> anyhow::Result<IpAddr> {
+    pub fn serve(&self, name: &str, network: &str, published: Vec<Published>) -> anyhow::Result<IpAddr> {
         let (name, networks) = (name.to_owned(), vec![network.to_owned()]);
         let create = ServiceCreate { name, networks, published, ..ServiceCreate::default() };
         let service: Service = self.api.post("/v1/services", &create)?;

@@ -43,9 +43,9 @@ pub fn obtain() -> anyhow::Result<Standing> {
 fn tun_opens() -> anyhow::Result<()> {
     let Err(e) = File::options().read(true).write(true).open(TUN) else { return Ok(()) };
     match e.kind() {
-        io::ErrorKind::PermissionDenied if geteuid().is_root() => bail!(
-            "{TUN} must not be opened here ({e}): allow this container or service the device 10:200"
-        ),
+        io::ErrorKind::PermissionDenied if geteuid().is_root() => {
+            bail!("{TUN} must not be opened here ({e}): allow this container or service the device 10:200")
+        }
         io::ErrorKind::PermissionDenied => bail!(
             "{TUN} must not be opened by this user: run this as root, or allow everyone to use the device with \"chmod 0666 {TUN}\""
         ),

@@ -99,8 +99,7 @@ mod tests {
     use super::*;
 
     fn naive(data: &[u8]) -> u16 {
-        let words =
-            data.chunks(2).map(|c| u64::from(c[0]) << 8 | c.get(1).map_or(0, |b| u64::from(*b)));
+        let words = data.chunks(2).map(|c| u64::from(c[0]) << 8 | c.get(1).map_or(0, |b| u64::from(*b)));
         fold(words.sum())
     }
 

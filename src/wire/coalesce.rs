@@ -158,8 +158,7 @@ impl GroFlow {
         }
         // Partial checksums of a flow's segments are equal if the lengths are.
         let field = view.l4 + self.first.kind.checksum_offset();
-        if self.checksum == Checksum::Partial && get16(frame, field) != get16(&self.headers, field)
-        {
+        if self.checksum == Checksum::Partial && get16(frame, field) != get16(&self.headers, field) {
             return Append::No;
         }
         self.as_next(frame, view).map_or(Append::No, |next| self.add(&next, self.size))
@@ -194,8 +193,7 @@ impl GroFlow {
     /// Whether sequence number and identification continue the flow.
     fn is_next(&self, next: &Segment) -> bool {
         let joined = (self.end - self.view.payload) as u32;
-        next.sequence == self.first.sequence.map(|s| s.wrapping_add(joined))
-            && self.id_follows(next.id)
+        next.sequence == self.first.sequence.map(|s| s.wrapping_add(joined)) && self.id_follows(next.id)
     }
 
     /// IPv4 identifications must count up. With DF set they have no meaning (RFC 6864), and may
@@ -211,8 +209,7 @@ impl GroFlow {
     #[inline(always)]
     fn has_headers_of(&self, frame: &[u8], view: &View) -> bool {
         let len = self.view.payload;
-        view.payload == len
-            && differing(&frame[..len], &self.headers[..len], &self.first.constant()[..len]) == 0
+        view.payload == len && differing(&frame[..len], &self.headers[..len], &self.first.constant()[..len]) == 0
     }
 }
 
@@ -228,9 +225,7 @@ fn differing(a: &[u8], b: &[u8], mask: &[u8]) -> u128 {
         (a ^ b) & mask
     };
     // The last 16 bytes overlap the words before, which is faster than a loop over the remainder.
-    let (Some(a_last), Some(b_last), Some(mask_last)) =
-        (a.last_chunk(), b.last_chunk(), mask.last_chunk())
-    else {
+    let (Some(a_last), Some(b_last), Some(mask_last)) = (a.last_chunk(), b.last_chunk(), mask.last_chunk()) else {
         return u128::MAX;
     };
     let words = a.as_chunks().0.iter().zip(b.as_chunks().0).zip(mask.as_chunks().0);
@@ -296,8 +291,7 @@ fn read_tcp(tcp: &[u8]) -> Option<(Option<u32>, u8)> {
 }
 
 /// All but length, identification and checksum.
-const CONSTANT_V4: Headers =
-    without(without([0xff; MAX_HEADERS], View::L3 + 2, 4), View::L3 + 10, 2);
+const CONSTANT_V4: Headers = without(without([0xff; MAX_HEADERS], View::L3 + 2, 4), View::L3 + 10, 2);
 /// All but the length.
 const CONSTANT_V6: Headers = without([0xff; MAX_HEADERS], View::L3 + 4, 2);
 
@@ -357,11 +351,7 @@ mod tests {
     /// The segment after `packet`.
     fn next(packet: &Packet) -> Packet {
         let len = if packet.udp { 0 } else { packet.payload.len() as u32 };
-        Packet {
-            id: packet.id.wrapping_add(1),
-            sequence: packet.sequence.wrapping_add(len),
-            ..packet.clone()
-        }
+        Packet { id: packet.id.wrapping_add(1), sequence: packet.sequence.wrapping_add(len), ..packet.clone() }
     }
 
     /// One packet of each kind, with all relevant fields set.
@@ -437,11 +427,7 @@ mod tests {
             assert_eq!(start(&packet).unwrap().append_unparsed(&following), Append::No);
             assert_eq!(flow.append(&following, &view, Checksum::Partial), Append::Joined);
             let mut complete = start(&packet).unwrap();
-            assert_eq!(
-                complete.append(&following, &view, Checksum::Partial),
-                Append::No,
-                "partial"
-            );
+            assert_eq!(complete.append(&following, &view, Checksum::Partial), Append::No, "partial");
 
             assert_eq!(flow.finish(&mut frame), Offload::super_frame(kind, 100, &view));
             let payload = [&packet.payload[..], &packet.payload].concat();
@@ -591,10 +577,7 @@ mod tests {
                 let mut bad = following.clone();
                 bad[at] ^= 0x40;
                 let mut flow = start(&packet).unwrap();
-                assert_eq!(
-                    flow.append(&bad, &View::parse(&bad).unwrap(), Checksum::Complete),
-                    Append::No
-                );
+                assert_eq!(flow.append(&bad, &View::parse(&bad).unwrap(), Checksum::Complete), Append::No);
             }
             for sum in [Sum::Partial, Sum::Zero] {
                 let bad = packet.build(sum);
@@ -606,9 +589,7 @@ mod tests {
     #[test]
     fn what_ends_a_train_or_never_joins_does_not_start_one() {
         use flag::{ACK, CWR, FIN, PSH, RST, SYN, URG};
-        for flags in
-            [0, SYN, ACK | SYN, ACK | FIN, ACK | PSH, ACK | RST, ACK | URG, ACK | CWR, RST, FIN]
-        {
+        for flags in [0, SYN, ACK | SYN, ACK | FIN, ACK | PSH, ACK | RST, ACK | URG, ACK | CWR, RST, FIN] {
             assert!(start(&Packet { flags, ..Packet::tcp(b"x") }).is_none(), "flags {flags:#x}");
         }
         assert!(start(&Packet::tcp(b"")).is_none(), "no payload");
@@ -632,20 +613,14 @@ mod tests {
             assert_eq!(append(&mut flow, &last), Append::Last);
             assert_eq!(append(&mut flow, &next(&last)), Append::No);
             assert_eq!(flow.finish(&mut frame), Offload::super_frame(Kind::Tcp, 100, &view));
-            let whole = Packet {
-                payload: [&packet.payload[..], &last.payload].concat(),
-                flags: last.flags,
-                ..packet
-            };
+            let whole = Packet { payload: [&packet.payload[..], &last.payload].concat(), flags: last.flags, ..packet };
             assert_eq!(frame[..view.payload], whole.build(Sum::Partial)[..view.payload]);
         }
     }
 
     #[test]
     fn trains_are_of_64_segments_and_65535_bytes_at_most() {
-        for (v6, len, most) in
-            [(false, 1_000, 64), (true, 1, 64), (false, 1_460, 44), (true, 1_440, 45)]
-        {
+        for (v6, len, most) in [(false, 1_000, 64), (true, 1, 64), (false, 1_460, 44), (true, 1_440, 45)] {
             let mut packet = Packet { v6, ..Packet::tcp(&vec![7; len]) };
             let mut frame = packet.build(Sum::Complete);
             let view = View::parse(&frame).unwrap();

@@ -45,10 +45,7 @@ mod tests {
             let mut answer = sent.clone();
             assert!(!answers(v6, &answer, &sent), "the request itself");
             answer[0] = if v6 { 129 } else { 0 };
-            assert!(
-                answers(v6, &answer, &sent)
-                    && !answers(v6, &answer, &request(v6, 7, 8, b"payload"))
-            );
+            assert!(answers(v6, &answer, &sent) && !answers(v6, &answer, &request(v6, 7, 8, b"payload")));
             let header = if v6 { Vec::new() } else { [&[0x46][..], &[0; 23]].concat() };
             assert_eq!(message(v6, &[&header, &answer[..]].concat()), Some(&answer[..]));
         }

@@ -50,9 +50,7 @@ pub fn decapsulate(outer: Ecn, frame: &mut [u8], view: &View) -> Result<(), Cong
     };
     let ip = &mut frame[View::L3..];
     match view.net {
-        Net::V4 => {
-            checksum::put_in_ipv4(ip, 0, u16::from_be_bytes([ip[0], ip[1] & !3 | mark as u8]))
-        }
+        Net::V4 => checksum::put_in_ipv4(ip, 0, u16::from_be_bytes([ip[0], ip[1] & !3 | mark as u8])),
         _ => ip[1] = ip[1] & !0x30 | (mark as u8) << 4,
     }
     Ok(())

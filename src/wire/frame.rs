@@ -281,9 +281,7 @@ impl View {
         self.protocol = first;
         for _ in 0..=8 {
             let len = match self.protocol {
-                0 | 43 | 60 => {
-                    8 + 8 * usize::from(*frame[..self.end].get(at + 1).ok_or(Error::Malformed)?)
-                }
+                0 | 43 | 60 => 8 + 8 * usize::from(*frame[..self.end].get(at + 1).ok_or(Error::Malformed)?),
                 51 => 8 + 4 * usize::from(*frame[..self.end].get(at + 1).ok_or(Error::Malformed)?),
                 44 => 8,
                 _ => return Ok(at),
@@ -357,13 +355,7 @@ mod tests {
 
     #[test]
     fn reads_tcp_over_ipv4() {
-        let packet = Packet {
-            tos: 0xb9,
-            extras: 2,
-            options: vec![1; 12],
-            padding: 9,
-            ..Packet::tcp(b"data")
-        };
+        let packet = Packet { tos: 0xb9, extras: 2, options: vec![1; 12], padding: 9, ..Packet::tcp(b"data") };
         let view = parse(&packet);
         let want = View {
             dst: Mac([2, 66, 10, 0, 0, 2]),
@@ -503,11 +495,9 @@ mod tests {
 
     #[test]
     fn ipv6_fragments_end_the_walk_unless_atomic() {
-        let mut frame =
-            Packet { v6: true, extras: 1, ..Packet::udp(&[0; 64]) }.build(Sum::Complete);
+        let mut frame = Packet { v6: true, extras: 1, ..Packet::udp(&[0; 64]) }.build(Sum::Complete);
         frame[20] = 44;
-        for (field, fragment) in [([0, 0], false), ([0, 1], true), ([0, 8], true), ([0, 6], false)]
-        {
+        for (field, fragment) in [([0, 0], false), ([0, 1], true), ([0, 8], true), ([0, 6], false)] {
             frame[56..58].copy_from_slice(&field);
             let view = View::parse(&frame).unwrap();
             assert_eq!((view.fragment, view.protocol, view.l4), (fragment, protocol::UDP, 62));

@@ -35,10 +35,8 @@ impl<'a> Split<'a> {
     /// `None` if it cannot be cut: no payload, another transport than `gso` says, a fragment, or
     /// headers longer than [`MAX_HEADERS`].
     pub fn new(frame: &'a [u8], view: &'a View, gso: Gso) -> Option<Split<'a>> {
-        let can_be_cut = Kind::of(view) == Some(gso.kind)
-            && gso.size > 0
-            && view.payload < view.end
-            && view.payload <= MAX_HEADERS;
+        let can_be_cut =
+            Kind::of(view) == Some(gso.kind) && gso.size > 0 && view.payload < view.end && view.payload <= MAX_HEADERS;
         can_be_cut.then_some(Split { frame, view, gso, partial: false })
     }
 
@@ -162,14 +160,13 @@ mod tests {
     #[test]
     fn tcp_fields_advance() {
         let flags = flag::ACK | flag::CWR | flag::ECE | flag::PSH | flag::FIN;
-        let packet =
-            Packet { id: 0xffff, sequence: u32::MAX, flags, ..Packet::tcp(&[b'x'; 2_500]) };
+        let packet = Packet { id: 0xffff, sequence: u32::MAX, flags, ..Packet::tcp(&[b'x'; 2_500]) };
         let segments = cut(&packet, TCP, 1_000);
         let ranges: Vec<_> = segments.iter().map(|(_, range)| range.clone()).collect();
         assert_eq!(ranges, [0..1_000, 1_000..2_000, 2_000..2_500]);
-        let fields = segments.iter().map(|(h, _)| {
-            (get16(h, 16), get16(h, 18), u32::from_be_bytes([h[38], h[39], h[40], h[41]]), h[47])
-        });
+        let fields = segments
+            .iter()
+            .map(|(h, _)| (get16(h, 16), get16(h, 18), u32::from_be_bytes([h[38], h[39], h[40], h[41]]), h[47]));
         assert_eq!(
             fields.collect::<Vec<_>>(),
             [
@@ -183,9 +180,7 @@ mod tests {
     #[test]
     fn udp_lengths_shrink_and_extension_headers_count() {
         let packet = Packet { v6: true, extras: 2, ..Packet::udp(&[1; 1_001]) };
-        let lengths = cut(&packet, UDP, 1_000)
-            .into_iter()
-            .map(|(h, _)| (get16(&h, 18), get16(&h, packet.l4() + 4)));
+        let lengths = cut(&packet, UDP, 1_000).into_iter().map(|(h, _)| (get16(&h, 18), get16(&h, packet.l4() + 4)));
         assert_eq!(lengths.collect::<Vec<_>>(), [(16 + 1_008, 1_008), (16 + 9, 9)]);
     }
 
@@ -210,9 +205,7 @@ mod tests {
 
     #[test]
     fn only_tcp_checksums_that_a_receiver_recognizes_stay_partial() {
-        for (udp, v6, damage) in
-            [(false, false, 0), (false, true, 0), (true, false, 0), (false, true, 1)]
-        {
+        for (udp, v6, damage) in [(false, false, 0), (false, true, 0), (true, false, 0), (false, true, 1)] {
             let mut frame = Packet { udp, v6, ..Packet::tcp(&[7; 2_500]) }.build(Sum::Partial);
             let view = View::parse(&frame).unwrap();
             let kind = Kind::of(&view).unwrap();

@@ -76,9 +76,7 @@ impl fmt::Debug for Mac {
 
 /// The text was not six two-digit hexadecimal numbers joined by colons.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{0:?} is not a MAC address: write it as six pairs of hexadecimal digits, 02:42:0a:00:00:02"
-)]
+#[error("{0:?} is not a MAC address: write it as six pairs of hexadecimal digits, 02:42:0a:00:00:02")]
 pub struct BadMac(String);
 
 impl FromStr for Mac {
@@ -121,9 +119,7 @@ mod tests {
     fn reads_what_it_writes_and_nothing_else() {
         let mac: Mac = "02:42:0a:00:00:fe".parse().unwrap();
         assert_eq!(mac.to_string(), "02:42:0a:00:00:fe");
-        for bad in
-            ["", "02:42:0a:00:00", "02:42:0a:00:00:fe:01", "2:42:a:0:0:fe", "+2:42:0a:00:00:fe"]
-        {
+        for bad in ["", "02:42:0a:00:00", "02:42:0a:00:00:fe:01", "2:42:a:0:0:fe", "+2:42:0a:00:00:fe"] {
             assert!(bad.parse::<Mac>().is_err(), "{bad}");
         }
     }

@@ -133,9 +133,7 @@ mod tests {
         for packet in packets(4_000).into_iter().filter(|p| p.udp) {
             let view = View::parse(&packet.build(Sum::Partial)).unwrap();
             let room = MTU - if packet.v6 { 48 } else { 28 };
-            for (hint, fits) in
-                [(None, false), (Some(0), false), (Some(room), true), (Some(room + 1), false)]
-            {
+            for (hint, fits) in [(None, false), (Some(0), false), (Some(room), true), (Some(room + 1), false)] {
                 let want = hint.filter(|_| fits).map(|s| Offload::super_frame(Kind::Udp, s, &view));
                 assert_eq!(adopted(&mut packet.build(Sum::Partial), hint), want, "{hint:?}");
             }

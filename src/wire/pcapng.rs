@@ -40,8 +40,7 @@ pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
 /// A frame that the interface has sent or received, at a time since 1970.
 pub fn packet(microseconds: u64, is_sent: bool, frame: &[u8], comment: &str) -> Vec<u8> {
     let len = frame.len() as u32;
-    let head =
-        [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);
+    let head = [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);
     let direction: u32 = if is_sent { 2 } else { 1 };
     let options = [(PACKET_FLAGS, &direction.to_le_bytes()[..]), (COMMENT, comment.as_bytes())];
     block(PACKET, &[head.as_flattened(), frame].concat(), &options)

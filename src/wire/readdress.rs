@@ -83,12 +83,7 @@ pub fn readdress_quoted(frame: &mut [u8], view: &View, quote: &Quote, side: Side
 }
 
 /// Replaces both ends of the packet that an ICMP error quotes.
-pub fn translate_quoted(
-    frame: &mut [u8],
-    view: &View,
-    quote: &Quote,
-    (source, destination): (SocketAddr, SocketAddr),
-) {
+pub fn translate_quoted(frame: &mut [u8], view: &View, quote: &Quote, (source, destination): (SocketAddr, SocketAddr)) {
     readdress_quoted(frame, view, quote, Side::Source, source.ip());
     readdress_quoted(frame, view, quote, Side::Destination, destination.ip());
     for (at, new) in [(quote.l4, source.port()), (quote.l4 + 2, destination.port())] {

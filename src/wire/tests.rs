@@ -3,8 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use smoltcp::wire::{
-    EthernetFrame, EthernetProtocol, IpAddress, IpProtocol, Ipv4Packet, Ipv6Packet, TcpPacket,
-    UdpPacket,
+    EthernetFrame, EthernetProtocol, IpAddress, IpProtocol, Ipv4Packet, Ipv6Packet, TcpPacket, UdpPacket,
 };
 
 use super::frame::View;
@@ -49,13 +48,7 @@ fn decode(frame: &[u8], extras: usize) -> Decoded {
     }
 }
 
-fn decode_transport(
-    next: IpProtocol,
-    id: u16,
-    src: IpAddress,
-    dst: IpAddress,
-    bytes: &[u8],
-) -> Decoded {
+fn decode_transport(next: IpProtocol, id: u16, src: IpAddress, dst: IpAddress, bytes: &[u8]) -> Decoded {
     match next {
         IpProtocol::Tcp => {
             let tcp = TcpPacket::new_checked(bytes).unwrap();

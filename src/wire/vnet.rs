@@ -119,9 +119,7 @@ impl Header {
     /// Writes the bytes before a frame.
     pub fn to_bytes(self) -> [u8; LEN] {
         let mut b = [self.flags, self.gso_type, 0, 0, 0, 0, 0, 0, 0, 0];
-        for (at, field) in
-            [(2, self.hdr_len), (4, self.gso_size), (6, self.csum_start), (8, self.csum_offset)]
-        {
+        for (at, field) in [(2, self.hdr_len), (4, self.gso_size), (6, self.csum_start), (8, self.csum_offset)] {
             b[at..at + 2].copy_from_slice(&field.to_ne_bytes());
         }
         b
@@ -156,9 +154,7 @@ impl Header {
 
     fn check_gso(self, kind: u8, view: &View) -> Result<Gso, Mismatch> {
         let kind = match (kind, view.net, Kind::of(view)) {
-            (GSO_TCPV4, Net::V4, Some(Kind::Tcp)) | (GSO_TCPV6, Net::V6, Some(Kind::Tcp)) => {
-                Kind::Tcp
-            }
+            (GSO_TCPV4, Net::V4, Some(Kind::Tcp)) | (GSO_TCPV6, Net::V6, Some(Kind::Tcp)) => Kind::Tcp,
             (GSO_UDP_L4, _, Some(Kind::Udp)) => Kind::Udp,
             _ => return Err(Mismatch),
         };
@@ -265,11 +261,7 @@ mod tests {
     fn what_is_written_is_believed() {
         for (packet, kind, gso_type) in kinds() {
             let view = view(&packet);
-            for offload in [
-                Offload::NONE,
-                Offload::partial(kind, &view),
-                Offload::super_frame(kind, 50, &view),
-            ] {
+            for offload in [Offload::NONE, Offload::partial(kind, &view), Offload::super_frame(kind, 50, &view)] {
                 let header = Header::from_bytes(offload.header(&view).to_bytes());
                 assert_eq!(header.check(&view), Ok(offload));
                 assert_eq!(header.gso_type, if offload.gso.is_some() { gso_type } else { 0 });
@@ -316,8 +308,7 @@ mod tests {
     #[test]
     fn fragments_and_other_protocols_have_no_transport_checksum() {
         let mut frame = Packet::tcp(&[0; 99]).build(Sum::Partial);
-        let header =
-            Offload::partial(Kind::Tcp, &view(&Packet::tcp(b""))).header(&view(&Packet::tcp(b"")));
+        let header = Offload::partial(Kind::Tcp, &view(&Packet::tcp(b""))).header(&view(&Packet::tcp(b"")));
         frame[20] |= 0x20;
         assert_eq!(header.check(&View::parse(&frame).unwrap()), Err(Mismatch));
         frame[12..14].copy_from_slice(&[0x88, 0xb5]);

@@ -52,9 +52,7 @@ impl TryFrom<u32> for Vni {
     type Error = String;
 
     fn try_from(vni: u32) -> Result<Vni, String> {
-        Vni::new(vni).ok_or_else(|| {
-            format!("VNI {vni} does not fit 24 bits: choose one from 1 to {}", Vni::MAX)
-        })
+        Vni::new(vni).ok_or_else(|| format!("VNI {vni} does not fit 24 bits: choose one from 1 to {}", Vni::MAX))
     }
 }
 

@@ -26,10 +26,7 @@ impl Dice {
     }
 
     /// Picks one item of each class.
-    pub(crate) fn one_of_each<C: Ord, T>(
-        &mut self,
-        items: impl IntoIterator<Item = (C, T)>,
-    ) -> Vec<T> {
+    pub(crate) fn one_of_each<C: Ord, T>(&mut self, items: impl IntoIterator<Item = (C, T)>) -> Vec<T> {
         let mut classes: BTreeMap<C, Vec<T>> = BTreeMap::new();
         for (class, item) in items {
             classes.entry(class).or_default().push(item);

@@ -20,9 +20,7 @@ use crate::common::host::Host;
 use crate::common::lab::{Family, UNDERLAY, wait_members};
 use crate::common::netns::Netns;
 use crate::common::{LONG, holds_within, wait_until};
-use crate::model::{
-    CONTAINERS, Container, Fault, HOSTS, Model, NETWORKS, Owner, Party, PortMode, Target, Way,
-};
+use crate::model::{CONTAINERS, Container, Fault, HOSTS, Model, NETWORKS, Owner, Party, PortMode, Target, Way};
 use crate::operations::{Operation, Restart};
 
 /// Where every party's server listens.
@@ -121,8 +119,7 @@ impl Lab {
                 self.command(at, &format!("service update s{service} {ports}"));
             }
             Operation::Unpublish { service, at } => {
-                let ports =
-                    format!("--publish-rm {SERVER_PORT}/tcp --publish-rm {SERVER_PORT}/udp");
+                let ports = format!("--publish-rm {SERVER_PORT}/tcp --publish-rm {SERVER_PORT}/udp");
                 self.command(at, &format!("service update s{service} {ports}"));
             }
             Operation::AddSubnet { network, at } => {

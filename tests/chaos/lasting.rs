@@ -75,15 +75,9 @@ impl Lasting {
         }
     }
 
-    fn demand(
-        &self,
-        connection: &Connection,
-        operation: Operation,
-        model: &Model,
-    ) -> Option<Demand> {
+    fn demand(&self, connection: &Connection, operation: Operation, model: &Model) -> Option<Demand> {
         let Connection { way, end, .. } = connection;
-        let ends =
-            (way.protocol == Protocol::Tcp && model.outage.is_none()).then_some(Demand::Ends);
+        let ends = (way.protocol == Protocol::Tcp && model.outage.is_none()).then_some(Demand::Ends);
         let expect = model.expect(way)?;
         if !matches!(expect, Expect::Open(servers) if servers.contains(&end.server)) {
             // A backend that is detached resets its clients, unless their way goes with it.
@@ -102,8 +96,7 @@ impl Lasting {
                 (!has_address).then_some(Demand::GoesOn)
             }
             Operation::Restart { host, how: Restart::Kill9, .. } => {
-                let is_there =
-                    model.entries(way).contains(&host) || model.host_of(end.server) == Some(host);
+                let is_there = model.entries(way).contains(&host) || model.host_of(end.server) == Some(host);
                 // The flows of a save may be older than its file. Those of the next save are not.
                 let is_saved = self.saves[host][0] > Some(connection.opened);
                 (!is_there || is_saved || !needs_saved_flows(way)).then_some(Demand::GoesOn)
@@ -113,11 +106,7 @@ impl Lasting {
     }
 
     /// Speaks on all connections that no fault is in the way of, and returns the failures.
-    pub(crate) async fn check(
-        &mut self,
-        prober: Prober<'_>,
-        operation: Option<Operation>,
-    ) -> Vec<String> {
+    pub(crate) async fn check(&mut self, prober: Prober<'_>, operation: Option<Operation>) -> Vec<String> {
         let is_fresh = |c: &Connection| c.spoken.elapsed() < MAX_UDP_SILENCE;
         self.connections.retain(|c| c.way.protocol == Protocol::Tcp || is_fresh(c));
         let going_on = self.connections.drain(..).map(|c| (c, Demand::GoesOn));
@@ -146,12 +135,7 @@ impl Lasting {
     }
 
     /// Opens a connection for each class that has none, and returns the failures.
-    pub(crate) async fn fill(
-        &mut self,
-        prober: Prober<'_>,
-        dice: &mut Dice,
-        step: usize,
-    ) -> Vec<String> {
+    pub(crate) async fn fill(&mut self, prober: Prober<'_>, dice: &mut Dice, step: usize) -> Vec<String> {
         let Prober { lab, model, .. } = prober;
         let present = BTreeSet::from_iter(self.connections.iter().map(|c| (c.class, c.first)));
         let mut missing = Vec::new();
@@ -202,8 +186,7 @@ impl Lasting {
 /// the port yet. Later ones may go straight to the server, which then sees a new client, as after a NAT's rebinding.
 fn may_be_rebound(way: &Way, end: &ServerEnd) -> bool {
     let calls_host = matches!((way.from, way.to), (Party::Container(_), Target::Port { .. }));
-    let is_from_host =
-        matches!(end.peer.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[1] == 99);
+    let is_from_host = matches!(end.peer.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[1] == 99);
     way.protocol == Protocol::Udp && calls_host && is_from_host
 }
 
@@ -220,8 +203,7 @@ fn needs_saved_flows(way: &Way) -> bool {
 
 impl fmt::Display for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Connection { way, first, opened_in_step, end: ServerEnd { server, peer, .. }, .. } =
-            self;
+        let Connection { way, first, opened_in_step, end: ServerEnd { server, peer, .. }, .. } = self;
         write!(f, "{way}, open since step {opened_in_step} from {}", self.client.address())?;
         write!(f, " to {server:?}, which sees {peer}; {first:?} speaks first")
     }
@@ -262,9 +244,9 @@ impl Connection {
             }
         }
         match servers.take(token) {
-            Some(end) if (end.server, end.peer) != (self.end.server, self.end.peer) => Err(
-                io::Error::other(format!("it reaches {:?}, which sees {}", end.server, end.peer)),
-            ),
+            Some(end) if (end.server, end.peer) != (self.end.server, self.end.peer) => {
+                Err(io::Error::other(format!("it reaches {:?}, which sees {}", end.server, end.peer)))
+            }
             _ => Ok(()),
         }
     }

@@ -67,8 +67,7 @@ fn the_third_fixed_seed_keeps_to_the_model() {
 
 /// Whether these seeds have every kind of operation, fault and restart between them.
 fn have_everything(seeds: &[u64]) -> bool {
-    let (mut operations, mut faults, mut restarts) =
-        (HashSet::new(), HashSet::new(), HashSet::new());
+    let (mut operations, mut faults, mut restarts) = (HashSet::new(), HashSet::new(), HashSet::new());
     for operation in seeds.iter().flat_map(|seed| Script::new(*seed, FIXED_STEPS).steps) {
         operations.insert(discriminant(&operation));
         match operation {

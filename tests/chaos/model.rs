@@ -138,10 +138,7 @@ impl Way {
     }
 
     pub(crate) fn is_egress(&self) -> bool {
-        matches!(
-            (self.from, self.to),
-            (Party::Container(_), Target::Direct(Party::Host(_) | Party::Lan))
-        )
+        matches!((self.from, self.to), (Party::Container(_), Target::Direct(Party::Host(_) | Party::Lan)))
     }
 }
 
@@ -288,8 +285,7 @@ impl Model {
     /// The hosts whose daemons handle a client's packets before the server's host does.
     pub(crate) fn entries(&self, way: &Way) -> Vec<usize> {
         let client = match (way.from, way.to) {
-            (Party::Container(_), _)
-            | (Party::Host(_), Target::Vip(_) | Target::Direct(Party::Container(_))) => {
+            (Party::Container(_), _) | (Party::Host(_), Target::Vip(_) | Target::Direct(Party::Container(_))) => {
                 self.host_of(way.from)
             }
             _ => None,

@@ -2,9 +2,7 @@
 //! a seed always has the same steps.
 
 use crate::dice::Dice;
-use crate::model::{
-    CONTAINERS, Container, Fault, HOSTS, Model, NETWORKS, Outage, PortMode, SERVICES, Service,
-};
+use crate::model::{CONTAINERS, Container, Fault, HOSTS, Model, NETWORKS, Outage, PortMode, SERVICES, Service};
 
 /// `at` is the host that takes the command.
 #[derive(Clone, Copy, Debug)]
@@ -50,9 +48,7 @@ impl Script {
         let mut chooser = Chooser { dice: Dice::new(seed), model: Model::default() };
         let workers = [1, 3, chooser.workers()];
         let mut setup = Vec::new();
-        for (choose, times) in
-            [(Chooser::create_service as Choose, 2), (Chooser::attach, 6), (Chooser::publish, 1)]
-        {
+        for (choose, times) in [(Chooser::create_service as Choose, 2), (Chooser::attach, 6), (Chooser::publish, 1)] {
             // Services of the internal network cannot publish.
             setup.extend((0..times).filter_map(|_| chooser.take(choose)));
         }
@@ -131,8 +127,7 @@ impl Chooser {
         };
         let in_second_subnet = self.model.has_second_subnet[network] && !self.dice.one_in(3);
         let mut others = self.model.containers.values();
-        let has_range =
-            others.any(|c| (c.host, c.network) == (host, network) && !c.in_second_subnet);
+        let has_range = others.any(|c| (c.host, c.network) == (host, network) && !c.in_second_subnet);
         if in_second_subnet || !has_range {
             self.without_outage()?;
         }
@@ -247,9 +242,7 @@ impl Operation {
                 *outage = Some(Outage { fault, writer, has_changes: false });
             }
             Operation::Heal { .. } => *outage = None,
-            Operation::SetScheduler { .. }
-            | Operation::Restart { .. }
-            | Operation::ChangeAddress { .. } => {}
+            Operation::SetScheduler { .. } | Operation::Restart { .. } | Operation::ChangeAddress { .. } => {}
         }
     }
 }

@@ -23,12 +23,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const MAX_ATTEMPTS: usize = 24;
 
 /// All ways together are thousands. Picks one of each class, and one more among those that the step has changed.
-pub(crate) fn choose(
-    dice: &mut Dice,
-    lab: &Lab,
-    before: &Model,
-    model: &Model,
-) -> Vec<(Way, Expect)> {
+pub(crate) fn choose(dice: &mut Dice, lab: &Lab, before: &Model, model: &Model) -> Vec<(Way, Expect)> {
     let ways = model.ways().into_iter().filter(|(way, _)| lab.destination(way).is_some());
     dice.one_of_each(ways.map(|(way, expect)| {
         let is_changed = before.expect(&way).is_some_and(|earlier| earlier != expect);
@@ -55,11 +50,7 @@ pub(crate) struct Prober<'a> {
 impl Prober<'_> {
     /// Waits until an open way works, and returns its last connection. Returns `None` if `status` explains why the way
     /// does not work.
-    pub(crate) async fn works(
-        self,
-        way: &Way,
-        servers: &[Party],
-    ) -> Result<Option<(Client, ServerEnd)>, String> {
+    pub(crate) async fn works(self, way: &Way, servers: &[Party]) -> Result<Option<(Client, ServerEnd)>, String> {
         let excuses = excuses(self.model, way, servers);
         // One success would hide a balancer that sends every second connection nowhere.
         let needed = servers.len() * if self.model.outage.is_some() { 2 } else { 1 };

@@ -97,16 +97,13 @@ impl Checks {
         step: usize,
         operation: Option<Operation>,
     ) -> Vec<String> {
-        let with =
-            |wanted: Expect| ways.iter().filter(move |(_, e)| *e == wanted).map(|(way, _)| way);
+        let with = |wanted: Expect| ways.iter().filter(move |(_, e)| *e == wanted).map(|(way, _)| way);
         let knock = async |way: &Way| (prober.knock(way).await, *way);
         let knocks = || join_all(with(Expect::Forbidden).map(knock));
 
         // While the hosts follow the step, forbidden ways must be closed already.
         let open = join_all(ways.iter().filter_map(|(way, expect)| match expect {
-            Expect::Open(servers) => {
-                Some(async move { prober.works(way, servers).await.map(drop) })
-            }
+            Expect::Open(servers) => Some(async move { prober.works(way, servers).await.map(drop) }),
             _ => None,
         }));
         let (open, status, knocked) = join3(open, prober.status_is_ok(), knocks()).await;
@@ -123,9 +120,11 @@ impl Checks {
             self.forbidden.extend(knocked);
         }
         for (token, end) in prober.servers.take_all() {
-            failures.extend(self.forbidden.get(&token).map(|way| {
-                format!("{way} is forbidden, but reaches {:?}, which sees {}", end.server, end.peer)
-            }));
+            failures.extend(
+                self.forbidden
+                    .get(&token)
+                    .map(|way| format!("{way} is forbidden, but reaches {:?}, which sees {}", end.server, end.peer)),
+            );
         }
         if failures.is_empty() && prober.model.outage.is_none() {
             failures = self.lasting.fill(prober, &mut self.dice, step).await;

@@ -61,9 +61,7 @@ impl ServerEnd {
     pub(crate) async fn send(&self, token: Token) -> io::Result<()> {
         match &self.writer {
             Writer::Tcp(stream) => stream.lock().await.write_all(&token.message(TCP_MESSAGE)).await,
-            Writer::Udp(socket) => {
-                socket.send_to(&token.message(UDP_MESSAGE), self.peer).await.map(drop)
-            }
+            Writer::Udp(socket) => socket.send_to(&token.message(UDP_MESSAGE), self.peer).await.map(drop),
         }
     }
 }

@@ -81,9 +81,7 @@ impl Statuses {
             let begin = Instant::now();
             let runs = |host| model.outage.is_none_or(|o| o.fault != Fault::Stopped(host));
             let said = std::array::from_fn(|host| match runs(host) {
-                true => {
-                    Said { problems: hosts[host].status().problems, tables: tables(&hosts[host]) }
-                }
+                true => Said { problems: hosts[host].status().problems, tables: tables(&hosts[host]) },
                 false => Said::default(),
             });
             *statuses.0.lock().unwrap() = said;
@@ -111,12 +109,9 @@ impl Statuses {
 
     /// Without a fault, all hosts have the same tables, and no problem but services without containers.
     pub(crate) fn are_ok(&self, model: &Model) -> Result<(), String> {
-        let is_empty = |name: &str| {
-            (0..SERVICES).any(|s| name == format!("s{s}") && model.backends(s).is_empty())
-        };
-        let is_true = |p: &Problem| {
-            p.kind == "service" && p.object.as_ref().is_some_and(|o| o.split(',').all(is_empty))
-        };
+        let is_empty = |name: &str| (0..SERVICES).any(|s| name == format!("s{s}") && model.backends(s).is_empty());
+        let is_true =
+            |p: &Problem| p.kind == "service" && p.object.as_ref().is_some_and(|o| o.split(',').all(is_empty));
         let all = self.0.lock().unwrap();
         for (host, said) in all.iter().enumerate() {
             if let Some(problem) = said.problems.iter().find(|problem| !is_true(problem)) {
@@ -139,13 +134,14 @@ impl Statuses {
 
 /// What a host knows of the things that operations change.
 pub(crate) fn tables(host: &Host) -> Vec<String> {
-    let networks =
-        host.networks().into_iter().map(|n| format!("{} {}", n.name, n.ipam.config.len()));
+    let networks = host.networks().into_iter().map(|n| format!("{} {}", n.name, n.ipam.config.len()));
     let endpoints = host.endpoints().into_iter().map(|e| format!("{} {:?}", e.name, e.addresses));
     let services = host.api("GET", "/v1/services", &Value::Null).body;
-    let services = services.as_array().unwrap().iter().map(|service| {
-        ["name", "scheduler", "published", "ready"].map(|key| service[key].to_string()).join(" ")
-    });
+    let services = services
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|service| ["name", "scheduler", "published", "ready"].map(|key| service[key].to_string()).join(" "));
     let nodes = host.nodes().into_iter().map(|node| format!("{} {}", node.name, node.vtep));
     let mut lines = Vec::from_iter(networks.chain(endpoints).chain(services).chain(nodes));
     lines.sort();

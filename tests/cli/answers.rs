@@ -177,8 +177,7 @@ fn network_ls_draws_a_table_or_json() {
     let endpoints = (200, json!([endpoint("a", remote.clone()), endpoint("b", remote)]));
     let daemon = FakeDaemon::start([networks(), endpoints, networks(), networks(), networks()]);
     let output = run_at(&daemon, &["network", "ls"]);
-    let lines: Vec<Vec<&str>> =
-        ok(&output).lines().map(|l| l.split("   ").map(str::trim).collect()).collect();
+    let lines: Vec<Vec<&str>> = ok(&output).lines().map(|l| l.split("   ").map(str::trim).collect()).collect();
     let mut header = lines[0].clone();
     header.retain(|cell| !cell.is_empty());
     assert_eq!(header, ["NETWORK ID", "NAME", "VNI", "SUBNETS", "MTU", "ENDPOINTS"]);
@@ -325,11 +324,7 @@ fn detach_selects_endpoints_of_this_host() {
 
 #[test]
 fn vteps_are_added_listed_and_removed() {
-    let daemon = FakeDaemon::start([
-        (204, Value::Null),
-        (200, json!(["192.0.2.9", "fd00::9"])),
-        (204, Value::Null),
-    ]);
+    let daemon = FakeDaemon::start([(204, Value::Null), (200, json!(["192.0.2.9", "fd00::9"])), (204, Value::Null)]);
     assert_eq!(ok(&run_at(&daemon, &["vtep", "add", "web", "fd00::9"])), "fd00::9\n");
     assert_eq!(ok(&run_at(&daemon, &["vtep", "ls", "web"])), "192.0.2.9\nfd00::9\n");
     assert_eq!(ok(&run_at(&daemon, &["vtep", "rm", "web", "192.0.2.9"])), "192.0.2.9\n");
@@ -399,8 +394,7 @@ fn events_are_lines_without_control_characters() {
     let both = [(200, json!([node])), (200, json!([event]))];
     let daemon = FakeDaemon::start([both.clone(), both.clone(), both.clone(), both].concat());
     let output = run_at(&daemon, &["events"]);
-    let line =
-        "2026-01-02T03:04:05Z   n1   warn    port\\u001b[2J taken   at=80   by=a\\u000ab\\u009b\n";
+    let line = "2026-01-02T03:04:05Z   n1   warn    port\\u001b[2J taken   at=80   by=a\\u000ab\\u009b\n";
     assert_eq!(ok(&output), line);
     let output = run_at(&daemon, &["events", "--format", "json"]);
     assert!(!ok(&output).trim_end().contains(char::is_control));

@@ -93,10 +93,7 @@ fn init_posts_the_pools_and_says_how_others_join() {
             "default_addr_pool_mask_length": 26,
         })
     );
-    assert_eq!(
-        lines(&daemon),
-        ["POST /v1/cluster/init", "GET /v1/cluster/token", "POST /v1/cluster/init"]
-    );
+    assert_eq!(lines(&daemon), ["POST /v1/cluster/init", "GET /v1/cluster/token", "POST /v1/cluster/init"]);
 }
 
 #[test]
@@ -243,11 +240,7 @@ fn node_inspect_goes_on_past_a_missing_one() {
     let printed: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(printed, json!([host_a]));
     let output = run_at(&daemon, &["node", "inspect", "host-a", "--format", "table"]);
-    assert!(
-        ok(&output).contains("PATH MTU    unknown\nDATA        -\nSEAL        -\n"),
-        "{}",
-        ok(&output)
-    );
+    assert!(ok(&output).contains("PATH MTU    unknown\nDATA        -\nSEAL        -\n"), "{}", ok(&output));
     assert_eq!(lines(&daemon)[..2], ["GET /v1/nodes/host-x", "GET /v1/nodes/host-a"]);
 }
 
@@ -256,7 +249,8 @@ fn node_inspect_says_how_it_is_sealed_for() {
     let mut host_b = node("host-b", false, json!("up"));
     let daemon = FakeDaemon::start([(200, host_b.clone())]);
     let output = run_at(&daemon, &["node", "inspect", "host-b", "--format", "table"]);
-    let end = "SEAL        none\nSEALED      7\nOPENED      0\nDROPPED     replayed=4\nTROUBLE     it sleeps: wake it\n";
+    let end =
+        "SEAL        none\nSEALED      7\nOPENED      0\nDROPPED     replayed=4\nTROUBLE     it sleeps: wake it\n";
     assert!(ok(&output).ends_with(end), "{}", ok(&output));
     let seal = &mut host_b["seal"];
     (seal["cipher"], seal["trouble"]) = (json!("AES-256-GCM"), Value::Null);

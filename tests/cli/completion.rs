@@ -39,11 +39,7 @@ fn names_that_the_daemon_knows_are_offered() {
     ];
     for (line, kind) in cases {
         let daemon = FakeDaemon::start([(200, names.clone())]);
-        assert_eq!(
-            offered(&daemon.socket(), &format!("vxmesh {line}")),
-            ["box1", "box2"],
-            "{line}"
-        );
+        assert_eq!(offered(&daemon.socket(), &format!("vxmesh {line}")), ["box1", "box2"], "{line}");
         assert_eq!(daemon.requests().last().unwrap().line, format!("GET /v1/{kind}"));
     }
 }

@@ -46,8 +46,7 @@ fn connect_takes_the_next_interface() {
 
 #[test]
 fn disconnect_leaves_one_network() {
-    let (printed, requests) =
-        ask("network disconnect -f web box1", [json!([on_eth0()]), json!({})]);
+    let (printed, requests) = ask("network disconnect -f web box1", [json!([on_eth0()]), json!({})]);
     assert_eq!(printed, "box1\n");
     assert_eq!(requests[0].line, "GET /v1/endpoints?network=web&netns=box1&here=true");
     assert_eq!(requests[1].line, format!("DELETE /v1/endpoints/{}?drain=0", "fe".repeat(32)));

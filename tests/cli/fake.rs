@@ -68,9 +68,7 @@ fn read(stream: &UnixStream) -> Request {
     }
     let length = head
         .iter()
-        .filter_map(|line| {
-            line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok()
-        })
+        .filter_map(|line| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok())
         .next()
         .unwrap_or(0);
     let mut body = vec![0; length];
@@ -81,7 +79,6 @@ fn read(stream: &UnixStream) -> Request {
 
 fn write(mut stream: &UnixStream, (status, body): (u16, Value)) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let length =
-        if status == 204 { String::new() } else { format!("content-length: {}\r\n", body.len()) };
+    let length = if status == 204 { String::new() } else { format!("content-length: {}\r\n", body.len()) };
     stream.write_all(format!("HTTP/1.1 {status} x\r\n{length}\r\n{body}").as_bytes()).unwrap();
 }

@@ -117,8 +117,7 @@ fn update_posts_what_was_named_and_no_more() {
 fn ls_says_how_many_take_traffic() {
     let daemon = FakeDaemon::start((0..3).map(|_| (200, json!([service("shop")]))));
     let output = run_at(&daemon, &["service", "ls"]);
-    let lines: Vec<Vec<&str>> =
-        ok(&output).lines().map(|l| l.split("   ").map(str::trim).collect()).collect();
+    let lines: Vec<Vec<&str>> = ok(&output).lines().map(|l| l.split("   ").map(str::trim).collect()).collect();
     let cells = |line: &[&str]| -> Vec<String> {
         line.iter().filter(|cell| !cell.is_empty()).map(|cell| (*cell).to_owned()).collect()
     };
@@ -174,15 +173,9 @@ fn endpoints_say_what_they_belong_to() {
         "service": {"name": "shop", "id": "0".repeat(64), "weight": 3, "state": "off_network"},
         "holder": {"remote": {"vtep": "192.0.2.2", "node": "host-b"}},
     });
-    let daemon = FakeDaemon::start([
-        (200, json!([endpoint])),
-        (200, endpoint.clone()),
-        (201, endpoint.clone()),
-    ]);
+    let daemon = FakeDaemon::start([(200, json!([endpoint])), (200, endpoint.clone()), (201, endpoint.clone())]);
     let output = run_at(&daemon, &["endpoint", "ls"]);
-    assert!(
-        ok(&output).lines().nth(1).unwrap().starts_with("fefefefefefe   box1   web       shop")
-    );
+    assert!(ok(&output).lines().nth(1).unwrap().starts_with("fefefefefefe   box1   web       shop"));
     let output = run_at(&daemon, &["endpoint", "inspect", "box1", "--format", "table"]);
     assert!(ok(&output).contains("SERVICE     shop, weight 3, off network\n"));
     let line = "attach web --netns a --service shop --weight 3";

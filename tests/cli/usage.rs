@@ -86,8 +86,7 @@ fn every_verb_has_help_with_examples() {
 #[test]
 fn the_list_of_verbs_above_is_complete() {
     let mut unlisted = Vec::new();
-    let groups =
-        ["cluster", "node", "network", "endpoint", "service", "vtep", "install", "uninstall"];
+    let groups = ["cluster", "node", "network", "endpoint", "service", "vtep", "install", "uninstall"];
     for group in std::iter::once(&[][..]).chain(groups.iter().map(std::slice::from_ref)) {
         let help = run(&[group, &["--help"]].concat());
         let verbs = text(&help.stdout).split("Commands:\n").nth(1).unwrap();
@@ -157,19 +156,10 @@ fn bad_usage_is_explained_with_status_2() {
         (&["service", "create", "s"], "--network <NETWORK>"),
         (&["service", "create", "--network", "web"], "<NAME>"),
         (&["service", "create", "s", "--network", "web", "--endpoint-mode", "lvs"], "vip, dnsrr"),
-        (
-            &["service", "create", "s", "--network", "web", "--scheduler", "wlc"],
-            "rr, maglev, least",
-        ),
+        (&["service", "create", "s", "--network", "web", "--scheduler", "wlc"], "rr, maglev, least"),
         (&["service", "create", "s", "--network", "web", "--affinity", "ip"], "client-ip:SECONDS"),
-        (
-            &["service", "create", "s", "--network", "web", "--affinity", "none"],
-            "client-ip:SECONDS",
-        ),
-        (
-            &["service", "create", "s", "--network", "web", "--health", "tcp:0"],
-            "not a health check",
-        ),
+        (&["service", "create", "s", "--network", "web", "--affinity", "none"], "client-ip:SECONDS"),
+        (&["service", "create", "s", "--network", "web", "--health", "tcp:0"], "not a health check"),
         (&["service", "create", "s", "--network", "web", "--health", "tcp:1,x=2"], "interval=5s"),
         (&["service", "create", "s", "--network", "web", "--publish", "0:80"], "from 1 to 65535"),
         (&["service", "create", "s", "--network", "web", "--drain", "soon"], "soon"),
@@ -224,8 +214,7 @@ fn a_failed_start_is_a_line_of_json_if_the_log_is() {
 fn the_example_configuration_holds_what_it_says() {
     let example = include_str!("../../dist/vxmesh.toml");
     let settings = example.lines().filter_map(|line| line.strip_prefix('#'));
-    let settings: Vec<&str> =
-        settings.filter(|line| line.contains(" = \"") || line.contains("-port = ")).collect();
+    let settings: Vec<&str> = settings.filter(|line| line.contains(" = \"") || line.contains("-port = ")).collect();
     assert_eq!(settings.len(), 19);
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("vxmesh.toml");
@@ -241,8 +230,5 @@ fn the_example_configuration_holds_what_it_says() {
         forget_after: None,
         ..settings
     };
-    assert_eq!(
-        described.resolve().unwrap(),
-        vxmesh::host::config::Settings::default().resolve().unwrap()
-    );
+    assert_eq!(described.resolve().unwrap(), vxmesh::host::config::Settings::default().resolve().unwrap());
 }

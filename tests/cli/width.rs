@@ -88,7 +88,6 @@ fn service_ls_lists_closed_ports_apart() {
     let output = run_at(&daemon, &["service", "ls"]);
     let lines: Vec<&str> = ok(&output).lines().collect();
     assert!(lines[1].ends_with("   *:8080->80/tcp") && lines[2].ends_with("   -"), "{lines:?}");
-    let closed =
-        ["", "Closed on this host", "  shop   *:8080->80/tcp   no container on this host is ready"];
+    let closed = ["", "Closed on this host", "  shop   *:8080->80/tcp   no container on this host is ready"];
     assert_eq!(lines[3..], closed);
 }

@@ -100,10 +100,7 @@ impl Netns {
     }
 
     /// Starts a thread that lives in this namespace.
-    fn spawn<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> thread::JoinHandle<T> {
+    fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
         let file = File::open(format!("/run/netns/{}", self.0)).unwrap();
         thread::spawn(move || {
             setns(file, CloneFlags::CLONE_NEWNET).unwrap();
@@ -126,9 +123,7 @@ impl Netns {
     /// Waits until there is no such interface. Another test may be starting a process, which has a
     /// copy of the TAP's descriptor until it runs its program. The interface exists until then.
     fn wait_gone(&self, ifname: &str) {
-        wait_until(&format!("{ifname} is gone"), || {
-            !self.command(&format!("ip link show {ifname}")).0
-        });
+        wait_until(&format!("{ifname} is gone"), || !self.command(&format!("ip link show {ifname}")).0);
     }
 
     fn ping(&self, to: IpAddr) {
@@ -183,8 +178,7 @@ fn plan(vtep: IpAddr, spec: Spec) -> Arc<ArcSwap<Plan>> {
 }
 
 fn network(vni: u32, spec: Spec) -> Arc<Network> {
-    let subnet =
-        |net: &str, ip: &str| Subnet { net: net.parse().unwrap(), gateway: ip.parse().unwrap() };
+    let subnet = |net: &str, ip: &str| Subnet { net: net.parse().unwrap(), gateway: ip.parse().unwrap() };
     let subnets = vec![subnet("10.50.0.0/24", "10.50.0.1"), subnet("fd50::/64", "fd50::1")];
     let spec = Spec { subnets, ..spec };
     Arc::new(Network::new(SEED, Vni::new(vni).unwrap(), spec))
@@ -225,18 +219,9 @@ impl Lab {
     }
 
     /// Creates the lab. With `sealed`, the network is encrypted, and both hosts share the ledger.
-    fn of(
-        vteps: [&str; 2],
-        kinds: [TapKind; 2],
-        gso: bool,
-        mtu: u16,
-        sealed: Option<(Suite, Arc<Ledger>)>,
-    ) -> Lab {
+    fn of(vteps: [&str; 2], kinds: [TapKind; 2], gso: bool, mtu: u16, sealed: Option<(Suite, Arc<Ledger>)>) -> Lab {
         let hosts = [Netns::new("host"), Netns::new("host")];
-        ip(&format!(
-            "link add veth0 netns {} type veth peer veth0 netns {}",
-            hosts[0].0, hosts[1].0
-        ));
+        ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", hosts[0].0, hosts[1].0));
         let vteps: [IpAddr; 2] = vteps.map(|vtep| vtep.parse().unwrap());
         for (host, vtep) in hosts.iter().zip(vteps) {
             let (len, nodad) = if vtep.is_ipv4() { (24, "") } else { (64, "nodad") };
@@ -252,11 +237,7 @@ impl Lab {
             let plan = plan(vteps[me], spec);
             let suite = sealed.as_ref().map_or(Suite::ChaCha20Poly1305, |(suite, _)| *suite);
             let (plane, events) = start(&hosts[me], vteps[me], gso, suite, plan.clone());
-            plane.add_port(
-                PortId(7),
-                Group::of(containers[me].mac),
-                containers[me].tap(kinds[me], mtu),
-            );
+            plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(kinds[me], mtu));
             (plane, plan, events)
         };
         let ((a, plan_a, heard_a), (b, plan_b, heard_b)) = (side(0), side(1));
@@ -332,12 +313,7 @@ fn transfer(from: &Netns, to: &Netns, at: IpAddr, len: usize) {
 }
 
 /// Sends a message that the kernel splits into datagrams of `size` bytes.
-fn send_segmented(
-    socket: &UdpSocket,
-    bytes: &[u8],
-    size: u16,
-    to: SocketAddrV4,
-) -> nix::Result<usize> {
+fn send_segmented(socket: &UdpSocket, bytes: &[u8], size: u16, to: SocketAddrV4) -> nix::Result<usize> {
     let segments = [ControlMessage::UdpGsoSegments(&size)];
     let bytes = [IoSlice::new(bytes)];
     sendmsg(socket.as_raw_fd(), &bytes, &segments, MsgFlags::empty(), Some(&SockaddrIn::from(to)))

@@ -25,11 +25,7 @@ pub(crate) struct Numbered {
 impl Numbered {
     /// The receivers get datagrams in turn, so each batch mixes the receivers. A datagram counts as lost after
     /// `patience`.
-    pub(crate) fn start(
-        sender: UdpSocket,
-        receivers: Vec<UdpSocket>,
-        patience: Duration,
-    ) -> Numbered {
+    pub(crate) fn start(sender: UdpSocket, receivers: Vec<UdpSocket>, patience: Duration) -> Numbered {
         receivers.iter().for_each(|socket| socket.set_read_timeout(Some(patience)).unwrap());
         let shared = Arc::new(Shared::default());
         let own = shared.clone();

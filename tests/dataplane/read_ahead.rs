@@ -17,10 +17,8 @@ fn burst() -> u64 {
     let tap = a.tap(TapKind::Fast, 1450);
     a.netns.ip("link set eth0 txqueuelen 4000");
     a.netns.ip(&format!("neigh add {} lladdr {} dev eth0", b.v4, b.mac));
-    let [sender, receiver] =
-        [&a, &b].map(|at| at.netns.run(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
-    nix::sys::socket::setsockopt(&receiver, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20))
-        .unwrap();
+    let [sender, receiver] = [&a, &b].map(|at| at.netns.run(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
+    nix::sys::socket::setsockopt(&receiver, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20)).unwrap();
     receiver.set_read_timeout(Some(SOON)).unwrap();
     let datagram = |n: u16| n.to_be_bytes().repeat(1 + usize::from(n % 700));
     for n in 0..DATAGRAMS {
@@ -52,8 +50,7 @@ fn a_burst_arrives_where_io_uring_is_forbidden() {
     if !able() {
         return;
     }
-    let (calls, refusal) =
-        ([(libc::SYS_io_uring_setup, Vec::new())], SeccompAction::Errno(libc::EPERM as u32));
+    let (calls, refusal) = ([(libc::SYS_io_uring_setup, Vec::new())], SeccompAction::Errno(libc::EPERM as u32));
     let machine = std::env::consts::ARCH.try_into().unwrap();
     let filter = SeccompFilter::new(calls.into(), SeccompAction::Allow, refusal, machine).unwrap();
     let sandboxed = thread::spawn(|| {

@@ -127,9 +127,7 @@ fn plain_taps_and_no_segmentation_do_too() {
     if !able() {
         return;
     }
-    for (kinds, gso) in
-        [([TapKind::Plain, TapKind::Fast], true), ([TapKind::Fast, TapKind::Fast], false)]
-    {
+    for (kinds, gso) in [([TapKind::Plain, TapKind::Fast], true), ([TapKind::Fast, TapKind::Fast], false)] {
         let sealed = Sealed::new(Suite::Aes256Gcm, kinds, gso);
         sealed.lab.exercise();
         sealed.assert_sealed();

@@ -35,11 +35,7 @@ impl World {
         let side = |me: usize| {
             let suite = Suite::ChaCha20Poly1305;
             let (plane, events) = start(&hosts[me], vteps[me], true, suite, plans[me].clone());
-            plane.add_port(
-                PortId(7),
-                Group::of(containers[me].mac),
-                containers[me].tap(TapKind::Fast, 1450),
-            );
+            plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(TapKind::Fast, 1450));
             (plane, events)
         };
         let ((first, heard), (second, also)) = (side(0), side(1));
@@ -188,9 +184,8 @@ fn connections_are_shared_out_reset_and_refused() {
         serve(&container.netns, "[::]:5003", name);
     }
     for to in [format!("{V4}:5002"), format!("[{V6}]:5003")] {
-        let mut names: Vec<u8> = a
-            .netns
-            .run(move || (0..60).map(|_| connect(&to).unwrap()).map(|(_, name)| name).collect());
+        let mut names: Vec<u8> =
+            a.netns.run(move || (0..60).map(|_| connect(&to).unwrap()).map(|(_, name)| name).collect());
         names.sort_unstable();
         assert_eq!(names, [vec![1; 30], vec![2; 30]].concat());
     }
@@ -198,9 +193,7 @@ fn connections_are_shared_out_reset_and_refused() {
     // Flows that have not ended yet would also be reset.
     wait_until("all flows have ended", || world.flows() == 0);
     // Opens idle connections to both backends, and removes one backend.
-    let held = a
-        .netns
-        .run(|| (0..10).map(|_| connect(&format!("{V4}:5002")).unwrap()).collect::<Vec<_>>());
+    let held = a.netns.run(|| (0..10).map(|_| connect(&format!("{V4}:5002")).unwrap()).collect::<Vec<_>>());
     world.change(&[0], 2);
     let (gone, mut stay): (Vec<_>, Vec<_>) = held.into_iter().partition(|(_, name)| *name == 2);
     for (mut stream, _) in gone {

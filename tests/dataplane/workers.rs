@@ -27,8 +27,7 @@ impl Busy {
         for me in [0, 1] {
             let ports = (7..).zip(&hosts[me]).map(|(id, container)| container.port(id)).collect();
             let remotes = hosts[1 - me].iter().map(|far| far.remote(vteps[1 - me])).collect();
-            let spec =
-                Spec { mtu: MTU, ports, remotes, encrypted: encrypted.clone(), ..Spec::default() };
+            let spec = Spec { mtu: MTU, ports, remotes, encrypted: encrypted.clone(), ..Spec::default() };
             lab.plans[me].store(plan(vteps[me], spec).load_full());
             for (id, container) in (7..).zip(&hosts[me]).skip(1) {
                 let tap = container.tap(TapKind::Fast, MTU);
@@ -45,8 +44,7 @@ impl Busy {
             let ip = container.v4;
             container.netns.run(move || UdpSocket::bind((ip, 0)).unwrap())
         };
-        let numbered =
-            Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), SOON);
+        let numbered = Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), SOON);
         let (planes, enough) = (&self.lab.planes, AtomicBool::new(false));
         thread::scope(|scope| {
             let _enough = Raise(&enough);
@@ -55,8 +53,7 @@ impl Busy {
                 let (arrived, moved) = (numbered.arrived(), self.lab.count(1, "groups_moved"));
                 meanwhile(round);
                 wait_until("datagrams arrive, and groups move", || {
-                    numbered.arrived() > arrived + 2000
-                        && self.lab.count(1, "groups_moved") > moved + 100
+                    numbered.arrived() > arrived + 2000 && self.lab.count(1, "groups_moved") > moved + 100
                 });
             }
             transfer(&a.netns, &b.netns, b.v4, STREAM);
@@ -69,8 +66,7 @@ impl Busy {
 
     /// Makes this ring key the primary one, and waits until both hosts have a session with it.
     fn use_key(&self, key: u32) {
-        let handshakes =
-            |me: usize| self.lab.planes[me].sessions().pop()?.session.map(|s| s.handshakes);
+        let handshakes = |me: usize| self.lab.planes[me].sessions().pop()?.session.map(|s| s.handshakes);
         let before = [0, 1].map(handshakes);
         (0..2).for_each(|me| self.lab.planes[me].set_peers(config(me, key)));
         wait_until("there are new keys", || (0..2).all(|me| handshakes(me) > before[me]));
@@ -112,8 +108,7 @@ fn no_sealed_frame_is_lost_or_overtaken_while_groups_move_and_keys_change() {
     busy.use_key(1);
     busy.exercise(|key| busy.use_key(key));
     for counters in busy.lab.planes.iter().map(Dataplane::counters) {
-        let of_keys =
-            |reason: &&Reason| reason.name().starts_with("sealed") || **reason == Reason::NoSession;
+        let of_keys = |reason: &&Reason| reason.name().starts_with("sealed") || **reason == Reason::NoSession;
         for reason in Reason::ALL.iter().filter(of_keys) {
             assert_eq!(counters.drops(*reason), 0, "{reason:?}");
         }

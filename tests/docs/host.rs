@@ -52,8 +52,7 @@ impl Hosts {
         cable.args(["peer", "name", "eth0", "netns", &b]);
         assert!(cable.status().unwrap().success());
         for (host, [own, other]) in hosts.iter_mut().zip([[1, 2], [2, 1]]) {
-            let address =
-                format!("ip address add 192.0.2.{own}/24 dev eth0\nip link set eth0 up\n");
+            let address = format!("ip address add 192.0.2.{own}/24 dev eth0\nip link set eth0 up\n");
             host.run(&(address + &format!("ip route add default via 192.0.2.{other}\n"))).unwrap();
         }
         Hosts { hosts, _directory: directory }
@@ -65,16 +64,15 @@ impl Hosts {
         let mut blocks = page.blocks.iter().filter(|block| chosen(block)).peekable();
         while let Some(block) = blocks.next() {
             let done = match block.kind {
-                Kind::Commands(host) => {
-                    self.hosts[host].run(&block.text).map(|printed| output = printed)
-                }
+                Kind::Commands(host) => self.hosts[host].run(&block.text).map(|printed| output = printed),
                 Kind::Retried | Kind::Failing => {
                     let shown = blocks.next_if(|next| next.kind == Kind::Output);
                     let status = u8::from(block.kind == Kind::Failing);
                     self.hosts[0].retry(&block.text, status, shown.map_or("", |next| &next.text))
                 }
-                Kind::Output => compare(&block.text, &output)
-                    .map_err(|why| format!("{why}\nof what was printed:\n{output}")),
+                Kind::Output => {
+                    compare(&block.text, &output).map_err(|why| format!("{why}\nof what was printed:\n{output}"))
+                }
                 Kind::Engine | Kind::NotRun => Ok(()),
             };
             done.unwrap_or_else(|why| panic!("{}:{}: {why}", page.name, block.line));
@@ -113,18 +111,9 @@ struct Host {
 impl Host {
     fn start(name: &str, directory: &Path) -> Host {
         let program = Path::new(env!("CARGO_BIN_EXE_vxmesh")).parent().unwrap();
-        let path =
-            format!("{}:{}:/usr/sbin:/sbin", program.display(), std::env::var("PATH").unwrap());
+        let path = format!("{}:{}:/usr/sbin:/sbin", program.display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("unshare");
-        shell.args([
-            "--mount",
-            "--net",
-            "--uts",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-        ]);
+        shell.args(["--mount", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         // If a page hangs, the shell is killed, and the test fails.
         shell.args(["timeout", "--signal=KILL", "300", "bash", "--norc", "-s"]);
         shell.current_dir(directory).env("PATH", path).env_remove("VXMESH_SOCKET");

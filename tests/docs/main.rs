@@ -53,8 +53,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/wsl.md", 2),
 ];
 
-const OWN_TEST: [&str; 4] =
-    ["README.md", "docs/guide.md", "docs/lab.md", "docs/troubleshooting.md"];
+const OWN_TEST: [&str; 4] = ["README.md", "docs/guide.md", "docs/lab.md", "docs/troubleshooting.md"];
 
 fn can_run() -> Result<(), String> {
     ability::root()?;
@@ -65,8 +64,7 @@ fn can_run() -> Result<(), String> {
 fn pages() -> Vec<Page> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
-    let mut names: Vec<String> =
-        docs.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
+    let mut names: Vec<String> = docs.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
     names.retain(|name| name.ends_with(".md"));
     names.push("README.md".to_owned());
     names.sort();
@@ -80,13 +78,9 @@ fn page(name: &str) -> Page {
 #[test]
 fn blocks_that_do_not_run_are_counted() {
     let not_run = |page: &Page| page.blocks.iter().filter(|b| b.kind == Kind::NotRun).count();
-    let found: Vec<(String, usize)> = pages()
-        .iter()
-        .map(|page| (page.name.clone(), not_run(page)))
-        .filter(|(_, n)| *n > 0)
-        .collect();
-    let counted: Vec<(String, usize)> =
-        NOT_RUN.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
+    let found: Vec<(String, usize)> =
+        pages().iter().map(|page| (page.name.clone(), not_run(page))).filter(|(_, n)| *n > 0).collect();
+    let counted: Vec<(String, usize)> = NOT_RUN.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
     assert_eq!(found, counted, "let the new block run, or count it in NOT_RUN");
 }
 
@@ -157,8 +151,7 @@ fn the_other_pages_run() {
         return ability::skip(&why);
     }
     let guide = page("docs/guide.md");
-    let runs =
-        |page: &Page| page.blocks.iter().any(|block| matches!(block.kind, Kind::Commands(_)));
+    let runs = |page: &Page| page.blocks.iter().any(|block| matches!(block.kind, Kind::Commands(_)));
     for page in pages().iter().filter(|page| runs(page)) {
         if !OWN_TEST.contains(&page.name.as_str()) {
             let mut hosts = Hosts::new();

@@ -7,8 +7,7 @@ pub(crate) fn compare(shown: &str, output: &str) -> Result<(), String> {
     for line in shown.lines().filter(|line| !line.trim().is_empty() && line.trim() != "…") {
         let (start, cut) = line.strip_suffix('…').map_or((line, false), |start| (start, true));
         let start = words(start);
-        let is_same =
-            |line: Vec<String>| line.starts_with(&start) && (cut || line.len() == start.len());
+        let is_same = |line: Vec<String>| line.starts_with(&start) && (cut || line.len() == start.len());
         if !rest.any(|printed| is_same(words(printed))) {
             return Err(format!("no line is as this one: {line}"));
         }

@@ -56,8 +56,7 @@ impl Page {
                     block.text.push('\n');
                 }
             } else if let Some(fence) = line.strip_prefix("```") {
-                let kind = kind(fence)
-                    .unwrap_or_else(|| panic!("{name}:{number}: unknown fence {fence:?}"));
+                let kind = kind(fence).unwrap_or_else(|| panic!("{name}:{number}: unknown fence {fence:?}"));
                 let text = String::new();
                 page.blocks.push(Block { kind, text, line: number + 1, section });
                 open = true;

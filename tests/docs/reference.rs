@@ -53,8 +53,7 @@ fn argument_row(arg: &Arg) -> String {
     };
     let mut help = arg.get_long_help().or(arg.get_help()).unwrap().to_string();
     let values = arg.get_possible_values();
-    let values: Vec<&str> =
-        values.iter().filter(|v| !v.is_hide_set()).map(|v| v.get_name()).collect();
+    let values: Vec<&str> = values.iter().filter(|v| !v.is_hide_set()).map(|v| v.get_name()).collect();
     if takes_value && !values.is_empty() && !arg.is_hide_possible_values_set() {
         write!(help, " [values: {}]", values.join(", ")).unwrap();
     }

@@ -63,12 +63,7 @@ fn field(number: u8, content: &[u8]) -> Vec<u8> {
 }
 
 fn numbered(number: u8, value: u16) -> Vec<u8> {
-    vec![
-        number << 3,
-        value as u8 & 0x7f | 0x80,
-        (value >> 7) as u8 & 0x7f | 0x80,
-        (value >> 14) as u8,
-    ]
+    vec![number << 3, value as u8 & 0x7f | 0x80, (value >> 7) as u8 & 0x7f | 0x80, (value >> 14) as u8]
 }
 
 struct Pod<'a> {

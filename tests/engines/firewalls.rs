@@ -26,8 +26,7 @@ esac
 "#;
 
 /// Runs vxmesh where it finds no programs.
-const WITHOUT_PROGRAMS: &str =
-    concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
+const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
 
 #[test]
 fn names_are_found_beside_rules_of_iptables() {

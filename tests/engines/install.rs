@@ -100,8 +100,7 @@ fn a_running_swarm_knows_the_plugin_when_the_installation_ends() {
     let host = Host::start(&Underlay::new(), 1);
     host.start_vxmesh();
     host.run("docker swarm init");
-    let plugins =
-        || host.run("docker node inspect self --format '{{.Description.Engine.Plugins}}'");
+    let plugins = || host.run("docker node inspect self --format '{{.Description.Engine.Plugins}}'");
     wait_until("Swarm knows Docker's own plug-ins", || plugins().contains("overlay"));
     host.run("vxmesh install docker");
     assert!(plugins().contains("vxmesh:swarm"));

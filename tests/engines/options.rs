@@ -155,9 +155,7 @@ fn options_of_swarms_networks_work_or_are_refused_by_name() {
 /// `web` ignores SIGWINCH, and goes on answering if it is asked.
 fn stops_by_its_own_signal(host: &Host) {
     let place = "--network one --constraint node.role==manager --replicas 2";
-    host.run(&format!(
-        "docker service create -d --name httpd --stop-signal WINCH {place} busybox web"
-    ));
+    host.run(&format!("docker service create -d --name httpd --stop-signal WINCH {place} busybox web"));
     host.run(&web("client", "--network one"));
     let servers = || {
         let pages = host.run("docker exec client sh -c 'for i in 1 2 3 4; do get httpd; done'");
@@ -177,13 +175,9 @@ fn dockerd_keeps_its_socket_and_finds_no_dead_one() {
     host.stop_docker();
     host.run("vxmesh daemon --docker --socket /run/vxmesh.sock >/var/log/vxmesh.log 2>&1 & echo $! >/run/vxmesh.pid");
     eventually(&host, "test -S /run/vxmesh-docker.sock");
-    host.run(
-        "test ! -e /run/docker.sock; sed -i 's/{/{\"debug\": true, /' /etc/docker/daemon.json",
-    );
+    host.run("test ! -e /run/docker.sock; sed -i 's/{/{\"debug\": true, /' /etc/docker/daemon.json");
     host.start_docker();
-    host.run(
-        "vxmesh --socket /run/vxmesh.sock install docker --overlay; docker --context vxmesh ps",
-    );
+    host.run("vxmesh --socket /run/vxmesh.sock install docker --overlay; docker --context vxmesh ps");
 
     // Only the daemon asks for events.
     eventually(&host, "grep '/v1\\.[0-9]*/events' /var/log/dockerd.log");

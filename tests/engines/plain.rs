@@ -58,10 +58,7 @@ fn two_dockerds_without_a_swarm_share_networks() {
     let run = ["run", "--detach", "--restart", "always", "--network", "blue"];
     let arguments = ["--name", "web", "--publish", "8080:80", "busybox", "sh", "-c", web];
     a.docker(&[&run[..], &arguments].concat());
-    b.docker(
-        &[&run[..], &["--name", "db", "--network-alias", "data", "busybox", "sleep", "1000"]]
-            .concat(),
-    );
+    b.docker(&[&run[..], &["--name", "db", "--network-alias", "data", "busybox", "sleep", "1000"]].concat());
     let from_b = ["run", "--rm", "--network", "blue", "busybox"];
     for name in ["web", "web.blue"] {
         b.docker(&[&from_b[..], &["ping", "-c", "3", "-w", "9", name]].concat());
@@ -109,9 +106,7 @@ fn compose(a: &Host, b: &Host) {
     }
     for (host, name, port) in [(a, "front", "8081"), (b, "back", "8082")] {
         let file = COMPOSE.replace("NAME", name).replace("PORT", port);
-        host.run(&format!(
-            "mkdir -p /run/shop; cat >/run/shop/docker-compose.yml <<'END'\n{file}END"
-        ));
+        host.run(&format!("mkdir -p /run/shop; cat >/run/shop/docker-compose.yml <<'END'\n{file}END"));
         eventually(host, "cd /run/shop; docker-compose up -d");
         eventually(b, "docker network inspect shop_default");
     }

@@ -118,10 +118,7 @@ fn podman_hears_why_it_gets_no_network_and_containers_outlive_the_daemon() {
     assert!(errors.contains("vxmesh daemon"), "{errors}");
     a.start_daemon("");
     wait_until("the container is reached again", || {
-        let ask = format!(
-            "podman run --rm --cgroup-parent /{} --network web busybox get shop",
-            b.cgroup()
-        );
+        let ask = format!("podman run --rm --cgroup-parent /{} --network web busybox get shop", b.cgroup());
         b.try_run(&ask).status.success()
     });
 }

@@ -140,10 +140,7 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
     assert_eq!(ports(), "*:8080->80/tcp, *:30000->81/tcp");
     assert_eq!(stored()["Labels"]["vxmesh.publish"], "8080:80/tcp,30000:81/tcp");
     assert_eq!(stored()["EndpointSpec"]["Ports"].as_array().map_or(0, Vec::len), 0);
-    assert_eq!(
-        docker(&host, &["service", "inspect", "--format", "{{.Spec.Labels}}", "web"]),
-        "map[]"
-    );
+    assert_eq!(docker(&host, &["service", "inspect", "--format", "{{.Spec.Labels}}", "web"]), "map[]");
 
     // A network of vxmesh leads to the service, and the client does not see it there.
     let networks = |spec: &Value| spec["TaskTemplate"]["Networks"].clone();
@@ -204,10 +201,7 @@ fn without_dockerd_the_client_hears_it() {
     host.run("kill $(cat /run/docker.pid)");
     wait_until("dockerd has ended", || !host.file("/run/docker.pid").exists());
     let answer = shell(&host, "docker ps");
-    assert!(
-        answer.starts_with("Error response from daemon: dockerd does not answer at "),
-        "{answer}"
-    );
+    assert!(answer.starts_with("Error response from daemon: dockerd does not answer at "), "{answer}");
     host.start_docker();
     docker(&host, &["ps"]);
 }

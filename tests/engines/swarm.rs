@@ -127,8 +127,7 @@ fn a_tutorial_runs_as_typed() {
     a.run("docker network create -d vxmesh:swarm --attachable --ipv6 --subnet fd00:6::/64 six");
     // Since Docker 29, Swarm itself fails at the subnet, before it asks a driver.
     let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "29";
-    let why =
-        if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
+    let why = if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
     a.refuses("docker run --network six busybox true", why);
 
     // Services: a virtual IP or several addresses, and ports on every host.
@@ -177,9 +176,7 @@ fn containers_come_back_with_their_network() {
         wait_until(&format!("a container is back after {what}"), || {
             a.try_run("docker run --rm --network my-net busybox get old | grep .").status.success()
         });
-        wait_until(&format!("a service is back after {what}"), || {
-            servers(&a, "my-net", "each").len() == 2
-        });
+        wait_until(&format!("a service is back after {what}"), || servers(&a, "my-net", "each").len() == 2);
     };
     are_back("its start");
     b.kill_vxmesh();

@@ -40,20 +40,15 @@ impl Files {
     fn whole(&self, module: &Module, path: &[String]) -> Option<Module> {
         match path {
             [root, rest @ ..] if root == "crate" && !rest.is_empty() => Some(rest.to_vec()),
-            [_, _, ..] if self.sources.contains_key(&[module, &path[..1]].concat()) => {
-                Some([module, path].concat())
-            }
-            [first, _, ..] => {
-                Some([self.imports.get(&(module.clone(), first.clone()))?, &path[1..]].concat())
-            }
+            [_, _, ..] if self.sources.contains_key(&[module, &path[..1]].concat()) => Some([module, path].concat()),
+            [first, _, ..] => Some([self.imports.get(&(module.clone(), first.clone()))?, &path[1..]].concat()),
             _ => None,
         }
     }
 
     /// The file that defines an item, and the item's name. `None` for a module.
     fn home(&self, path: &[String]) -> Option<(&Module, String)> {
-        let (module, _) =
-            (0..=path.len()).rev().find_map(|n| self.sources.get_key_value(&path[..n]))?;
+        let (module, _) = (0..=path.len()).rev().find_map(|n| self.sources.get_key_value(&path[..n]))?;
         let name = path.get(module.len())?;
         match self.imports.get(&(module.clone(), name.clone())) {
             Some(further) if !path.starts_with(further) => self.home(further),
@@ -123,14 +118,8 @@ fn a_circle_is_found_by_imports_and_by_methods() {
     let with = |b: &str| {
         let files = [
             ("mod", "mod a; mod b; pub use a::LIMIT; pub struct Control;"),
-            (
-                "a",
-                "use super::Control; const LIMIT: u8 = 1; impl Control { fn f(&self) { self.g() } }",
-            ),
-            (
-                "b",
-                &format!("use super::{{Control, LIMIT}}; impl Control {{ fn g(&self) {{ {b} }} }}"),
-            ),
+            ("a", "use super::Control; const LIMIT: u8 = 1; impl Control { fn f(&self) { self.g() } }"),
+            ("b", &format!("use super::{{Control, LIMIT}}; impl Control {{ fn g(&self) {{ {b} }} }}")),
         ];
         circles(&files.map(|(name, text)| (format!("src/daemon/{name}.rs"), text.to_owned())))
     };

@@ -24,10 +24,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("daemon", &["api", "core", "dataplane", "host", "wire"]),
     ("engine", &["api", "client", "core", "daemon", "host", "wire"]),
     ("lab", &["api", "client", "core", "host", "wire"]),
-    (
-        "cli",
-        &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"],
-    ),
+    ("cli", &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"]),
 ];
 
 /// The only files outside the laboratory that use it.
@@ -155,10 +152,8 @@ fn the_house_keeps_its_rules() {
         let children = Source::parse(text).test_modules();
         for_tests.extend(children.into_iter().map(|child| [&module[..], &[child]].concat()));
     }
-    let offences: Vec<String> = house
-        .iter()
-        .flat_map(|(file, text)| offences(file, text, for_tests.contains(&module_of(file))))
-        .collect();
+    let offences: Vec<String> =
+        house.iter().flat_map(|(file, text)| offences(file, text, for_tests.contains(&module_of(file)))).collect();
     assert!(offences.is_empty(), "\n{}", offences.join("\n"));
 }
 
@@ -173,8 +168,7 @@ fn imports_within(scope: &str, house: &[(String, String)]) -> BTreeMap<String, B
         inside.then(|| path[scope.len()].clone())
     };
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let children: BTreeSet<String> =
-        house.iter().filter_map(|(file, _)| child(&module_of(file))).collect();
+    let children: BTreeSet<String> = house.iter().filter_map(|(file, _)| child(&module_of(file))).collect();
     let for_tests = ["tests", "testing"];
     for (file, text) in house {
         let module = module_of(file);
@@ -209,11 +203,7 @@ fn no_modules_import_each_other_in_a_circle() {
         assert_eq!(circle(imports_within(scope, &house)), [""; 0], "in {scope}");
     }
     let file = |name: &str, text: &str| (format!("src/host/{name}.rs"), text.to_owned());
-    let house = [
-        file("a", "use super::b;"),
-        file("b", "use crate::host::a::A;"),
-        file("c", "use super::a;"),
-    ];
+    let house = [file("a", "use super::b;"), file("b", "use crate::host::a::A;"), file("c", "use super::a;")];
     assert_eq!(circle(imports_within("host", &house)), ["a", "b", "c"]);
 }
 
@@ -229,8 +219,7 @@ fn no_files_use_each_other_in_a_circle() {
 
 #[test]
 fn every_room_is_in_the_plan() {
-    let rooms: BTreeSet<String> =
-        house().iter().filter_map(|(file, _)| module_of(file).into_iter().next()).collect();
+    let rooms: BTreeSet<String> = house().iter().filter_map(|(file, _)| module_of(file).into_iter().next()).collect();
     let planned: BTreeSet<String> = ROOMS.iter().map(|(room, _)| (*room).into()).collect();
     assert_eq!(rooms, planned);
 }
@@ -296,8 +285,7 @@ fn impurity_is_found_outside_tests_only() {
         assert_eq!(offences("src/daemon/mod.rs", text, false), [""; 0], "{text}");
         assert_eq!(offences("src/core/plan/tests.rs", text, true), [""; 0], "{text}");
     }
-    let tested =
-        "#[cfg(test)] #[allow(unused)] mod tests { use std::fs; fn f() { libc::close(1); } }";
+    let tested = "#[cfg(test)] #[allow(unused)] mod tests { use std::fs; fn f() { libc::close(1); } }";
     assert_eq!(offences("src/core/plan.rs", tested, false), [""; 0]);
     let allowed = "use std::net::IpAddr; use std::time::Duration; let libc_free = 1;";
     assert_eq!(offences("src/wire/mac.rs", allowed, false), [""; 0]);

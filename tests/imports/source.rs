@@ -137,13 +137,7 @@ impl Source {
     }
 
     /// Adds all paths that continue `prefix` at the token `at`.
-    fn follow(
-        &self,
-        mut at: usize,
-        prefix: Option<&[String]>,
-        inside: &[String],
-        found: &mut Vec<Path>,
-    ) {
+    fn follow(&self, mut at: usize, prefix: Option<&[String]>, inside: &[String], found: &mut Vec<Path>) {
         let mut segments = prefix.map(<[String]>::to_vec);
         loop {
             let word = self.text(at);
@@ -292,8 +286,7 @@ fn skipped(text: &str) -> Option<usize> {
         return Some(prefix + escaped(quoted, '"'));
     }
     if let Some(after) = quoted.strip_prefix('\'') {
-        let lifetime =
-            prefix == 0 && !after.starts_with('\\') && after.chars().nth(1) != Some('\'');
+        let lifetime = prefix == 0 && !after.starts_with('\\') && after.chars().nth(1) != Some('\'');
         return Some(if lifetime { 1 } else { prefix + escaped(quoted, '\'') });
     }
     None

@@ -31,8 +31,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     let mut other = None;
     wait_until("the address is free", || {
         let ns = crate::common::netns::Netns::new("c");
-        let answer =
-            hosts[1].try_line(&format!("attach red --netns {} --ip {}", ns.name(), lost.ip));
+        let answer = hosts[1].try_line(&format!("attach red --netns {} --ip {}", ns.name(), lost.ip));
         other = Some(ns);
         answer.ok()
     });

@@ -55,9 +55,7 @@ fn temporary_deprecated_and_floating_addresses_are_not_advertised() {
     need!(root());
     let (ns, _other) = underlay(Family::V4);
     ns.ip(&format!("addr flush dev {UNDERLAY}"));
-    ns.run(&format!(
-        "sysctl -qw net.ipv6.conf.{UNDERLAY}.use_tempaddr=2 net.ipv6.conf.{UNDERLAY}.accept_dad=0"
-    ));
+    ns.run(&format!("sysctl -qw net.ipv6.conf.{UNDERLAY}.use_tempaddr=2 net.ipv6.conf.{UNDERLAY}.accept_dad=0"));
     for address in [
         "10.99.0.100/32",
         "10.99.0.1/24",
@@ -67,9 +65,7 @@ fn temporary_deprecated_and_floating_addresses_are_not_advertised() {
     ] {
         ns.ip(&format!("addr add dev {UNDERLAY} {address}"));
     }
-    wait_until("there is a temporary address", || {
-        !ns.ip("-6 addr show temporary -tentative").is_empty()
-    });
+    wait_until("there is a temporary address", || !ns.ip("-6 addr show temporary -tentative").is_empty());
     let host = Host::start(ns, AUTOMATIC, &["--advertise", UNDERLAY]);
     assert_eq!(host.status().underlay.vtep, ip("10.99.0.1"));
     for address in ["10.99.0.101/24", "10.99.0.1/24"] {
@@ -107,15 +103,12 @@ fn a_member_starts_without_a_network_and_serves_its_containers() {
 #[test]
 fn a_new_host_waits_for_its_vpn() {
     need!(root());
-    for (advertise, words) in
-        [("wg0", "no interface wg0"), ("10.99.0.2", "not have the address 10.99.0.2")]
-    {
+    for (advertise, words) in [("wg0", "no interface wg0"), ("10.99.0.2", "not have the address 10.99.0.2")] {
         let fabric = Fabric::new();
         let member = fabric.host(1);
         let host = Host::start(Netns::new("vpn"), AUTOMATIC, &["--advertise", advertise]);
         wait_named(&host, words);
-        let early =
-            host.try_line(&format!("cluster join --token {} {}", member.token(), member.vtep));
+        let early = host.try_line(&format!("cluster join --token {} {}", member.token(), member.vtep));
         assert!(!early.ok() && early.err.contains(words), "{early:?}");
         fabric.cable(&host.ns, "wg0", 1420);
         host.ns.address("10.99.0.2/24", "wg0");

@@ -107,8 +107,6 @@ fn an_address_that_is_not_allowed_is_an_event() {
     wait_until("the event names the option", || {
         let events = host.ok("events");
         let line = events.lines().find(|line| line.contains("attach --allow-address"));
-        line.is_some_and(|line| {
-            line.contains(&endpoint.name) && line.contains(&format!("address={SHARED}"))
-        })
+        line.is_some_and(|line| line.contains(&endpoint.name) && line.contains(&format!("address={SHARED}")))
     });
 }

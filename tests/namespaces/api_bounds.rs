@@ -70,10 +70,7 @@ fn errors_name_the_limit_and_repeat_little_of_the_input() {
     for (line, words) in [
         (format!("{attach} --ip {long}"), "xxx…xxx"),
         (format!("{attach} --publish 1-65535:1-65535"), "20000 is the most"),
-        (
-            "service create web --network red --publish 1-65535:1-65535".to_owned(),
-            "20000 is the most",
-        ),
+        ("service create web --network red --publish 1-65535:1-65535".to_owned(), "20000 is the most"),
     ] {
         let refused = host.try_line(&line);
         assert!(refused.err.contains(words) && refused.err.len() < 1000, "{refused:?}");

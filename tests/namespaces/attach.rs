@@ -27,11 +27,7 @@ fn the_interface_is_as_asked() {
     need!(root());
     let host = host_with_network();
     let container = Netns::new("box");
-    let endpoint = host.attach(
-        "red",
-        &container,
-        "--ifname web0 --ip 10.1.0.77 --ip fd01::77 --mac 02:00:00:00:07:07",
-    );
+    let endpoint = host.attach("red", &container, "--ifname web0 --ip 10.1.0.77 --ip fd01::77 --mac 02:00:00:00:07:07");
     let link = container.ip("link show web0");
     assert!(link.contains("mtu 1450") && link.contains("02:00:00:00:07:07"), "{link}");
     assert!(link.contains(",UP"), "{link}");
@@ -173,8 +169,7 @@ fn addresses_are_given_lowest_first_and_again_after_detach() {
     need!(root());
     let host = host_with_network();
     let boxes = ["one", "two", "three", "four"].map(Netns::new);
-    let given: Vec<String> =
-        boxes[..3].iter().map(|c| address(&host.attach("red", c, ""))).collect();
+    let given: Vec<String> = boxes[..3].iter().map(|c| address(&host.attach("red", c, ""))).collect();
     assert_eq!(given, ["10.1.0.2", "10.1.0.3", "10.1.0.4"], "never the gateway's, .1");
     host.ok(&format!("detach {}", boxes[1].name()));
     assert_eq!(boxes[1].interfaces(), [""; 0], "detach removes the interface");
@@ -207,10 +202,7 @@ fn an_attach_that_fails_leaves_nothing() {
         (format!("attach red --netns {name} --mac 02:00:00:00:00:02"), "02:00:00:00:00:02"),
         (format!("attach red --netns {name} --mac 01:00:5e:00:00:01"), "01:00:5e:00:00:01"),
         (format!("attach red --netns {name} --name {}", taken.name()), taken.name()),
-        (
-            format!("attach red --netns {name} --ifname a-name-too-long-for-linux"),
-            "a-name-too-long",
-        ),
+        (format!("attach red --netns {name} --ifname a-name-too-long-for-linux"), "a-name-too-long"),
         (format!("attach red --netns {name} --ifname lo"), "lo"),
         (format!("attach red --netns {name} --ifname a/b"), "a/b"),
         ("attach red --tap u0".to_owned(), "u0"),

@@ -225,11 +225,8 @@ fn a_thousand_services_across_three_hosts() {
         let all = holds_within(LONG, || host.status().services == 1001);
         assert!(all, "{} of 1001", host.status().services);
     }
-    let pages: Vec<Page> = [5, 500, 999]
-        .iter()
-        .zip(&shop.hosts)
-        .map(|(n, host)| Page::start(host, "red6", &format!("s{n}")))
-        .collect();
+    let pages: Vec<Page> =
+        [5, 500, 999].iter().zip(&shop.hosts).map(|(n, host)| Page::start(host, "red6", &format!("s{n}"))).collect();
     let client = shop.client(1, "red6");
     for (n, page) in [5, 500, 999].iter().zip(&pages) {
         wait_ready(&shop.hosts.each_ref(), &format!("s{n}"), 1);

@@ -53,8 +53,7 @@ pub(crate) fn receiver(pair: &Pair, family: usize) -> (Netns, IpAddr, ()) {
 }
 
 fn link_stat(ns: &Netns, interface: &str, direction: &str, name: &str) -> u64 {
-    let links: Value =
-        serde_json::from_str(&ns.ip(&format!("-j -s link show {interface}"))).unwrap();
+    let links: Value = serde_json::from_str(&ns.ip(&format!("-j -s link show {interface}"))).unwrap();
     links[0]["stats64"][direction][name].as_u64().unwrap()
 }
 

@@ -106,8 +106,7 @@ fn a_captured_member_removes_nobody() {
     let me = thief.identity.id();
     let victims: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id != me).collect();
     let ballot = Ballot { round: 1000, by: me, nonce: 0 };
-    let change =
-        Change { removed: victims, reason: Reason::Command, successor: me, voters: [me].into() };
+    let change = Change { removed: victims, reason: Reason::Command, successor: me, voters: [me].into() };
     let vote = thief.identity.sign_vote(number, ballot, &change);
     let votes = voters.iter().map(|voter| (*voter, vote)).collect();
     let decision = Body::Decision(Decision { ballot, change: change.clone(), votes });
@@ -117,8 +116,7 @@ fn a_captured_member_removes_nobody() {
         thief.ask(host, &Request::Exchange { entries: vec![entry.clone()], want: Vec::new() });
         thief.ask(host, &Request::Promise { number, ballot });
         let change = Box::new(change.clone());
-        let answer =
-            thief.ask(host, &Request::Vote { number, ballot, change, entries: Vec::new() });
+        let answer = thief.ask(host, &Request::Vote { number, ballot, change, entries: Vec::new() });
         assert!(matches!(answer, Response::Refused(_)), "{answer:?}");
         let refused = host.status().cluster.refused;
         assert!(refused.iter().any(|r| r.reason == "too-few-votes"), "{refused:?}");
@@ -148,11 +146,7 @@ fn an_entry_with_the_id_of_another_nodes_endpoint_replaces_it_nowhere() {
     wait_until("the server is known", || hosts[1].knows(&server.endpoint));
 
     let id = |text: &str| serde_json::from_value(text.into()).unwrap();
-    let key = Key::Endpoint(
-        thief.identity.id(),
-        id(&server.endpoint.network_id),
-        id(&server.endpoint.id),
-    );
+    let key = Key::Endpoint(thief.identity.id(), id(&server.endpoint.network_id), id(&server.endpoint.id));
     let body = Body::Endpoint(EndpointBody {
         name: "copy".into(),
         mac: "02:00:00:00:00:99".parse().unwrap(),

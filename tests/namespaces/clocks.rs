@@ -16,8 +16,7 @@ use crate::common::{root, tool, wait_until};
 
 /// Starts a daemon whose clock differs from the machine's by the time in a file, such as `+1d`.
 fn host_with_clock(fabric: &Fabric, number: u8, file: &Path) -> Host {
-    let library =
-        Output::of(Command::new("faketime").args(["-f", "+1d", "printenv", "LD_PRELOAD"]));
+    let library = Output::of(Command::new("faketime").args(["-f", "+1d", "printenv", "LD_PRELOAD"]));
     assert!(library.ok(), "{}", library.err);
     let environment = [
         format!("LD_PRELOAD={}", library.out.trim()),

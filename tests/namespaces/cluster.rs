@@ -272,8 +272,7 @@ fn a_network_is_used_up_by_all_hosts_together() {
     let mut refusals = 0;
     while refusals < 3 {
         let host = &hosts[(given + refusals) % 3];
-        let line =
-            format!("attach red --netns {} --name e{given} --ifname if{given}", sandbox.name());
+        let line = format!("attach red --netns {} --name e{given} --ifname if{given}", sandbox.name());
         let output = host.try_line(&line);
         if output.ok() {
             given += 1;
@@ -308,9 +307,7 @@ fn a_moved_endpoint_is_followed() {
         for host in &hosts[..2] {
             let ns = Netns::new("moved");
             let others: Vec<&Host> = hosts.iter().filter(|h| h.vtep != host.vtep).collect();
-            wait_until("the address is free here too", || {
-                hosts.iter().all(|h| h.endpoints().len() == 1)
-            });
+            wait_until("the address is free here too", || hosts.iter().all(|h| h.endpoints().len() == 1));
             let moved = attach_known(host, "red", &ns, "--ip 10.1.0.99", &others);
             watcher.ns.ping(ip(99));
             assert_eq!(moved.addresses[0].addr(), ip(99), "round {round}");

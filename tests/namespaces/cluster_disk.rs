@@ -21,14 +21,7 @@ struct Disk(TempDir);
 impl Disk {
     fn new() -> Disk {
         let disk = Disk(tempfile::Builder::new().prefix("vxmesh-disk-").tempdir().unwrap());
-        mount(
-            Some("vxmesh"),
-            disk.path(),
-            Some("tmpfs"),
-            MsFlags::empty(),
-            Some("size=6m,mode=700"),
-        )
-        .unwrap();
+        mount(Some("vxmesh"), disk.path(), Some("tmpfs"), MsFlags::empty(), Some("size=6m,mode=700")).unwrap();
         disk
     }
 
@@ -103,8 +96,7 @@ fn a_full_disk_is_said_and_recovered_from() {
         wait_named(&host, "is full, so changes are refused");
         one_sentence(&create_until_refused(&host), &["disk is full"]);
         let refused = (0..200).find_map(|i| {
-            let output =
-                host.try_line(&format!("{attach} --name r{round}e{i} --ifname r{round}e{i}"));
+            let output = host.try_line(&format!("{attach} --name r{round}e{i} --ifname r{round}e{i}"));
             (!output.ok()).then_some(output)
         });
         one_sentence(&refused.expect("an attach is refused"), &["disk is full"]);
@@ -177,17 +169,13 @@ fn a_damaged_state_file_is_a_sentence() {
         ("both commit slots nonsense", damaged(&|b| b[64..320].fill(0xa5))),
         ("pages of nonsense", damaged(&|b| b[4096..].fill(0xa5))),
         ("a hole in the midst", damaged(&|b| b[quarter..3 * quarter].fill(0))),
-        (
-            "every 97th byte changed",
-            damaged(&|b| b[4096..].iter_mut().step_by(97).for_each(|b| *b ^= 0x10)),
-        ),
+        ("every 97th byte changed", damaged(&|b| b[4096..].iter_mut().step_by(97).for_each(|b| *b ^= 0x10))),
         ("another file", b"not a database".to_vec()),
     ] {
         fs::write(&path, bytes).unwrap();
         let logged = host.log().len();
         host.start_again();
-        let told =
-            holds_within(crate::common::SOON, || host.has_ended() || host.vx(&["status"]).ok());
+        let told = holds_within(crate::common::SOON, || host.has_ended() || host.vx(&["status"]).ok());
         let log = host.log().split_off(logged);
         assert!(told, "{what}: neither ready nor ended: {log}");
         assert!(!log.contains("panicked"), "{what}: {log}");

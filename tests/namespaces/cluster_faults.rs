@@ -149,10 +149,7 @@ fn a_host_is_killed_while_it_attaches() {
                 // Attaches until the host is killed, or has no address left.
                 (0..).find(|i| {
                     let name = format!("r{round}e{i}");
-                    let line = format!(
-                        "attach red --netns {} --name {name} --ifname {name}",
-                        sandbox.name()
-                    );
+                    let line = format!("attach red --netns {} --name {name} --ifname {name}", sandbox.name());
                     !victim.try_line(&line).ok()
                 })
             });
@@ -192,8 +189,7 @@ fn a_fifth_of_all_frames_is_lost() {
     for (n, host) in hosts.iter().enumerate() {
         for i in 0..5 {
             let name = format!("e{n}{i}");
-            let line =
-                format!("attach red --netns {} --name {name} --ifname {name}", sandbox.name());
+            let line = format!("attach red --netns {} --name {name} --ifname {name}", sandbox.name());
             let attached = holds_within(LONG, || host.try_line(&line).ok());
             assert!(attached, "{} cannot attach", host.ns.name());
         }

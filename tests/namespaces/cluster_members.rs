@@ -113,9 +113,7 @@ fn a_host_that_leaves_gives_its_ranges_back() {
     assert_eq!(leaver.networks(), []);
     wait_members(&[first, second]);
     wait_agreement(&[first, second]);
-    wait_until("the others own all of it", || {
-        owned_by("red", &[first, second]) && owned_by("vni", &[first, second])
-    });
+    wait_until("the others own all of it", || owned_by("red", &[first, second]) && owned_by("vni", &[first, second]));
     let its = container(second, "red", &format!("--ip {}", held.ip));
     its.ns.ping(stays.ip);
     // The host can join again, like any new host.
@@ -175,9 +173,7 @@ fn a_host_that_another_does_not_know_introduces_itself() {
     second.kill_9();
     fabric.without_gossip();
     first.restart();
-    wait_until("the first knows the third", || {
-        first.nodes().iter().any(|n| n.name == third.ns.name())
-    });
+    wait_until("the first knows the third", || first.nodes().iter().any(|n| n.name == third.ns.name()));
     fabric.heal();
     wait_until("they see each other", || up(&first, &third) && up(&third, &first));
     let new = container(&third, "red", "");
@@ -222,9 +218,7 @@ fn a_dead_node_is_removed_and_its_share_is_free() {
     // The removed host comes back, and learns of its removal.
     hosts[2].restart();
     let notice = format!("removed from the cluster by {own}: run `vxmesh cluster leave`");
-    wait_until("it is told", || {
-        hosts[2].status().problems.iter().any(|problem| problem.what.contains(&notice))
-    });
+    wait_until("it is told", || hosts[2].status().problems.iter().any(|problem| problem.what.contains(&notice)));
     assert!(hosts[2].ok("status").contains(&notice));
     assert!(hosts[2].ok("node ls").contains(&notice));
     for line in [

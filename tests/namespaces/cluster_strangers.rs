@@ -57,9 +57,7 @@ impl Lab {
     /// Waits until all members see each other as up, also after much work.
     fn wait_up(&self) {
         for host in &self.hosts {
-            wait_until("all nodes are up", || {
-                host.nodes().iter().all(|n| n.state == NodeState::Up)
-            });
+            wait_until("all nodes are up", || host.nodes().iter().all(|n| n.state == NodeState::Up));
         }
     }
 
@@ -190,10 +188,8 @@ fn a_flood_of_connections_keeps_nobody_out() {
         let sandbox = Netns::new("box");
         // The first host still owns the ranges with these addresses.
         for last in [250, 200, 150, 100] {
-            let line = format!(
-                "attach red --netns {} --ip 10.1.0.{last} --name e{last} --ifname e{last}",
-                sandbox.name()
-            );
+            let line =
+                format!("attach red --netns {} --ip 10.1.0.{last} --name e{last} --ifname e{last}", sandbox.name());
             wait_until("the second host gets a share", || lab.hosts[1].try_line(&line).ok());
         }
         let line = format!("cluster join --token {} {}", lab.hosts[1].token(), target.ip());
@@ -236,8 +232,7 @@ fn descriptors() -> Result<(), String> {
     tool("prlimit")?;
     let want = CONNECTIONS + 500;
     let pid = std::process::id();
-    let now =
-        Output::of(&mut command(&format!("prlimit --pid {pid} --nofile -o SOFT --noheadings")));
+    let now = Output::of(&mut command(&format!("prlimit --pid {pid} --nofile -o SOFT --noheadings")));
     if now.out.trim().parse().is_ok_and(|soft: usize| soft >= want) {
         return Ok(());
     }

@@ -102,8 +102,7 @@ fn a_join_names_advertise_if_it_was_forgotten() {
 fn status_names_advertise_if_it_was_forgotten_at_a_restart() {
     need!(root());
     let fabric = Fabric::new();
-    let [mut first, mut second] =
-        [1, 2].map(|n| Host::start(vagrant(&fabric, n), Fabric::vtep(n), &[]));
+    let [mut first, mut second] = [1, 2].map(|n| Host::start(vagrant(&fabric, n), Fabric::vtep(n), &[]));
     second.join(&first);
     wait_members(&[&first, &second]);
     let forget = |host: &mut Host| {
@@ -141,9 +140,7 @@ fn hosts_that_return_together_after_a_recovery_are_told_to_leave() {
     need!(root());
     let fabric = Fabric::new();
     let [survivor, mut second, mut third]: [Host; 3] = fabric.cluster();
-    wait_until("all vote", || {
-        [&survivor, &second, &third].iter().all(|h| h.nodes().iter().all(|n| n.votes))
-    });
+    wait_until("all vote", || [&survivor, &second, &third].iter().all(|h| h.nodes().iter().all(|n| n.votes)));
     second.kill_9();
     third.kill_9();
     [&second, &third].into_iter().for_each(|lost| wait_down(&survivor, lost));

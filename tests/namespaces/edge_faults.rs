@@ -124,8 +124,7 @@ fn connections_are_reset_when_the_edge_process_dies() {
             }
             for end in [&mut pair.0, &mut pair.1] {
                 let heard = end.read(&mut [0; 9]);
-                let is_reset =
-                    heard.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionReset);
+                let is_reset = heard.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionReset);
                 assert!(is_reset, "connection {i} by host {host}: {heard:?}");
             }
         }

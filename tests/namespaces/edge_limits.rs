@@ -34,9 +34,7 @@ fn nobody_uses_up_the_connections_of_others() {
     };
     works();
     let names = |name: &str| {
-        let named = holds_within(SOON, || {
-            host.status().problems.iter().any(|problem| problem.what.starts_with(name))
-        });
+        let named = holds_within(SOON, || host.status().problems.iter().any(|problem| problem.what.starts_with(name)));
         assert!(named, "{name}: {:?}", host.status().problems);
     };
 
@@ -132,9 +130,7 @@ fn a_kernel_without_ipv6_is_asked_for_no_such_address() {
     let (container, outside) = (Netns::new("box"), fabric.plug(OUTSIDE));
     let inside = host.attach("red", &container, "--publish 80:80").addresses[0].addr();
     let _mirrors = [&container, &outside].map(Mirror::start);
-    for (from, to) in
-        [(&container, Fabric::vtep(OUTSIDE)), (&outside, host.vtep), (&host.ns, inside)]
-    {
+    for (from, to) in [(&container, Fabric::vtep(OUTSIDE)), (&outside, host.vtep), (&host.ns, inside)] {
         wait_until(&format!("{to} answers"), || see(from, SocketAddr::new(to, PORT)).is_ok());
     }
     assert_eq!(host.ns.ip("-6 addr show dev vxmesh0 scope global"), "");

@@ -305,8 +305,7 @@ fn a_sender_waits_for_a_reader_that_does_not_read() {
 fn a_thousand_connections_live_side_by_side() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let descriptors =
-        |lab: &EdgeLab| fs::read_dir(format!("/proc/{}/fd", lab.pid())).unwrap().count();
+    let descriptors = |lab: &EdgeLab| fs::read_dir(format!("/proc/{}/fd", lab.pid())).unwrap().count();
     let before = descriptors(&lab);
     let server = lab.server(0);
     let to = server.local_addr().unwrap();
@@ -484,9 +483,7 @@ fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
         let second = Duration::from_secs(1);
         let often = TcpKeepalive::new().with_time(second).with_interval(second);
         SockRef::from(&pair.inside).set_tcp_keepalive(&often).unwrap();
-        wait_until("the host does as the container", || {
-            keepalive(&lab.host).is_some_and(|seconds| seconds <= 2)
-        });
+        wait_until("the host does as the container", || keepalive(&lab.host).is_some_and(|seconds| seconds <= 2));
         let flow = pair.flow;
         drop(pair);
         lab.daemon.expect(&Report::Ended { flow });
@@ -536,9 +533,7 @@ fn the_daemon_ends_flows_and_the_process() {
     let (at, _container) = lab.publish(3, 0);
     lab.daemon.order(&Order::Unlisten { listener: 3 });
     wait_until("the port is closed", || {
-        lab.outside
-            .enter(|| TcpStream::connect(at))
-            .is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
+        lab.outside.enter(|| TcpStream::connect(at)).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
     });
     lab.daemon.order(&Order::Stop);
     wait_until("the process ends", || lab.has_ended());
@@ -616,8 +611,7 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             _ => setsockopt(&published, sockopt::Ipv4PacketInfo, &true).unwrap(),
         }
         let number = published.local_addr().unwrap().port();
-        lab.daemon
-            .order_with(&Order::Listen { listener, udp: true, v6: family == 1 }, published.as_fd());
+        lab.daemon.order_with(&Order::Listen { listener, udp: true, v6: family == 1 }, published.as_fd());
         drop(published);
         // The answer must leave from the address that was asked, not the first one.
         let called = ["198.51.100.77", "2001:db8:51::77"][family];
@@ -628,9 +622,7 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             let client = peer(&lab, family);
             client.connect((called, number)).unwrap();
             client.send(b"a question").unwrap();
-            let Report::Incoming { flow, listener: at, client: who, called: ip } =
-                lab.daemon.next()
-            else {
+            let Report::Incoming { flow, listener: at, client: who, called: ip } = lab.daemon.next() else {
                 panic!("no client")
             };
             assert_eq!((at, who), (listener, client.local_addr().unwrap()));
@@ -653,9 +645,7 @@ fn far_host(lab: &EdgeLab) -> Netns {
     let far = Netns::new("far");
     cable(&lab.outside, &far, "far0");
     for (i, (near, there)) in
-        [("192.0.2.1/24", "192.0.2.2/24"), ("2001:db8:2::1/64", "2001:db8:2::2/64")]
-            .into_iter()
-            .enumerate()
+        [("192.0.2.1/24", "192.0.2.2/24"), ("2001:db8:2::1/64", "2001:db8:2::2/64")].into_iter().enumerate()
     {
         lab.outside.address(near, "far0");
         far.address(there, "far0");
@@ -713,13 +703,7 @@ fn echo_requests_are_answered() {
         let payload = b"payload".to_vec();
         for sequence in [1, 2] {
             let payload = payload.clone();
-            lab.daemon.order(&Order::Ping {
-                flow,
-                to,
-                ttl: 64,
-                sequence,
-                payload: payload.clone(),
-            });
+            lab.daemon.order(&Order::Ping { flow, to, ttl: 64, sequence, payload: payload.clone() });
             lab.daemon.expect(&Report::Echoed { flow, sequence, payload });
         }
         lab.daemon.order(&Order::Ping { flow, to, ttl: 1, sequence: 3, payload });

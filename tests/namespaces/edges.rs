@@ -27,9 +27,8 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     pub(crate) fn start(ns: &Netns) -> Mirror {
-        let (tcp, udp) = ns.enter(|| {
-            (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap())
-        });
+        let (tcp, udp) =
+            ns.enter(|| (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap()));
         tcp.set_nonblocking(true).unwrap();
         udp.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
         let end = Arc::new(AtomicBool::new(false));
@@ -91,11 +90,7 @@ pub(crate) fn see_large(from: &Netns, to: SocketAddr) -> std::io::Result<(Socket
 }
 
 /// Sends a question of `len` bytes to a mirror by UDP.
-fn see_datagram(
-    from: &Netns,
-    to: SocketAddr,
-    len: usize,
-) -> std::io::Result<(SocketAddr, SocketAddr)> {
+fn see_datagram(from: &Netns, to: SocketAddr, len: usize) -> std::io::Result<(SocketAddr, SocketAddr)> {
     from.enter(|| {
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = UdpSocket::bind((any, 0))?;
@@ -107,9 +102,7 @@ fn see_datagram(
             resumed(|| socket.recv(&mut buffer))
         };
         // A busy machine may lose a fragment, and the kernel may learn the path MTU only now.
-        let again = |e: &std::io::Error| {
-            e.kind() == ErrorKind::WouldBlock || e.raw_os_error() == Some(libc::EMSGSIZE)
-        };
+        let again = |e: &std::io::Error| e.kind() == ErrorKind::WouldBlock || e.raw_os_error() == Some(libc::EMSGSIZE);
         let answered = match ask() {
             Err(e) if again(&e) => ask()?,
             answered => answered?,
@@ -270,8 +263,7 @@ fn a_published_port_answers_on_every_host_and_the_container_sees_the_client() {
                 assert_eq!(seen, client, "{to} {options}");
                 let by_udp = see_udp(&lab.outside, to);
                 let drops = lab.hosts.each_ref().map(|host| host.status().drops);
-                let (client, seen) =
-                    by_udp.unwrap_or_else(|e| panic!("{to} {options}: {e} {drops:?}"));
+                let (client, seen) = by_udp.unwrap_or_else(|e| panic!("{to} {options}: {e} {drops:?}"));
                 assert_eq!(seen.port(), client.port(), "{to} {options}");
                 let (client, seen) = see_large(&lab.outside, to).unwrap();
                 assert_eq!(seen.port(), client.port(), "{to} {options}");
@@ -292,8 +284,7 @@ fn a_published_port_answers_on_every_host_and_the_container_sees_the_client() {
         }
         lab.containers_of_another_network_keep_their_addresses();
         lab.hosts[1].ok(&format!("detach {}", container.name()));
-        let refused =
-            |to| see(&lab.outside, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
+        let refused = |to| see(&lab.outside, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
         wait_until("ports without a backend refuse", || {
             (1..=3).all(|number| refused(SocketAddr::new(Fabric::vtep(number), 8080)))
         });
@@ -312,9 +303,8 @@ impl<const N: usize> Lab<N> {
             for to in (1..=N as u8).map(Fabric::vtep).chain([v6(number)]) {
                 let to = SocketAddr::new(to, 8080);
                 for see in [see, see_udp, see_large] {
-                    let (own, seen) = see(&caller, to).unwrap_or_else(|e| {
-                        panic!("{to}: {e} {:?}", self.hosts.each_ref().map(|h| h.status().drops))
-                    });
+                    let (own, seen) = see(&caller, to)
+                        .unwrap_or_else(|e| panic!("{to}: {e} {:?}", self.hosts.each_ref().map(|h| h.status().drops)));
                     assert_eq!(seen, own, "{to}");
                 }
             }
@@ -373,9 +363,7 @@ fn programs_of_the_host_reach_containers() {
     let host = &lab.hosts[0];
     let gateways = ["10.1.0.1", "fd01::1"].map(|ip| ip.parse::<IpAddr>().unwrap());
     for (container, name) in [(&near, near.name()), (&far, far.name())] {
-        wait_until("the container is known", || {
-            host.try_line(&format!("endpoint inspect {name}")).ok()
-        });
+        wait_until("the container is known", || host.try_line(&format!("endpoint inspect {name}")).ok());
         let addresses = host.endpoint(container.name()).addresses;
         for (address, gateway) in addresses.iter().zip(gateways) {
             let to = SocketAddr::new(address.addr(), PORT);
@@ -387,8 +375,7 @@ fn programs_of_the_host_reach_containers() {
         }
     }
     let service: vxmesh::api::Service =
-        serde_json::from_value(host.api("GET", "/v1/services/web", &serde_json::Value::Null).body)
-            .unwrap();
+        serde_json::from_value(host.api("GET", "/v1/services/web", &serde_json::Value::Null).body).unwrap();
     for vip in &service.networks[0].vips {
         for _ in 0..4 {
             assert!(gateways.contains(&see(&host.ns, SocketAddr::new(*vip, PORT)).unwrap().1.ip()));
@@ -466,9 +453,7 @@ fn connections_outlive_an_upgrade() {
         let before = out.received();
         wait_until("bytes arrive again", || out.received() > before + (1 << 20));
         calls.iter_mut().for_each(talk);
-        let is_new = |pid: &Pid| {
-            std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|file| file == program)
-        };
+        let is_new = |pid: &Pid| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|file| file == program);
         let processes = host.ns.processes();
         assert!(processes.len() == 2 && processes.iter().all(is_new), "{}", host.log());
     }

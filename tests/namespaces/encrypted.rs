@@ -124,8 +124,7 @@ fn bulk_passes_in_super_frames_and_packets_have_dockers_size() {
     assert!(says.contains("too long") || says.contains("Message too long"), "{says}");
     let before = lab.pair.a.counter("udp_gso_sends");
     // The sockets hold the first frames, until they are full.
-    let ears =
-        [PacketSocket::open(&lab.pair.a.ns, UNDERLAY), PacketSocket::open(&lab.from, "eth0")];
+    let ears = [PacketSocket::open(&lab.pair.a.ns, UNDERLAY), PacketSocket::open(&lab.from, "eth0")];
     transfer(&lab.from, &lab.to, lab.to_ip, 64 << 20);
     assert!(lab.pair.a.counter("udp_gso_sends") > before, "no UDP_SEGMENT");
     lab.assert_nothing_clear();
@@ -270,8 +269,7 @@ fn verify_shows_it_with_every_host() {
         assert!(output.out.contains(other.ns.name()), "{}", output.out);
     }
     assert!(!output.out.contains("FAILED"), "{}", output.out);
-    let one =
-        hosts[1].ok(&format!("network verify gold --node {} --format json", hosts[2].ns.name()));
+    let one = hosts[1].ok(&format!("network verify gold --node {} --format json", hosts[2].ns.name()));
     let one: vxmesh::api::Verification = serde_json::from_str(&one).unwrap();
     assert!(one.passed && one.peers.len() == 1, "{one:?}");
     assert!(one.peers[0].checks.len() >= 7, "{one:?}");

@@ -72,9 +72,7 @@ fn every_host_shows_the_events_of_all() {
     // The first and the second host both say that the third has joined.
     let joined = format!("node joined   node={}", names[2]);
     assert_eq!(page.matches(&joined).count(), 1, "{page}");
-    assert!(
-        page.contains(&format!("{} +1", names[0])) || page.contains(&format!("{} +1", names[1]))
-    );
+    assert!(page.contains(&format!("{} +1", names[0])) || page.contains(&format!("{} +1", names[1])));
     assert!(page.lines().is_sorted_by_key(|line| line.split(' ').next()), "{page}");
     let here = hosts[1].ok("events --here");
     assert!(!is_told(&here, &names[0], ""), "{here}");

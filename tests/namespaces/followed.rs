@@ -58,10 +58,7 @@ fn a_stopped_container_is_detached_from_all_its_networks() {
     let container = Netns::new("box");
     for network in ["red", "blue"] {
         host.ok(&format!("network create {network}"));
-        host.ok(&format!(
-            "attach {network} --netns {} --ifname {network} --follow",
-            container.name()
-        ));
+        host.ok(&format!("attach {network} --netns {} --ifname {network} --follow", container.name()));
     }
     end(&container);
     wait_until("the endpoints go with the container", || host.endpoints().is_empty());

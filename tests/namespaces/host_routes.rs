@@ -78,8 +78,7 @@ fn programs_of_the_host_get_in_with_any_ttl_and_source() {
     lab.network("");
     let host = &lab.hosts[0];
     let container = lab.container(0, "");
-    let rules =
-        || [4, 6].map(|family| host.ns.ip(&format!("-{family} rule")).matches("4789").count());
+    let rules = || [4, 6].map(|family| host.ns.ip(&format!("-{family} rule")).matches("4789").count());
     for (to, own) in addresses_of(host, &container).into_iter().zip(addresses(1)) {
         host.ns.ping(to);
         for options in ["-t 1".to_owned(), format!("-I {own}"), format!("-t 9 -I {own}")] {

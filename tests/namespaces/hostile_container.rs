@@ -5,8 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use vxmesh::api::Endpoint;
 
 use crate::common::frames::{
-    self, ARP, BROADCAST, ICMPV6, IPV4, IPV6, Mac, UDP, VLAN, arp_reply, ethernet, icmpv6, ipv4,
-    ipv6, udp,
+    self, ARP, BROADCAST, ICMPV6, IPV4, IPV6, Mac, UDP, VLAN, arp_reply, ethernet, icmpv6, ipv4, ipv6, udp,
 };
 use crate::common::host::Host;
 use crate::common::lab::one_host;
@@ -88,16 +87,8 @@ fn a_container_speaks_for_itself_only() {
     let to_all = |payload: &[u8]| ethernet(ALL_NODES_MAC, EVIL_MAC, IPV6, payload);
 
     let other_mac = [2, 0, 0, 0, 0, 9];
-    lab.drops(
-        "guard-mac",
-        "an invented MAC",
-        &ethernet(VICTIM_MAC, other_mac, IPV4, &packet(EVIL)),
-    );
-    lab.drops(
-        "guard-mac",
-        "the victim's MAC",
-        &ethernet(BROADCAST, VICTIM_MAC, IPV4, &packet(EVIL)),
-    );
+    lab.drops("guard-mac", "an invented MAC", &ethernet(VICTIM_MAC, other_mac, IPV4, &packet(EVIL)));
+    lab.drops("guard-mac", "the victim's MAC", &ethernet(BROADCAST, VICTIM_MAC, IPV4, &packet(EVIL)));
     lab.drops("guard-mac", "a group's MAC", &ethernet(VICTIM_MAC, BROADCAST, IPV4, &packet(EVIL)));
     for (what, ip) in [
         ("the victim's address", VICTIM),
@@ -110,11 +101,7 @@ fn a_container_speaks_for_itself_only() {
     }
     lab.drops("guard-ip", "the victim's IPv6 address", &from_evil(IPV6, &packet_v6(VICTIM_V6)));
     let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xbad);
-    lab.drops(
-        "guard-ip",
-        "an invented link-local address",
-        &from_evil(IPV6, &packet_v6(link_local)),
-    );
+    lab.drops("guard-ip", "an invented link-local address", &from_evil(IPV6, &packet_v6(link_local)));
 
     for (what, ip) in [("the victim", VICTIM), ("the gateway", GATEWAY)] {
         let reply = [arp_reply(EVIL_MAC, ip, VICTIM_MAC, VICTIM), MARK.to_vec()].concat();
@@ -126,27 +113,14 @@ fn a_container_speaks_for_itself_only() {
     // Neighbour advertisement, override flag, target and its link-layer address.
     let advertised = [&[0x20, 0, 0, 0][..], &VICTIM_V6.octets(), &[2, 1], &EVIL_MAC].concat();
     let message = icmpv6(EVIL_V6, ALL_NODES, 136, &advertised);
-    lab.drops(
-        "guard-nd",
-        "ND for the victim",
-        &to_all(&ipv6(EVIL_V6, ALL_NODES, ICMPV6, &message)),
-    );
+    lab.drops("guard-nd", "ND for the victim", &to_all(&ipv6(EVIL_V6, ALL_NODES, ICMPV6, &message)));
     // Router advertisement: hop limit 64, no flags, 1800 s.
-    let router =
-        [&[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0][..], &[1, 1], &EVIL_MAC, MARK, &[0]].concat();
+    let router = [&[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0][..], &[1, 1], &EVIL_MAC, MARK, &[0]].concat();
     let message = icmpv6(EVIL_V6, ALL_NODES, 134, &router);
-    lab.drops(
-        "guard-ra",
-        "a router advertisement",
-        &to_all(&ipv6(EVIL_V6, ALL_NODES, ICMPV6, &message)),
-    );
+    lab.drops("guard-ra", "a router advertisement", &to_all(&ipv6(EVIL_V6, ALL_NODES, ICMPV6, &message)));
     let redirect = [&[0, 0, 0, 0][..], &EVIL_V6.octets(), &EVIL_V6.octets()].concat();
     let message = icmpv6(EVIL_V6, VICTIM_V6, 137, &redirect);
-    lab.drops(
-        "guard-ra",
-        "a redirect",
-        &from_evil(IPV6, &ipv6(EVIL_V6, VICTIM_V6, ICMPV6, &message)),
-    );
+    lab.drops("guard-ra", "a redirect", &from_evil(IPV6, &ipv6(EVIL_V6, VICTIM_V6, ICMPV6, &message)));
     lab.evil.ping(VICTIM);
     lab.evil.ping(VICTIM_V6);
 }
@@ -177,11 +151,7 @@ fn frames_that_contradict_themselves() {
     ] {
         lab.drops("malformed", what, &frame);
     }
-    lab.drops(
-        "unknown-unicast",
-        "a MAC of nobody",
-        &ethernet([2, 9, 9, 9, 9, 9], EVIL_MAC, IPV4, &good[14..]),
-    );
+    lab.drops("unknown-unicast", "a MAC of nobody", &ethernet([2, 9, 9, 9, 9, 9], EVIL_MAC, IPV4, &good[14..]));
     lab.evil.ping(VICTIM);
 }
 
@@ -213,14 +183,9 @@ fn virtio_headers_that_lie() {
     // harm, and correct frames may arrive.
     for flags in [0, 1, 2, 4, 0xff] {
         for gso in [0, 1, 3, 4, 5, 0x80, 0x81, 0x84, 0x85, 0xff] {
-            for (size, start, offset) in [
-                (0, 0, 0),
-                (1, 34, 6),
-                (1, 34, 16),
-                (8, 14, 0),
-                (1400, 34, 6),
-                (0xffff, 0xffff, 0xffff),
-            ] {
+            for (size, start, offset) in
+                [(0, 0, 0), (1, 34, 6), (1, 34, 16), (8, 14, 0), (1400, 34, 6), (0xffff, 0xffff, 0xffff)]
+            {
                 for hdr_len in [0, 14, 42, 0xffff] {
                     let _ = socket.try_send(&lie(vnet(flags, gso, hdr_len, size, start, offset)));
                 }

@@ -99,9 +99,7 @@ fn our_own_address_as_the_sender() {
     let lab = lab();
     // The kernel must pass the packet to vxmesh, and not drop it as a martian.
     for key in ["all", UNDERLAY] {
-        lab.host.ns.run(&format!(
-            "sysctl -qw net.ipv4.conf.{key}.accept_local=1 net.ipv4.conf.{key}.rp_filter=0"
-        ));
+        lab.host.ns.run(&format!("sysctl -qw net.ipv4.conf.{key}.accept_local=1 net.ipv4.conf.{key}.rp_filter=0"));
     }
     let datagram = udp(50000, 4789, &vxlan(I_FLAG, VNI, &good_frame(MARK)));
     lab.counts("own-address", "our own VTEP as the sender", || {
@@ -167,9 +165,7 @@ fn unusual_but_right_datagrams_arrive() {
             send();
             let mut buffer = [0; 2048];
             let received = socket.recv_from(&mut buffer);
-            received.is_ok_and(|(n, from)| {
-                &buffer[..n] == payload && from == SocketAddr::from((THEIRS, 7777))
-            })
+            received.is_ok_and(|(n, from)| &buffer[..n] == payload && from == SocketAddr::from((THEIRS, 7777)))
         });
     };
     let mut reserved = vxlan(0xff, VNI, &good_frame(b"reserved bits"));
@@ -182,9 +178,7 @@ fn unusual_but_right_datagrams_arrive() {
         send_ipv4(&lab.far, HOST.into(), &ipv4(PEER, HOST, UDP, &no_sum));
     });
     let padded = [good_frame(b"padded"), vec![0; 20]].concat();
-    arrives("Ethernet padding after the packet", b"padded", &|| {
-        lab.send(&vxlan(I_FLAG, VNI, &padded))
-    });
+    arrives("Ethernet padding after the packet", b"padded", &|| lab.send(&vxlan(I_FLAG, VNI, &padded)));
     // VXLAN inside VXLAN is an ordinary payload, and is decapsulated only once.
     let nested = vxlan(I_FLAG, VNI, &good_frame(b"inside"));
     arrives("VXLAN in VXLAN", &nested, &|| lab.send(&vxlan(I_FLAG, VNI, &good_frame(&nested))));

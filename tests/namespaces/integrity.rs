@@ -89,8 +89,7 @@ mod long {
     /// on one that does so with single packets.
     fn in_all_settings(test: impl Fn(TapKind, Faults, &[&str])) {
         let bad = Faults { lost: 1, late: 1, damaged: 0 };
-        let cables =
-            [(TapKind::Fast, Faults::default()), (TapKind::Fast, bad), (TapKind::Plain, bad)];
+        let cables = [(TapKind::Fast, Faults::default()), (TapKind::Fast, bad), (TapKind::Plain, bad)];
         for workers in ["1", "3"] {
             for (kind, faults) in cables {
                 println!("{workers} workers, {kind:?} TAPs as the cable, {faults:?}");

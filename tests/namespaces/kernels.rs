@@ -101,8 +101,7 @@ fn missing(host: &Host) -> Vec<String> {
 fn missing_for_doctor(host: &Host, program: PathBuf) -> Vec<String> {
     let mut doctor = Command::new(program);
     doctor.arg("--socket").arg(host.socket()).args(["doctor", "--format", "json"]);
-    let report: Value =
-        serde_json::from_str(&host.ns.enter(|| Output::of(&mut doctor)).out).unwrap();
+    let report: Value = serde_json::from_str(&host.ns.enter(|| Output::of(&mut doctor)).out).unwrap();
     let fallbacks = report["fallbacks"].as_array().unwrap().iter();
     fallbacks.map(|fallback| fallback["feature"].as_str().unwrap().to_owned()).collect()
 }

@@ -99,8 +99,7 @@ fn interfaces_stay_open_during_a_restart() {
     need!(root());
     let (mut hosts, on_a, _on_b) = pair();
     let link = || on_a.ip("link show eth0");
-    let mtu =
-        link().split_whitespace().skip_while(|word| *word != "mtu").nth(1).unwrap().to_owned();
+    let mtu = link().split_whitespace().skip_while(|word| *word != "mtu").nth(1).unwrap().to_owned();
     // A busy machine may start the next daemon too late.
     wait_until("the interface stays open", || {
         hosts.a.terminate();

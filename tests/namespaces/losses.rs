@@ -107,8 +107,7 @@ fn a_container_that_overflows_its_tap_is_named() {
     let host = red(&fabric, &[], "");
     let [client, server] = [(); 2].map(|()| container(&host, "red", ""));
     client.ns.ping(server.ip);
-    let [socket, _sink] =
-        [&client, &server].map(|at| at.ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
+    let [socket, _sink] = [&client, &server].map(|at| at.ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
     let words = format!("frames that container {} sends are dropped", client.name());
     is_named(&host, "overload", &words, || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
@@ -121,12 +120,9 @@ fn a_published_udp_port_that_overflows_is_named() {
     let fabric = Fabric::new();
     let host = red(&fabric, &[], "");
     let (server, outside) = (container(&host, "red", "--publish 9:9/udp"), fabric.plug(OUTSIDE));
-    let [socket, _sink] =
-        [&outside, &server.ns].map(|ns| ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
-    let is_edge = |pid: &Pid| {
-        std::fs::read_to_string(format!("/proc/{pid}/comm"))
-            .is_ok_and(|name| name == "vxmesh-edge\n")
-    };
+    let [socket, _sink] = [&outside, &server.ns].map(|ns| ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
+    let is_edge =
+        |pid: &Pid| std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "vxmesh-edge\n");
     let edge = host.ns.processes().into_iter().find(is_edge).unwrap();
     // A datagram takes over 2,000 bytes of the buffer.
     let buffer = socket2::SockRef::from(&socket).recv_buffer_size().unwrap();

@@ -88,8 +88,7 @@ fn containers_that_a_backup_does_not_have_are_named() {
     fs::create_dir(&data).unwrap();
     copy(&saved, &data.display().to_string());
     first.restart();
-    let named =
-        format!("endpoint {} has no network, since this host's state is older", before.name);
+    let named = format!("endpoint {} has no network, since this host's state is older", before.name);
     wait_named(&first, &named);
     first.terminate();
     first.restart();

@@ -74,9 +74,7 @@ fn only_the_owners_monitor_opens_a_tap() {
     need!(machines());
     let host = one_host();
     host.ok("network create red");
-    for (options, queues, owner) in
-        [("", 1, 0), ("--owner 1", 1, 1), ("--owner 2 --multi-queue", 4, 2)]
-    {
+    for (options, queues, owner) in [("", 1, 0), ("--owner 1", 1, 1), ("--owner 2 --multi-queue", 4, 2)] {
         host.ok(&format!("attach red --tap vm0 {options}"));
         for user in [1, 2] {
             // The monitor gets a /dev/net/tun for all users, as distributions have it.
@@ -117,9 +115,7 @@ fn copies_of_one_machine_are_told_apart() {
         lab.container.ping(Ipv4Addr::new(10, 1, 0, n));
     }
     let [client, server] = &mut copies;
-    server.run(
-        "(echo hello | nc -l -p 80 > /dev/null &) && until netstat -tln | grep -q :80; do :; done",
-    );
+    server.run("(echo hello | nc -l -p 80 > /dev/null &) && until netstat -tln | grep -q :80; do :; done");
     assert_eq!(client.run("nc 10.1.0.7 80 < /dev/null").trim(), "hello");
 }
 

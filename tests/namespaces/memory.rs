@@ -52,8 +52,7 @@ fn attach_all(host: &Host, containers: &[Netns]) {
 /// Restarts the daemon, and returns the longest time in which one container heard nothing from another.
 fn silence_of_a_restart(host: &mut Host, from: &Netns, to: &Netns) -> Duration {
     let at = (host.endpoint(to.name()).addresses[0].addr(), 7);
-    let [sender, receiver] =
-        [from, to].map(|ns| ns.enter(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
+    let [sender, receiver] = [from, to].map(|ns| ns.enter(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
     receiver.set_nonblocking(true).unwrap();
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     std::thread::scope(|scope| {
@@ -86,9 +85,7 @@ fn a_thousand_containers_fit_one_host() {
 
     // Other tests run at the same time, and free their memory later.
     let most = containers.len() as u64 * MB / 2;
-    wait_until("0.5 MB of kernel memory for each container at most", || {
-        kernel_memory() < before + most
-    });
+    wait_until("0.5 MB of kernel memory for each container at most", || kernel_memory() < before + most);
     let daemon = memory(&host, "VmRSS:") << 10;
     assert!(daemon < 200 * MB, "the daemon has {daemon} bytes");
     let kernel = kernel_memory().saturating_sub(before);

@@ -47,9 +47,7 @@ fn metrics_count_connections_with_the_outside_in_both_directions() {
     assert_eq!(value(&page, "vxmesh_nodes_up"), 1);
     assert!(!page.contains("endpoint=\""), "containers have metrics on request only");
     // The flow of datagrams is open until it has been silent for long.
-    wait_until("connections end", || {
-        value(&host.metrics(), "vxmesh_outside_connections_open") == 1
-    });
+    wait_until("connections end", || value(&host.metrics(), "vxmesh_outside_connections_open") == 1);
     every_counter_is_there(host);
 }
 
@@ -115,9 +113,7 @@ fn prometheus_reads_traffic_by_network_and_by_peer() {
     wait_network("red", &[b]);
     let one = container(a, "red", "");
     let other = container(b, "red", "--service web");
-    wait_until("the containers reach each other", || {
-        one.ns.try_run(&format!("ping -c 1 -W 1 {}", other.ip)).ok()
-    });
+    wait_until("the containers reach each other", || one.ns.try_run(&format!("ping -c 1 -W 1 {}", other.ip)).ok());
     let peer = |name: &str| format!("vxmesh_peer_{name}{{peer=\"{}\"}}", b.ns.name());
     let network = |name: &str| format!("vxmesh_network_{name}{{network=\"red\"}}");
     let page = || {
@@ -129,12 +125,9 @@ fn prometheus_reads_traffic_by_network_and_by_peer() {
     one.ns.run(&format!("ping -c 10 -i 0.01 -s 1000 {}", other.ip));
     // A page may be a second old.
     let sent = network("sent_packets_total");
-    wait_until("ten more pings are counted", || {
-        value(&page(), &sent) >= value(&before, &sent) + 10
-    });
+    wait_until("ten more pings are counted", || value(&page(), &sent) >= value(&before, &sent) + 10);
     let _younger = container(a, "red", "");
-    let of_one =
-        format!("vxmesh_endpoint_sent_bytes_total{{endpoint=\"{}\",network=\"red\"}}", one.name());
+    let of_one = format!("vxmesh_endpoint_sent_bytes_total{{endpoint=\"{}\",network=\"red\"}}", one.name());
     wait_until("only the older container has metrics", || {
         let page = page();
         value(&page, &of_one) >= 10_000 && value(&page, "vxmesh_endpoints_without_metrics") == 1
@@ -143,8 +136,7 @@ fn prometheus_reads_traffic_by_network_and_by_peer() {
     assert_eq!(page.matches("\nvxmesh_endpoint_sent_bytes_total").count(), 1);
     let more = |sample: &str| value(&page, sample) - value(&before, sample);
     for counted in ["sent", "received"] {
-        let (packets, bytes) =
-            (format!("{counted}_packets_total"), format!("{counted}_bytes_total"));
+        let (packets, bytes) = (format!("{counted}_packets_total"), format!("{counted}_bytes_total"));
         assert!((10..100).contains(&more(&network(&packets))), "{packets}: {page}");
         assert!((10 * 1042..20_000).contains(&more(&network(&bytes))), "{bytes}: {page}");
         assert!((10..100).contains(&more(&peer(&packets))), "{packets}: {page}");
@@ -245,8 +237,7 @@ fn silent_clients_of_the_metrics_make_room() {
     let at = SocketAddr::new(Fabric::vtep(1), METRICS);
     let host = Host::start(fabric.plug(1), Fabric::vtep(1), &["--metrics", &at.to_string()]);
     wait_until("metrics are served", || host.ns.enter(|| TcpStream::connect(at).is_ok()));
-    let silent: Vec<TcpStream> =
-        host.ns.enter(|| (0..100).map(|_| TcpStream::connect(at).unwrap()).collect());
+    let silent: Vec<TcpStream> = host.ns.enter(|| (0..100).map(|_| TcpStream::connect(at).unwrap()).collect());
     assert!(request(&host, &host, "GET /metrics").contains("vxmesh_nodes 1"));
     drop(silent);
 }

@@ -77,9 +77,8 @@ fn the_gateway_answers_too() {
     let container = Netns::new("box");
     attach(&host, "red", &container, "web", "--ip 10.1.0.2 --ip fd01::2");
     attach(&host, "blue", &container, "side", "--ip 10.2.0.2 --ifname eth1");
-    let asked = |at: &str, question: &str| {
-        container.try_run(&format!("dig @{at} +time=5 +tries=1 +short {question}")).out
-    };
+    let asked =
+        |at: &str, question: &str| container.try_run(&format!("dig @{at} +time=5 +tries=1 +short {question}")).out;
     for gateway in ["10.1.0.1", "fd01::1"] {
         assert_eq!(asked(gateway, "web"), "10.1.0.2\n");
         assert_eq!(asked(gateway, "web AAAA"), "fd01::2\n");
@@ -102,9 +101,7 @@ fn programs_of_the_host_ask_any_gateway() {
     attach(&host, "red", &container, "web", "--ip 10.1.0.2 --ip fd01::2");
     attach(&host, "blue", &container, "side", "--ip 10.2.0.2 --ifname eth1");
     attach(&host, "inside", &container, "hidden", "--ip 10.3.0.2 --ifname eth2");
-    let asked = |at: &str, question: &str| {
-        host.ns.try_run(&format!("dig @{at} +time=5 +tries=1 {question}")).out
-    };
+    let asked = |at: &str, question: &str| host.ns.try_run(&format!("dig @{at} +time=5 +tries=1 {question}")).out;
     for gateway in ["10.1.0.1", "fd01::1", "10.2.0.1"] {
         wait_until("the route is there", || asked(gateway, "+short web") == "10.1.0.2\n");
         assert_eq!(asked(gateway, "+short web AAAA"), "fd01::2\n");
@@ -135,10 +132,7 @@ fn networks_do_not_see_each_other() {
         assert_eq!(data(ns, &format!("{name}.red")), [""; 0]);
         assert_eq!(code(ns, &format!("-x {ip}")), "NXDOMAIN");
     }
-    assert_eq!(
-        (data(&both, "r"), data(&both, "b")),
-        (vec!["10.1.0.2".into()], vec!["10.2.0.2".into()])
-    );
+    assert_eq!((data(&both, "r"), data(&both, "b")), (vec!["10.1.0.2".into()], vec!["10.2.0.2".into()]));
     // The resolver's sockets close with the last endpoint.
     host.ok("detach both-r");
     assert_eq!((code(&both, "r"), data(&both, "b")), ("NXDOMAIN".into(), vec!["10.2.0.2".into()]));
@@ -276,11 +270,7 @@ fn a_dns_server_in_a_container_has_port_53() {
     };
     finds();
     drop(before);
-    for all in [
-        &["0.0.0.0:53"][..],
-        &["[::]:53"],
-        &["127.0.0.1:53", "10.1.0.2:53", "[::1]:53", "[fd01::2]:53"],
-    ] {
+    for all in [&["0.0.0.0:53"][..], &["[::]:53"], &["127.0.0.1:53", "10.1.0.2:53", "[::1]:53", "[fd01::2]:53"]] {
         let servers: Vec<_> = all.iter().map(|at| bind(at)).collect();
         finds();
         let server = if all.len() == 1 { &servers[0] } else { &servers[1] };

@@ -59,9 +59,8 @@ fn containers_reach_other_subnets_without_the_default_route() {
         let addresses = format!("--ip 10.{n}.2.9 --ip fd0{n}:2::9");
         let added = hosts.on_b(&network, &new, &format!("--ifname eth1 {addresses}"));
         for (there, here) in added.addresses.iter().zip(&before.addresses) {
-            let leaves_by_eth1 = |from: &Netns, to: IpAddr| {
-                from.try_run(&format!("ip route get {to}")).out.contains("dev eth1")
-            };
+            let leaves_by_eth1 =
+                |from: &Netns, to: IpAddr| from.try_run(&format!("ip route get {to}")).out.contains("dev eth1");
             assert!(leaves_by_eth1(&new, here.addr()), "{options}: {here}");
             wait_until("the running container has a route", || leaves_by_eth1(&old, there.addr()));
             old.ping(there.addr());

@@ -51,8 +51,7 @@ fn times_have_twins_with_their_unit() {
 fn the_doctor_looks_at_the_ports_of_the_running_daemon() {
     need!(root());
     let (ns, _other) = underlay(Family::V4);
-    let host =
-        Host::start(ns, Family::V4.vtep(1), &["--data-port", "8472", "--gossip-port", "7000"]);
+    let host = Host::start(ns, Family::V4.vtep(1), &["--data-port", "8472", "--gossip-port", "7000"]);
     let report = host.ns.enter(|| json(&host, "doctor"));
     let ports = report["ports"].as_array().unwrap().iter();
     assert_eq!(ports.map(|port| port["port"].clone()).collect::<Vec<_>>(), [8472, 7000, 7000]);

@@ -93,12 +93,7 @@ fn kernel_vxlan_over_ipv6() {
 /// Another decoder checks our outer headers: RFC 7348 section 5, and section 4.3 on fragments.
 #[test]
 fn outer_headers_are_rfc_7348s() {
-    need!(
-        root()
-            .and_then(|()| tool("tcpdump"))
-            .and_then(|()| tool("tshark"))
-            .and_then(|()| tool("ethtool"))
-    );
+    need!(root().and_then(|()| tool("tcpdump")).and_then(|()| tool("tshark")).and_then(|()| tool("ethtool")));
     let lab = lab(Family::V4);
     lab.underlay_without_offloads();
     lab.pings_both_ways();
@@ -126,14 +121,9 @@ fn outer_headers_are_rfc_7348s() {
     let mut outer_ports = BTreeSet::new();
     let mut outer_port_of_flow = BTreeMap::new();
     for packet in &packets {
-        let number =
-            |i: usize| -> u32 { packet[i].parse().unwrap_or_else(|_| panic!("{packet:?}")) };
+        let number = |i: usize| -> u32 { packet[i].parse().unwrap_or_else(|_| panic!("{packet:?}")) };
         assert_eq!(number(0), 4789, "{packet:?}");
-        assert_eq!(
-            u32::from_str_radix(packet[1].trim_start_matches("0x"), 16),
-            Ok(0x0800),
-            "{packet:?}"
-        );
+        assert_eq!(u32::from_str_radix(packet[1].trim_start_matches("0x"), 16), Ok(0x0800), "{packet:?}");
         assert_eq!(number(2), VNI, "{packet:?}");
         assert!(["1", "True"].contains(&packet[3].as_str()), "DF is set: {packet:?}");
         assert!(["0", "False"].contains(&packet[4].as_str()), "no fragment: {packet:?}");
@@ -186,8 +176,7 @@ fn kernel_vxlan_with_a_new_mac_is_answered() {
     let lab = lab(Family::V4);
     // The container's entries must not become outdated by themselves.
     lab.ours.ip("ntable change name arp_cache dev eth0 base_reachable 3600000 delay_probe 3600000");
-    lab.ours
-        .ip("ntable change name ndisc_cache dev eth0 base_reachable 3600000 delay_probe 3600000");
+    lab.ours.ip("ntable change name ndisc_cache dev eth0 base_reachable 3600000 delay_probe 3600000");
     lab.pings_both_ways();
     lab.kernels.ip(&format!("link set eth0 address {MAC}"));
     lab.kernels.ip("neigh flush all");

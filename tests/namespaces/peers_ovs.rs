@@ -44,10 +44,7 @@ impl OpenVSwitch {
         ovs.vsctl("--no-wait init")?;
         ovs.spawn(ns, "ovs-vswitchd", &[&ovs.db()])?;
         ovs.wait("ovs-vswitchd", || {
-            ovs.vsctl(
-                "--timeout=1 add-br probe -- set bridge probe datapath_type=netdev -- del-br probe",
-            )
-            .is_ok()
+            ovs.vsctl("--timeout=1 add-br probe -- set bridge probe datapath_type=netdev -- del-br probe").is_ok()
         })?;
         Ok(ovs)
     }
@@ -67,8 +64,7 @@ impl OpenVSwitch {
 
     fn vsctl(&self, line: &str) -> Result<String, String> {
         let db = format!("--db={}", self.db());
-        let arguments: Vec<&str> =
-            [db.as_str(), "--timeout=10"].into_iter().chain(line.split(' ')).collect();
+        let arguments: Vec<&str> = [db.as_str(), "--timeout=10"].into_iter().chain(line.split(' ')).collect();
         self.tool("ovs-vsctl", &arguments)
     }
 
@@ -103,26 +99,27 @@ impl OpenVSwitch {
 
 fn tools() -> Result<(), String> {
     root()?;
-    ["ovsdb-tool", "ovsdb-server", "ovs-vswitchd", "ovs-vsctl", "ethtool"]
-        .into_iter()
-        .try_for_each(tool)
+    ["ovsdb-tool", "ovsdb-server", "ovs-vswitchd", "ovs-vsctl", "ethtool"].into_iter().try_for_each(tool)
 }
 
 /// Moves the underlay's address to a bridge with the cable. The userspace datapath requires this,
 /// and does ARP and routing there itself.
 fn configure(ovs: &OpenVSwitch, ns: &Netns) -> Result<(), String> {
     let local = Family::V4.vtep(2);
-    ovs.vsctl(&format!(
-        "add-br br-phy -- set bridge br-phy datapath_type=netdev -- add-port br-phy {UNDERLAY}"
-    ))?;
+    ovs.vsctl(&format!("add-br br-phy -- set bridge br-phy datapath_type=netdev -- add-port br-phy {UNDERLAY}"))?;
     ns.ip(&format!("addr flush dev {UNDERLAY}"));
     ns.address(&format!("{local}/24"), "br-phy");
     ns.ip("link set br-phy up");
-    ovs.vsctl(&format!(
-        "add-br br-int -- set bridge br-int datapath_type=netdev -- add-port br-int vx0 -- \
+    ovs.vsctl(
+        &format!(
+            "add-br br-int -- set bridge br-int datapath_type=netdev -- add-port br-int vx0 -- \
          set interface vx0 type=vxlan options:key={VNI} options:remote_ip={} options:local_ip={local}",
-        Family::V4.vtep(1)
-    ).split_whitespace().collect::<Vec<_>>().join(" "))?;
+            Family::V4.vtep(1)
+        )
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" "),
+    )?;
     ovs.vsctl("add-port br-int c0")?;
     Ok(())
 }
@@ -144,9 +141,7 @@ fn open_vswitch_userspace() {
     // The datapath reads frames from packet sockets. There, hardware completes no checksums, and
     // super-frames are not wanted.
     for (ns, interface) in [(&host.ns, UNDERLAY), (&far, UNDERLAY), (&theirs, "c0"), (&far, "c0")] {
-        ns.run(&format!(
-            "ethtool -K {interface} tx off tso off gso off gro off tx-udp-segmentation off"
-        ));
+        ns.run(&format!("ethtool -K {interface} tx off tso off gso off gro off tx-udp-segmentation off"));
     }
     let ovs = OpenVSwitch::start(&far).and_then(|ovs| configure(&ovs, &far).map(|()| ovs));
     need!(ovs.as_ref().map(drop).map_err(|e| format!("Open vSwitch cannot run here: {e}")));

@@ -126,9 +126,7 @@ fn neighbours_hear_of_an_address_with_another_mac() {
         let mac = format!("52:54:00:00:00:0{number}");
         host.attach("red", container, &format!("--ip 10.1.0.50 --ip fd01::50 --mac {mac}"));
         for ip in ["10.1.0.50", "fd01::50"] {
-            wait_until(&format!("{ip} is at {mac}"), || {
-                client.try_run(&format!("ping -c 1 -W 1 {ip}")).ok()
-            });
+            wait_until(&format!("{ip} is at {mac}"), || client.try_run(&format!("ping -c 1 -W 1 {ip}")).ok());
             assert!(client.ip(&format!("neighbor show {ip}")).contains(&mac));
         }
         host.ok(&format!("detach {}", container.name()));

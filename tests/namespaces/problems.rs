@@ -18,8 +18,7 @@ fn a_host_that_is_down_is_a_problem_until_it_is_back() {
     let silent = format!("node {} does not answer", hosts[1].ns.name());
     hosts[1].kill_9();
     wait_named(&hosts[0], &silent);
-    let problem =
-        hosts[0].status().problems.into_iter().find(|p| p.what.contains(&silent)).unwrap();
+    let problem = hosts[0].status().problems.into_iter().find(|p| p.what.contains(&silent)).unwrap();
     assert_eq!((&*problem.kind, problem.object.as_deref()), ("node", Some(hosts[1].ns.name())));
     hosts[1].restart();
     wait_over(&hosts[0], &silent);
@@ -77,9 +76,7 @@ impl Pair {
             ns
         });
         let pair = Pair { fabric, hosts, _boxes: boxes };
-        wait_until("frames go both ways", || {
-            pair.paths().iter().all(|path| path.starts_with("ok "))
-        });
+        wait_until("frames go both ways", || pair.paths().iter().all(|path| path.starts_with("ok ")));
         pair
     }
 

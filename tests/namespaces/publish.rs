@@ -69,9 +69,9 @@ fn thousands_of_ports_are_one_range() {
     wait_until("the ports are closed", || {
         lab.hosts[0].ns.try_run("ss --udp --listening --numeric").out.lines().count() < 100
     });
-    let taken = lab.hosts[0].ns.enter(|| {
-        (30_100..30_200).map(|port| UdpSocket::bind(("0.0.0.0", port)).unwrap()).collect::<Vec<_>>()
-    });
+    let taken = lab.hosts[0]
+        .ns
+        .enter(|| (30_100..30_200).map(|port| UdpSocket::bind(("0.0.0.0", port)).unwrap()).collect::<Vec<_>>());
     let _second = lab.container(0, "--publish 30000-31999:80-2079/udp");
     wait_until("status joins the closed ports", || {
         let status = lab.hosts[0].ok("status");
@@ -94,8 +94,7 @@ fn a_containers_own_ports_are_open_on_every_host() {
     need!(root());
     let lab = Lab::<2>::new();
     lab.network("");
-    let container =
-        lab.container(0, "--publish 8080:80 --publish 8080:80/udp --publish 8081-8082:80-81");
+    let container = lab.container(0, "--publish 8080:80 --publish 8080:80/udp --publish 8081-8082:80-81");
     let _mirror = Mirror::start(&container);
     for host in [1, 2] {
         for ip in addresses(host) {
@@ -139,13 +138,10 @@ fn a_port_answers_on_a_network_without_the_default_route() {
     }
     container.run("sysctl -qw net.ipv4.conf.all.rp_filter=1");
     let name = container.name();
-    lab.hosts[0]
-        .ok(&format!("attach blue --netns {name} --name second --ifname eth1 --publish 8080:80"));
+    lab.hosts[0].ok(&format!("attach blue --netns {name} --name second --ifname eth1 --publish 8080:80"));
     let _mirror = Mirror::start(&container);
     for ip in [1, 2].into_iter().flat_map(crate::edges::addresses) {
-        wait_until(&format!("{ip} answers"), || {
-            see(&lab.outside, SocketAddr::new(ip, 8080)).is_ok()
-        });
+        wait_until(&format!("{ip} answers"), || see(&lab.outside, SocketAddr::new(ip, 8080)).is_ok());
     }
     assert!(container.ip("route show default").contains("dev eth0"));
     lab.hosts[0].ok("detach second --drain 0");
@@ -192,15 +188,12 @@ fn containers_of_several_hosts_have_one_port() {
                 let container = if host == 3 && caller < 2 { caller } else { container };
                 for see in [see, see_udp] {
                     let what = format!("{} calls {host}, {served} serves", from.name());
-                    wait_until(&what, || {
-                        see(from, at(host, 8080)).is_ok() == (container == served)
-                    });
+                    wait_until(&what, || see(from, at(host, 8080)).is_ok() == (container == served));
                 }
             }
         }
     }
-    let shown =
-        lab.hosts[0].ok(&format!("endpoint inspect {} --format table", containers[1].name()));
+    let shown = lab.hosts[0].ok(&format!("endpoint inspect {} --format table", containers[1].name()));
     let led = format!("the port leads to endpoint {}", containers[0].name());
     assert!(shown.contains(&led), "{shown}");
     for problem in lab.hosts.iter().flat_map(|host| host.status().problems) {
@@ -219,8 +212,7 @@ fn a_port_with_mode_host_is_open_where_its_container_is() {
     need!(root());
     let lab = Lab::<2>::new();
     lab.network("");
-    lab.hosts[0]
-        .ok("service create web --network red --publish mode=host,published=8080,target=80");
+    lab.hosts[0].ok("service create web --network red --publish mode=host,published=8080,target=80");
     let containers = [0, 1].map(|host| lab.container(host, "--service web"));
     let _mirrors = containers.each_ref().map(Mirror::start);
     answers(&lab, at(1, 8080));
@@ -229,10 +221,7 @@ fn a_port_with_mode_host_is_open_where_its_container_is() {
     wait_until("the first host has closed the port", || refuses(&lab, at(1, 8080)));
     answers(&lab, at(2, 8080));
     let listed = lab.hosts[0].ok("service ls");
-    assert!(
-        closed(&listed).contains("*:8080->80/tcp   no container on this host is ready"),
-        "{listed}"
-    );
+    assert!(closed(&listed).contains("*:8080->80/tcp   no container on this host is ready"), "{listed}");
 }
 
 #[test]
@@ -241,12 +230,8 @@ fn a_port_is_open_at_one_address_or_interface_only() {
     let lab = Lab::<2>::new();
     lab.network("");
     let [near, far] = [1, 2].map(Fabric::vtep);
-    let container = lab.container(
-        0,
-        &format!(
-            "--publish {near}:8080:80 --publish 127.0.0.1:8081:80 --publish {UNDERLAY}:8082:80"
-        ),
-    );
+    let container =
+        lab.container(0, &format!("--publish {near}:8080:80 --publish 127.0.0.1:8081:80 --publish {UNDERLAY}:8082:80"));
     let _mirror = Mirror::start(&container);
     answers(&lab, SocketAddr::new(near, 8080));
     answers(&lab, SocketAddr::new(far, 8082));
@@ -318,11 +303,8 @@ fn clients_outside_notice_neither_a_replacement_nor_a_killed_daemon() {
     need!(root());
     let mut lab = Lab::<2>::new();
     lab.network("");
-    lab.hosts[0].ok(
-        "service create shop --network red --publish 80:80 --health tcp:80,interval=200ms --drain 10",
-    );
-    let mut pages: Vec<(usize, Page)> =
-        [0, 1].map(|host| (host, Page::start(&lab.hosts[host], "red", "shop"))).into();
+    lab.hosts[0].ok("service create shop --network red --publish 80:80 --health tcp:80,interval=200ms --drain 10");
+    let mut pages: Vec<(usize, Page)> = [0, 1].map(|host| (host, Page::start(&lab.hosts[host], "red", "shop"))).into();
     lab.hosts.iter().for_each(|host| wait_ready(host, 2));
     answers_call(&lab);
     let loads = [1, 2].map(|host| Load::start(&lab.outside, Fabric::vtep(host)));

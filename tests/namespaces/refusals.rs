@@ -109,16 +109,8 @@ fn requests() {
         ("POST", "/v1/endpoints", json!({ "network": "red", "sandbox": { "moon": 1 } })),
         ("POST", "/v1/endpoints", json!({ "network": "red", "sandbox": sandbox, "speed": 9 })),
         ("POST", "/v1/endpoints", json!({ "network": "red", "sandbox": sandbox, "mac": "02:42" })),
-        (
-            "POST",
-            "/v1/endpoints",
-            json!({ "network": "red", "sandbox": { "netns": "../netns/x" } }),
-        ),
-        (
-            "POST",
-            "/v1/remote-endpoints",
-            json!({ "network": "red", "ips": [], "vtep": "10.99.0.2" }),
-        ),
+        ("POST", "/v1/endpoints", json!({ "network": "red", "sandbox": { "netns": "../netns/x" } })),
+        ("POST", "/v1/remote-endpoints", json!({ "network": "red", "ips": [], "vtep": "10.99.0.2" })),
         ("PUT", "/v1/networks/red/vteps/here", Value::Null),
         ("PUT", "/v1/networks", json!({})),
         ("DELETE", "/v1/networks/red", Value::Null),

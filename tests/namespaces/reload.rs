@@ -26,8 +26,7 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
     need!(dns::can());
     let dir = tempfile::tempdir().unwrap();
     let (config, flow_log) = (dir.path().join("vxmesh.toml"), dir.path().join("flows.json"));
-    let write =
-        |more: &str| fs::write(&config, format!("flow-log = {flow_log:?}\n{more}")).unwrap();
+    let write = |more: &str| fs::write(&config, format!("flow-log = {flow_log:?}\n{more}")).unwrap();
     write("dns = [\"127.0.0.2\"]\nlog-level = \"warn\"");
     let (ns, _other) = underlay(Family::V4);
     let host = Host::start(ns, Family::V4.vtep(1), &["--config", config.to_str().unwrap()]);

@@ -75,8 +75,7 @@ fn what_was_there_before_is_put_back() {
     host.attach("red", &container, "");
     host.ok(&format!("attach red --netns {} --name second --ifname eth1", container.name()));
     let text = fs::read_to_string(&file).unwrap();
-    let expected =
-        "\nnameserver 127.0.0.11\nsearch vxmesh.internal corp.example\noptions ndots:1 ndots:0\n";
+    let expected = "\nnameserver 127.0.0.11\nsearch vxmesh.internal corp.example\noptions ndots:1 ndots:0\n";
     assert!(text.contains(expected), "{text}");
 
     host.ok(&format!("detach {}", container.name()));
@@ -118,11 +117,8 @@ fn a_link_in_a_parent_directory_is_not_followed() {
     fs::create_dir(&secret).unwrap();
     let file = secret.join("resolv.conf");
     fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
-    let attach = format!(
-        "attach red --netns {0} --name {0} --resolv-conf {1}/resolv.conf",
-        container.name(),
-        etc.display()
-    );
+    let attach =
+        format!("attach red --netns {0} --name {0} --resolv-conf {1}/resolv.conf", container.name(), etc.display());
     host.ok(&attach);
     assert!(etc.join("resolv.conf").exists());
 

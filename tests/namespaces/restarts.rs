@@ -39,9 +39,8 @@ impl Server {
         lab.network("");
         host.ok("service create web --network red --publish 8080:80 --publish 8080:80/udp");
         let ns = lab.container(0, "--service web");
-        let (tcp, udp) = ns.enter(|| {
-            (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap())
-        });
+        let (tcp, udp) =
+            ns.enter(|| (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap()));
         udp.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let web = host.api("GET", "/v1/services/web", &Value::Null).body;
         let web: Service = serde_json::from_value(web).unwrap();
@@ -64,8 +63,7 @@ impl Server {
             client = from.enter(call).ok();
             client.is_some()
         });
-        let mut connection =
-            Connection { client: client.unwrap(), server: self.tcp.accept().unwrap().0 };
+        let mut connection = Connection { client: client.unwrap(), server: self.tcp.accept().unwrap().0 };
         connection.client.set_read_timeout(Some(SOON)).unwrap();
         connection.push();
         connection

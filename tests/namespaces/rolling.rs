@@ -51,9 +51,7 @@ impl Shop {
 
     fn wait_ready(&self, count: usize) {
         for host in &self.hosts {
-            wait_until(&format!("{} sees {count} backends ready", host.ns.name()), || {
-                shown(host).ready == count
-            });
+            wait_until(&format!("{} sees {count} backends ready", host.ns.name()), || shown(host).ready == count);
         }
     }
 
@@ -90,9 +88,8 @@ fn a_drained_backend_gets_nothing_new_and_loses_nothing() {
             let detached = scope.spawn(|| host.try_line(&format!("detach {}", page.name())));
             wait_until("all hosts know that it drains", || {
                 shop.hosts.iter().all(|host| {
-                    let draining = |b: &vxmesh::api::Backend| {
-                        b.name == page.name() && b.state == BackendState::Draining
-                    };
+                    let draining =
+                        |b: &vxmesh::api::Backend| b.name == page.name() && b.state == BackendState::Draining;
                     shown(host).backends.iter().any(draining)
                 })
             });
@@ -148,10 +145,8 @@ fn a_drain_does_not_wait_for_datagrams_that_may_never_come() {
 fn a_rolling_replacement_loses_no_call() {
     need!(root());
     let shop = Shop::new("--health tcp:80,interval=200ms --drain 10");
-    let mut pages: Vec<(usize, Page)> = [0, 1, 1]
-        .into_iter()
-        .map(|host| (host, Page::start(&shop.hosts[host], "red", "shop")))
-        .collect();
+    let mut pages: Vec<(usize, Page)> =
+        [0, 1, 1].into_iter().map(|host| (host, Page::start(&shop.hosts[host], "red", "shop"))).collect();
     shop.wait_ready(3);
     let load = Load::start(&shop.client.ns, shop.vip);
     // The first pages to go must have served calls, too.
@@ -177,9 +172,7 @@ fn a_backend_that_does_not_listen_yet_costs_no_call() {
     let shop = Shop::on("--subnet 10.1.0.0/24 --opt encrypted", "");
     let mut pages = [0, 1, 0, 1, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
     shop.wait_ready(5);
-    let refuses = |to: IpAddr| {
-        Call::new(&shop.client.ns, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
-    };
+    let refuses = |to: IpAddr| Call::new(&shop.client.ns, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
     for page in &mut pages[1..] {
         page.close();
         wait_until("nobody listens there", || refuses(page.ip()));

@@ -14,8 +14,7 @@ const LEFT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const LEFT_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 2);
 const RIGHT: Ipv4Addr = Ipv4Addr::new(10, 2, 0, 2);
 const RIGHT_V6: Ipv6Addr = Ipv6Addr::new(0xfd02, 0, 0, 0, 0, 0, 0, 2);
-const SUBNETS: &str =
-    "--subnet 10.1.0.0/24 --subnet 10.2.0.0/24 --subnet fd01::/64 --subnet fd02::/64";
+const SUBNETS: &str = "--subnet 10.1.0.0/24 --subnet 10.2.0.0/24 --subnet fd01::/64 --subnet fd02::/64";
 
 /// Attaches two containers to one network, in different subnets.
 fn attach_in_two_subnets(hosts: &Pair) -> (Netns, Netns) {
@@ -49,10 +48,7 @@ fn the_last_hop_is_reported() {
     left.ping(RIGHT);
     left.ping(RIGHT_V6);
     let says = left.ping_says(RIGHT, "-t 1");
-    assert!(
-        says.contains(&format!("From {GATEWAY} ")) && says.contains("Time to live exceeded"),
-        "{says}"
-    );
+    assert!(says.contains(&format!("From {GATEWAY} ")) && says.contains("Time to live exceeded"), "{says}");
     let says = left.ping_says(RIGHT_V6, "-t 1");
     assert!(says.contains(&format!("From {GATEWAY_V6} ")) && says.contains("Hop limit"), "{says}");
     assert!(hosts.a.drops("time-exceeded") >= 2);
@@ -71,10 +67,7 @@ fn the_gateway_answers_pings_and_refuses_the_rest() {
     box1.ping(GATEWAY);
     box1.ping(GATEWAY_V6);
     let says = box1.ping_says(Ipv4Addr::new(192, 0, 2, 1), "");
-    assert!(
-        says.contains(&format!("From {GATEWAY} ")) && says.contains("Net Unreachable"),
-        "{says}"
-    );
+    assert!(says.contains(&format!("From {GATEWAY} ")) && says.contains("Net Unreachable"), "{says}");
     let says = box1.ping_says(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), "");
     assert!(says.contains(&format!("From {GATEWAY_V6} ")) && says.contains("No route"), "{says}");
     assert!(host.drops("no-route") >= 2);
@@ -83,12 +76,8 @@ fn the_gateway_answers_pings_and_refuses_the_rest() {
     assert!(says.contains("Host Unreachable"), "{says}");
     // A TCP port of the gateway.
     let address = (GATEWAY, 80);
-    let refused =
-        box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), crate::common::SOON));
-    assert!(
-        refused.is_err_and(|e| e.kind() != std::io::ErrorKind::TimedOut),
-        "an answer, not silence"
-    );
+    let refused = box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), crate::common::SOON));
+    assert!(refused.is_err_and(|e| e.kind() != std::io::ErrorKind::TimedOut), "an answer, not silence");
 }
 
 /// The containers' MTU is larger than the underlay allows.

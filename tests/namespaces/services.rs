@@ -62,8 +62,7 @@ impl Shop {
         let boxes = std::array::from_fn(|_| Netns::new("box"));
         let mut ips = Vec::new();
         for (i, (host, ns)) in hosts.iter().zip(&boxes).enumerate() {
-            let others: Vec<&Host> =
-                hosts.iter().enumerate().filter(|(j, _)| *j != i).map(|(_, h)| h).collect();
+            let others: Vec<&Host> = hosts.iter().enumerate().filter(|(j, _)| *j != i).map(|(_, h)| h).collect();
             let endpoint = attach_known(host, "red", ns, "--service shop", &others);
             ips.push(endpoint.addresses[0].addr().to_string());
         }
@@ -103,8 +102,7 @@ fn a_service_has_all_its_names_everywhere() {
     }
     // No endpoint has the address of a virtual IP.
     let endpoints = shop.hosts[0].endpoints();
-    let held: Vec<IpAddr> =
-        endpoints.iter().flat_map(|e| e.addresses.iter().map(|a| a.addr())).collect();
+    let held: Vec<IpAddr> = endpoints.iter().flat_map(|e| e.addresses.iter().map(|a| a.addr())).collect();
     assert!(!vips.iter().any(|vip| held.contains(vip)), "{held:?}");
     let other = Netns::new("other");
     let line = format!("attach red --netns {} --ip {v4}", other.name());
@@ -195,8 +193,7 @@ fn a_change_undoes_none_that_gossip_has_not_told_of() {
         let all = holds_within(LONG, || services(host).len() == 151);
         assert!(all, "{} of 151 services on {}", services(host).len(), host.ns.name());
     }
-    let vips: BTreeSet<IpAddr> =
-        services(&hosts[0]).iter().flat_map(|s| s.networks[0].vips.clone()).collect();
+    let vips: BTreeSet<IpAddr> = services(&hosts[0]).iter().flat_map(|s| s.networks[0].vips.clone()).collect();
     assert_eq!(vips.len(), 151);
 }
 
@@ -212,10 +209,7 @@ fn a_service_that_is_not_well_says_so() {
     wait_service(a, "idle", "with one that starts", |s| s.backends.len() == 1);
     let backend = service(a, "idle").backends[0].clone();
     // Nothing listens on the port, so the endpoint never becomes healthy.
-    assert!(
-        matches!(backend.state, BackendState::Starting | BackendState::Unhealthy),
-        "{backend:?}"
-    );
+    assert!(matches!(backend.state, BackendState::Starting | BackendState::Unhealthy), "{backend:?}");
     assert_eq!((backend.weight, backend.node.as_str()), (7, b.ns.name()));
     assert!(backend.reason.unwrap().contains("health check (tcp:80)"));
     assert_eq!((code(&late, "idle"), data(&late, "idle").len()), ("NOERROR".into(), 0));

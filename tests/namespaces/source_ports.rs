@@ -47,8 +47,7 @@ fn a_port_that_is_published_later_is_given_up() {
     let before = source_ports(&pair.a);
     assert_eq!(before.len(), 65, "one more sends probes");
     let taken: Vec<u16> = before.iter().copied().skip(1).step_by(16).collect();
-    let publish: String =
-        taken.iter().map(|port| format!(" --publish {port}:{PORT}/udp")).collect();
+    let publish: String = taken.iter().map(|port| format!(" --publish {port}:{PORT}/udp")).collect();
     // The other host publishes, so the first one hears of the ports by gossip.
     pair.b.ok(&format!("service create media --network red{publish}"));
     let media = Netns::new("media");

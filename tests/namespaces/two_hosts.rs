@@ -79,8 +79,7 @@ fn one_stream_moves_in_super_frames() {
         assert!(mean > SUPER, "{bytes} / {calls} = {mean} at the sender");
     }
     let b = &lab.hosts.b;
-    for (bytes, calls) in [("udp_receive_bytes", "udp_receives"), ("tap_write_bytes", "tap_writes")]
-    {
+    for (bytes, calls) in [("udp_receive_bytes", "udp_receives"), ("tap_write_bytes", "tap_writes")] {
         let mean = mean(b, bytes, calls);
         assert!(mean > SUPER / 2, "{bytes} / {calls} = {mean} at the receiver");
     }

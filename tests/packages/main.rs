@@ -132,14 +132,12 @@ fn an_rpm_is_installed_upgraded_and_removed() {
     machine.run(&format!("(cd {} && sha256sum --check SHA256SUMS)", packages()));
     // Debian's rpm knows of no installed package, so /bin/sh seems to be missing.
     let rpm = "rpm --dbpath /var/lib/rpm --nodeps";
-    let install =
-        format!("{rpm} --force-debian --upgrade --replacepkgs {}/vxmesh-*.rpm", packages());
+    let install = format!("{rpm} --force-debian --upgrade --replacepkgs {}/vxmesh-*.rpm", packages());
     upgrade(&mut machine, &format!("{install}; systemctl enable --now vxmesh"), &install);
     machine.run("pgrep -u vxmesh-edge vxmesh-edge");
 
     machine.run(&format!("{rpm} --force-debian --erase vxmesh"));
-    machine
-        .run("not test -e /usr/bin/vxmesh; not ip link show vxmesh0; eventually not pgrep vxmesh");
+    machine.run("not test -e /usr/bin/vxmesh; not ip link show vxmesh0; eventually not pgrep vxmesh");
 }
 
 /// Installs the tarball.

@@ -61,8 +61,7 @@ impl Mixed {
                 // A released host is the model, since later versions may show more.
                 let model = table(&self.hosts[0], what);
                 for host in &self.hosts[1..] {
-                    let path =
-                        format!("{what} by {} and {}", self.hosts[0].ns.name(), host.ns.name());
+                    let path = format!("{what} by {} and {}", self.hosts[0].ns.name(), host.ns.name());
                     compare(&path, &model, &table(host, what), OWN, &mut differences);
                 }
             }
@@ -93,8 +92,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
 
     // Each version creates a network, and each attaches to the other's.
     mixed.hosts[0].ok("network create red --subnet 10.1.0.0/24 --label by=released");
-    mixed.hosts[1]
-        .ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt encrypted");
+    mixed.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt encrypted");
     ["red", "blue"].iter().for_each(|name| wait_network(name, &mixed.all()));
     for network in ["red", "blue"] {
         let boxes: Vec<_> = mixed.hosts.iter().map(|host| container(host, network, "")).collect();
@@ -112,21 +110,15 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
     // Each version creates a service, whose backends are on hosts of both.
     for (creator, service, port) in [(0, "shop", 80), (1, "web", 81)] {
         let host = &mixed.hosts[creator];
-        host.ok(&format!(
-            "service create {service} --network red --publish {port}:80 --health tcp:80,interval=200ms"
-        ));
-        wait_until("the service is known", || {
-            mixed.hosts.iter().all(|host| shown(host, service).is_some())
-        });
+        host.ok(&format!("service create {service} --network red --publish {port}:80 --health tcp:80,interval=200ms"));
+        wait_until("the service is known", || mixed.hosts.iter().all(|host| shown(host, service).is_some()));
         let pages = [0, 1].map(|host| Page::start(&mixed.hosts[host], "red", service));
         mixed.wait_ready(service, 2);
         let vip = shown(host, service).unwrap().networks[0].vips[0];
         for host in &mixed.hosts {
             let client = container(host, "red", "");
             wait_until("the client is known", || {
-                mixed.hosts.iter().all(|other| {
-                    other.try_line(&format!("endpoint inspect {}", client.name())).ok()
-                })
+                mixed.hosts.iter().all(|other| other.try_line(&format!("endpoint inspect {}", client.name())).ok())
             });
             wait_name(&client.ns, service, &vip.to_string());
             let answers = calls(&client.ns, vip, 10);
@@ -136,9 +128,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
         }
         if port == 80 {
             for number in 1..=4 {
-                wait_until("the published port answers", || {
-                    Call::new(&outside, Fabric::vtep(number)).is_ok()
-                });
+                wait_until("the published port answers", || Call::new(&outside, Fabric::vtep(number)).is_ok());
             }
         }
         mixed.wait_same_tables();

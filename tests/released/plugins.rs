@@ -48,12 +48,8 @@ fn cni_adds_and_removes_containers_before_the_daemon_restarts(version: &str) {
         "socket": host.socket(), "runtimeConfig": { "portMappings": [port] },
     });
     let cni = |command| {
-        let variables = [
-            ("CNI_COMMAND", command),
-            ("CNI_CONTAINERID", pod.name()),
-            ("CNI_NETNS", &netns),
-            ("CNI_IFNAME", "eth0"),
-        ];
+        let variables =
+            [("CNI_COMMAND", command), ("CNI_CONTAINERID", pod.name()), ("CNI_NETNS", &netns), ("CNI_IFNAME", "eth0")];
         call("vxmesh-cni", &[], &variables, &config)
     };
     let added = cni("ADD");

@@ -201,8 +201,7 @@ fn a_recorded_cluster_goes_on_whole() {
             Host::start_on(ns, Fabric::vtep(i as u8 + 1), &["--name", HOSTS[i]], Some(&data))
         };
         let hosts: Vec<Host> = std::thread::scope(|scope| {
-            let starts =
-                places.into_iter().enumerate().map(|place| scope.spawn(move || start(place)));
+            let starts = places.into_iter().enumerate().map(|place| scope.spawn(move || start(place)));
             let starts: Vec<_> = starts.collect();
             starts.into_iter().map(|host| host.join().unwrap()).collect()
         });

@@ -8,13 +8,7 @@ pub(crate) const LIVE: &[&str] =
 
 /// Adds a line for each value of `one` that is missing or different in `other`, except for `ignored` fields. A later
 /// version may show more fields than an earlier one.
-pub(crate) fn compare(
-    path: &str,
-    one: &Value,
-    other: &Value,
-    ignored: &[&str],
-    differences: &mut Vec<String>,
-) {
+pub(crate) fn compare(path: &str, one: &Value, other: &Value, ignored: &[&str], differences: &mut Vec<String>) {
     match (one, other) {
         (Value::Object(one), Value::Object(other)) => {
             for (key, value) in one.iter().filter(|(key, _)| !ignored.contains(&key.as_str())) {
@@ -29,16 +23,10 @@ pub(crate) fn compare(
         }
         (Value::Array(one), Value::Array(other)) => {
             let names = |list: &[Value]| -> Vec<String> {
-                let name = |item: &Value| {
-                    item.get("name").or(item.get("Name")).unwrap_or(item).to_string()
-                };
+                let name = |item: &Value| item.get("name").or(item.get("Name")).unwrap_or(item).to_string();
                 list.iter().map(name).collect()
             };
-            differences.push(format!(
-                "{path} has {:?}, and {:?} in the other",
-                names(one),
-                names(other)
-            ));
+            differences.push(format!("{path} has {:?}, and {:?} in the other", names(one), names(other)));
         }
         _ if one == other => {}
         _ => differences.push(format!("{path} is {one}, and {other} in the other")),

@@ -50,9 +50,7 @@ fn an_upgrade_host_by_host_loses_no_connection_and_no_request(version: &str) {
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &hosts.each_ref());
     hosts[0].ok("service create shop --network red --publish 80:80");
-    wait_until("the service is known", || {
-        hosts.iter().all(|host| host.try_line("service inspect shop").ok())
-    });
+    wait_until("the service is known", || hosts.iter().all(|host| host.try_line("service inspect shop").ok()));
     let pages = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
     let clients = hosts.each_ref().map(|host| container(host, "red", ""));
     let outside = fabric.plug(99);
@@ -102,10 +100,7 @@ fn an_upgrade_host_by_host_loses_no_connection_and_no_request(version: &str) {
     let late = host_of(&released, &fabric, 4);
     let line = format!("cluster join --token {} {}", hosts[0].token(), hosts[0].vtep);
     let refused = late.try_line(&line);
-    assert!(
-        !refused.ok() && refused.err.contains(&format!("install {} here", release())),
-        "{refused:?}"
-    );
+    assert!(!refused.ok() && refused.err.contains(&format!("install {} here", release())), "{refused:?}");
 }
 
 /// Returns today's version without its last number.
@@ -117,11 +112,8 @@ fn release() -> &'static str {
 /// Waits until the first host, which runs today's version, names exactly the hosts that are not upgraded, and the
 /// level that follows.
 fn wait_level(hosts: &[Host; 3], released: &str) {
-    let older: Vec<&str> = hosts
-        .iter()
-        .filter(|host| host.program != Path::new(VXMESH))
-        .map(|host| host.ns.name())
-        .collect();
+    let older: Vec<&str> =
+        hosts.iter().filter(|host| host.program != Path::new(VXMESH)).map(|host| host.ns.name()).collect();
     let level = if older.is_empty() { release() } else { released };
     wait_until(&format!("the level is {level}"), || {
         let cluster: Value = serde_json::from_str(&hosts[0].ok("cluster inspect")).unwrap();

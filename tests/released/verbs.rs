@@ -82,10 +82,7 @@ impl Talk {
     }
 
     fn set_up(&mut self) {
-        self.run(
-            "cluster init",
-            "--default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26",
-        );
+        self.run("cluster init", "--default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26");
         for newcomer in [&self.other, &self.lost] {
             newcomer.join(&self.host);
         }
@@ -149,10 +146,7 @@ impl Talk {
         });
         boxes[0].ping(self.other.endpoint("two").addresses[0].addr());
         let one = &self.json("endpoint inspect", "one")[0];
-        assert_eq!(
-            (&one["service"]["weight"], &one["mac"]),
-            (&5.into(), &"02:42:00:00:00:01".into())
-        );
+        assert_eq!((&one["service"]["weight"], &one["mac"]), (&5.into(), &"02:42:00:00:00:01".into()));
         let second_network = format!("inner {}", boxes[0].name());
         self.run_newer("network connect", &second_network);
         self.run_newer("network disconnect", &second_network);
@@ -254,7 +248,4 @@ fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
     }
 }
 
-for_each_release!(
-    a_released_command_line_works_at_a_daemon_of_today,
-    todays_command_line_works_at_a_released_daemon,
-);
+for_each_release!(a_released_command_line_works_at_a_daemon_of_today, todays_command_line_works_at_a_released_daemon,);

@@ -18,9 +18,8 @@ use crate::{for_each_release, host_of, released};
 /// Numbered datagrams from the first container of each host to all four of the other.
 fn numbered([ours, theirs]: &[[Container; 4]; 2], patience: Duration) -> [Numbered; 2] {
     let socket = |at: &Container| at.ns.enter(|| UdpSocket::bind((at.ip, 0)).unwrap());
-    [(ours, theirs), (theirs, ours)].map(|(from, to)| {
-        Numbered::start(socket(&from[0]), to.iter().map(socket).collect(), patience)
-    })
+    [(ours, theirs), (theirs, ours)]
+        .map(|(from, to)| Numbered::start(socket(&from[0]), to.iter().map(socket).collect(), patience))
 }
 
 fn wait_more(datagrams: &[Numbered]) {
@@ -66,17 +65,11 @@ fn flows_keep_their_order(released: &Path, options: &str) {
     wait_more(&datagrams);
     move_groups(&hosts[0]);
     wait_more(&datagrams);
-    assert_eq!(
-        datagrams.map(Numbered::finish),
-        [0, 0],
-        "lost: {:?}",
-        hosts.each_ref().map(|h| h.status().drops)
-    );
+    assert_eq!(datagrams.map(Numbered::finish), [0, 0], "lost: {:?}", hosts.each_ref().map(|h| h.status().drops));
 
     // Datagrams to a host without a daemon are lost. Beside a stream, the unoptimized release may also take a container
     // for a slow one, and loses frames while it opens the TAP anew. All other datagrams keep their order.
-    let streams =
-        [(near, far), (far, near)].map(|(a, b)| Transfer::start(&a.ns, &b.ns, b.ip, 100 << 20));
+    let streams = [(near, far), (far, near)].map(|(a, b)| Transfer::start(&a.ns, &b.ns, b.ip, 100 << 20));
     let datagrams = numbered(&containers, Duration::from_millis(200));
     move_groups(&hosts[0]);
     for host in &mut hosts {

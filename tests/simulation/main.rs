@@ -92,8 +92,7 @@ fn replay() {
 
 #[test]
 fn other_seeds_make_other_runs() {
-    let traces: Vec<u64> =
-        (1..4).map(|seed| scenario::run(seed, trouble(3, 5, 1)).unwrap().trace).collect();
+    let traces: Vec<u64> = (1..4).map(|seed| scenario::run(seed, trouble(3, 5, 1)).unwrap().trace).collect();
     assert!(traces[0] != traces[1] && traces[1] != traces[2]);
 }
 

@@ -34,8 +34,7 @@ fn envelope(from: IpAddr, to: (Mac, IpAddr)) -> Envelope {
 }
 
 fn icmp(from: IpAddr, to: (Mac, IpAddr), message: &[u8]) -> Vec<u8> {
-    let (mut frame, protocol) =
-        (Vec::new(), if from.is_ipv4() { protocol::ICMP } else { protocol::ICMPV6 });
+    let (mut frame, protocol) = (Vec::new(), if from.is_ipv4() { protocol::ICMP } else { protocol::ICMPV6 });
     envelope(from, to).write(&mut frame, protocol, &[message], 2);
     frame
 }
@@ -48,16 +47,7 @@ fn udp(from: IpAddr, to: (Mac, IpAddr), ports: (u16, u16), message: &[u8]) -> Ve
 
 fn arp(from: u8, about: u8) -> Vec<u8> {
     let header = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
-    [
-        &[0xff; 6][..],
-        &mac(from).0,
-        &header,
-        &mac(from).0,
-        &[10, 0, 0, from],
-        &[0; 6],
-        &[10, 0, 0, about],
-    ]
-    .concat()
+    [&[0xff; 6][..], &mac(from).0, &header, &mac(from).0, &[10, 0, 0, from], &[0; 6], &[10, 0, 0, about]].concat()
 }
 
 /// Cuts a packet after the first eight bytes of its payload.
@@ -79,18 +69,11 @@ fn fragments(frame: &[u8], v6: bool) -> Vec<u8> {
 pub fn switch() -> io::Result<()> {
     let write = |name: &str, frame: Vec<u8>| seed("switch", name, &step(VM, &frame));
     write("arp", arp(2, 1))?;
-    seed(
-        "switch",
-        "foreign-arp",
-        &[step(FOREIGN_VTEP, &arp(77, 2)), step(VM, &arp(2, 77))].concat(),
-    )?;
+    seed("switch", "foreign-arp", &[step(FOREIGN_VTEP, &arp(77, 2)), step(VM, &arp(2, 77))].concat())?;
 
-    let bootp =
-        [&[1, 1, 6, 0, 0, 0, 0, 42][..], &[0; 20], &mac(2).0, &[0; 202], &[99, 130, 83, 99]];
+    let bootp = [&[1, 1, 6, 0, 0, 0, 0, 42][..], &[0; 20], &mac(2).0, &[0; 202], &[99, 130, 83, 99]];
     let everybody = (Mac::BROADCAST, ip("255.255.255.255"));
-    for (name, options) in
-        [("discover", &[53, 1, 1, 255][..]), ("request", &[53, 1, 3, 50, 4, 10, 0, 0, 2, 255])]
-    {
+    for (name, options) in [("discover", &[53, 1, 1, 255][..]), ("request", &[53, 1, 3, 50, 4, 10, 0, 0, 2, 255])] {
         let message = [&bootp.concat(), options].concat();
         write(&format!("dhcp-{name}"), udp(ip("0.0.0.0"), everybody, (68, 67), &message))?;
     }
@@ -113,9 +96,7 @@ pub fn switch() -> io::Result<()> {
     for (family, (echo, unreachable)) in [(8, [3, 3]), (128, [1, 4])].into_iter().enumerate() {
         let (own, number) = (addresses(2)[family], [4, 6][family]);
         let [gateway, vip] = [1, 9].map(|last| (mac(1), addresses(last)[family]));
-        for (name, to) in
-            [("gateway", gateway), ("service", vip), ("outside", (mac(1), outside[family]))]
-        {
+        for (name, to) in [("gateway", gateway), ("service", vip), ("outside", (mac(1), outside[family]))] {
             let ping = icmp(own, to, &[&[echo, 0, 0, 0, 1, 2, 0, 3][..], &[7; 16]].concat());
             seed("switch", &format!("fragments{number}-{name}"), &fragments(&ping, family == 1))?;
             write(&format!("ping{number}-{name}"), ping)?;

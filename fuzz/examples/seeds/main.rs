@@ -7,9 +7,7 @@ mod members;
 use std::time::Duration;
 use std::{fs, io};
 
-use vxmesh_fuzz::core::cluster::entry::{
-    Body, Entry, Key, Member, NodeId, Realm, Resource, Secret, Version,
-};
+use vxmesh_fuzz::core::cluster::entry::{Body, Entry, Key, Member, NodeId, Realm, Resource, Secret, Version};
 use vxmesh_fuzz::core::cluster::owned::{Range, RangeRequest};
 use vxmesh_fuzz::core::cluster::rpc::Request;
 use vxmesh_fuzz::core::cluster::secret::identity::Identity;
@@ -78,8 +76,7 @@ fn handover() -> io::Result<()> {
     let (flow, to) = (Flow(3), ([198, 51, 100, 1], 53).into());
     let (origin, time) = (Origin::Container { from, to, udp: false }, Duration::from_secs(5));
     let ways = [Rest::Bytes(vec![1, 2]), Rest::Pipe(9)].map(|rest| Way { over: false, rest });
-    let datagrams =
-        Datagrams { flow, origin, port: 1, to, source: None, idle: time, answered: true };
+    let datagrams = Datagrams { flow, origin, port: 1, to, source: None, idle: time, answered: true };
     let connection = Connection { flow, origin, stage: Stage::Open, age: time, inner: true, ways };
     let mut message = Vec::new();
     for item in [
@@ -127,8 +124,7 @@ fn balance() -> io::Result<()> {
 /// Questions over UDP, each with an OPT record.
 fn names() -> io::Result<()> {
     let arpa = "2.0.1.10.in-addr.arpa";
-    for (name, kind, of) in
-        [("alias", 1, "Api.web"), ("pointer", 12, arpa), ("any", 255, "box"), ("other", 28, "a.b")]
+    for (name, kind, of) in [("alias", 1, "Api.web"), ("pointer", 12, arpa), ("any", 255, "box"), ("other", 28, "a.b")]
     {
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1];
         let labels = of.split('.').flat_map(|l| [&[l.len() as u8], l.as_bytes()].concat());
@@ -148,9 +144,8 @@ fn sealed() -> io::Result<()> {
         ("aegis", 3, Suite::Aegis256X2),
     ];
     for (name, which, suite) in suites {
-        let write = |kind: &str, bytes: &[u8]| {
-            seed("sealed", &format!("{name}-{kind}"), &[&[which, 1, 9][..], bytes].concat())
-        };
+        let write =
+            |kind: &str, bytes: &[u8]| seed("sealed", &format!("{name}-{kind}"), &[&[which, 1, 9][..], bytes].concat());
         let secret = Zeroizing::new([7; 32]);
         let mut peer = Sender::new(Backend::Ring, suite, &secret, 0, 3).expect("it has all");
         let life = peer.keepalive().expect("the first");
@@ -171,9 +166,8 @@ fn sealed() -> io::Result<()> {
 fn late(suite: Suite) -> Vec<u8> {
     // Lane 0 of the secret above.
     const KEY: [u8; 32] = [
-        0x6e, 0xec, 0x7f, 0x3c, 0xf0, 0x8d, 0xd7, 0x90, 0x12, 0x27, 0x77, 0x4f, 0x70, 0x1b, 0x02,
-        0x47, 0x3e, 0x34, 0x92, 0xc6, 0x7d, 0xda, 0x84, 0xd8, 0x6c, 0xd6, 0x5b, 0x80, 0xf2, 0x18,
-        0xbe, 0xb0,
+        0x6e, 0xec, 0x7f, 0x3c, 0xf0, 0x8d, 0xd7, 0x90, 0x12, 0x27, 0x77, 0x4f, 0x70, 0x1b, 0x02, 0x47, 0x3e, 0x34,
+        0x92, 0xc6, 0x7d, 0xda, 0x84, 0xd8, 0x6c, 0xd6, 0x5b, 0x80, 0xf2, 0x18, 0xbe, 0xb0,
     ];
     let key = Backend::Ring.maker(suite).expect("it has all")(&Zeroizing::new(KEY));
     let header = Header { lane: 0, index: 3, counter: suite.reject_after() };
@@ -207,9 +201,7 @@ fn cluster() -> io::Result<()> {
     let to = peer.exchange_public();
     let member = Handshake::initiate_member(&me, &to, token.tag(), seeds).write();
     let join = Handshake::initiate_join(&me, &token, seeds).write();
-    for (name, kind, first) in
-        [("member", noise::Kind::Member, member), ("join", noise::Kind::Join, join)]
-    {
+    for (name, kind, first) in [("member", noise::Kind::Member, member), ("join", noise::Kind::Join, join)] {
         seed("stream", name, &[&[kind as u8], &first.expect("the first")[..]].concat())?;
     }
     seed("stream", "frames", &[&[0, 0, 17][..], &[9; 17], &[0, 18], &[9; 18]].concat())?;
@@ -226,18 +218,8 @@ fn cluster() -> io::Result<()> {
     for (name, request) in [
         ("ping", Request::Ping),
         ("digests", Request::Digests { realms: vec![(Realm::Cluster, 7)], behind: None }),
-        (
-            "share",
-            Request::Share {
-                resource: Resource::Vni,
-                want: RangeRequest::Exactly(range),
-                entries: Vec::new(),
-            },
-        ),
-        (
-            "promise",
-            Request::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } },
-        ),
+        ("share", Request::Share { resource: Resource::Vni, want: RangeRequest::Exactly(range), entries: Vec::new() }),
+        ("promise", Request::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } }),
         ("ranges", Request::Ranges(1)),
         ("join", join),
     ] {

@@ -15,8 +15,7 @@ pub fn peer_queries() -> io::Result<()> {
     let id = "02".repeat(32);
     let party = r#""kind":"container","name":"db""#;
     let amounts = r#""sent_bytes":1,"received_bytes":2,"sent_packets":3,"received_packets":4"#;
-    let ends =
-        format!(r#""source":{{{party}}},"destination":{{{party}}},"verdict":"DROPPED",{amounts}"#);
+    let ends = format!(r#""source":{{{party}}},"destination":{{{party}}},"verdict":"DROPPED",{amounts}"#);
     let rates = r#""sent_bytes_per_second":1,"received_bytes_per_second":1,"last_minute_bytes":1"#;
     let container = format!(r#"{{{party},{rates},{amounts},"connections":1,"refused":0}}"#);
     let ip = r#""IP":{"source":"10.0.0.2","destination":"10.0.0.3","ipVersion":"IPv4"}"#;
@@ -33,9 +32,7 @@ pub fn peer_queries() -> io::Result<()> {
         ("ask-capture", format!(r#"{{"capture":{{"endpoint":"{id}","request":{{"id":"1"}}}}}}"#)),
         (
             "traffic",
-            format!(
-                r#"{{"containers":[{container},{container}],"links":[{{{ends},"connections":1}}],"missing":[]}}"#
-            ),
+            format!(r#"{{"containers":[{container},{container}],"links":[{{{ends},"connections":1}}],"missing":[]}}"#),
         ),
         ("flow", format!(r#"{{{flow},{ends},{ip},"l4":{{"TCP":{{"source_port":1}}}}}}"#)),
         ("capture", format!(r#"{{"id":"1","interface":"eth0","frames":[{frame}],"lost":0}}"#)),

@@ -38,23 +38,20 @@ impl<'a> Names<'a> {
     /// A frame's names and verdict, for pcapng.
     pub(super) fn comment(&mut self, frame: &CapturedFrame) -> String {
         let ends = View::parse(&frame.bytes).ok().filter(|view| view.net != Net::Other);
-        let ends =
-            ends.map(|view| format!("{} > {}: ", self.of(view.source), self.of(view.destination)));
+        let ends = ends.map(|view| format!("{} > {}: ", self.of(view.source), self.of(view.destination)));
         let reason = frame.fate.reason.as_ref().map(|reason| format!(" ({reason})"));
         format!("{}{}{}", ends.unwrap_or_default(), verdict(frame), reason.unwrap_or_default())
     }
 
     /// A frame in one line, for a terminal.
     pub(super) fn line(&mut self, frame: &CapturedFrame) -> String {
-        let time = SystemTime::UNIX_EPOCH
-            + Duration::from_micros(frame.time_microseconds % (86_400 * 1_000_000));
+        let time = SystemTime::UNIX_EPOCH + Duration::from_micros(frame.time_microseconds % (86_400 * 1_000_000));
         let time = humantime::format_rfc3339_micros(time).to_string();
         let content = match View::parse(&frame.bytes) {
             Ok(view) if view.net != Net::Other => self.packet(&frame.bytes, &view),
             _ => format!("frame of {} bytes", frame.bytes.len()),
         };
-        let verdict =
-            if frame.fate.reason.is_some() { output::bad(verdict(frame)) } else { verdict(frame) };
+        let verdict = if frame.fate.reason.is_some() { output::bad(verdict(frame)) } else { verdict(frame) };
         output::coloured(&output::visible(&format!("{} {content}, {verdict}", &time[11..26])))
     }
 
@@ -66,8 +63,7 @@ impl<'a> Names<'a> {
             _ if view.net == Net::Arp => return format!("{from} > {to}: arp"),
             _ if view.fragment => "fragment".to_owned(),
             (protocol::TCP, _) => {
-                let set =
-                    FLAGS.iter().enumerate().filter(|(bit, _)| frame[view.l4 + 13] >> bit & 1 == 1);
+                let set = FLAGS.iter().enumerate().filter(|(bit, _)| frame[view.l4 + 13] >> bit & 1 == 1);
                 format!("tcp [{}]", set.map(|(_, flag)| flag).collect::<String>())
             }
             (protocol::ICMP | protocol::ICMPV6, _) => "icmp".to_owned(),
@@ -96,14 +92,12 @@ impl<'a> Names<'a> {
         let endpoints: Vec<api::Endpoint> =
             self.client.get(&format!("{}?network={}", path(&["endpoints"]), encode(network)))?;
         let services: Vec<api::Service> = self.client.get(&path(&["services"]))?;
-        let mut names: Vec<_> =
-            self.endpoint.gateways.iter().map(|ip| (*ip, "gateway".to_owned())).collect();
+        let mut names: Vec<_> = self.endpoint.gateways.iter().map(|ip| (*ip, "gateway".to_owned())).collect();
         for endpoint in endpoints {
             names.extend(endpoint.addresses.iter().map(|net| (net.addr(), endpoint.name.clone())));
         }
         for service in services {
-            let vips =
-                service.networks.iter().filter(|on| on.id == *network).flat_map(|on| &on.vips);
+            let vips = service.networks.iter().filter(|on| on.id == *network).flat_map(|on| &on.vips);
             names.extend(vips.map(|ip| (*ip, service.name.clone())));
         }
         Ok(names)
@@ -112,9 +106,5 @@ impl<'a> Names<'a> {
 
 fn verdict(frame: &CapturedFrame) -> String {
     let name = frame.fate.verdict.name();
-    frame
-        .fate
-        .drop_reason_desc
-        .as_ref()
-        .map_or(name.to_owned(), |reason| format!("{name}: {reason}"))
+    frame.fate.drop_reason_desc.as_ref().map_or(name.to_owned(), |reason| format!("{name}: {reason}"))
 }

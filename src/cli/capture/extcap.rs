@@ -62,8 +62,7 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
         "containers take no capture filter: use a display filter"
     );
     let interface = call.extcap_interface.unwrap_or_default();
-    let endpoint =
-        interface.strip_prefix(PREFIX).with_context(|| format!("{interface:?} is no container"))?;
+    let endpoint = interface.strip_prefix(PREFIX).with_context(|| format!("{interface:?} is no container"))?;
     let (reader, interface) = Reader::begin(&client, endpoint, None)?;
     reader.write(&interface, file)
 }
@@ -71,8 +70,7 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
 /// Wireshark asks at each start, also where no daemon runs. The list is empty then.
 fn interfaces(client: &Client) -> String {
     let patience = std::time::Duration::from_secs(2);
-    let endpoints: Vec<api::Endpoint> =
-        client.get_soon(&path(&["endpoints"]), patience).unwrap_or_default();
+    let endpoints: Vec<api::Endpoint> = client.get_soon(&path(&["endpoints"]), patience).unwrap_or_default();
     let line = |endpoint: &api::Endpoint| {
         let node = match &endpoint.holder {
             api::Holder::Remote { node, .. } => node,
@@ -82,6 +80,5 @@ fn interfaces(client: &Client) -> String {
         let shown = output::visible(&shown).replace(['{', '}'], "_");
         format!("interface {{value={PREFIX}{}}}{{display={shown}}}\n", output::short(&endpoint.id))
     };
-    format!("extcap {{version={}}}\n", env!("CARGO_PKG_VERSION"))
-        + &endpoints.iter().map(line).collect::<String>()
+    format!("extcap {{version={}}}\n", env!("CARGO_PKG_VERSION")) + &endpoints.iter().map(line).collect::<String>()
 }

@@ -58,10 +58,7 @@ impl Capture {
 /// A file that only its owner can read, or stdout.
 fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
     if file == Path::new("-") {
-        ensure!(
-            !io::stdout().is_terminal(),
-            "a terminal cannot show pcapng: add a pipe, or leave -w out"
-        );
+        ensure!(!io::stdout().is_terminal(), "a terminal cannot show pcapng: add a pipe, or leave -w out");
         return Ok(Box::new(io::stdout()));
     }
     let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(file);
@@ -80,19 +77,12 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Returns the reader, and the name of the interface.
-    fn begin(
-        client: &'a Client,
-        endpoint: &str,
-        count: Option<u64>,
-    ) -> anyhow::Result<(Reader<'a>, String)> {
+    fn begin(client: &'a Client, endpoint: &str, count: Option<u64>) -> anyhow::Result<(Reader<'a>, String)> {
         let endpoint: api::Endpoint = client.get(&path(&["endpoints", endpoint]))?;
         let path = path(&["endpoints", &endpoint.id, "capture"]);
         let begun: api::Capture = client.post(&path, &CaptureRequest::default())?;
         let (request, wanted) = (CaptureRequest { id: Some(begun.id) }, count.unwrap_or(u64::MAX));
-        Ok((
-            Reader { client, path, request, names: Names::new(client, endpoint), wanted },
-            begun.interface,
-        ))
+        Ok((Reader { client, path, request, names: Names::new(client, endpoint), wanted }, begun.interface))
     }
 
     /// The next frames; `None` after the last.
@@ -104,9 +94,7 @@ impl<'a> Reader<'a> {
         frames.truncate(usize::try_from(self.wanted).unwrap_or(usize::MAX));
         self.wanted -= frames.len() as u64;
         if lost > 0 && self.wanted > 0 {
-            anstream::eprintln!(
-                "warning: {lost} packets are missing, because they came faster than they were read"
-            );
+            anstream::eprintln!("warning: {lost} packets are missing, because they came faster than they were read");
         }
         Ok(Some(frames))
     }
@@ -127,29 +115,17 @@ impl<'a> Reader<'a> {
     /// Each answer is written whole, so Ctrl-C leaves a file that can be read.
     fn write(mut self, interface: &str, file: Box<dyn Write>) -> anyhow::Result<()> {
         let mut file = BufWriter::with_capacity(4 << 20, file);
-        let mut blocks =
-            vec![pcapng::header(concat!("vxmesh ", env!("CARGO_PKG_VERSION")), interface)];
+        let mut blocks = vec![pcapng::header(concat!("vxmesh ", env!("CARGO_PKG_VERSION")), interface)];
         loop {
-            match blocks
-                .drain(..)
-                .try_for_each(|block| file.write_all(&block))
-                .and_then(|()| file.flush())
-            {
+            match blocks.drain(..).try_for_each(|block| file.write_all(&block)).and_then(|()| file.flush()) {
                 Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
                 written => written.context("cannot write the packets")?,
             }
             let Some(frames) = self.next()? else { return Ok(()) };
             for frame in frames {
                 let comment = self.names.comment(&frame);
-                blocks.extend(
-                    self.names.take_news().iter().map(|(ip, name)| pcapng::name(*ip, name)),
-                );
-                blocks.push(pcapng::packet(
-                    frame.time_microseconds,
-                    frame.sent,
-                    &frame.bytes,
-                    &comment,
-                ));
+                blocks.extend(self.names.take_news().iter().map(|(ip, name)| pcapng::name(*ip, name)));
+                blocks.push(pcapng::packet(frame.time_microseconds, frame.sent, &frame.bytes, &comment));
             }
         }
     }

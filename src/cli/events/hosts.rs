@@ -164,12 +164,7 @@ impl<'a> Hosts<'a> {
 }
 
 /// Asks one host for the events after `last`, again and again while `tell` returns true.
-fn ask(
-    socket: PathBuf,
-    place: &str,
-    mut last: Option<u64>,
-    tell: &dyn Fn(anyhow::Result<Vec<api::Event>>) -> bool,
-) {
+fn ask(socket: PathBuf, place: &str, mut last: Option<u64>, tell: &dyn Fn(anyhow::Result<Vec<api::Event>>) -> bool) {
     let client = match Client::new(socket) {
         Ok(client) => client,
         Err(e) => {

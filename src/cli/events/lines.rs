@@ -41,9 +41,7 @@ pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
     for event in events {
         let sentence = (event.level.clone(), event.message.clone(), event.fields.clone());
         match latest.get_mut(&sentence) {
-            Some((line, nodes))
-                if !nodes.contains(&event.node) && are_together(&lines[*line].event, &event) =>
-            {
+            Some((line, nodes)) if !nodes.contains(&event.node) && are_together(&lines[*line].event, &event) => {
                 lines[*line].others += 1;
                 nodes.push(event.node);
             }
@@ -58,9 +56,7 @@ pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
 
 fn are_together(first: &api::Event, later: &api::Event) -> bool {
     let times = time(first).zip(time(later));
-    times.is_some_and(|(first, later)| {
-        later.duration_since(first).is_ok_and(|between| between <= TOGETHER)
-    })
+    times.is_some_and(|(first, later)| later.duration_since(first).is_ok_and(|between| between <= TOGETHER))
 }
 
 /// The time of an event; `None` if another host has sent something else in its place.

@@ -58,9 +58,7 @@ impl Events {
         events.retain(|event| self.is_in_time(event));
         events.sort_by(|a, b| (&a.time, &a.node, a.id).cmp(&(&b.time, &b.node, b.id)));
         let text = match self.output.format {
-            Format::Table => {
-                output::lines(lines::merge(events).iter().map(|line| line.text(width)))
-            }
+            Format::Table => output::lines(lines::merge(events).iter().map(|line| line.text(width))),
             Format::Json => output::json_lines(&events)?,
         };
         output::write(&text)

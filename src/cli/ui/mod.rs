@@ -55,11 +55,7 @@ impl Ui {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("cannot listen at port {port}; give another --port"))?;
         listener.set_nonblocking(true)?;
-        let site = Arc::new(Site {
-            socket: client.socket().to_owned(),
-            token: secret()?,
-            nonce: secret()?,
-        });
+        let site = Arc::new(Site { socket: client.socket().to_owned(), token: secret()?, nonce: secret()? });
         output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
         anstream::eprintln!("Open this address in a browser. Ctrl-C ends the page.");
         let handler = move |request| {
@@ -69,8 +65,7 @@ impl Ui {
             answer.map(move |answer| answer.unwrap_or_else(broken)).boxed()
         };
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            http::serve(tokio::net::TcpListener::from_std(listener)?, PATIENCE, Arc::new(handler))
-                .await;
+            http::serve(tokio::net::TcpListener::from_std(listener)?, PATIENCE, Arc::new(handler)).await;
             Ok(())
         })
     }
@@ -102,32 +97,22 @@ impl Site {
     fn answer(&self, request: &Parts) -> Response {
         let mut parts = request.uri.path().splitn(3, '/').skip(1);
         let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
-            (true, _) if request.method != Method::GET => http::response(
-                StatusCode::METHOD_NOT_ALLOWED,
-                TEXT,
-                "this page changes nothing: try GET\n",
-            ),
-            (true, None | Some("")) => http::response(
-                StatusCode::OK,
-                "text/html; charset=utf-8",
-                PAGE.replace(NONCE, &self.nonce),
-            ),
+            (true, _) if request.method != Method::GET => {
+                http::response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this page changes nothing: try GET\n")
+            }
+            (true, None | Some("")) => {
+                http::response(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace(NONCE, &self.nonce))
+            }
             (true, Some("state")) => json(self.state()),
             (true, Some("explain")) => json(self.explain(request.uri.query().unwrap_or_default())),
-            _ => http::response(
-                StatusCode::NOT_FOUND,
-                TEXT,
-                "open the whole address that `vxmesh ui` has printed\n",
-            ),
+            _ => http::response(StatusCode::NOT_FOUND, TEXT, "open the whole address that `vxmesh ui` has printed\n"),
         };
         let own = format!("'nonce-{}'", self.nonce);
         let policy = format!(
             "default-src 'none'; script-src {own}; style-src {own}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         );
         let headers = response.headers_mut();
-        headers.extend(
-            HeaderValue::try_from(policy).map(|policy| (header::CONTENT_SECURITY_POLICY, policy)),
-        );
+        headers.extend(HeaderValue::try_from(policy).map(|policy| (header::CONTENT_SECURITY_POLICY, policy)));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -136,8 +121,7 @@ impl Site {
 
     /// Takes the same time for all wrong tokens of the right length.
     fn is_token(&self, given: &str) -> bool {
-        let differences =
-            given.bytes().zip(self.token.bytes()).fold(0, |all, (a, b)| all | (a ^ b));
+        let differences = given.bytes().zip(self.token.bytes()).fold(0, |all, (a, b)| all | (a ^ b));
         given.len() == self.token.len() && std::hint::black_box(differences) == 0
     }
 
@@ -151,8 +135,7 @@ impl Site {
 
     fn explain(&self, query: &str) -> anyhow::Result<api::Explanation> {
         let given: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).collect();
-        let [from, to] =
-            ["from", "to"].map(|name| given.get(name).map_or("", |it| it.trim()).to_owned());
+        let [from, to] = ["from", "to"].map(|name| given.get(name).map_or("", |it| it.trim()).to_owned());
         Client::new(self.socket.clone())?.post(&path(&["explain"]), &api::Explain { from, to })
     }
 }

@@ -52,9 +52,7 @@ mod tests {
     #[test]
     fn it_is_bounded_and_expires() {
         let mut affinity = Affinity::new(1);
-        let key = |n: u32| {
-            (Vni::new(7).unwrap(), [10, 0, 0, 9].into(), IpAddr::from((n + 1).to_be_bytes()))
-        };
+        let key = |n: u32| (Vni::new(7).unwrap(), [10, 0, 0, 9].into(), IpAddr::from((n + 1).to_be_bytes()));
         let (backend, second) = ([10, 0, 0, 1].into(), Duration::from_secs(1));
         for n in 0..LIMIT as u32 + 10 {
             affinity.note(key(n), backend, second, second);

@@ -84,31 +84,19 @@ impl Attempts {
                 First::Syn(header, _) => Some(&header[4..8]),
                 _ => None,
             };
-            attempt.flow == tuple
-                && now < attempt.at + PATIENCE
-                && sequence == syn.as_ref().map(|syn| &syn[..])
+            attempt.flow == tuple && now < attempt.at + PATIENCE && sequence == syn.as_ref().map(|syn| &syn[..])
         };
         let found = new.iter_mut().rev().chain(old.iter_mut().rev()).find(same);
         let unknown = Attempt { flow: tuple, at: now, first: First::Unknown, refused: Vec::new() };
-        found.map_or(unknown, |a| Attempt {
-            at: now,
-            refused: std::mem::take(&mut a.refused),
-            ..*a
-        })
+        found.map_or(unknown, |a| Attempt { at: now, refused: std::mem::take(&mut a.refused), ..*a })
     }
 
     /// The transport's part of the flow's first packet. `quoted`: the datagram in a backend's ICMP
     /// error.
-    pub(super) fn first<'a>(
-        &self,
-        attempt: &'a Attempt,
-        quoted: Option<&'a [u8]>,
-    ) -> Option<&'a [u8]> {
+    pub(super) fn first<'a>(&self, attempt: &'a Attempt, quoted: Option<&'a [u8]>) -> Option<&'a [u8]> {
         match &attempt.first {
             First::Syn(header, len) => Some(&header[..usize::from(*len)]),
-            First::Datagram(hash) => {
-                quoted.filter(|quoted| self.hasher.hash_one(quoted.get(UDP_HEADER..)) == *hash)
-            }
+            First::Datagram(hash) => quoted.filter(|quoted| self.hasher.hash_one(quoted.get(UDP_HEADER..)) == *hash),
             First::Unknown => None,
         }
     }

@@ -222,12 +222,7 @@ impl Balancer {
 
     /// The flow of a packet, and who has sent the packet. `opens`: the packet begins a connection,
     /// and does not belong to one that has ended.
-    pub(super) fn live_flow(
-        &mut self,
-        tuple: &Tuple,
-        opens: bool,
-        now: Now,
-    ) -> Option<(FlowId, Sender)> {
+    pub(super) fn live_flow(&mut self, tuple: &Tuple, opens: bool, now: Now) -> Option<(FlowId, Sender)> {
         let (id, sender) = self.flows.find(tuple)?;
         let flow = self.flows.get(id)?;
         if flow.is_expired(now) {
@@ -293,9 +288,7 @@ impl Balancer {
     pub fn is_taken(&self, vni: Vni, protocol: u8, ends: Ends, now: Now) -> bool {
         let found = self.flows.find(&Tuple::between(vni, protocol, ends));
         let flow = found.and_then(|(id, _)| self.flows.get(id));
-        flow.is_some_and(|flow| {
-            flow.phase != Phase::Closed && !flow.is_expired(now) && flow.is_tcp()
-        })
+        flow.is_some_and(|flow| flow.phase != Phase::Closed && !flow.is_expired(now) && flow.is_tcp())
     }
 
     /// Forgets the flow to which a container's packets between these ends belong.

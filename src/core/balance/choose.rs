@@ -57,11 +57,7 @@ impl Balancer {
     }
 
     /// Begins a flow to a backend that has not refused it.
-    pub(super) fn begin(
-        &mut self,
-        new: &NewFlow,
-        segment: Option<&Segment>,
-    ) -> Result<Route, Reason> {
+    pub(super) fn begin(&mut self, new: &NewFlow, segment: Option<&Segment>) -> Result<Route, Reason> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let (flow, neighbor) = self.choose(new)?;
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
@@ -106,12 +102,7 @@ impl Balancer {
 
     /// A flow to this backend. `None` if the backend is gone or has no room. `clash`: another one had
     /// none.
-    fn flow_to(
-        &mut self,
-        new: &NewFlow,
-        backend: SocketAddr,
-        clash: &mut bool,
-    ) -> Option<(Flow, Neighbor)> {
+    fn flow_to(&mut self, new: &NewFlow, backend: SocketAddr, clash: &mut bool) -> Option<(Flow, Neighbor)> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let neighbor = network.neighbor(backend.ip()).copied()?;
         let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
@@ -153,9 +144,8 @@ impl Balancer {
         // If several backends have equally few flows, the next in turn is chosen.
         let loads = &self.flows.loads;
         let loaded = vip.around(place).map(|b| (u64::from(loads.of_host((vni, b.ip))) + 1, b));
-        let least = loaded.min_by(|(load_a, a), (load_b, b)| {
-            (load_a * u64::from(b.weight)).cmp(&(load_b * u64::from(a.weight)))
-        });
+        let least = loaded
+            .min_by(|(load_a, a), (load_b, b)| (load_a * u64::from(b.weight)).cmp(&(load_b * u64::from(a.weight))));
         (least.map(|(_, backend)| backend.ip), place)
     }
 }

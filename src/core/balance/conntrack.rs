@@ -173,13 +173,7 @@ impl Conntrack {
 
     /// Takes note that the flow's backend is good in this version of its virtual IP, and that the
     /// client is at this port.
-    pub(super) fn confirm(
-        &mut self,
-        id: FlowId,
-        version: u64,
-        neighbor: Option<Neighbor>,
-        port: Option<PortId>,
-    ) {
+    pub(super) fn confirm(&mut self, id: FlowId, version: u64, neighbor: Option<Neighbor>, port: Option<PortId>) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         flow.version = version;
         flow.neighbor = neighbor;
@@ -194,8 +188,7 @@ impl Conntrack {
     /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is removed.
     pub(super) fn insert(&mut self, mut flow: Flow, now: Now) -> Result<FlowId, Full> {
         self.count = self.count.wrapping_add(1);
-        if self.len() >= self.limit / Group::COUNT && self.of_host.total.load(Relaxed) >= self.limit
-        {
+        if self.len() >= self.limit / Group::COUNT && self.of_host.total.load(Relaxed) >= self.limit {
             let victim = self.victim(flow.port(), now).ok_or(Full)?;
             self.evict(victim, now);
         }

@@ -68,12 +68,7 @@ pub(super) struct Tuple {
 }
 
 impl Tuple {
-    pub(super) fn new(
-        vni: Vni,
-        protocol: u8,
-        (source, destination): (IpAddr, IpAddr),
-        ports: (u16, u16),
-    ) -> Tuple {
+    pub(super) fn new(vni: Vni, protocol: u8, (source, destination): (IpAddr, IpAddr), ports: (u16, u16)) -> Tuple {
         Tuple::of(vni, protocol, (source.into(), destination.into()), ports)
     }
 
@@ -82,16 +77,9 @@ impl Tuple {
         Tuple::new(vni, protocol, (from.ip(), to.ip()), (from.port(), to.port()))
     }
 
-    fn of(
-        vni: Vni,
-        protocol: u8,
-        (source, destination): (Address, Address),
-        ports: (u16, u16),
-    ) -> Tuple {
-        let rest = u64::from(vni.get()) << 40
-            | u64::from(protocol) << 32
-            | u64::from(ports.0) << 16
-            | u64::from(ports.1);
+    fn of(vni: Vni, protocol: u8, (source, destination): (Address, Address), ports: (u16, u16)) -> Tuple {
+        let rest =
+            u64::from(vni.get()) << 40 | u64::from(protocol) << 32 | u64::from(ports.0) << 16 | u64::from(ports.1);
         Tuple { source, destination, rest }
     }
 }

@@ -78,8 +78,7 @@ mod tests {
     fn each_group_sees_the_flows_of_all_to_a_thousand_backends() {
         let backend = |n: u32| (Vni::new(7).unwrap(), Ipv4Addr::from_bits(0x0a00_0000 + n).into());
         let shared = HostLoads::default();
-        let [mut first, mut second] =
-            [1, 2].map(|seed| Loads { shared: Some(shared.clone()), ..Loads::new(seed) });
+        let [mut first, mut second] = [1, 2].map(|seed| Loads { shared: Some(shared.clone()), ..Loads::new(seed) });
         (0..1000).for_each(|n| first.add(backend(n)));
         second.add(backend(0));
         assert_eq!((second.of_host(backend(0)), second.of_group(backend(0))), (2, 1));

@@ -19,9 +19,7 @@ pub struct Segment {
 impl Segment {
     fn read(tcp: &[u8], len: usize) -> Option<Segment> {
         let header = tcp.first_chunk::<20>()?;
-        let number = |at: usize| {
-            u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
-        };
+        let number = |at: usize| u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let (sequence, acknowledged) = (number(4), number(8));
         Some(Segment { flags: header[FLAGS], sequence, acknowledged, len: len as u32 })
     }

@@ -38,8 +38,7 @@ impl Balancer {
             return self.open_direct(context, port, *ports, segment.as_ref());
         }
         // A server's replies to another server pass here too, and would take an entry for each client.
-        let is_reply =
-            ports.0 < EPHEMERAL && ports.1 >= EPHEMERAL && network.is_server(addresses.0);
+        let is_reply = ports.0 < EPHEMERAL && ports.1 >= EPHEMERAL && network.is_server(addresses.0);
         if let Some(segment) = segment.filter(|segment| !segment.rst() && !is_reply)
             && let Some(id) = self.pick_up(&context.opening(port, *ports), now)
         {

@@ -59,8 +59,7 @@ impl<'a> Refused<'a> {
         let Packet::Headed { ports, segment: Some(segment), .. } = Packet::read(frame, view) else {
             return None;
         };
-        let ends =
-            (SocketAddr::new(view.source, ports.0), SocketAddr::new(view.destination, ports.1));
+        let ends = (SocketAddr::new(view.source, ports.0), SocketAddr::new(view.destination, ports.1));
         let syn = Some(segment.acknowledged.wrapping_sub(1));
         let refuses = segment.rst() && segment.ack();
         refuses.then_some(Refused { protocol: protocol::TCP, ends, syn, datagram: None })
@@ -73,10 +72,7 @@ impl<'a> Refused<'a> {
             return None;
         }
         let (source, destination) = quote.ports;
-        let ends = (
-            SocketAddr::new(quote.destination, destination),
-            SocketAddr::new(quote.source, source),
-        );
+        let ends = (SocketAddr::new(quote.destination, destination), SocketAddr::new(quote.source, source));
         let rest = &frame[quote.l4..view.end];
         let len = rest.get(4..6).map(|len| usize::from(u16::from_be_bytes([len[0], len[1]])));
         let datagram = len.filter(|len| *len >= 8).and_then(|len| rest.get(..len));

@@ -18,7 +18,6 @@ pub fn write(out: &mut Vec<u8>, macs: (Mac, Mac), (from, to): Ends, numbers: Num
     tcp[4..8].copy_from_slice(&sequence.to_be_bytes());
     tcp[8..12].copy_from_slice(&acknowledged.to_be_bytes());
     tcp[12..14].copy_from_slice(&[5 << 4, flags]);
-    let envelope =
-        Envelope { from: (macs.0, from.ip()), to: (macs.1, to.ip()), hop_limit: HOP_LIMIT };
+    let envelope = Envelope { from: (macs.0, from.ip()), to: (macs.1, to.ip()), hop_limit: HOP_LIMIT };
     envelope.write(out, protocol::TCP, &[&tcp], 16);
 }

@@ -44,8 +44,7 @@ pub struct SaveScope {
 
 impl SaveScope {
     /// Everything, for a daemon that ends.
-    pub const ALL: SaveScope =
-        SaveScope { services: true, direct: true, max_return_paths: usize::MAX };
+    pub const ALL: SaveScope = SaveScope { services: true, direct: true, max_return_paths: usize::MAX };
 }
 
 /// The parts of saved bytes.
@@ -127,10 +126,7 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
 
 /// Divides saved flows by the groups of their clients; the common group gets the return paths. Also
 /// returns whether all flows could be read.
-pub fn deal_saved(
-    bytes: &[u8],
-    group_of: &dyn Fn(Vni, IpAddr) -> Group,
-) -> (ByGroup<Vec<u8>>, bool) {
+pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (ByGroup<Vec<u8>>, bool) {
     let Sections { flows, return_paths, is_damaged } = read(bytes);
     let mut dealt: ByGroup<Vec<SavedWithPorts>> = Default::default();
     for flow in flows {
@@ -151,22 +147,10 @@ impl Balancer {
     }
 
     /// Saves the flows in `scope`, and after them the switch's return paths.
-    pub(crate) fn save_with(
-        &self,
-        return_paths: &[u8],
-        scope: SaveScope,
-        edge: Option<PortId>,
-        now: Now,
-    ) -> Vec<u8> {
-        let is_wanted = |flow: &&Flow| {
-            (if flow.has_service() { scope.services } else { scope.direct })
-                && !flow.is_expired(now)
-        };
-        let end = if scope.direct || scope.services && self.stats().active > 0 {
-            self.flows.end()
-        } else {
-            0
-        };
+    pub(crate) fn save_with(&self, return_paths: &[u8], scope: SaveScope, edge: Option<PortId>, now: Now) -> Vec<u8> {
+        let is_wanted =
+            |flow: &&Flow| (if flow.has_service() { scope.services } else { scope.direct }) && !flow.is_expired(now);
+        let end = if scope.direct || scope.services && self.stats().active > 0 { self.flows.end() } else { 0 };
         let tracked = (0..end).filter_map(|id| {
             let flow = self.flows.get(id).filter(is_wanted)?;
             // The client may have another flow by now, with the ports of one that has ended.

@@ -93,13 +93,7 @@ impl Balancer {
     }
 
     /// Decides the fate of a flow with the current plan. `again`: the client has sent a new SYN.
-    pub(super) fn fate(
-        &self,
-        network: Option<&Network>,
-        flow: &Flow,
-        now: Now,
-        again: bool,
-    ) -> FlowFate {
+    pub(super) fn fate(&self, network: Option<&Network>, flow: &Flow, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
             return FlowFate::Keep(0);
@@ -111,9 +105,7 @@ impl Balancer {
             (Some(vip), Some(backend)) => fate_with_backend(flow, vip, backend, now, again),
             _ if flow.version == 0 && self.grace.is_some_and(|end| now < end) => FlowFate::Wait,
             (Some(vip), None) if unanswered && !vip.is_down() => FlowFate::Forget,
-            _ if flow.has_service() && flow.is_tcp() && flow.phase != Phase::Closed => {
-                FlowFate::Reset
-            }
+            _ if flow.has_service() && flow.is_tcp() && flow.phase != Phase::Closed => FlowFate::Reset,
             _ => FlowFate::Forget,
         }
     }
@@ -259,8 +251,7 @@ impl Balancer {
             let macs = (network.router_mac, client.mac);
             self.notify(&flow, client.target, macs, flow.to_client(), flow.numbers_to_client());
         }
-        let shown =
-            if flow.is_hairpin() { Some(network.router_mac) } else { client.map(|c| c.mac) };
+        let shown = if flow.is_hairpin() { Some(network.router_mac) } else { client.map(|c| c.mac) };
         if let (Some(backend), Some(mac)) = (backend, shown) {
             let macs = (mac, backend.mac);
             self.notify(&flow, backend.target, macs, flow.to_backend(), flow.numbers_to_backend());

@@ -167,8 +167,7 @@ impl Flow {
     }
 
     fn is(&self, packet: &TestPacket, way: (u8, u8, (u16, u16))) -> bool {
-        (self.v6, self.tcp) == (packet.v6, packet.tcp)
-            && way == (packet.from, packet.to, packet.ports)
+        (self.v6, self.tcp) == (packet.v6, packet.tcp) && way == (packet.from, packet.to, packet.ports)
     }
 
     fn expired(&self, now: Now) -> bool {
@@ -227,8 +226,7 @@ struct World {
 pub fn run(input: &[u8]) {
     let mut bytes = input.iter().copied();
     let Some(scheduler) = bytes.next() else { return };
-    let scheduler = [Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn]
-        [usize::from(scheduler % 3)];
+    let scheduler = [Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn][usize::from(scheduler % 3)];
     let mut world = World {
         switch: Switch::new(5),
         plan: Plan::new(1, vtep(1), []),
@@ -251,11 +249,7 @@ pub fn run(input: &[u8]) {
             partial: b & 128 != 0,
         };
         match what % 8 {
-            0..=2 => world.call(TestPacket {
-                from: packet.from % LOCAL,
-                to: 100 + packet.to % 2,
-                ..packet
-            }),
+            0..=2 => world.call(TestPacket { from: packet.from % LOCAL, to: 100 + packet.to % 2, ..packet }),
             3 | 4 if packet.from != packet.to % LOCAL => {
                 world.send(TestPacket { to: packet.to % LOCAL, ..packet });
             }
@@ -287,23 +281,16 @@ impl World {
         let backend = |(standing, n): (&Option<(u16, Standing)>, u8)| {
             standing.map(|(weight, standing)| Backend { ip: ip(v6, n), weight, standing })
         };
-        let (ip, version, backends) =
-            (ip(v6, 100 + service), self.version, standing.filter_map(backend).collect());
+        let (ip, version, backends) = (ip(v6, 100 + service), self.version, standing.filter_map(backend).collect());
         Arc::new(Vip::new(VipSpec { ip, version, scheduler, affinity: None, backends }))
     }
 
     fn replan(&mut self, scheduler: Scheduler) {
         self.version += 1;
         let addresses = |n| vec![ip(false, n), ip(true, n)];
-        let port = |n: u8| Port {
-            id: PortId(n.into()),
-            mac: mac(n),
-            addresses: addresses(n),
-            machine: false,
-        };
+        let port = |n: u8| Port { id: PortId(n.into()), mac: mac(n), addresses: addresses(n), machine: false };
         let remote = |n| Remote { mac: mac(n), addresses: addresses(n), vtep: vtep(n) };
-        let subnet =
-            |net: &str, v6| Subnet { net: net.parse().expect("a subnet"), gateway: ip(v6, 99) };
+        let subnet = |net: &str, v6| Subnet { net: net.parse().expect("a subnet"), gateway: ip(v6, 99) };
         let vips = [(false, 0), (false, 1), (true, 0), (true, 1)];
         let spec = Spec {
             mtu: 1450,
@@ -368,9 +355,7 @@ impl World {
         let offload = if packet.partial { Offload::partial(kind, &view) } else { Offload::NONE };
         let (plan, now) = (&self.plan, self.now);
         let verdict = match home(packet.from) {
-            Target::Port(port) => {
-                self.switch.from_port(plan, now, port, &mut frame, &view, &offload)
-            }
+            Target::Port(port) => self.switch.from_port(plan, now, port, &mut frame, &view, &offload),
             Target::Vtep(vtep) => {
                 let admitted = Switch::admit(plan, vtep, vni(), Encap::Plain).expect("a member");
                 self.switch.from_vtep(plan, now, admitted, &mut frame, &view)
@@ -501,10 +486,8 @@ impl World {
         assert_eq!(verdict, Verdict::To(home(flow.backend)));
         let packet = &TestPacket { ports: (flow.shown, flow.ports.1), ..*packet };
         let want = match flow.hairpin() {
-            true => TestPacket { from: packet.to, to: packet.from, ..*packet }
-                .write(self.router(), mac(packet.from)),
-            false => TestPacket { to: flow.backend, ..*packet }
-                .write(mac(packet.from), mac(flow.backend)),
+            true => TestPacket { from: packet.to, to: packet.from, ..*packet }.write(self.router(), mac(packet.from)),
+            false => TestPacket { to: flow.backend, ..*packet }.write(mac(packet.from), mac(flow.backend)),
         };
         assert_eq!(frame, want);
     }
@@ -592,9 +575,7 @@ impl World {
 
     fn reset_backend(&mut self, v6: bool, backend: u8) {
         self.settle(&[]);
-        let live = |f: &&Flow| {
-            (f.v6, f.backend) == (v6, backend) && f.phase != Phase::Closed && !f.is_direct()
-        };
+        let live = |f: &&Flow| (f.v6, f.backend) == (v6, backend) && f.phase != Phase::Closed && !f.is_direct();
         let live = self.flows.iter().filter(live).count() as u64;
         assert!(self.switch.flows(vni(), &[ip(v6, backend)]) >= live, "expired ones count too");
         self.switch.reset_flows(vni(), &[ip(v6, backend)]);

@@ -23,8 +23,7 @@ fn flow(port: u32, protocol: u8, n: u32) -> Flow {
     let client = IpAddr::from([10, 1, (port >> 8) as u8, port as u8]);
     let vip = IpAddr::from([10, 2, (n >> 24) as u8, (n >> 16) as u8]);
     let ports = (n as u16, 80);
-    let opening =
-        Opening { vni: vni(), port: Some(PortId(port)), protocol, client, called: vip, ports };
+    let opening = Opening { vni: vni(), port: Some(PortId(port)), protocol, client, called: vip, ports };
     // As many backends as virtual IPs, so that no two flows have the same replies.
     let backend = IpAddr::from([10, 3, (n >> 24) as u8, (n >> 16) as u8]);
     Flow::new(&opening, SocketAddr::new(backend, 80), 1, NOW).of_kind(false, Some(vip))

@@ -41,9 +41,7 @@ impl Entry {
 /// The logical time at which an entry was written (Lamport, 1978): greater than all versions that its author
 /// had seen until then. Wall clocks play no part, so a clock that jumps can neither hide an entry nor make it
 /// immortal.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(pub u64);
 
 /// Numbers that are shared among the nodes in ranges.
@@ -198,14 +196,7 @@ macro_rules! contents {
     )*};
 }
 
-contents!(
-    Member(Member),
-    Decision(Decision),
-    Secret(Secret),
-    Pools(Pools),
-    Node(Node),
-    Network(NetworkBody)
-);
+contents!(Member(Member), Decision(Decision), Secret(Secret), Pools(Pools), Node(Node), Network(NetworkBody));
 contents!(
     Service(ServiceBody),
     OwnedRanges(OwnedRanges),

@@ -172,11 +172,7 @@ impl Request {
     pub fn is_without_entries(&self) -> bool {
         matches!(
             self,
-            Request::Ping
-                | Request::Start(_)
-                | Request::Events { .. }
-                | Request::Routes
-                | Request::Question(_)
+            Request::Ping | Request::Start(_) | Request::Events { .. } | Request::Routes | Request::Question(_)
         )
     }
 }

@@ -121,12 +121,7 @@ mod tests {
     }
 
     fn change(value: usize) -> Change {
-        Change {
-            removed: [id(value)].into(),
-            reason: Reason::Command,
-            successor: id(0),
-            voters: [].into(),
-        }
+        Change { removed: [id(value)].into(), reason: Reason::Command, successor: id(0), voters: [].into() }
     }
 
     /// The state of a proposer.

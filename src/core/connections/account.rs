@@ -47,13 +47,7 @@ impl Account {
     pub(super) fn new(owner: Owner, seed: u64) -> Account {
         let (links, connections) = (map::map(seed), Vec::new());
         let draft = Draft { owner, links, connections, left_out: 0, unrecorded: 0 };
-        Account {
-            shards: Default::default(),
-            len: 0,
-            fragments: [None; 2],
-            draft,
-            said: (false, 0),
-        }
+        Account { shards: Default::default(), len: 0, fragments: [None; 2], draft, said: (false, 0) }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -104,13 +98,7 @@ impl Account {
     }
 
     /// Collects a table's new traffic, and removes ended connections. Returns the number of records seen.
-    pub(super) fn sweep(
-        &mut self,
-        shard: usize,
-        hasher: &Hasher,
-        now: Now,
-        backends: Backends,
-    ) -> usize {
+    pub(super) fn sweep(&mut self, shard: usize, hasher: &Hasher, now: Now, backends: Backends) -> usize {
         let (records, draft) = (&mut self.shards[shard], &mut self.draft);
         let seen = records.len();
         records.retain(|record| {
@@ -164,12 +152,7 @@ impl Account {
     }
 
     /// The connections in one table.
-    pub(super) fn list(
-        &self,
-        shard: usize,
-        now: Now,
-        backends: Backends,
-    ) -> impl Iterator<Item = Connection> {
+    pub(super) fn list(&self, shard: usize, now: Now, backends: Backends) -> impl Iterator<Item = Connection> {
         let owner = self.draft.owner;
         self.shards[shard].iter().map(move |record| {
             let stage = if record.is_closed() { Stage::Ended } else { Stage::Open };

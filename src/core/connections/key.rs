@@ -166,8 +166,7 @@ impl Key {
     /// The container's end, and the other one.
     pub fn ends(&self) -> (SocketAddr, SocketAddr) {
         let bytes = self.addresses.map(u64::to_ne_bytes);
-        let (own, peer): (IpAddr, IpAddr) = match (bytes, bytes.as_flattened().as_chunks::<16>().0)
-        {
+        let (own, peer): (IpAddr, IpAddr) = match (bytes, bytes.as_flattened().as_chunks::<16>().0) {
             (_, [own, peer]) if self.rest & V6 != 0 => ((*own).into(), (*peer).into()),
             ([[a, b, c, d, e, f, g, h], ..], _) => ([a, b, c, d].into(), [e, f, g, h].into()),
         };

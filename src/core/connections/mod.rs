@@ -221,12 +221,7 @@ impl Connections {
     }
 
     /// Lists some connections from a place on. Also returns the place at which the list goes on.
-    pub fn list(
-        &self,
-        Cursor(from): Cursor,
-        now: Now,
-        backends: Backends,
-    ) -> (Vec<Connection>, Option<Cursor>) {
+    pub fn list(&self, Cursor(from): Cursor, now: Now, backends: Backends) -> (Vec<Connection>, Option<Cursor>) {
         let mut listed = Vec::new();
         for at in from..self.accounts.len() * SHARDS {
             if listed.len() >= STEP {

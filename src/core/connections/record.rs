@@ -103,8 +103,7 @@ impl Record {
     /// Counts packets that mean nothing else.
     #[inline(always)]
     pub(super) fn add(&mut self, way: Way, volume: Volume, now: Now) {
-        let (bytes, packets) =
-            (&mut self.fresh_bytes[way as usize], &mut self.fresh_packets[way as usize]);
+        let (bytes, packets) = (&mut self.fresh_bytes[way as usize], &mut self.fresh_packets[way as usize]);
         *bytes = bytes.wrapping_add(volume.bytes);
         *packets = packets.wrapping_add(volume.packets as u32);
         self.last = Stamp::of(now);
@@ -177,10 +176,8 @@ impl Record {
     }
 
     fn fresh(&self) -> Traffic {
-        let [sent, received] = [0, 1].map(|way| Volume {
-            packets: self.fresh_packets[way].into(),
-            bytes: self.fresh_bytes[way],
-        });
+        let [sent, received] =
+            [0, 1].map(|way| Volume { packets: self.fresh_packets[way].into(), bytes: self.fresh_bytes[way] });
         Traffic { sent, received }
     }
 

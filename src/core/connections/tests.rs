@@ -18,18 +18,9 @@ struct Lab {
 
 impl Lab {
     fn new() -> Lab {
-        let port = |n| Port {
-            id: PortId(n),
-            mac: Mac([n as u8; 6]),
-            addresses: Vec::new(),
-            machine: false,
-        };
+        let port = |n| Port { id: PortId(n), mac: Mac([n as u8; 6]), addresses: Vec::new(), machine: false };
         let spec = Spec { ports: (2..6).map(port).collect(), ..Spec::default() };
-        let plan = Plan::new(
-            1,
-            [192, 0, 2, 1].into(),
-            [Network::new(1, Vni::new(7).unwrap(), spec).into()],
-        );
+        let plan = Plan::new(1, [192, 0, 2, 1].into(), [Network::new(1, Vni::new(7).unwrap(), spec).into()]);
         Lab { table: Connections::new(1, RecordCount::default()), plan, now: Now::from_secs(100) }
     }
 
@@ -77,8 +68,7 @@ impl Lab {
 
 /// The frame of a packet, with source and destination exchanged.
 fn turned(packet: &Packet) -> Vec<u8> {
-    let mut frame =
-        Packet { ports: (packet.ports.1, packet.ports.0), ..packet.clone() }.build(Sum::Zero);
+    let mut frame = Packet { ports: (packet.ports.1, packet.ports.0), ..packet.clone() }.build(Sum::Zero);
     let addresses = if packet.v6 { &mut frame[22..54] } else { &mut frame[26..34] };
     addresses.rotate_left(addresses.len() / 2);
     frame
@@ -112,24 +102,11 @@ fn a_connection_has_both_directions_and_is_reported_once_after_its_last_packet()
         let reports = lab.wait(5);
         let [told] = reports[0].connections[..] else { panic!("{reports:?}") };
         assert_eq!((told.peer, told.own.port()), (peer.parse::<SocketAddr>().unwrap(), 40_000));
-        assert_eq!(
-            (told.outgoing, told.outcome, told.stage),
-            (true, Outcome::Forwarded, Stage::Ended)
-        );
-        assert_eq!(
-            (told.traffic, told.last - told.began),
-            (traffic((3, 100), (3, 900)), Duration::from_millis(20))
-        );
-        assert_eq!(
-            reports[0].links,
-            [(told.link(), Share { traffic: told.traffic, connections: 1 })]
-        );
+        assert_eq!((told.outgoing, told.outcome, told.stage), (true, Outcome::Forwarded, Stage::Ended));
+        assert_eq!((told.traffic, told.last - told.began), (traffic((3, 100), (3, 900)), Duration::from_millis(20)));
+        assert_eq!(reports[0].links, [(told.link(), Share { traffic: told.traffic, connections: 1 })]);
         lab.receive(&tcp(flag::ACK, 0));
-        assert_eq!(
-            (lab.listed(), lab.table.due()),
-            (Vec::new(), None),
-            "a late packet is no connection"
-        );
+        assert_eq!((lab.listed(), lab.table.due()), (Vec::new(), None), "a late packet is no connection");
     }
 }
 
@@ -144,10 +121,7 @@ fn a_lasting_connection_is_announced_and_each_byte_is_in_one_report() {
     reports.extend(lab.wait(60));
     assert_eq!(sum(&reports), Share { traffic: traffic((5, 50), (0, 0)), connections: 1 });
     let stages = |told: Vec<Connection>| told.iter().map(|it| it.stage).collect::<Vec<_>>();
-    assert_eq!(
-        stages(reports.into_iter().flat_map(|r| r.connections).collect()),
-        [Stage::Open, Stage::Ended]
-    );
+    assert_eq!(stages(reports.into_iter().flat_map(|r| r.connections).collect()), [Stage::Open, Stage::Ended]);
     lab.send(&Packet::udp(&[7; 10]));
     assert_eq!(stages(lab.told(60)), [Stage::Open, Stage::Faded]);
 }
@@ -172,8 +146,7 @@ fn in_the_middle_of_a_connection_the_lower_port_is_the_servers() {
         let mut lab = Lab::new();
         lab.receive(&packet);
         lab.send(&Packet { ports: (53, 50_000), ..packet });
-        let mut roles: Vec<_> =
-            lab.listed().iter().map(|it| (it.own.port(), it.outgoing)).collect();
+        let mut roles: Vec<_> = lab.listed().iter().map(|it| (it.own.port(), it.outgoing)).collect();
         roles.sort_unstable();
         assert_eq!(roles, [(53, false), (40_000, true)]);
     }
@@ -200,16 +173,11 @@ fn the_outcome_is_the_fate_of_the_clients_last_packet() {
     };
     let drop = |lab: &mut Lab, packet: &Packet, reason| {
         let frame = packet.build(Sum::Zero);
-        lab.table.note_drop(
-            WEB,
-            &Key::of(Way::Sent, &frame, &View::parse(&frame).unwrap()).unwrap(),
-            reason,
-        );
+        lab.table.note_drop(WEB, &Key::of(Way::Sent, &frame, &View::parse(&frame).unwrap()).unwrap(), reason);
     };
     let (syn, udp) = (|| tcp(flag::SYN, 0), || Packet::udp(b"hello"));
     let (reset, accept) = (tcp(flag::RST | flag::ACK, 0), tcp(flag::SYN | flag::ACK, 0));
-    let icmp =
-        |code| move |lab: &mut Lab, sent: &Packet| lab.pass(WEB, Way::Received, &error(sent, code));
+    let icmp = |code| move |lab: &mut Lab, sent: &Packet| lab.pass(WEB, Way::Received, &error(sent, code));
     assert_eq!(outcome(syn(), &|_, _| {}), Outcome::Unanswered);
     assert_eq!(outcome(udp(), &|_, _| {}), Outcome::Forwarded);
     assert_eq!(outcome(syn(), &|lab, _| lab.receive(&reset)), Outcome::Refused);
@@ -265,8 +233,7 @@ fn floods_fill_their_own_share_and_all_their_packets_count() {
     assert_eq!(sum(&reports).traffic, traffic((362_001, 422_000), (0, 0)));
     assert!(reports.iter().all(|report| report.links.len() <= 257));
     let ended = lab.wait(40);
-    let told =
-        ended.iter().flat_map(|report| &report.connections).filter(|it| it.stage != Stage::Open);
+    let told = ended.iter().flat_map(|report| &report.connections).filter(|it| it.stage != Stage::Open);
     let left_out: u64 = ended.iter().map(|report| report.left_out).sum();
     assert_eq!(told.count() + left_out as usize, MOST_OF_HOST + GUARANTEED);
     assert_eq!((lab.table.of_host.0.load(Relaxed), lab.table.due()), (0, None));

@@ -439,8 +439,7 @@ mod tests {
     #[test]
     fn one_container_leaves_room_for_others() {
         let mut flows = Flows::new(1);
-        let opened =
-            (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
+        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
         assert_eq!(opened.count(), MOST / 2);
         let other = (0..=u16::MAX).filter(|port| flows.open(ends(2, *port), Phase::Open).is_some());
         assert_eq!(other.count(), MOST / 4);
@@ -455,8 +454,7 @@ mod tests {
             let ends = Ends { outside: client, ..ends(1, 53) };
             assert!(flows.call(Flow(INCOMING + n), ends, |_| false));
         }
-        let opened =
-            (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
+        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
         assert_eq!(opened.count(), MOST / 2);
         flows.set_most(4 * MOST);
         assert!(flows.open(ends(1, 9), Phase::Open).is_some());

@@ -65,8 +65,7 @@ pub const CALLING_PORT: u16 = 2002;
 /// The addresses of all flows.
 pub const FLOWS_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 /// The same for IPv6.
-pub const FLOWS_V6: Ipv6Net =
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6801, 0, 0, 0, 0), 64);
+pub const FLOWS_V6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6801, 0, 0, 0, 0), 64);
 /// The gateway by which the edge's namespace reaches flows. No machine has this address.
 pub const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 9);
 /// The same for IPv6.

@@ -183,9 +183,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.paths.retain(|ends, path| !is_over(ends, path, now));
         let paths = &self.paths;
         self.clients.retain(|_, ends| paths.contains_key(ends));
-        self.moved.retain(|(ends, by), port| {
-            paths.get(&at_port(ends, *port)).is_some_and(|path| path.by == *by)
-        });
+        self.moved.retain(|(ends, by), port| paths.get(&at_port(ends, *port)).is_some_and(|path| path.by == *by));
     }
 
     /// Replaces each path by what `to` makes of it.
@@ -214,9 +212,10 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
 impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
     /// The connections that go on, for the next daemon.
     pub(crate) fn save(&self, now: Now) -> impl Iterator<Item = SavedPath> {
-        let live = self.paths.iter().filter(move |(ends, path)| {
-            ends.is_connection() && path.ends != BOTH && !is_over(ends, path, now)
-        });
+        let live = self
+            .paths
+            .iter()
+            .filter(move |(ends, path)| ends.is_connection() && path.ends != BOTH && !is_over(ends, path, now));
         live.map(move |(&Ends { vni, protocol, inside, outside }, path)| {
             let age = now.saturating_sub(path.seen).as_secs() as u32;
             let (by, fins, begun) = (path.by.into(), path.ends, path.begun);
@@ -226,13 +225,7 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
 
     /// Restores a path, `elapsed` after it was saved. `by` is the inverse of `V::into`. Returns `false`
     /// if the path has timed out, or the table is full.
-    pub(crate) fn restore(
-        &mut self,
-        saved: &SavedPath,
-        by: fn(SocketAddr) -> V,
-        elapsed: Duration,
-        now: Now,
-    ) -> bool {
+    pub(crate) fn restore(&mut self, saved: &SavedPath, by: fn(SocketAddr) -> V, elapsed: Duration, now: Now) -> bool {
         let SavedPath { vni, protocol, inside, outside, fins, begun, .. } = *saved;
         let ends = Ends { vni, protocol, inside, outside };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
@@ -328,9 +321,8 @@ mod tests {
     fn of_two_clients_with_one_port_the_later_gets_another() {
         let mut paths = ReturnPaths::new(1);
         let (syn, ack) = (segment(flag::SYN), segment(flag::ACK));
-        let mut enter = |by, segment| {
-            paths.enter(ends(1), by, Some(segment), Now::ZERO, |ends| ends.outside.port() == 5001)
-        };
+        let mut enter =
+            |by, segment| paths.enter(ends(1), by, Some(segment), Now::ZERO, |ends| ends.outside.port() == 5001);
         assert_eq!(enter(HOST, &syn), Some(5000));
         assert_eq!(enter(OTHER, &ack), None, "it never began");
         assert_eq!(enter(OTHER, &syn), Some(5002));
@@ -353,8 +345,8 @@ mod tests {
     #[test]
     fn a_full_table_forgets_what_is_over() {
         let mut paths = ReturnPaths::new(1);
-        let opened = (0..100_000)
-            .filter(|client| paths.note(ends(*client), HOST, Some(&segment(flag::RST)), Now::ZERO));
+        let opened =
+            (0..100_000).filter(|client| paths.note(ends(*client), HOST, Some(&segment(flag::RST)), Now::ZERO));
         assert_eq!(opened.count(), MOST);
         assert_eq!(paths.refused, 100_000 - MOST as u64);
         assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), CLOSED * 2));

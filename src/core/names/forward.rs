@@ -224,9 +224,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         }
         let code = answer[3] & CODE;
         let same = answer[4..6] == [0, 1]
-            && answer
-                .get(HEADER..question.head)
-                .is_some_and(|theirs| theirs.eq_ignore_ascii_case(&asked[HEADER..]));
+            && answer.get(HEADER..question.head).is_some_and(|theirs| theirs.eq_ignore_ascii_case(&asked[HEADER..]));
         // A resolver that cannot read the question may send an error without it.
         let error_alone = answer[4..6] == [0, 0] && code != 0;
         if !same && !error_alone {

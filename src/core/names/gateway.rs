@@ -37,11 +37,7 @@ pub fn room(view: &View, mtu: u16) -> u16 {
 /// a datagram can be.
 pub fn answer(view: &View, message: &[u8]) -> Option<Vec<u8>> {
     let (to, from) = view.ports;
-    let envelope = Envelope {
-        from: (view.dst, view.destination),
-        to: (view.src, view.source),
-        hop_limit: HOP_LIMIT,
-    };
+    let envelope = Envelope { from: (view.dst, view.destination), to: (view.src, view.source), hop_limit: HOP_LIMIT };
     let mut frame = Vec::new();
     envelope.write_datagram(&mut frame, (from, to), message);
     (!frame.is_empty()).then_some(frame)

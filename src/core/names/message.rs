@@ -1,8 +1,6 @@
 //! Reads questions, and writes answers.
 
-use hickory_proto::op::{
-    Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
-};
+use hickory_proto::op::{Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
@@ -70,11 +68,7 @@ impl Request {
         Some(request)
     }
 
-    fn read_on(
-        &mut self,
-        decoder: &mut BinDecoder<'_>,
-        counts: &HeaderCounts,
-    ) -> Result<(), ResponseCode> {
+    fn read_on(&mut self, decoder: &mut BinDecoder<'_>, counts: &HeaderCounts) -> Result<(), ResponseCode> {
         if self.metadata.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);
         }
@@ -93,8 +87,8 @@ impl Request {
             return Err(ResponseCode::FormErr);
         }
         let extras = usize::from(counts.additionals);
-        let (_, edns, _) = Message::read_records(decoder, extras, true, OpCode::Query)
-            .map_err(|_| ResponseCode::FormErr)?;
+        let (_, edns, _) =
+            Message::read_records(decoder, extras, true, OpCode::Query).map_err(|_| ResponseCode::FormErr)?;
         self.edns = edns;
         if self.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
             return Err(ResponseCode::BADVERS);
@@ -128,13 +122,7 @@ impl Request {
 
     /// Writes an answer with these records for the name in question. `whole` says whether these are
     /// all. Then `extras` are added if there is room: the client will ask for them next.
-    pub(super) fn reply(
-        &self,
-        transport: Transport,
-        data: Vec<RData>,
-        extras: Vec<Record>,
-        whole: bool,
-    ) -> Vec<u8> {
+    pub(super) fn reply(&self, transport: Transport, data: Vec<RData>, extras: Vec<Record>, whole: bool) -> Vec<u8> {
         let mut reply = self.head(ResponseCode::NoError);
         // The client then asks again over TCP. Clients without TCP, such as musl before 1.2.4, use the
         // records that they get.
@@ -209,8 +197,7 @@ impl Request {
         reply.metadata.response_code = code;
         reply.metadata.recursion_available = true;
         // This server is the authority on the cluster's names.
-        reply.metadata.authoritative =
-            matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
+        reply.metadata.authoritative = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
         reply.queries.extend(self.query.clone());
         reply.edns = self.edns.as_ref().map(|theirs| {
             let mut edns = Edns::new();
@@ -226,9 +213,7 @@ impl Request {
     fn limit(&self, transport: Transport) -> usize {
         let theirs = self.edns.as_ref().map_or(SMALLEST_LIMIT, Edns::max_payload);
         match transport {
-            Transport::Datagram(most) | Transport::DatagramOnly(most) => {
-                theirs.max(SMALLEST_LIMIT).min(most).into()
-            }
+            Transport::Datagram(most) | Transport::DatagramOnly(most) => theirs.max(SMALLEST_LIMIT).min(most).into(),
             Transport::Tcp => u16::MAX.into(),
         }
     }

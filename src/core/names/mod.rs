@@ -78,9 +78,7 @@ pub fn answer(view: &View, transport: Transport, message: &[u8], seed: u64) -> V
                 let data = addresses.into_iter().map(RData::from).collect();
                 request.reply(transport, data, Vec::new(), whole)
             }
-            Found::Targets(port, targets) => {
-                service::reply(&request, transport, port, targets, seed)
-            }
+            Found::Targets(port, targets) => service::reply(&request, transport, port, targets, seed),
             Found::Record(record) => request.reply(transport, vec![record], Vec::new(), true),
             Found::NoData => request.reply(transport, Vec::new(), Vec::new(), true),
             Found::NoName => request.refuse(ResponseCode::NXDomain),
@@ -126,8 +124,7 @@ fn lookup<'a>(view: &'a View, name: &Name, kind: RecordType) -> Option<Found<'a>
 fn named<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<Found<'a>> {
     if let Some(named) = view.find(key) {
         let of = |v4: bool| {
-            let family: Vec<IpAddr> =
-                named.addresses.iter().copied().filter(|ip| ip.is_ipv4() == v4).collect();
+            let family: Vec<IpAddr> = named.addresses.iter().copied().filter(|ip| ip.is_ipv4() == v4).collect();
             if family.is_empty() { Found::NoData } else { Found::Addresses(family) }
         };
         return Some(match kind {

@@ -46,11 +46,7 @@ impl Reverse {
 }
 
 /// Reads the parts of an address, up to the first invalid label. Returns the number of parts.
-fn fill<'a>(
-    parts: &mut [u8],
-    labels: impl Iterator<Item = &'a [u8]>,
-    read: impl Fn(&[u8]) -> Option<u8>,
-) -> u8 {
+fn fill<'a>(parts: &mut [u8], labels: impl Iterator<Item = &'a [u8]>, read: impl Fn(&[u8]) -> Option<u8>) -> u8 {
     let mut count = 0;
     for (part, value) in parts.iter_mut().zip(labels.map_while(read)) {
         *part = value;
@@ -61,8 +57,7 @@ fn fill<'a>(
 
 /// Reads `0` to `255`. Leading zeros are not allowed, because `07` is another name than `7`.
 fn decimal(label: &[u8]) -> Option<u8> {
-    let digits =
-        label.iter().all(u8::is_ascii_digit) && (label == b"0" || !label.starts_with(b"0"));
+    let digits = label.iter().all(u8::is_ascii_digit) && (label == b"0" || !label.starts_with(b"0"));
     if !digits {
         return None;
     }

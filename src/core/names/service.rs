@@ -51,15 +51,8 @@ fn at_port<'a>(named: &'a Named, port: &str, protocol: &str, kind: RecordType) -
 }
 
 /// Writes the targets as SRV records in random order, and adds their addresses if there is room.
-pub(super) fn reply(
-    request: &Request,
-    transport: Transport,
-    port: u16,
-    targets: Vec<&Target>,
-    seed: u64,
-) -> Vec<u8> {
-    let targets: Vec<_> =
-        targets.into_iter().filter_map(|t| Some((to_name(&t.name)?, t))).collect();
+pub(super) fn reply(request: &Request, transport: Transport, port: u16, targets: Vec<&Target>, seed: u64) -> Vec<u8> {
+    let targets: Vec<_> = targets.into_iter().filter_map(|t| Some((to_name(&t.name)?, t))).collect();
     let size = |(name, _): &(Name, _)| NUMBERS + name.len() + 1;
     let room = request.room(transport, targets.iter().map(size).max().unwrap_or(NUMBERS));
     let (targets, whole) = chosen(targets, room, seed);

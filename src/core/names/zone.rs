@@ -271,11 +271,7 @@ fn lowered<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
 /// The targets of a service's names, without and with `tasks.` before them.
 fn offers(network: &str, service: &Service<'_>) -> [Arc<Offer>; 2] {
     let ports = || service.ports.clone();
-    let target = |name: &str, weight, addresses| Target {
-        name: format!("{name}.{network}"),
-        weight,
-        addresses,
-    };
+    let target = |name: &str, weight, addresses| Target { name: format!("{name}.{network}"), weight, addresses };
     let tasks = service.tasks.iter().map(|t| target(t.name, t.weight, t.addresses.to_vec()));
     let tasks = Arc::new(Offer { ports: ports(), targets: tasks.collect() });
     let Some(vips) = &service.vips else { return [tasks.clone(), tasks] };

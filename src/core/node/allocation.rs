@@ -29,12 +29,7 @@ impl Host {
 
     /// Reserves an address for an endpoint that an engine is about to create here: the one asked for, or the
     /// lowest free one of the pool. No other endpoint gets the address for a while.
-    pub fn reserve_address(
-        &mut self,
-        now: Now,
-        pool: IpNet,
-        wanted: Option<IpAddr>,
-    ) -> Choice<IpAddr> {
+    pub fn reserve_address(&mut self, now: Now, pool: IpNet, wanted: Option<IpAddr>) -> Choice<IpAddr> {
         let of_pool = |n: &&Network| n.pools.iter().any(|p| p.net == pool);
         let Some(network) = self.tables.networks().find(of_pool) else {
             return Err(Refusal::NotFound(format!("no network has subnet {pool}")).into());
@@ -54,20 +49,13 @@ impl Host {
 
     /// Releases an address that an engine does not need any more.
     pub fn release_address(&mut self, ip: IpAddr) {
-        for network in
-            self.tables.networks().filter(|n| n.pools.iter().any(|p| p.net.contains(&ip)))
-        {
+        for network in self.tables.networks().filter(|n| n.pools.iter().any(|p| p.net.contains(&ip))) {
             self.machine.release(network.id, ip);
         }
     }
 
     /// Chooses the VNI and the subnets of a new network.
-    pub(super) fn choose_for_network(
-        &self,
-        now: Now,
-        new: &NewNetwork,
-        routes: &[IpNet],
-    ) -> Choice<(NewNetwork, Vni)> {
+    pub(super) fn choose_for_network(&self, now: Now, new: &NewNetwork, routes: &[IpNet]) -> Choice<(NewNetwork, Vni)> {
         let mut new = new.clone();
         let vnis = self.machine.view(now, Resource::Vni);
         let vni = match new.vni {
@@ -96,12 +84,7 @@ impl Host {
     }
 
     /// Chooses the addresses of a new endpoint: those asked for, and the lowest free one for each other family.
-    pub(super) fn choose_addresses(
-        &self,
-        now: Now,
-        network: &Network,
-        asked: &[IpAddr],
-    ) -> Choice<Vec<IpAddr>> {
+    pub(super) fn choose_addresses(&self, now: Now, network: &Network, asked: &[IpAddr]) -> Choice<Vec<IpAddr>> {
         self.tables.check_addresses(network, asked)?;
         let mut ips = asked.to_vec();
         if network.allocator == Allocator::Engine {
@@ -122,12 +105,7 @@ impl Host {
 
     /// Makes sure that no host gives away the addresses that an endpoint shares with others. The first endpoint
     /// that may use an address brings it to this host, and all hosts then leave the address out.
-    pub(super) fn claim_shared_addresses(
-        &self,
-        now: Now,
-        network: &Network,
-        endpoint: &Endpoint,
-    ) -> Choice<()> {
+    pub(super) fn claim_shared_addresses(&self, now: Now, network: &Network, endpoint: &Endpoint) -> Choice<()> {
         if network.allocator == Allocator::Engine {
             return Ok(());
         }
@@ -145,12 +123,7 @@ impl Host {
 
     /// This host's virtual IPs for a service on a network: those given before, and a new one for
     /// each family without a virtual IP.
-    pub(super) fn choose_vips(
-        &self,
-        now: Now,
-        service: &Id,
-        network: &Id,
-    ) -> Choice<BTreeSet<IpAddr>> {
+    pub(super) fn choose_vips(&self, now: Now, service: &Id, network: &Id) -> Choice<BTreeSet<IpAddr>> {
         let mut own = self.machine.own_vips(network, service);
         let Some(network) = self.tables.get_network(network) else { return Ok(own) };
         if network.allocator == Allocator::Engine {

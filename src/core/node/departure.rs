@@ -31,10 +31,7 @@ impl Departure {
         }
         let to_ask = host.machine.up().into();
         let (request, why) = match host.machine.farewell(now) {
-            Ok(request) => (
-                Some(request),
-                "no member is up that could take over its address ranges".to_owned(),
-            ),
+            Ok(request) => (Some(request), "no member is up that could take over its address ranges".to_owned()),
             Err(why) => (None, why),
         };
         // A removed host has nothing left that others could take over.

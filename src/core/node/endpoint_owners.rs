@@ -56,8 +56,7 @@ impl EndpointOwners {
 
     /// Follows changed entries. Returns the ids whose stored order is outdated.
     pub(super) fn update(&mut self, replica: &Replica, changed: &BTreeSet<Key>) -> BTreeSet<Id> {
-        let mut endpoints: Vec<&Key> =
-            changed.iter().filter(|key| matches!(key, Key::Endpoint(..))).collect();
+        let mut endpoints: Vec<&Key> = changed.iter().filter(|key| matches!(key, Key::Endpoint(..))).collect();
         // Of entries that arrive together, as at a join, the one with the lower version is most likely the older.
         endpoints.sort_by_cached_key(|key| replica.entry(key).map(|entry| entry.version));
         let mut outdated = BTreeSet::new();

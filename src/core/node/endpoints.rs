@@ -47,12 +47,7 @@ impl Host {
     }
 
     /// Gives an engine's endpoint the default route of its container, and further ports of this host.
-    pub fn open_gateway(
-        &mut self,
-        now: Now,
-        id: &Id,
-        mut ports: Vec<Published>,
-    ) -> Result<(), Refusal> {
+    pub fn open_gateway(&mut self, now: Now, id: &Id, mut ports: Vec<Published>) -> Result<(), Refusal> {
         let Some(old) = self.own_endpoint(id) else { return Ok(()) };
         let here = self.tables.ports_here();
         if let Some((port, holder)) = ports.iter().find_map(|p| Some((p, here.holder(p)?))) {
@@ -178,9 +173,7 @@ impl Host {
     /// Removes the strays that have the name or an address of a new endpoint: their container is attached again.
     fn replace_strays(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
         let name = new.name.clone().unwrap_or_else(|| new.proposed_name());
-        let is_same = |body: &EndpointBody| {
-            body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip))
-        };
+        let is_same = |body: &EndpointBody| body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip));
         let same = self.strays().filter(|(of, _, body)| of == network && is_same(body));
         for id in same.map(|(_, id, _)| id).collect::<Vec<Id>>() {
             records::write_endpoint(&mut self.machine, now, *network, id, None);
@@ -188,12 +181,7 @@ impl Host {
     }
 
     /// The membership of a new endpoint in a service. Fails if the service is not on the network.
-    pub fn backing(
-        &self,
-        network: &Id,
-        service: &Id,
-        weight: Option<u16>,
-    ) -> Result<Backing, Refusal> {
+    pub fn backing(&self, network: &Id, service: &Id, weight: Option<u16>) -> Result<Backing, Refusal> {
         let service = self.tables.service(&service.to_string())?;
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
@@ -209,7 +197,5 @@ impl Host {
 
 /// The refusal of an interface's name that a sandbox has already.
 pub fn interface_exists(ifname: &str) -> Refusal {
-    Refusal::Conflict(format!(
-        "the sandbox has an interface {ifname} already: choose another name with --ifname"
-    ))
+    Refusal::Conflict(format!("the sandbox has an interface {ifname} already: choose another name with --ifname"))
 }

@@ -51,13 +51,7 @@ pub struct Errand<F> {
 impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
     /// Begins an errand.
     pub fn new(decide: F) -> Errand<F> {
-        Errand {
-            decide,
-            attempts: BTreeMap::new(),
-            missing: None,
-            asked: None,
-            answers: Vec::new(),
-        }
+        Errand { decide, attempts: BTreeMap::new(), missing: None, asked: None, answers: Vec::new() }
     }
 
     /// Decides, or returns the next request. The host has not changed unless the decision is made.

@@ -43,8 +43,7 @@ impl Host {
                 _ => {}
             }
         }
-        if changed.iter().any(|key| matches!(key, Key::Node(_) | Key::Member(_) | Key::Decision(_)))
-        {
+        if changed.iter().any(|key| matches!(key, Key::Node(_) | Key::Member(_) | Key::Decision(_))) {
             self.apply_releases();
         }
     }
@@ -54,8 +53,7 @@ impl Host {
         let replica = self.machine.replica();
         let others = replica.members().filter(|id| *id != replica.me());
         let nodes = others.filter_map(|id| replica.node(&id));
-        let able =
-            nodes.filter(|node| Release::of(&node.program) >= Release::WITH_PARTIAL_CHECKSUMS);
+        let able = nodes.filter(|node| Release::of(&node.program) >= Release::WITH_PARTIAL_CHECKSUMS);
         self.stale |= self.tables.set_partial_checksums(able.map(|node| node.vtep).collect());
     }
 
@@ -93,8 +91,7 @@ impl Host {
         self.stale = true;
         // The entries of the network's endpoints may have come first.
         let of_network = self.machine.endpoints().filter(|(_, n, ..)| *n == id);
-        let keys =
-            of_network.map(|(node, _, endpoint, _)| Key::Endpoint(node, id, endpoint)).collect();
+        let keys = of_network.map(|(node, _, endpoint, _)| Key::Endpoint(node, id, endpoint)).collect();
         self.apply(now, &keys);
     }
 
@@ -136,8 +133,7 @@ impl Host {
         let own = is_own.then_some(EndpointOwner { node, network });
         let own = own.filter(|_| body.is_some() && self.attachments.contains_key(&id));
         let owner = own.or_else(|| self.endpoint_owners.of(&id).first().copied());
-        let Some((owner, endpoint)) = owner.and_then(|o| Some((o, self.record(now, o, id)?)))
-        else {
+        let Some((owner, endpoint)) = owner.and_then(|o| Some((o, self.record(now, o, id)?))) else {
             self.remote_nodes.remove(&id);
             self.stale |= self.tables.remove_endpoint(&id);
             return;
@@ -203,10 +199,9 @@ impl Host {
         }
         match self.away_endpoints(now).find(|(_, e)| is_named(e)) {
             None => Ok(found),
-            Some((host, e)) => Err(Refusal::NotFound(format!(
-                "endpoint {} is on host {host}, which does not answer",
-                e.name
-            ))),
+            Some((host, e)) => {
+                Err(Refusal::NotFound(format!("endpoint {} is on host {host}, which does not answer", e.name)))
+            }
         }
     }
 
@@ -214,9 +209,7 @@ impl Host {
     pub fn endpoints_meant(&self, now: Now, reference: &str) -> Result<Vec<&Endpoint>, Refusal> {
         let named = self.tables.endpoints_named(reference);
         match named.split_first() {
-            Some((first, others)) if others.iter().all(|e| self.is_same_container(first, e)) => {
-                Ok(named)
-            }
+            Some((first, others)) if others.iter().all(|e| self.is_same_container(first, e)) => Ok(named),
             _ => self.endpoint(now, reference).map(|endpoint| vec![endpoint]),
         }
     }

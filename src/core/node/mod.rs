@@ -140,7 +140,5 @@ impl Host {
 
 /// The message on a host that the node `by` has removed from the cluster.
 pub fn removal_notice(by: &str) -> String {
-    format!(
-        "this host was removed from the cluster by {by}: run `vxmesh cluster leave` to start afresh"
-    )
+    format!("this host was removed from the cluster by {by}: run `vxmesh cluster leave` to start afresh")
 }

@@ -51,13 +51,7 @@ impl Host {
     }
 
     /// Changes a network while containers use it.
-    pub fn update_network(
-        &mut self,
-        now: Now,
-        id: &Id,
-        update: &NetworkUpdate,
-        routes: &[IpNet],
-    ) -> Choice<Network> {
+    pub fn update_network(&mut self, now: Now, id: &Id, update: &NetworkUpdate, routes: &[IpNet]) -> Choice<Network> {
         let mut network = self.tables.network(&id.to_string())?.clone();
         if network.allocator == Allocator::Engine {
             return Err(Refusal::Conflict(format!(
@@ -123,12 +117,7 @@ impl Host {
     }
 
     /// Changes a network's record, if the change makes a difference.
-    pub fn revise_network(
-        &mut self,
-        now: Now,
-        id: &Id,
-        revise: impl FnOnce(&mut Network),
-    ) -> Result<(), Refusal> {
+    pub fn revise_network(&mut self, now: Now, id: &Id, revise: impl FnOnce(&mut Network)) -> Result<(), Refusal> {
         self.check_belongs()?;
         let Some(network) = self.tables.get_network(id) else { return Ok(()) };
         let mut revised = network.clone();

@@ -20,10 +20,8 @@ impl Host {
         let surveys = self.machine.set_ingress_networks(now, ingress);
         let closed = self.machine.confirm_closed_paths(now);
         let suspects = self.machine.suspect_paths();
-        let since =
-            |node: &NodeId| (*node, self.no_session_since.get(node).copied().unwrap_or(now));
-        self.no_session_since =
-            without_session.iter().filter(|node| self.machine.is_up(node)).map(since).collect();
+        let since = |node: &NodeId| (*node, self.no_session_since.get(node).copied().unwrap_or(now));
+        self.no_session_since = without_session.iter().filter(|node| self.machine.is_up(node)).map(since).collect();
 
         let sessions = self.failed_handshakes(now).map(|node| (node, Unreachable::NoSession));
         let paths = closed.into_iter().map(|node| (node, Unreachable::PathClosed));

@@ -10,8 +10,8 @@ use crate::core::cluster::additions::{Addition, AllowedAddresses};
 use crate::core::cluster::entry::{Body, Extension, Key, NodeId, Realm};
 use crate::core::cluster::machine::Machine;
 use crate::core::tables::{
-    Endpoint, EndpointBody, Holder, IN_ENTRY, Id, MOST_PORTS, Network, NetworkBody, PortRange,
-    Published, Service, ServiceBody,
+    Endpoint, EndpointBody, Holder, IN_ENTRY, Id, MOST_PORTS, Network, NetworkBody, PortRange, Published, Service,
+    ServiceBody,
 };
 
 /// The key of the entry that an extension adds to. Any other key stands for itself.
@@ -29,8 +29,7 @@ pub(super) fn subject(key: Key) -> Key {
 /// The record of a network. `None` if the network is unknown or deleted.
 pub(super) fn network(machine: &Machine, id: Id) -> Option<Network> {
     let body: &NetworkBody = machine.replica().content(&Key::Network(id))?;
-    let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } =
-        body.clone();
+    let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } = body.clone();
     Some(Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
 }
 
@@ -93,13 +92,7 @@ pub(super) fn endpoint(
 }
 
 /// Writes an endpoint of this host. `None` deletes the endpoint, after its extensions.
-pub(super) fn write_endpoint(
-    machine: &mut Machine,
-    now: Now,
-    network: Id,
-    id: Id,
-    endpoint: Option<&Endpoint>,
-) {
+pub(super) fn write_endpoint(machine: &mut Machine, now: Now, network: Id, id: Id, endpoint: Option<&Endpoint>) {
     let key = Key::Endpoint(machine.me(), network, id);
     if let Some(endpoint) = endpoint {
         machine.write(now, key, Some(Body::Endpoint(endpoint.entry())));
@@ -140,12 +133,7 @@ impl FurtherPorts {
 }
 
 /// The published ports of a service or an endpoint that its own entry does not have.
-pub(super) fn further_ports(
-    machine: &Machine,
-    owner: Option<NodeId>,
-    realm: Realm,
-    id: Id,
-) -> Vec<Published> {
+pub(super) fn further_ports(machine: &Machine, owner: Option<NodeId>, realm: Realm, id: Id) -> Vec<Published> {
     let further = machine.addition::<FurtherPorts>(owner, realm, id);
     further.map(|further| further.ports().collect()).unwrap_or_default()
 }

@@ -9,9 +9,7 @@ use super::{Choice, Host, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
 use crate::core::cluster::entry::Key;
-use crate::core::tables::{
-    Endpoint, Health, IN_ENTRY, Id, Mode, Protocol, Published, Refusal, Service, listed,
-};
+use crate::core::tables::{Endpoint, Health, IN_ENTRY, Id, Mode, Protocol, Published, Refusal, Service, listed};
 
 /// A change of a service. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,12 +160,7 @@ impl Host {
 }
 
 /// Changes a record as the update says. The caller checks the result.
-fn apply(
-    host: &Host,
-    service: &mut Service,
-    networks: &NetworkChange,
-    request: &ServiceUpdate,
-) -> Result<(), Refusal> {
+fn apply(host: &Host, service: &mut Service, networks: &NetworkChange, request: &ServiceUpdate) -> Result<(), Refusal> {
     leave(host, service, &networks.rm)?;
     join(host, service, &networks.add)?;
     if service.networks.is_empty() {
@@ -192,10 +185,7 @@ fn leave(host: &Host, service: &mut Service, networks: &[Id]) -> Result<(), Refu
     for network in networks {
         let Some(index) = service.networks.iter().position(|id| id == network) else {
             let network = host.tables.network(&network.to_string())?;
-            return Err(Refusal::Conflict(format!(
-                "service {} is not on network {}",
-                service.name, network.name
-            )));
+            return Err(Refusal::Conflict(format!("service {} is not on network {}", service.name, network.name)));
         };
         service.networks.remove(index);
     }
@@ -218,10 +208,7 @@ fn change_aliases(service: &mut Service, request: &ServiceUpdate) -> Result<(), 
         let before = service.aliases.len();
         service.aliases.retain(|a| !a.eq_ignore_ascii_case(alias));
         if service.aliases.len() == before {
-            return Err(Refusal::Conflict(format!(
-                "service {} has no alias {alias:?}",
-                service.name
-            )));
+            return Err(Refusal::Conflict(format!("service {} has no alias {alias:?}", service.name)));
         }
     }
     for alias in &request.aliases_add {
@@ -248,11 +235,7 @@ fn change_ports(service: &mut Service, request: &ServiceUpdate) -> Result<(), Re
     Ok(())
 }
 
-fn change_weights(
-    host: &Host,
-    service: &mut Service,
-    request: &ServiceUpdate,
-) -> Result<(), Refusal> {
+fn change_weights(host: &Host, service: &mut Service, request: &ServiceUpdate) -> Result<(), Refusal> {
     if request.weights.is_empty() {
         return Ok(());
     }

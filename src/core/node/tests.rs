@@ -43,13 +43,7 @@ fn node(n: u8) -> Node {
 }
 
 fn start(n: u8, entries: Vec<Entry>) -> Host {
-    let start = Start {
-        identity: identity(n),
-        origin: Origin::Made,
-        node: node(n),
-        generation: 1,
-        entries,
-    };
+    let start = Start { identity: identity(n), origin: Origin::Made, node: node(n), generation: 1, entries };
     let machine = Machine::new(NOW, start, [n; 32], [n; 16]);
     let underlay = Underlay { vtep: node(n).vtep, mtu: 1500 };
     let mut host = Host::new(machine, Tables::new(7, underlay), BTreeMap::new());
@@ -177,8 +171,7 @@ fn an_endpoint_of_a_deleted_network_releases_no_address_of_the_next_one() {
 fn a_host_without_a_free_range_asks_for_a_share() {
     let [mut first, mut host] = pair();
     let new = NewNetwork { name: "web".into(), ..NewNetwork::default() };
-    let mut errand =
-        Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
+    let mut errand = Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
     let mut asked = 0;
     let network = loop {
         match errand.next(&mut host, NOW).unwrap() {
@@ -200,8 +193,7 @@ fn a_host_without_a_free_range_asks_for_a_share() {
 fn an_errand_ends_with_the_answers_of_the_others() {
     let [_, mut host] = pair();
     let new = NewNetwork { name: "web".into(), ..NewNetwork::default() };
-    let mut errand =
-        Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
+    let mut errand = Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
     assert!(matches!(errand.next(&mut host, NOW), Ok(Step::Ask(_))));
     errand.answered(&mut host, NOW, Err("connection refused".into()));
     let why = errand.next(&mut host, NOW).unwrap_err().to_string();
@@ -232,8 +224,7 @@ fn a_refused_change_leaves_nothing_behind() {
 #[test]
 fn the_oldest_endpoint_inherits_the_default_route() {
     let mut host = start(1, Vec::new());
-    let networks =
-        ["a", "b", "c"].map(|n| create(&mut host, n, &format!("10.{}.0.0/24", n.as_bytes()[0])));
+    let networks = ["a", "b", "c"].map(|n| create(&mut host, n, &format!("10.{}.0.0/24", n.as_bytes()[0])));
     let endpoints = [1, 2, 3].map(|n| attach(&mut host, &networks[usize::from(n) - 1], n));
     assert_eq!(endpoints.each_ref().map(|e| e.default_route), [true, false, false]);
     let heir = host.detach(NOW, &endpoints[0]).unwrap();
@@ -329,8 +320,7 @@ fn another_hosts_endpoints_are_one_container_if_the_engine_says_so() {
     let networks = [("a", "10.1.0.0/24"), ("b", "10.2.0.0/24")];
     let networks = networks.map(|(name, subnet)| create(&mut first, name, subnet));
     let endpoints = [1, 2].map(|n| attach(&mut first, &networks[usize::from(n) - 1], n));
-    for (containers, count) in
-        [([Some("x"), Some("x")], Some(2)), ([Some("x"), Some("y")], None), ([None, None], None)]
+    for (containers, count) in [([Some("x"), Some("x")], Some(2)), ([Some("x"), Some("y")], None), ([None, None], None)]
     {
         for (endpoint, container) in endpoints.iter().zip(containers) {
             let (name, container) = ("web".to_owned(), container.map(str::to_owned));

@@ -27,11 +27,7 @@ pub struct Allowed {
 }
 
 impl Allowed {
-    pub(super) fn new(
-        seed: u64,
-        allowed: Vec<(IpNet, Neighbor)>,
-        holders: Arc<Holders>,
-    ) -> Allowed {
+    pub(super) fn new(seed: u64, allowed: Vec<(IpNet, Neighbor)>, holders: Arc<Holders>) -> Allowed {
         let mut prefixes: Map<IpNet, Vec<Neighbor>> = map::map(seed);
         for (prefix, neighbor) in allowed {
             prefixes.entry(prefix.trunc()).or_default().push(neighbor);
@@ -95,8 +91,7 @@ impl Allowed {
     /// The container that has an address: the last one to announce the address, or the only candidate.
     pub(super) fn holder(&self, ip: IpAddr) -> Option<&Neighbor> {
         let heard = self.holders.0.load().get(&ip).copied();
-        let find =
-            |by: Neighbor| self.candidates(ip).find_map(|n| Some(&n[n.binary_search(&by).ok()?]));
+        let find = |by: Neighbor| self.candidates(ip).find_map(|n| Some(&n[n.binary_search(&by).ok()?]));
         heard.and_then(find).or_else(|| match self.candidates(ip).next() {
             Some([only]) => Some(only),
             _ => None,

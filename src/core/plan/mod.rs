@@ -108,8 +108,7 @@ impl Plan {
     /// Whether a network's TCP segments to this VTEP may have partial checksums. A foreign VTEP may have got the
     /// address of a node that is away.
     pub fn takes_partial_checksums(&self, vni: Vni, vtep: IpAddr) -> bool {
-        self.partial_checksums.contains_key(&vtep)
-            && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
+        self.partial_checksums.contains_key(&vtep) && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
     }
 
     /// The ledger of an encrypted network. `None` for plain and unknown ones.
@@ -571,8 +570,7 @@ impl Network {
 
     /// Whether the address is the router's own.
     pub fn is_gateway(&self, ip: IpAddr) -> bool {
-        self.subnets.iter().any(|s| s.gateway == ip)
-            || IpAddr::from(self.router_mac.link_local()) == ip
+        self.subnets.iter().any(|s| s.gateway == ip) || IpAddr::from(self.router_mac.link_local()) == ip
     }
 
     /// The subnet that an address lies in.

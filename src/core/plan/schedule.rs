@@ -49,8 +49,7 @@ fn gcd(a: u64, b: u64) -> u64 {
 pub(super) fn maglev(vip: IpAddr, backends: &[Backend], usable: &[u16]) -> Box<[u16]> {
     let wanted = usable.len() * PLACES;
     let size = SIZES.into_iter().find(|size| *size >= wanted).unwrap_or(SIZES[SIZES.len() - 1]);
-    let mut preferences: Vec<Preference> =
-        backends.iter().map(|b| Preference::new(vip, b.ip, size)).collect();
+    let mut preferences: Vec<Preference> = backends.iter().map(|b| Preference::new(vip, b.ip, size)).collect();
     let mut table = vec![None; size];
     // Each turn fills one entry.
     for at in wheel(backends, usable).iter().cycle().take(size) {

@@ -103,13 +103,9 @@ fn a_path_is_as_wide_as_the_network_unless_it_is_said_to_be_narrower() {
     let again = [("192.0.2.9", 1350), ("2001:db8::1", 9000)];
     let narrow = narrow.into_iter().chain(again).map(|(vtep, mtu)| (ip(vtep), mtu)).collect();
     let network = Network::new(1, vni(7), Spec { narrow, ..spec() });
-    for (vtep, mtu) in [
-        ("192.0.2.2", 1300),
-        ("192.0.2.9", 1350),
-        ("192.0.2.3", 1450),
-        ("2001:db8::1", 1450),
-        ("192.0.2.77", 1450),
-    ] {
+    for (vtep, mtu) in
+        [("192.0.2.2", 1300), ("192.0.2.9", 1350), ("192.0.2.3", 1450), ("2001:db8::1", 1450), ("192.0.2.77", 1450)]
+    {
         assert_eq!(network.mtu_to(ip(vtep)), mtu, "{vtep}");
     }
     assert_eq!(network.narrow.len(), 2);

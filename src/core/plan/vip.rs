@@ -53,11 +53,7 @@ impl Vip {
         let VipSpec { ip, version, scheduler, affinity, mut backends } = spec;
         backends.sort_by_key(|b| b.ip);
         backends.dedup_by_key(|b| b.ip);
-        let usable: Vec<u16> = (0..=u16::MAX)
-            .zip(&backends)
-            .filter(|(_, b)| b.is_usable())
-            .map(|(at, _)| at)
-            .collect();
+        let usable: Vec<u16> = (0..=u16::MAX).zip(&backends).filter(|(_, b)| b.is_usable()).map(|(at, _)| at).collect();
         let table = match scheduler {
             Scheduler::RoundRobin => schedule::wheel(&backends, &usable),
             Scheduler::Maglev => schedule::maglev(ip, &backends, &usable),

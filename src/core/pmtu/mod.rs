@@ -34,8 +34,8 @@ pub const MAX_PROBES: u32 = 3;
 /// Common path MTUs, which are tried first: Ethernet, jumbo frames and FDDI, also minus the headers
 /// of tunnels and PPPoE.
 pub const PLAUSIBLE: &[u16] = &[
-    1280, 1300, 1350, 1380, 1400, 1420, 1430, 1440, 1450, 1460, 1472, 1476, 1480, 1492, 1500, 4352,
-    8192, 8850, 8900, 8950, 8970, 9000, 9100, 9180, 9216,
+    1280, 1300, 1350, 1380, 1400, 1420, 1430, 1440, 1450, 1460, 1472, 1476, 1480, 1492, 1500, 4352, 8192, 8850, 8900,
+    8950, 8970, 9000, 9100, 9180, 9216,
 ];
 
 /// The timers and sizes of a prober.

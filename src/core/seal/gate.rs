@@ -54,11 +54,7 @@ pub(super) struct RingKey {
 impl RingKey {
     pub(super) fn new(secret: &Secret) -> RingKey {
         let key = |label| derive(&secret.0, label);
-        RingKey {
-            psk: key("vxmesh data psk 1"),
-            mac1: key("vxmesh data mac1 1"),
-            cookie: key("vxmesh data cookie 1"),
-        }
+        RingKey { psk: key("vxmesh data psk 1"), mac1: key("vxmesh data mac1 1"), cookie: key("vxmesh data cookie 1") }
     }
 
     /// Writes mac1 at `at` into a message to the host with this public key.
@@ -74,12 +70,7 @@ impl RingKey {
     }
 
     /// Decrypts the cookie in a message that answers the initiation with this mac1.
-    pub(super) fn open(
-        &self,
-        nonce: &[u8; NONCE],
-        mac1: &[u8],
-        sealed: &[u8; SEALED],
-    ) -> Option<Cookie> {
+    pub(super) fn open(&self, nonce: &[u8; NONCE], mac1: &[u8], sealed: &[u8; SEALED]) -> Option<Cookie> {
         let (text, tag) = sealed.split_first_chunk::<MAC>()?;
         let mut cookie = Zeroizing::new(*text);
         let key = XChaCha20Poly1305::new((&*self.cookie).into());
@@ -90,13 +81,7 @@ impl RingKey {
     }
 
     /// Writes the message with a cookie.
-    pub(super) fn tell(
-        &self,
-        nonce: &[u8],
-        mac1: &[u8],
-        receiver: [u8; 4],
-        mut cookie: [u8; MAC],
-    ) -> Vec<u8> {
+    pub(super) fn tell(&self, nonce: &[u8], mac1: &[u8], receiver: [u8; 4], mut cookie: [u8; MAC]) -> Vec<u8> {
         let nonce: [u8; NONCE] = std::array::from_fn(|n| nonce[n]);
         let key = XChaCha20Poly1305::new((&*self.cookie).into());
         let tag = key

@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 
 use super::Seal;
 use super::gate::Verdict;
-use super::noise::{
-    INITIATION_MAC1, Message, NONCE, RESPONSE_MAC1, Reply, Responder, SEALED, Stamp, choose,
-};
+use super::noise::{INITIATION_MAC1, Message, NONCE, RESPONSE_MAC1, Reply, Responder, SEALED, Stamp, choose};
 use super::peer::ANSWERS;
 use super::session::{Session, Terms};
 use super::trouble::Trouble;
@@ -22,12 +20,7 @@ impl Seal {
     /// # Errors
     /// Why the message is dropped. With [`Reason::HandshakeFlood`] and [`Reason::HandshakeCipher`]
     /// there may still be an answer.
-    pub fn handshake(
-        &mut self,
-        now: Now,
-        source: SocketAddr,
-        datagram: &[u8],
-    ) -> Result<(), Reason> {
+    pub fn handshake(&mut self, now: Now, source: SocketAddr, datagram: &[u8]) -> Result<(), Reason> {
         let taken = match Message::parse(datagram) {
             None => Err((Reason::SealedMalformed, None)),
             Some(Message::Initiation { ring, index, noise }) => {
@@ -36,9 +29,7 @@ impl Seal {
             Some(Message::Response { receiver, index, noise }) => {
                 self.response(now, source, (receiver, index, noise), datagram)
             }
-            Some(Message::Cookie { receiver, nonce, sealed }) => {
-                self.cookie(now, receiver, (nonce, sealed))
-            }
+            Some(Message::Cookie { receiver, nonce, sealed }) => self.cookie(now, receiver, (nonce, sealed)),
         };
         taken.map_err(|(reason, whose)| self.refuse(source, whose, reason))
     }
@@ -82,13 +73,7 @@ impl Seal {
     }
 
     /// Checks that an authentic initiation of a peer is new.
-    fn meet(
-        &mut self,
-        now: Now,
-        at: usize,
-        source: SocketAddr,
-        stamp: Stamp,
-    ) -> Result<(), Dropped> {
+    fn meet(&mut self, now: Now, at: usize, source: SocketAddr, stamp: Stamp) -> Result<(), Dropped> {
         let link = &mut self.links[at];
         if link.contested {
             return Err((Reason::HandshakeStranger, Some(at)));

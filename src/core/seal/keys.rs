@@ -97,12 +97,7 @@ impl Lanes {
     }
 
     /// As [`Receiver::open`].
-    pub(super) fn open(
-        &mut self,
-        now: Now,
-        header: &Header,
-        datagram: &mut [u8],
-    ) -> Result<Option<Vni>, Reason> {
+    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
         if now >= self.keys.end {
             return Err(Reason::SealedExpired);
         }

@@ -41,13 +41,7 @@ pub struct Sender {
 impl Sender {
     /// `secret` is the direction's key, `index` the receiver's number for the session.
     /// `None` if the library does not have that cipher.
-    pub fn new(
-        backend: Backend,
-        suite: Suite,
-        secret: &Zeroizing<[u8; 32]>,
-        lane: u8,
-        index: u32,
-    ) -> Option<Sender> {
+    pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>, lane: u8, index: u32) -> Option<Sender> {
         let key = backend.maker(suite)?(&lane_key(secret, lane));
         Some(Sender { key, suite, lane, index, counter: 0 })
     }
@@ -122,14 +116,7 @@ impl Receiver {
     /// `secret` is the direction's key. `None` if the library does not have that cipher.
     pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>) -> Option<Receiver> {
         let maker = backend.maker(suite)?;
-        Some(Receiver {
-            first: 0,
-            secret: secret.clone(),
-            maker,
-            suite,
-            lanes: Default::default(),
-            opened: 0,
-        })
+        Some(Receiver { first: 0, secret: secret.clone(), maker, suite, lanes: Default::default(), opened: 0 })
     }
 
     /// The receiver of another row than the first. `row` is below 16.

@@ -190,8 +190,7 @@ impl Seal {
         let keys = config.keys.iter().map(|(number, key)| (*number, RingKey::new(key))).collect();
         let (primary, port) = (config.primary, config.port);
         let turned = self.shared.as_ref().is_some_and(|shared| shared.primary != primary);
-        let mut links: BTreeMap<NodeId, Link> =
-            self.links.drain(..).map(|link| (link.peer.node, link)).collect();
+        let mut links: BTreeMap<NodeId, Link> = self.links.drain(..).map(|link| (link.peer.node, link)).collect();
         let contested = contested(&config.peers, &pair.public);
         // After a restart, peers still trust their old sessions and would not start a handshake.
         let is_start = self.shared.is_none();
@@ -264,12 +263,7 @@ impl Seal {
     ///
     /// # Errors
     /// The reason to drop the datagram. The content must not be used then.
-    pub fn open(
-        &mut self,
-        now: Now,
-        source: SocketAddr,
-        datagram: &mut [u8],
-    ) -> Result<Option<Opened>, Reason> {
+    pub fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<Opened>, Reason> {
         let Some(header) = Header::parse(datagram) else {
             return Err(self.refuse(source, None, Reason::SealedMalformed));
         };
@@ -278,8 +272,7 @@ impl Seal {
         };
         let opened = self.links[at].open(now, &header, datagram);
         let vni = opened.map_err(|reason| self.refuse(source, Some(at), reason))?;
-        let frame =
-            vni.and(Some((now, Frame::Opened { index: header.index, source: source.ip() })));
+        let frame = vni.and(Some((now, Frame::Opened { index: header.index, source: source.ip() })));
         if frame.is_some() && frame == self.last_frame {
             self.links[at].opened += 1;
         } else {
@@ -386,8 +379,7 @@ impl Seal {
             self.count += 1;
             self.exchanges += 1;
             let stamp = Stamp { generation: self.generation, count: self.count };
-            let hello =
-                Hello { stamp, suites: self.offer.suites.clone(), grouped: self.kind.grouped };
+            let hello = Hello { stamp, suites: self.offer.suites.clone(), grouped: self.kind.grouped };
             let (pair, peer) = (&shared.pair, &link.peer.public);
             let numbers = (shared.primary, index);
             let made = Initiator::new(pair, peer, &key.psk, &seed, numbers, &hello);

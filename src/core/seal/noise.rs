@@ -103,11 +103,7 @@ impl Message<'_> {
         let number = u32::from_be_bytes(number);
         if (kind, datagram.len()) == (sealed::COOKIE, COOKIE) {
             let (nonce, sealed) = rest.split_first_chunk()?;
-            return Some(Message::Cookie {
-                receiver: number,
-                nonce,
-                sealed: sealed.try_into().ok()?,
-            });
+            return Some(Message::Cookie { receiver: number, nonce, sealed: sealed.try_into().ok()? });
         }
         let (index, rest) = rest.split_first_chunk()?;
         let index = u32::from_be_bytes(*index);
@@ -115,9 +111,7 @@ impl Message<'_> {
             (sealed::INITIATION, INITIATION) => {
                 Some(Message::Initiation { ring: number, index, noise: &rest[..FIRST] })
             }
-            (sealed::RESPONSE, RESPONSE) => {
-                Some(Message::Response { receiver: number, index, noise: &rest[..SECOND] })
-            }
+            (sealed::RESPONSE, RESPONSE) => Some(Message::Response { receiver: number, index, noise: &rest[..SECOND] }),
             _ => None,
         }
     }
@@ -207,12 +201,7 @@ pub(super) struct Responder {
 
 impl Responder {
     /// Reads an initiation; `None` if it is not authentic.
-    pub(super) fn read(
-        pair: &Pair,
-        psk: &[u8; KEY],
-        seed: &[u8; KEY],
-        noise: &[u8],
-    ) -> Option<Responder> {
+    pub(super) fn read(pair: &Pair, psk: &[u8; KEY], seed: &[u8; KEY], noise: &[u8]) -> Option<Responder> {
         let mut state = state(pair, None, psk, seed);
         let mut text = [0; HELLO];
         state.read_message(noise, &mut text).ok()?;
@@ -226,12 +215,7 @@ impl Responder {
     }
 
     /// Writes the response, without its MAC. `None` if the initiation has an invalid key.
-    pub(super) fn answer(
-        mut self,
-        receiver: u32,
-        index: u32,
-        reply: &Reply,
-    ) -> Option<(Vec<u8>, Split)> {
+    pub(super) fn answer(mut self, receiver: u32, index: u32, reply: &Reply) -> Option<(Vec<u8>, Split)> {
         let mut text = [0; REPLY];
         text[0] = reply.suite.map_or(0, |suite| suite as u8);
         text[1] = u8::from(reply.translated);
@@ -255,12 +239,7 @@ fn header(kind: u8, first: u32, second: u32, len: usize) -> Vec<u8> {
 }
 
 /// Creates an initiator's state if `peer` is known, otherwise a responder's.
-fn state(
-    pair: &Pair,
-    peer: Option<&[u8; KEY]>,
-    psk: &[u8; KEY],
-    seed: &[u8; KEY],
-) -> Box<HandshakeState> {
+fn state(pair: &Pair, peer: Option<&[u8; KEY]>, psk: &[u8; KEY], seed: &[u8; KEY]) -> Box<HandshakeState> {
     let state = PATTERN
         .parse()
         .map(|params| Builder::with_resolver(params, Box::new(Resolver::new(seed))))

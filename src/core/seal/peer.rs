@@ -221,9 +221,7 @@ impl Link {
 
     /// This host's numbers for all sessions with the peer.
     pub(super) fn indices(&self) -> impl Iterator<Item = u32> {
-        self.sessions()
-            .map(|session| session.terms.index)
-            .chain(self.pending.iter().map(|p| p.index))
+        self.sessions().map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
     }
 
     /// Where to send datagrams for the peer.
@@ -342,13 +340,7 @@ impl Link {
     }
 
     /// Seals a datagram of the common group for a group of the peer. Also returns whether a new key is needed soon.
-    pub(super) fn seal(
-        &mut self,
-        now: Now,
-        to: Group,
-        vni: Vni,
-        datagram: &mut [u8],
-    ) -> Result<(Route, bool), Reason> {
+    pub(super) fn seal(&mut self, now: Now, to: Group, vni: Vni, datagram: &mut [u8]) -> Result<(Route, bool), Reason> {
         let route = self.route();
         let session = self.current.as_mut().ok_or(Reason::NoSession)?;
         let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
@@ -369,12 +361,7 @@ impl Link {
     }
 
     /// Opens a datagram for the common group in one of the sessions.
-    pub(super) fn open(
-        &mut self,
-        now: Now,
-        header: &Header,
-        datagram: &mut [u8],
-    ) -> Result<Option<Vni>, Reason> {
+    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
         let mut sessions = self.current.iter_mut().chain(&mut self.others);
         let session = sessions.find(|session| session.terms.index == header.index);
         session.ok_or(Reason::SealedUnknownKey)?.lanes.open(now, header, datagram)
@@ -484,8 +471,7 @@ impl Link {
             self.alive_at = Some(now + TRANSLATED);
         }
         let route = self.route();
-        let datagram =
-            self.current.as_mut()?.lanes.sender(Group::COMMON, route)?.keepalive().ok()?;
+        let datagram = self.current.as_mut()?.lanes.sender(Group::COMMON, route)?.keepalive().ok()?;
         self.sealed += 1;
         Some(datagram)
     }

@@ -61,8 +61,7 @@ pub(super) fn contested(vtep: IpAddr) -> String {
 
 /// The sentence for a peer that has not answered this many initiations.
 pub(super) fn silent(to: SocketAddr, attempts: u32) -> String {
-    let times =
-        if attempts == 1 { "a handshake".to_owned() } else { format!("{attempts} handshakes") };
+    let times = if attempts == 1 { "a handshake".to_owned() } else { format!("{attempts} handshakes") };
     format!(
         "{to} has not answered {times}: check that vxmesh runs there, and that UDP port {} is open \
          in both directions",

@@ -11,9 +11,7 @@ impl Inside {
     #[inline]
     pub(super) fn bridge(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
         match self.locate(arrival.network, arrival.view.dst, arrival.now) {
-            Some(target) if self.is_served(arrival.network) => {
-                self.forward_served(arrival, frame, target)
-            }
+            Some(target) if self.is_served(arrival.network) => self.forward_served(arrival, frame, target),
             Some(target) => self.forward(arrival, frame, target),
             None if arrival.network.foreign.is_empty() => Verdict::Drop(Reason::UnknownUnicast),
             None => self.flood.foreign(arrival.network),

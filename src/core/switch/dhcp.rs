@@ -71,10 +71,8 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
         _ => return None,
     };
     let mtu = network.mtu.to_be_bytes();
-    let mut options = vec![
-        DhcpOption { kind: DOMAIN_NAME, data: DOMAIN.as_bytes() },
-        DhcpOption { kind: MTU, data: &mtu },
-    ];
+    let mut options =
+        vec![DhcpOption { kind: DOMAIN_NAME, data: DOMAIN.as_bytes() }, DhcpOption { kind: MTU, data: &mtu }];
     // Without a default route, the client needs one for each other subnet.
     let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
     // Clients join the parts of a long option (RFC 3396).

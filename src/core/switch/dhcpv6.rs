@@ -45,12 +45,7 @@ const NOT_ON_LINK: [u8; 2] = [0, 4];
 
 impl Inside {
     /// Answers an endpoint that asks for its IPv6 address. `None` if the frame asks for nothing that this switch has.
-    pub(super) fn lease_v6(
-        &mut self,
-        arrival: Arrival,
-        port: &Port,
-        frame: &[u8],
-    ) -> Option<Verdict> {
+    pub(super) fn lease_v6(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
         let Arrival { network, view, from, offload, .. } = arrival;
         let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS;
         if !is_question || offload.gso.is_some() {

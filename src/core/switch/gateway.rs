@@ -49,9 +49,7 @@ impl Inside {
     fn answer_long_ping(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
         match self.pings.put_together(arrival, frame, usize::from(u16::MAX)) {
             // A container's kernel takes packets that are longer than its MTU.
-            Ok(message) if icmp::checksum_ok(frame, arrival.view, &message) => {
-                self.answer_ping(arrival, &message)
-            }
+            Ok(message) if icmp::checksum_ok(frame, arrival.view, &message) => self.answer_ping(arrival, &message),
             Ok(_) => Verdict::Drop(arrival.malformed()),
             Err(verdict) => verdict,
         }

@@ -12,12 +12,7 @@ use crate::wire::mac::Mac;
 
 /// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
 #[inline(always)] // a call would copy the message, and cost more than the checks
-pub(super) fn port(
-    network: &Network,
-    port: &Port,
-    frame: &[u8],
-    view: &View,
-) -> Result<Option<Message>, Reason> {
+pub(super) fn port(network: &Network, port: &Port, frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
     if view.src != port.mac {
         return Err(Reason::GuardMac);
     }
@@ -61,11 +56,7 @@ fn claims_own_address(network: &Network, port: &Port, message: &Message) -> bool
 
 /// Checks the source addresses of a frame from a VTEP. Returns the ARP or ND message in it.
 #[inline(always)]
-pub(super) fn vtep(
-    admission: Admission,
-    frame: &[u8],
-    view: &View,
-) -> Result<Option<Message>, Reason> {
+pub(super) fn vtep(admission: Admission, frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
     let Admission { network, vtep, foreign, .. } = admission;
     if !view.src.is_unicast() {
         return Err(Reason::InnerMalformed);
@@ -164,19 +155,12 @@ fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message:
     let own = Neighbor { mac: src, target: Target::Vtep(vtep) };
     let probe = message.kind != Kind::Reply && message.sender.is_unspecified();
     message.link.is_none_or(|mac| mac == src)
-        && (probe
-            || network.neighbor(message.sender) == Some(&own)
-            || network.may_have(message.sender, &own))
+        && (probe || network.neighbor(message.sender) == Some(&own) || network.may_have(message.sender, &own))
 }
 
 /// Whether a foreign VTEP's ARP or ND message claims no address of the gateway, or of an endpoint
 /// elsewhere.
-fn foreign_claims_free_address(
-    network: &Network,
-    vtep: IpAddr,
-    src: Mac,
-    message: &Message,
-) -> bool {
+fn foreign_claims_free_address(network: &Network, vtep: IpAddr, src: Mac, message: &Message) -> bool {
     let mac = message.link.unwrap_or(src);
     !network.is_gateway(message.sender)
         && !network.is_shared(message.sender)

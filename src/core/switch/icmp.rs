@@ -201,13 +201,7 @@ fn one_host(network: &Network, ip: IpAddr) -> bool {
 }
 
 /// Writes an ICMP error into `out`, with a quote of the packet.
-pub(super) fn write_error(
-    out: &mut Vec<u8>,
-    envelope: &Envelope,
-    error: IcmpError,
-    frame: &[u8],
-    view: &View,
-) {
+pub(super) fn write_error(out: &mut Vec<u8>, envelope: &Envelope, error: IcmpError, frame: &[u8], view: &View) {
     let (kind, rest) = error.header(view.net);
     // As much of the packet as fits 576 bytes (RFC 1812 section 4.3.2.3), or
     // the smallest MTU of IPv6 (RFC 4443 section 2.4(c)).
@@ -232,13 +226,7 @@ pub(super) fn checksum_ok(frame: &[u8], view: &View, message: &[u8]) -> bool {
 
 /// Writes a whole frame with an ICMP message: type and code, the four bytes
 /// after the checksum, and what follows them.
-pub(super) fn write(
-    out: &mut Vec<u8>,
-    envelope: &Envelope,
-    (kind, code): (u8, u8),
-    rest: [u8; 4],
-    body: &[u8],
-) {
+pub(super) fn write(out: &mut Vec<u8>, envelope: &Envelope, (kind, code): (u8, u8), rest: [u8; 4], body: &[u8]) {
     let protocol = match envelope.to.1 {
         IpAddr::V4(_) => protocol::ICMP,
         IpAddr::V6(_) => protocol::ICMPV6,

@@ -103,20 +103,14 @@ impl Learned {
     }
 
     /// Returns whether the lesson is worth telling.
-    pub(super) fn learn(
-        &mut self,
-        plan: &Plan,
-        network: &Network,
-        now: Now,
-        lesson: Lesson,
-    ) -> bool {
+    pub(super) fn learn(&mut self, plan: &Plan, network: &Network, now: Now, lesson: Lesson) -> bool {
         let Lesson { vni, vtep, mac, ip } = lesson;
         if !self.segments.contains_key(&vni) {
             self.add_segment(plan, vni);
         }
         let Some(Segment { macs, neighbors }) = self.segments.get_mut(&vni) else { return false };
-        let is_news = macs.put(network, mac, (), vtep, now)
-            | ip.is_some_and(|ip| neighbors.put(network, ip, mac, vtep, now));
+        let is_news =
+            macs.put(network, mac, (), vtep, now) | ip.is_some_and(|ip| neighbors.put(network, ip, mac, vtep, now));
         self.refused += u64::from(take(&mut macs.has_refused) | take(&mut neighbors.has_refused));
         is_news
     }

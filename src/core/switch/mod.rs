@@ -190,9 +190,7 @@ impl Switch {
             None if view.dst.is_multicast() => {
                 let leased = self.inside.lease(arrival, port, frame);
                 let leased = leased.or_else(|| self.inside.lease_v6(arrival, port, frame));
-                match leased
-                    .unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame))
-                {
+                match leased.unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame)) {
                     // The common group knows the rate of the whole network.
                     Verdict::Flood if self.inside.defers() => Verdict::Common,
                     verdict => verdict,
@@ -237,12 +235,7 @@ impl Switch {
 
     /// Checks whether `vtep` may send frames of `vni` in this encapsulation, before the inner frame
     /// is parsed.
-    pub fn admit(
-        plan: &Plan,
-        vtep: IpAddr,
-        vni: Vni,
-        encap: Encap,
-    ) -> Result<Admission<'_>, Reason> {
+    pub fn admit(plan: &Plan, vtep: IpAddr, vni: Vni, encap: Encap) -> Result<Admission<'_>, Reason> {
         if vtep == plan.vtep {
             return Err(Reason::OwnAddress);
         }
@@ -261,14 +254,7 @@ impl Switch {
 
     /// Handles a frame from a VTEP that [`Switch::admit`] has admitted. `plan` must be the same in
     /// both calls.
-    pub fn from_vtep(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        admission: Admission,
-        frame: &mut [u8],
-        view: &View,
-    ) -> Verdict {
+    pub fn from_vtep(&mut self, plan: &Plan, now: Now, admission: Admission, frame: &mut [u8], view: &View) -> Verdict {
         let Admission { network, vtep, foreign, mtu } = admission;
         let from = Target::Vtep(vtep);
         let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
@@ -350,9 +336,7 @@ impl Switch {
                 let reset = frame.get(view.l4 + FLAGS).is_some_and(|flags| flags & RST != 0);
                 reset && self.inside.balancer.is_busy(network)
             }
-            protocol::ICMP | protocol::ICMPV6 => {
-                self.inside.balancer.is_busy(network) || self.outside.has_visitors()
-            }
+            protocol::ICMP | protocol::ICMPV6 => self.inside.balancer.is_busy(network) || self.outside.has_visitors(),
             _ => false,
         };
         if known { self.try_another(arrival, frame) } else { None }
@@ -402,15 +386,7 @@ impl Switch {
     /// Writes an ICMP "packet too big" for a frame of `port` that the underlay refused. `mtu` is
     /// the largest inner IP packet that fits. `true` if the error is in [`Switch::reply`], and
     /// `false` if the rate limit forbids it.
-    pub fn too_big(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        port: PortId,
-        frame: &[u8],
-        view: &View,
-        mtu: u16,
-    ) -> bool {
+    pub fn too_big(&mut self, plan: &Plan, now: Now, port: PortId, frame: &[u8], view: &View, mtu: u16) -> bool {
         let Some((network, port)) = plan.port(port) else { return false };
         let sent = self.inside.as_sent(network.vni, frame, view);
         let frame = sent.as_deref().unwrap_or(frame);

@@ -49,14 +49,7 @@ impl Heard {
 
 /// Sends an address's MAC to the group's containers in the network. Foreign VTEPs hear it from the host of
 /// the endpoint. The common group stands for all containers.
-pub(super) fn tell(
-    notices: &mut Vec<Notice>,
-    network: &Network,
-    group: Group,
-    ip: IpAddr,
-    mac: Mac,
-    router: bool,
-) {
+pub(super) fn tell(notices: &mut Vec<Notice>, network: &Network, group: Group, ip: IpAddr, mac: Mac, router: bool) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
     let others = others.filter(|port| group == Group::COMMON || Group::of(port.mac) == group);

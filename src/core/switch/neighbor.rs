@@ -50,12 +50,9 @@ fn read_icmp(frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
     match (view.net, icmp::seen(frame, view)) {
         (Net::V4, Seen::Type(icmp::v4::REDIRECT)) => Err(Reason::GuardRa),
         (Net::V6, Seen::Type(v6::ROUTER_ADVERTISEMENT | v6::REDIRECT)) => Err(Reason::GuardRa),
-        (
-            Net::V6,
-            Seen::Type(
-                v6::ROUTER_SOLICITATION | v6::NEIGHBOR_SOLICITATION | v6::NEIGHBOR_ADVERTISEMENT,
-            ),
-        ) => nd(frame, view).ok_or(Reason::GuardNd).map(Some),
+        (Net::V6, Seen::Type(v6::ROUTER_SOLICITATION | v6::NEIGHBOR_SOLICITATION | v6::NEIGHBOR_ADVERTISEMENT)) => {
+            nd(frame, view).ok_or(Reason::GuardNd).map(Some)
+        }
         (Net::V6, Seen::Hidden) => Err(Reason::GuardNd),
         _ => Ok(None),
     }
@@ -213,13 +210,7 @@ fn write_request(out: &mut Vec<u8>, sender: (Mac, Ipv4Addr), target: Ipv4Addr) {
     write_arp(out, ArpOperation::Request, sender, (Mac([0; 6]), target), Mac::BROADCAST);
 }
 
-fn write_arp(
-    out: &mut Vec<u8>,
-    operation: ArpOperation,
-    sender: (Mac, Ipv4Addr),
-    target: (Mac, Ipv4Addr),
-    to: Mac,
-) {
+fn write_arp(out: &mut Vec<u8>, operation: ArpOperation, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr), to: Mac) {
     let message = ArpRepr::EthernetIpv4 {
         operation,
         source_hardware_addr: EthernetAddress(sender.0.0),
@@ -233,12 +224,7 @@ fn write_arp(
 }
 
 /// Writes a neighbor advertisement to `asker`, or an unsolicited one to all nodes.
-fn write_advertisement(
-    out: &mut Vec<u8>,
-    target: Ipv6Addr,
-    (mac, router): (Mac, bool),
-    asker: Option<(Mac, IpAddr)>,
-) {
+fn write_advertisement(out: &mut Vec<u8>, target: Ipv6Addr, (mac, router): (Mac, bool), asker: Option<(Mac, IpAddr)>) {
     let (to, solicited) = asker.map_or((ALL_NODES, 0), |asker| (asker, SOLICITED));
     let flags = OVERRIDE | solicited | if router { ROUTER } else { 0 };
     let body = nd_body(target, TARGET_LINK, mac);

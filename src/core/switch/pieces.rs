@@ -18,12 +18,7 @@ impl Pings {
     /// and otherwise the fragment's verdict.
     /// The fragments must arrive in order, as the container's kernel sends them. Messages of more than
     /// `longest` bytes are dropped.
-    pub(super) fn put_together(
-        &mut self,
-        arrival: Arrival,
-        frame: &[u8],
-        longest: usize,
-    ) -> Result<Vec<u8>, Verdict> {
+    pub(super) fn put_together(&mut self, arrival: Arrival, frame: &[u8], longest: usize) -> Result<Vec<u8>, Verdict> {
         let Arrival { view, from, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return Err(Verdict::Consumed) };
         let key = arrival.context().key(piece);

@@ -50,12 +50,7 @@ impl Inside {
     ///
     /// On a cable, they would see the new MAC in the sender's request or announcement. Here the switch consumes both.
     /// An unknown address counts as changed: containers keep their ARP entries over a restart of the daemon.
-    pub(super) fn learn_foreign(
-        &mut self,
-        arrival: Arrival,
-        vtep: IpAddr,
-        message: Option<&Message>,
-    ) {
+    pub(super) fn learn_foreign(&mut self, arrival: Arrival, vtep: IpAddr, message: Option<&Message>) {
         let Arrival { plan, network, now, view, .. } = arrival;
         let Some(ip) = self.learned.note(plan, network, now, (vtep, view.src), message) else {
             return;
@@ -68,24 +63,15 @@ impl Inside {
 
     /// Handles an ARP or ND message from a VTEP. Members answer their containers' requests
     /// themselves, so only requests from foreign VTEPs need an answer.
-    pub(super) fn neighbor_from_vtep(
-        &mut self,
-        arrival: Arrival,
-        message: &Message,
-        foreign: bool,
-    ) -> Verdict {
+    pub(super) fn neighbor_from_vtep(&mut self, arrival: Arrival, message: &Message, foreign: bool) -> Verdict {
         let (network, view) = (arrival.network, arrival.view);
         if let Some(verdict) = self.share_from_vtep(arrival, message) {
             return verdict;
         }
         match message.kind {
-            Kind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => {
-                deliver(network, view)
-            }
+            Kind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => deliver(network, view),
             Kind::Request if foreign => match owner(network, message.target) {
-                Some((mac, router))
-                    if router || matches!(network.lookup(mac), Some(Target::Port(_))) =>
-                {
+                Some((mac, router)) if router || matches!(network.lookup(mac), Some(Target::Port(_))) => {
                     self.answer(arrival, message, (mac, router))
                 }
                 _ => Verdict::Consumed,

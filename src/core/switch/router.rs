@@ -13,12 +13,7 @@ use crate::wire::mac::Mac;
 impl Inside {
     /// Routes a packet to an address of its own network. `vip` is the service with that address, if any.
     #[inline]
-    pub(super) fn route(
-        &mut self,
-        arrival: Arrival,
-        frame: &mut [u8],
-        vip: Option<(u64, &Vip)>,
-    ) -> Verdict {
+    pub(super) fn route(&mut self, arrival: Arrival, frame: &mut [u8], vip: Option<(u64, &Vip)>) -> Verdict {
         let (network, view) = (arrival.network, arrival.view);
         if is_link_local(view.source) {
             return self.replies.error(arrival, frame, IcmpError::BeyondScope);

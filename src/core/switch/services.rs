@@ -15,12 +15,7 @@ use crate::wire::vxlan::Vni;
 impl Inside {
     /// Forwards a packet to a virtual IP to its backend.
     #[inline]
-    pub(super) fn balance(
-        &mut self,
-        arrival: Arrival,
-        frame: &mut [u8],
-        versioned: (u64, &Vip),
-    ) -> Verdict {
+    pub(super) fn balance(&mut self, arrival: Arrival, frame: &mut [u8], versioned: (u64, &Vip)) -> Verdict {
         if is_icmp(arrival.view) {
             return self.icmp_to_vip(arrival, frame);
         }
@@ -61,9 +56,7 @@ impl Inside {
     fn refuse(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
         let is_tcp = arrival.view.protocol == protocol::TCP;
         match reason {
-            Reason::NoFlow | Reason::NoBackend if is_tcp => {
-                self.replies.reset(arrival, frame, reason)
-            }
+            Reason::NoFlow | Reason::NoBackend if is_tcp => self.replies.reset(arrival, frame, reason),
             Reason::NoBackend | Reason::VipTransport => self.unreachable(arrival, frame, reason),
             _ => Verdict::Drop(reason),
         }
@@ -83,8 +76,7 @@ impl Inside {
         if view.fragment || !icmp::is_error(frame, view) {
             return self.at_router(arrival, frame);
         }
-        let about_reply =
-            |quote: &Quote| (quote.source, quote.destination) == (view.destination, view.source);
+        let about_reply = |quote: &Quote| (quote.source, quote.destination) == (view.destination, view.source);
         let quote = Quote::read(frame, view).filter(about_reply);
         let sent = quote.and_then(|q| Some((q, self.balancer.as_sent(arrival.network.vni, &q)?)));
         let Some((quote, sent)) = sent else { return Verdict::Drop(Reason::StrayError) };
@@ -146,8 +138,7 @@ impl Inside {
         }
         // Only the other end and the router may send errors about the packet.
         let honest = |quote: &Quote| {
-            quote.source == view.destination
-                && (view.source == quote.destination || network.is_gateway(view.source))
+            quote.source == view.destination && (view.source == quote.destination || network.is_gateway(view.source))
         };
         let Some(quote) = Quote::read(frame, view).filter(honest) else { return };
         let Some(sent) = self.balancer.as_sent(network.vni, &quote) else { return };

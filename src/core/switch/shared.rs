@@ -45,11 +45,7 @@ impl Inside {
     }
 
     /// As [`Inside::share_from_port`], for a message of another host.
-    pub(super) fn share_from_vtep(
-        &mut self,
-        arrival: Arrival,
-        message: &Message,
-    ) -> Option<Verdict> {
+    pub(super) fn share_from_vtep(&mut self, arrival: Arrival, message: &Message) -> Option<Verdict> {
         let (network, view) = (arrival.network, arrival.view);
         let sender = Neighbor { mac: view.src, target: arrival.from };
         if network.may_have(message.sender, &sender) {

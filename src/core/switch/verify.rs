@@ -15,9 +15,7 @@ impl Inside {
         match parse(network.router_mac, view, bytes)? {
             (Kind::Reply, _) => Some(Verdict::Verified),
             // The rate limit is shared with ICMP errors.
-            (Kind::Request, _) if !self.replies.allow(arrival) => {
-                Some(Verdict::Drop(Reason::VerifyRate))
-            }
+            (Kind::Request, _) if !self.replies.allow(arrival) => Some(Verdict::Drop(Reason::VerifyRate)),
             (Kind::Request, mark) => {
                 self.replies.frame = frame(network.router_mac, Kind::Reply, mark);
                 Some(Verdict::Reply(None))

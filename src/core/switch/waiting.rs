@@ -52,12 +52,7 @@ impl Waiting {
         if questions.len() == EACH {
             questions.pop_front();
         }
-        questions.push_back(Question {
-            vni: network.vni,
-            view: *view,
-            message: *message,
-            asked: now,
-        });
+        questions.push_back(Question { vni: network.vni, view: *view, message: *message, asked: now });
     }
 
     /// Answers the requests that this plan can answer. Forgets those, requests that are too old, and
@@ -66,8 +61,7 @@ impl Waiting {
         let mut answers = Vec::new();
         self.questions.retain(|id, questions| {
             questions.retain(|Question { vni, view, message, asked }| {
-                let asker =
-                    plan.port(*id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
+                let asker = plan.port(*id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
                 let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < KEPT) else {
                     return false;
                 };

@@ -20,8 +20,7 @@ impl Clients {
     /// The common group has the host's programs, and callers from other networks.
     pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
         let allowed = || {
-            let fitting =
-                self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
+            let fitting = self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
             fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, group)| group)
         };
         self.own.get(&(vni, client)).or_else(allowed).copied().unwrap_or(Group::COMMON)
@@ -36,9 +35,7 @@ impl Tables {
             let Some(network) = self.network_of(endpoint) else { continue };
             let (vni, group) = (network.vni, Group::of(endpoint.mac));
             clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), group)));
-            clients
-                .own
-                .extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
+            clients.own.extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
             // A router may send from all addresses, and has none of them.
             let allowed = endpoint.allowed.iter().filter(|net| net.prefix_len() > 0);
             clients.allowed.extend(allowed.map(|net| (vni, *net, group)));

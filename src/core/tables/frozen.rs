@@ -105,19 +105,7 @@ pub struct EndpointBody {
 impl Network {
     /// The network as its own entry has it.
     pub fn entry(&self) -> NetworkBody {
-        let Network {
-            id,
-            name,
-            created,
-            vni,
-            mtu,
-            pools,
-            allocator,
-            internal,
-            options,
-            labels,
-            ..
-        } = self.clone();
+        let Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels, .. } = self.clone();
         NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels }
     }
 }

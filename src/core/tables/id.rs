@@ -105,14 +105,9 @@ mod tests {
         assert_eq!(json, format!("\"{}\"", "ab".repeat(32)));
         assert_eq!(serde_json::from_str::<Id>(&json).unwrap(), id);
         assert_eq!(postcard::to_stdvec(&id).unwrap(), id.0);
-        for wrong in [
-            "\"\"",
-            "\"ab\"",
-            "7",
-            &json.to_uppercase(),
-            &json.replacen('a', "g", 1),
-            &json.replace('b', "bb"),
-        ] {
+        for wrong in
+            ["\"\"", "\"ab\"", "7", &json.to_uppercase(), &json.replacen('a', "g", 1), &json.replace('b', "bb")]
+        {
             assert!(serde_json::from_str::<Id>(wrong).is_err(), "{wrong}");
         }
     }

@@ -11,11 +11,7 @@ const MOST: usize = 10_000;
 
 impl Tables {
     /// Notes the names of an endpoint or a service. Returns whether one is new.
-    pub fn note_names<'a>(
-        &mut self,
-        network: &Id,
-        names: impl IntoIterator<Item = &'a String>,
-    ) -> bool {
+    pub fn note_names<'a>(&mut self, network: &Id, names: impl IntoIterator<Item = &'a String>) -> bool {
         let known = self.known.entry(*network).or_default();
         let mut new = false;
         for name in names {

@@ -19,13 +19,10 @@ impl Tables {
 }
 
 /// Pairs of names that differ only in case, each within its scope.
-pub fn pairs<'a, S: Copy + Ord, I: Iterator<Item = (S, &'a str)>>(
-    names: impl Fn() -> I,
-) -> Vec<(S, &'a str, &'a str)> {
+pub fn pairs<'a, S: Copy + Ord, I: Iterator<Item = (S, &'a str)>>(names: impl Fn() -> I) -> Vec<(S, &'a str, &'a str)> {
     // Most clusters have no capital letters, and need no second look.
     let capitals = names().filter(|(_, name)| name.bytes().any(|b| b.is_ascii_uppercase()));
-    let capitals: BTreeSet<(S, String)> =
-        capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).collect();
+    let capitals: BTreeSet<(S, String)> = capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).collect();
     if capitals.is_empty() {
         return Vec::new();
     }

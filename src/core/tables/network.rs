@@ -145,9 +145,7 @@ pub(super) fn smallest_mtu(ipv6: bool) -> u16 {
 }
 
 pub(super) fn parse_mtu(text: &str) -> Result<u16, Refusal> {
-    text.parse().map_err(|_| {
-        Refusal::Invalid(format!("{MTU_OPTION}={text} is no MTU: give a number of bytes"))
-    })
+    text.parse().map_err(|_| Refusal::Invalid(format!("{MTU_OPTION}={text} is no MTU: give a number of bytes")))
 }
 
 /// Refuses options of a network that do not exist, and values that they cannot have.
@@ -157,9 +155,7 @@ pub fn check_options(options: &BTreeMap<String, String>) -> Result<(), Refusal> 
             (MTU_OPTION, text) => drop(parse_mtu(text)?),
             ("multicast" | ENCRYPTED_OPTION, "" | "true" | "false") => {}
             ("multicast" | ENCRYPTED_OPTION, _) => {
-                return Err(Refusal::Invalid(format!(
-                    "option {key}={value} is neither true nor false"
-                )));
+                return Err(Refusal::Invalid(format!("option {key}={value} is neither true nor false")));
             }
             _ => {
                 return Err(Refusal::Invalid(format!(

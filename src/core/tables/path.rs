@@ -172,15 +172,11 @@ mod tests {
         let before = tables.plan();
         tables.set_path_mtu(ip("192.0.2.3"), Some(1400));
         let after = tables.plan();
-        let same = |port| {
-            std::ptr::eq(before.port(PortId(port)).unwrap().0, after.port(PortId(port)).unwrap().0)
-        };
+        let same = |port| std::ptr::eq(before.port(PortId(port)).unwrap().0, after.port(PortId(port)).unwrap().0);
         assert_eq!((same(1), same(2)), (false, true));
         tables.set_path_mtu(ip("192.0.2.3"), Some(1400));
         let again = tables.plan();
-        let shared = [1, 2]
-            .map(PortId)
-            .map(|p| std::ptr::eq(after.port(p).unwrap().0, again.port(p).unwrap().0));
+        let shared = [1, 2].map(PortId).map(|p| std::ptr::eq(after.port(p).unwrap().0, again.port(p).unwrap().0));
         assert_eq!(shared, [true; 2], "nothing has changed");
     }
 }

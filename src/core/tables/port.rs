@@ -84,9 +84,8 @@ impl TryFrom<String> for Bind {
         if let Ok(ip) = text.parse::<IpAddr>() {
             return Ok(Bind::Address(ip));
         }
-        check_ifname(&text).map_err(|_| {
-            Refusal::Invalid(format!("{text:?} is neither an address nor an interface's name"))
-        })?;
+        check_ifname(&text)
+            .map_err(|_| Refusal::Invalid(format!("{text:?} is neither an address nor an interface's name")))?;
         Ok(Bind::Interface(text))
     }
 }
@@ -135,9 +134,7 @@ impl Published {
     /// Checks the numbers.
     pub fn check(&self) -> Result<(), Refusal> {
         if self.target == 0 || self.published == Some(0) {
-            return Err(Refusal::Invalid(
-                "port 0 is no port: publish one from 1 to 65535".to_owned(),
-            ));
+            return Err(Refusal::Invalid("port 0 is no port: publish one from 1 to 65535".to_owned()));
         }
         Ok(())
     }
@@ -162,10 +159,8 @@ impl Published {
 
     /// Whether one host cannot open both ports.
     pub fn overlaps(&self, other: &Published) -> bool {
-        let same =
-            |published| other.published == Some(published) && other.protocol == self.protocol;
-        let somewhere =
-            self.bind.as_ref().zip(other.bind.as_ref()).is_none_or(|(a, b)| a.overlaps(b));
+        let same = |published| other.published == Some(published) && other.protocol == self.protocol;
+        let somewhere = self.bind.as_ref().zip(other.bind.as_ref()).is_none_or(|(a, b)| a.overlaps(b));
         self.published.is_some_and(same) && somewhere
     }
 }
@@ -237,8 +232,7 @@ mod tests {
             (r#"{"published":1,"target":2,"bind":"eth1"}"#, "eth1:1->2/tcp"),
         ] {
             assert_eq!(port(json).to_string(), shown);
-            let same: Published =
-                serde_json::from_str(&serde_json::to_string(&port(json)).unwrap()).unwrap();
+            let same: Published = serde_json::from_str(&serde_json::to_string(&port(json)).unwrap()).unwrap();
             assert_eq!(same, port(json));
         }
         assert!(Bind::try_from("no interface".to_owned()).is_err());
@@ -268,8 +262,7 @@ mod tests {
         assert!(any.clashes_with(&any) && any.clashes_with(&near) && any.clashes_with(&host));
         assert!(!near.clashes_with(&far) && !any.clashes_with(&udp) && !host.clashes_with(&host));
         let at = |bind: &str| port(&format!(r#"{{"published":80,"target":80,"bind":"{bind}"}}"#));
-        for (other, clashes) in
-            [("0.0.0.0", true), ("192.0.2.1", true), ("eth0", true), ("::", false), ("::1", false)]
+        for (other, clashes) in [("0.0.0.0", true), ("192.0.2.1", true), ("eth0", true), ("::", false), ("::1", false)]
         {
             assert_eq!(at("0.0.0.0").clashes_with(&at(other)), clashes, "{other}");
             assert_eq!(at(other).clashes_with(&at("0.0.0.0")), clashes, "{other}");

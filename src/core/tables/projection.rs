@@ -134,8 +134,7 @@ impl Tables {
         let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
         let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).collect();
         ids.extend(self.entrances());
-        let mut networks: Vec<&Network> =
-            ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
+        let mut networks: Vec<&Network> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
         networks.sort_by_key(|n| (n.vni, !n.encrypted(), &n.id));
         networks
     }

@@ -36,8 +36,7 @@ impl Tables {
             for port in owner.published() {
                 let targets = targets[port.mode as usize].as_deref().unwrap_or_default();
                 let bindings = bindings(port, network, targets, own);
-                openings
-                    .push((owner, Opening { owner: *owner.id(), port: port.clone(), bindings }));
+                openings.push((owner, Opening { owner: *owner.id(), port: port.clone(), bindings }));
             }
         }
         rivals::decide(&mut openings);
@@ -67,19 +66,13 @@ impl Tables {
     }
 
     /// The UDP sockets that are closed only because their containers' hosts are out of reach.
-    pub(crate) fn suspended_udp_bindings(
-        &self,
-        openings: &[Opening],
-        own: &[OwnAddress],
-    ) -> Vec<(Binding, Entrance)> {
+    pub(crate) fn suspended_udp_bindings(&self, openings: &[Opening], own: &[OwnAddress]) -> Vec<(Binding, Entrance)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
-            let is_idle = |opening: &&Opening| {
-                opening.port.protocol == Protocol::Udp && opening.bindings == Err(Closed::Idle)
-            };
+            let is_idle =
+                |opening: &&Opening| opening.port.protocol == Protocol::Udp && opening.bindings == Err(Closed::Idle);
             let idle = of_owner.iter().find(is_idle);
-            let Some((network, targets)) = idle.and_then(|o| self.unreachable_targets(&o.owner))
-            else {
+            let Some((network, targets)) = idle.and_then(|o| self.unreachable_targets(&o.owner)) else {
                 continue;
             };
             for Opening { port, .. } in of_owner.iter().filter(is_idle) {
@@ -93,10 +86,7 @@ impl Tables {
     fn unreachable_targets(&self, owner: &Id) -> Option<(&Network, Vec<IpAddr>)> {
         let Some(service) = self.services.get(owner) else {
             let endpoint = self.endpoints.get(owner).filter(|e| !self.is_reachable(e))?;
-            return Some((
-                self.entrance_of(Owner::Endpoint(endpoint))?,
-                endpoint.addresses.clone(),
-            ));
+            return Some((self.entrance_of(Owner::Endpoint(endpoint))?, endpoint.addresses.clone()));
         };
         let network = self.entrance_of(Owner::Service(service))?;
         let is_away = self.endpoints.behind(owner).any(|backend| !self.is_reachable(backend));
@@ -146,11 +136,7 @@ impl Tables {
 
     /// The destinations for containers that call a published port of a host, by the called address.
     /// An unspecified address stands for all addresses of all hosts.
-    pub fn called(
-        &self,
-        openings: &[Opening],
-        own: &[OwnAddress],
-    ) -> BTreeMap<(SocketAddr, u8), Entrance> {
+    pub fn called(&self, openings: &[Opening], own: &[OwnAddress]) -> BTreeMap<(SocketAddr, u8), Entrance> {
         let number = |port: &Published| (port.protocol, port.published);
         // Other hosts lead these ports to containers of their own, or nowhere.
         let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
@@ -161,8 +147,7 @@ impl Tables {
         // If two services have published one port, the open one has it.
         for (opening, bindings) in idle.chain(open) {
             for (binding, to) in &bindings {
-                let here =
-                    of_hosts.contains(&number(&opening.port)) && binding.at.ip().is_unspecified();
+                let here = of_hosts.contains(&number(&opening.port)) && binding.at.ip().is_unspecified();
                 let own = own.iter().map(|(_, ip)| *ip).filter(|_| here);
                 let own = own.filter(|ip| ip.is_ipv6() == binding.at.is_ipv6());
                 let places: Vec<IpAddr> = if here { own.collect() } else { vec![binding.at.ip()] };
@@ -184,9 +169,8 @@ impl Tables {
                 let on = service.networks.iter().filter_map(|id| self.networks.get(id));
                 let answers = |network: &Network| {
                     let on = self.backends_on(&service.id, network.id);
-                    on.filter(|endpoint| endpoint.default_route).fold((0, 0), |(ready, all), e| {
-                        (ready + usize::from(e.takes_flows(service)), all + 1)
-                    })
+                    on.filter(|endpoint| endpoint.default_route)
+                        .fold((0, 0), |(ready, all), e| (ready + usize::from(e.takes_flows(service)), all + 1))
                 };
                 on.filter(|network| !network.internal).min_by_key(|n| Reverse(answers(n)))
             }
@@ -195,9 +179,7 @@ impl Tables {
 
     /// Networks that are in every host's plan, because outside clients may come through any host.
     pub fn entrances(&self) -> BTreeSet<&Id> {
-        let everywhere = |owner: &Owner<'_>| {
-            owner.published().iter().any(|port| port.mode == PublishMode::Ingress)
-        };
+        let everywhere = |owner: &Owner<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
         let owners = self.publishers().filter(everywhere);
         owners.filter_map(|owner| self.entrance_of(owner)).map(|network| &network.id).collect()
     }

@@ -55,11 +55,7 @@ impl Tables {
 }
 
 /// The objects with this name. Case counts only if names differ in nothing else, as version 0.1 allowed.
-fn by_name<'a, T>(
-    name: &str,
-    all: impl Iterator<Item = &'a T>,
-    name_of: impl Fn(&'a T) -> &'a str,
-) -> Vec<&'a T> {
+fn by_name<'a, T>(name: &str, all: impl Iterator<Item = &'a T>, name_of: impl Fn(&'a T) -> &'a str) -> Vec<&'a T> {
     let mut named: Vec<&T> = all.filter(|one| name_of(one).eq_ignore_ascii_case(name)).collect();
     if named.iter().any(|one| name_of(one) == name) {
         named.retain(|one| name_of(one) == name);
@@ -68,11 +64,7 @@ fn by_name<'a, T>(
 }
 
 /// The only object whose id begins with these digits.
-fn by_prefix<'a, T>(
-    what: &str,
-    reference: &str,
-    all: impl Iterator<Item = (&'a Id, &'a T)>,
-) -> Result<&'a T, Refusal> {
+fn by_prefix<'a, T>(what: &str, reference: &str, all: impl Iterator<Item = (&'a Id, &'a T)>) -> Result<&'a T, Refusal> {
     let found: Vec<_> = all.filter(|(id, _)| id.begins_with(reference)).collect();
     match *found {
         [(_, one)] => Ok(one),

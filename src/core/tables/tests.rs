@@ -36,11 +36,7 @@ fn tables() -> Tables {
 }
 
 fn named(name: &str, subnets: &[&str]) -> NewNetwork {
-    NewNetwork {
-        name: name.into(),
-        subnets: subnets.iter().map(|s| net(s)).collect(),
-        ..NewNetwork::default()
-    }
+    NewNetwork { name: name.into(), subnets: subnets.iter().map(|s| net(s)).collect(), ..NewNetwork::default() }
 }
 
 fn create(tables: &mut Tables, n: u8, new: NewNetwork) -> Result<Network, Refusal> {
@@ -105,8 +101,7 @@ fn a_network_of_little_more_than_a_name_takes_defaults() {
     let mut tables = tables();
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(86_400);
     let vni = Vni::new(77).unwrap();
-    let network =
-        tables.create_network(named("a", &["10.0.0.0/24"]), vni, [1; 32], now, &[]).unwrap();
+    let network = tables.create_network(named("a", &["10.0.0.0/24"]), vni, [1; 32], now, &[]).unwrap();
     assert_eq!(network.id, Id([1; 32]));
     assert_eq!(network.vni, vni);
     assert_eq!(network.pools[0].gateway, ip("10.0.0.1"));
@@ -146,8 +141,7 @@ fn a_namesake_is_told_apart_by_a_longer_alias() {
     let mut tables = web();
     let mut attach = |n: u8, aliases: &[&str]| {
         let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
-        let new =
-            NewEndpoint { name: None, default_name: Some("db-0".into()), aliases, ..endpoint("") };
+        let new = NewEndpoint { name: None, default_name: Some("db-0".into()), aliases, ..endpoint("") };
         add(&mut tables, 1, n, new).unwrap().name
     };
     assert_eq!(attach(11, &["db-0.shop"]), "db-0");
@@ -195,10 +189,7 @@ fn bad_networks_are_refused_and_leave_nothing() {
         (with(|n| n.vni = Vni::new(4096)), "VNI 4096 is taken by network web"),
         (with(|n| n.mtu = Some(575)), "IPv4 needs at least 576"),
         (with(|n| n.mtu = Some(1451)), "the largest possible is 1450"),
-        (
-            with(|n| (n.mtu = Some(1279), n.subnets.push(net("fd02::/64"))).1),
-            "IPv6 needs at least 1280",
-        ),
+        (with(|n| (n.mtu = Some(1279), n.subnets.push(net("fd02::/64"))).1), "IPv6 needs at least 1280"),
     ] {
         refused(create(&mut tables, 2, new), part);
     }
@@ -291,8 +282,7 @@ fn bad_endpoints_are_refused_and_leave_nothing() {
 #[test]
 fn a_default_name_is_made_fit_and_free() {
     let mut tables = web();
-    let from =
-        |name: &str| NewEndpoint { name: None, default_name: Some(name.into()), ..endpoint("") };
+    let from = |name: &str| NewEndpoint { name: None, default_name: Some(name.into()), ..endpoint("") };
     assert_eq!(add(&mut tables, 1, 10, from("c1")).unwrap().name, "c1");
     assert_eq!(add(&mut tables, 1, 11, from("c1")).unwrap().name, "c1-0b0000000000");
     assert_eq!(add(&mut tables, 1, 12, from("/a b")).unwrap().name, "a-b");

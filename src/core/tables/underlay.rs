@@ -56,9 +56,9 @@ impl Underlay {
         let mtu = mtu.filter(|mtu| *mtu <= largest || new.allocator != Allocator::Engine);
         let (smallest, family) = (smallest_mtu(ipv6), if ipv6 { "IPv6" } else { "IPv4" });
         match mtu {
-            Some(mtu) if mtu < smallest => Err(Refusal::Invalid(format!(
-                "MTU {mtu} is too small: {family} needs at least {smallest}"
-            ))),
+            Some(mtu) if mtu < smallest => {
+                Err(Refusal::Invalid(format!("MTU {mtu} is too small: {family} needs at least {smallest}")))
+            }
             Some(mtu) if mtu > largest => Err(Refusal::Invalid(format!(
                 "MTU {mtu} does not fit the underlay: the largest possible is {largest}, because {} has an MTU of {} and {taker} takes {}",
                 self.vtep,

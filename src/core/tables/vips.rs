@@ -20,9 +20,8 @@ impl Tables {
             self.carried_on(&network.id).iter().flat_map(|e| e.addresses.iter().copied()).collect();
         let holders = self.vip_holders(&network.id);
         // As in the plan, an endpoint's address is not a service's.
-        let has = |s: &Service, ip: &IpAddr| {
-            !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id)
-        };
+        let has =
+            |s: &Service, ip: &IpAddr| !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id);
         let named = |service: &'a Service| {
             let vips = sound(network, self.vips(&service.id, &network.id));
             let vips = vips.filter(|ip| has(service, ip));
@@ -39,8 +38,7 @@ impl Tables {
 
     /// The endpoints that take new flows.
     fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<names::Task<'a>> {
-        let usable =
-            |e: &&Endpoint| e.takes_flows(service) && self.is_made(e) && self.is_reachable(e);
+        let usable = |e: &&Endpoint| e.takes_flows(service) && self.is_made(e) && self.is_reachable(e);
         let task = |e: &'a Endpoint| names::Task {
             name: &e.name,
             addresses: &e.addresses,
@@ -114,10 +112,7 @@ impl Tables {
 
 /// Keeps only addresses that can be virtual IPs of a network. Other hosts never choose the
 /// gateway's address or one outside the subnets, but a hostile member might.
-fn sound<'a>(
-    network: &Network,
-    vips: impl Iterator<Item = &'a IpAddr>,
-) -> impl Iterator<Item = IpAddr> {
+fn sound<'a>(network: &Network, vips: impl Iterator<Item = &'a IpAddr>) -> impl Iterator<Item = IpAddr> {
     let fits = |ip: &IpAddr| network.pool_of(*ip).is_some_and(|p| p.reserved(*ip).is_none());
     vips.copied().filter(fits)
 }

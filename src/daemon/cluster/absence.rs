@@ -51,10 +51,7 @@ impl Control {
         let mut state = self.lock();
         let State { cut_off, host, .. } = &mut *state;
         cut_off.retain(|CutOff { attachment: a, .. }| {
-            let again = host
-                .attachments
-                .values()
-                .any(|b| (b.namespace, &b.ifname) == (a.namespace, &a.ifname));
+            let again = host.attachments.values().any(|b| (b.namespace, &b.ifname) == (a.namespace, &a.ifname));
             !again && !gone.contains(&a.namespace)
         });
     }
@@ -88,9 +85,7 @@ impl Control {
         self.open_interfaces();
         self.names.serve();
         self.edge.tend();
-        tracing::info!(
-            "this host was removed for its absence, and has joined its cluster as a new node"
-        );
+        tracing::info!("this host was removed for its absence, and has joined its cluster as a new node");
         Ok(())
     }
 

@@ -10,10 +10,7 @@ use crate::host::error::Error;
 
 impl Control {
     /// Makes a decision, and returns when it is on the disk. No lock is held while another host answers.
-    pub(in crate::daemon) fn decide<T>(
-        &self,
-        decide: impl FnMut(&mut Host, Now) -> Choice<T>,
-    ) -> Result<T, Error> {
+    pub(in crate::daemon) fn decide<T>(&self, decide: impl FnMut(&mut Host, Now) -> Choice<T>) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
         let mut errand = Errand::new(decide);
         loop {

@@ -13,20 +13,13 @@ use crate::host::stream;
 impl Control {
     /// Answers a member, after the effects of its request are stored. If the member leaves, the
     /// answer waits until its removal is decided.
-    pub(super) async fn answer(
-        self: &Arc<Self>,
-        peer: NodeId,
-        source: IpAddr,
-        request: Request,
-    ) -> Response {
+    pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, source: IpAddr, request: Request) -> Response {
         use Request::{Detach, Drain, Events, Question, Routes, Share};
         let leaves = matches!(request, Request::Leave(_));
         let at_once = tells_nothing(&request);
         // The machine takes the request. These requests leave work for the daemon.
-        let has_work = matches!(
-            request,
-            Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. }
-        );
+        let has_work =
+            matches!(request, Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. });
         let work = has_work.then(|| request.clone());
         let (response, removal) = self.take_in(|state| {
             state.cluster.diagnoses.callers.insert(peer, (source, self.now()));
@@ -43,9 +36,7 @@ impl Control {
         };
         match (work, removal) {
             _ if response != Response::Done => response,
-            (Some(Drain { endpoint, reset, .. }), _) => {
-                self.drains.answer(peer, endpoint, reset).await
-            }
+            (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset).await,
             (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
             (Some(Events { after }), _) => self.tell_events(after).await,
             (Some(Question(json)), _) => self.answer_question(peer, &json).await,
@@ -60,12 +51,7 @@ impl Control {
     }
 
     /// Answers a host that has shown the token.
-    pub(super) async fn admit(
-        &self,
-        exchange: [u8; 32],
-        source: IpAddr,
-        request: Request,
-    ) -> Response {
+    pub(super) async fn admit(&self, exchange: [u8; 32], source: IpAddr, request: Request) -> Response {
         if request == Request::Ping {
             return self.lock().host.machine.greet();
         }

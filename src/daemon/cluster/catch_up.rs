@@ -27,10 +27,7 @@ impl Control {
     /// Finds a network by name, id or prefix of an id. Returns also the lock under which it was
     /// found. If the network is unknown, this host first compares tables with others, for a few
     /// seconds at most.
-    pub(in crate::daemon) fn find_network(
-        &self,
-        reference: &str,
-    ) -> Result<(Locked<'_>, Network), Error> {
+    pub(in crate::daemon) fn find_network(&self, reference: &str) -> Result<(Locked<'_>, Network), Error> {
         let state = self.lock_knowing(|state| is_known(state, reference));
         let network = state.host.tables.network(reference)?.clone();
         Ok((state, network))
@@ -104,13 +101,7 @@ impl Control {
         others
     }
 
-    fn ask_for_answers(
-        &self,
-        answers: &mut Answers,
-        node: NodeId,
-        behind: Option<Key>,
-        request: Request,
-    ) {
+    fn ask_for_answers(&self, answers: &mut Answers, node: NodeId, behind: Option<Key>, request: Request) {
         let state = self.lock();
         let Some((exchange, at)) = state.host.machine.contact(&node) else { return };
         // This host must not send entries that it could not store.
@@ -119,18 +110,12 @@ impl Control {
         }
         drop(state);
         let shared = self.shared.clone();
-        answers
-            .spawn(async move { (node, behind, shared.ask(&exchange, at, &request).await.ok()) });
+        answers.spawn(async move { (node, behind, shared.ask(&exchange, at, &request).await.ok()) });
     }
 
     /// Takes an answer. Returns the next request, and the key up to which tables are compared by
     /// then.
-    fn learn(
-        &self,
-        node: NodeId,
-        behind: Option<Key>,
-        response: Response,
-    ) -> Option<(Option<Key>, Request)> {
+    fn learn(&self, node: NodeId, behind: Option<Key>, response: Response) -> Option<(Option<Key>, Request)> {
         self.with_machine(|machine, now| {
             let compared = match response {
                 Response::Summaries(part) => {

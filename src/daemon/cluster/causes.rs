@@ -18,9 +18,7 @@ pub(super) fn of(state: &State, id: &NodeId) -> Cause {
         // The others may be well, and this host cut off.
         _ if state.problems.address.is_some() => Cause::None,
         // These are about members that are down.
-        Cause::OtherInterface(_) | Cause::CallsFrom(_) | Cause::Refuses | Cause::Disowns
-            if machine.is_up(id) =>
-        {
+        Cause::OtherInterface(_) | Cause::CallsFrom(_) | Cause::Refuses | Cause::Disowns if machine.is_up(id) => {
             Cause::None
         }
         // The failure detector has tried UDP and TCP itself.

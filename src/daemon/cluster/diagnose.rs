@@ -154,13 +154,7 @@ impl Control {
         }
     }
 
-    async fn find_cause(
-        self: &Arc<Self>,
-        id: &NodeId,
-        own: &Node,
-        peer: &Node,
-        caller: Option<IpAddr>,
-    ) -> Cause {
+    async fn find_cause(self: &Arc<Self>, id: &NodeId, own: &Node, peer: &Node, caller: Option<IpAddr>) -> Cause {
         for _ in 0..ROUNDS {
             match self.ask_within(peer, &Request::Ping, TCP_TIMEOUT).await {
                 Some(Response::Done) => {}
@@ -179,9 +173,7 @@ impl Control {
         }
         // TCP answers return to the source address, and UDP answers go to the advertised one.
         match self.ask_underlay(peer, true).await {
-            Some(UnderlayAnswer { unreached: Some(tried), source: Some(source), .. })
-                if tried == own.control =>
-            {
+            Some(UnderlayAnswer { unreached: Some(tried), source: Some(source), .. }) if tried == own.control => {
                 Cause::NoCallBack(source)
             }
             Some(_) => Cause::GossipBlocked,
@@ -199,8 +191,7 @@ impl Control {
             return false;
         }
         let size = pmtu::Settings::default().base.min(mtu);
-        let (there, back) =
-            tokio::join!(self.passes(id, Way::Data, size), self.passes(id, Way::Back, 0));
+        let (there, back) = tokio::join!(self.passes(id, Way::Data, size), self.passes(id, Way::Back, 0));
         !(there && back)
     }
 
@@ -217,8 +208,7 @@ impl Control {
             is_cut_off.then(|| state.underlay.interface.clone())?
         };
         let (control, to) = (self.clone(), peer.control);
-        let look =
-            move || control.own.run(|| Ok(underlay::interface_towards(&Netlink::open()?, to)));
+        let look = move || control.own.run(|| Ok(underlay::interface_towards(&Netlink::open()?, to)));
         let interface = blocking(look).await.ok()??;
         (interface != own).then_some(Cause::OtherInterface(interface))
     }
@@ -232,12 +222,7 @@ impl Control {
         UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * TCP_TIMEOUT).await?)
     }
 
-    async fn ask_within(
-        &self,
-        peer: &Node,
-        request: &Request,
-        limit: Duration,
-    ) -> Option<Response> {
+    async fn ask_within(&self, peer: &Node, request: &Request, limit: Duration) -> Option<Response> {
         timeout(limit, self.ask(&peer.exchange, peer.control, request)).await.ok()?.ok()
     }
 }

@@ -52,8 +52,8 @@ impl Sockets {
             Ok::<_, io::Error>(Sockets { udp: datagrams(at)?, tcp })
         };
         bind().map_err(failed(format!(
-                "cannot hear control traffic at {at}; end the other daemon, or give another --gossip-port"
-            )))
+            "cannot hear control traffic at {at}; end the other daemon, or give another --gossip-port"
+        )))
     }
 }
 
@@ -201,12 +201,7 @@ async fn welcome(control: &Control, stream: TcpStream) -> io::Result<Caller> {
     Caller::meet(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
-async fn serve(
-    control: Arc<Control>,
-    mut caller: Caller,
-    source: IpAddr,
-    _permit: OwnedSemaphorePermit,
-) {
+async fn serve(control: Arc<Control>, mut caller: Caller, source: IpAddr, _permit: OwnedSemaphorePermit) {
     if converse(&control, &mut caller, source).await.is_err() {
         control.count_refused_connection();
     }

@@ -82,10 +82,8 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
     let token = blocking(move || read_token(&path)).await?;
     control.expect_token(&token);
     let lookups = Semaphore::new(LOOKUPS);
-    let answers =
-        join_all(fleet.join.iter().map(|host| ask(control, &token, host, &lookups))).await;
-    let said: Vec<Answer> =
-        answers.iter().map(|answer| *answer.as_ref().unwrap_or(&Answer::Nothing)).collect();
+    let answers = join_all(fleet.join.iter().map(|host| ask(control, &token, host, &lookups))).await;
+    let said: Vec<Answer> = answers.iter().map(|answer| *answer.as_ref().unwrap_or(&Answer::Nothing)).collect();
     let me = control.lock().host.machine.me();
     let control = control.clone();
     match decide(me, &said) {
@@ -108,12 +106,7 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
 }
 
 /// The answer of a host, or a few words on why there is none.
-async fn ask(
-    control: &Control,
-    token: &Token,
-    host: &str,
-    lookups: &Semaphore,
-) -> Result<Answer, String> {
+async fn ask(control: &Control, token: &Token, host: &str, lookups: &Semaphore) -> Result<Answer, String> {
     let own = control.lock().host.machine.own().clone();
     let (name, port) = (host.to_owned(), own.control.port());
     let permit = lookups.acquire().await;
@@ -140,8 +133,7 @@ async fn ask(
 /// name a loopback address. A copied /etc/hosts may give one to another host's name.
 fn is_own(listed: &str, at: SocketAddr, name: &str, control: SocketAddr) -> bool {
     let label = |name: &str| name.split(['.', ':']).next().unwrap_or_default().to_lowercase();
-    at == control
-        || (at.ip().is_loopback() && at.port() == control.port() && label(listed) == label(name))
+    at == control || (at.ip().is_loopback() && at.port() == control.port() && label(listed) == label(name))
 }
 
 /// Why the hosts of the list are no cluster yet, and what to do.
@@ -243,9 +235,8 @@ mod tests {
 
     #[test]
     fn a_host_knows_itself_on_the_list() {
-        let own = |listed: &str, at: &str| {
-            is_own(listed, at.parse().unwrap(), "host-a", "192.0.2.1:7946".parse().unwrap())
-        };
+        let own =
+            |listed: &str, at: &str| is_own(listed, at.parse().unwrap(), "host-a", "192.0.2.1:7946".parse().unwrap());
         assert!(own("192.0.2.1", "192.0.2.1:7946"));
         assert!(own("Host-A.example:7946", "127.0.1.1:7946"));
         assert!(!own("host-b", "127.0.1.1:7946"), "a copied /etc/hosts");

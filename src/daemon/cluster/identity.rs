@@ -8,9 +8,7 @@ use zeroize::Zeroizing;
 use crate::core::cluster::entry::Entry;
 use crate::core::cluster::machine::Origin;
 use crate::daemon::Control;
-use crate::daemon::state::{
-    Cluster, State, StoredIdentity, describe, generation, is_unused, random,
-};
+use crate::daemon::state::{Cluster, State, StoredIdentity, describe, generation, is_unused, random};
 use crate::host::error::Error;
 
 /// How long a command waits until this host's identity is decided.
@@ -40,8 +38,7 @@ impl Control {
         let stored_identity = state.cluster.stored_identity.clone();
         // A copied data directory that has started without a network must go on asking for its original.
         let machine = &state.host.machine;
-        let origin =
-            Origin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
+        let origin = Origin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
         let waiting = state.host.machine.is_waiting();
         state.replace_cluster(Cluster::start(stored_identity, origin, entries, node, self.now())?);
         state.host.machine.set_waiting(waiting);
@@ -83,9 +80,7 @@ impl Control {
         let started = since.saturating_sub(self.started.elapsed());
         let before = self.lock().started_at.replace(started);
         if before.is_some_and(|before| started > before + CLOCK_STEP) {
-            tracing::info!(
-                "the clock was set forward: this host makes new keys for encrypted networks"
-            );
+            tracing::info!("the clock was set forward: this host makes new keys for encrypted networks");
             if let Err(e) = self.renew_keys() {
                 tracing::error!("keys that another host may have stay in use: {e}");
             }

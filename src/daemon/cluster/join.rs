@@ -20,8 +20,7 @@ impl Control {
     /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
     /// host has networks.
     pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
-        let token =
-            Token::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
+        let token = Token::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
         if request.hosts.is_empty() {
             return Err(Error::invalid("no member is named to join by: give a HOST"));
         }
@@ -55,8 +54,7 @@ impl Control {
         let entries = self.ask_each_to_join(hosts, token, &identity, &question)?;
         let me = self.lock().host.machine.me();
         // Entries are never refused.
-        let _ =
-            self.with_machine(|machine, now| machine.absorb(now, me, Response::Entries(entries)));
+        let _ = self.with_machine(|machine, now| machine.absorb(now, me, Response::Entries(entries)));
         Ok(())
     }
 
@@ -98,16 +96,13 @@ impl Control {
             addresses.sort_by_key(|at| at.is_ipv4() != vtep.is_ipv4());
             let mut problem = None;
             for at in addresses {
-                let refused =
-                    |why| Error::conflict(format!("{host} did not admit this host: {why}"));
-                let ask =
-                    |request| self.runtime.block_on(stream::join(identity, token, at, request));
+                let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));
+                let ask = |request| self.runtime.block_on(stream::join(identity, token, at, request));
                 let underlay = Question::underlay(false);
                 let answer = match ask(&underlay) {
                     Ok(answer) => {
                         admission::check_family(vtep, at.ip()).map_err(refused)?;
-                        admission::check_data_port(self.options.data_port, at, &answer)
-                            .map_err(refused)?;
+                        admission::check_data_port(self.options.data_port, at, &answer).map_err(refused)?;
                         ask(question)
                     }
                     // Version 0.1 hangs up on the question.
@@ -117,9 +112,7 @@ impl Control {
                 match answer {
                     Ok(Response::Entries(entries)) => return Ok(entries),
                     Ok(Response::Refused(why)) => return Err(refused(why)),
-                    answer => {
-                        problem = problem.or_else(|| Some(self.why_unreached(vtep, at, answer)))
-                    }
+                    answer => problem = problem.or_else(|| Some(self.why_unreached(vtep, at, answer))),
                 }
             }
             problems.push(format!("{host}: {}", problem.as_deref().unwrap_or("it has no address")));
@@ -136,9 +129,7 @@ impl Control {
         let addresses = self.own.run(|| Netlink::open()?.addresses()).unwrap_or_default();
         match answer {
             Ok(Response::Waiting(_)) => {
-                format!(
-                    "{at} belongs to no cluster yet: `vxmesh status` there says what it waits for"
-                )
+                format!("{at} belongs to no cluster yet: `vxmesh status` there says what it waits for")
             }
             Ok(_) => "it answered something else".to_owned(),
             Err(_) if addresses.iter().any(|own| own.global && own.net.addr() == ip) => format!(
@@ -159,12 +150,7 @@ impl Control {
         }
     }
 
-    fn become_member(
-        &self,
-        token: &Token,
-        newcomer: StoredIdentity,
-        entries: Vec<Entry>,
-    ) -> Result<(), Error> {
+    fn become_member(&self, token: &Token, newcomer: StoredIdentity, entries: Vec<Entry>) -> Result<(), Error> {
         self.change(|state| {
             // The daemon may have joined by itself meanwhile.
             if is_member_of(state, token)? {

@@ -58,10 +58,7 @@ impl Control {
     }
 
     /// Pings an endpoint as any program of this host can. Blocks for some seconds if there is no answer.
-    pub(in crate::daemon) fn ping_endpoint(
-        &self,
-        reference: &str,
-    ) -> Result<api::EndpointPing, Error> {
+    pub(in crate::daemon) fn ping_endpoint(&self, reference: &str) -> Result<api::EndpointPing, Error> {
         let (name, address, tried) = {
             let state = self.lock();
             let endpoint = state.host.endpoint(self.now(), reference)?;
@@ -86,13 +83,9 @@ impl Control {
         let machine = &state.host.machine;
         let name = machine.name_of(&id);
         match machine.replica().node(&id) {
-            _ if id == machine.me() => {
-                Err(Error::invalid(format!("{name} is this host: name another node")))
-            }
+            _ if id == machine.me() => Err(Error::invalid(format!("{name} is this host: name another node"))),
             Some(node) => Ok((id, name, node.clone())),
-            None => Err(Error::conflict(format!(
-                "nothing is known of node {name} yet: wait until it has been heard"
-            ))),
+            None => Err(Error::conflict(format!("nothing is known of node {name} yet: wait until it has been heard"))),
         }
     }
 

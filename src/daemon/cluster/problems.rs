@@ -22,8 +22,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
     if let Some(by) = machine.disowned_by() {
         return Fault::about("cluster", [api::removal_notice(&machine.name_of(&by))]).collect();
     }
-    let mut problems: Vec<Fault> =
-        Fault::about("address", twins::find(state, control.now())).collect();
+    let mut problems: Vec<Fault> = Fault::about("address", twins::find(state, control.now())).collect();
     problems.extend(claims(machine));
     problems.extend(namesakes(state));
     problems.extend(Fault::about("cluster", left_out(machine)));
@@ -108,9 +107,10 @@ fn diagnosed(state: &State, data_port: u16) -> Vec<Fault> {
 /// Sentences about nodes that are down without a known cause.
 fn silent(state: &State) -> Vec<Fault> {
     let machine = &state.host.machine;
-    let silent = machine.replica().others().filter(|id| {
-        !machine.is_up(id) && matches!(causes::of(state, id), Cause::None | Cause::NoAnswer)
-    });
+    let silent = machine
+        .replica()
+        .others()
+        .filter(|id| !machine.is_up(id) && matches!(causes::of(state, id), Cause::None | Cause::NoAnswer));
     // If this host has another address, too, neither finds the other.
     let moved = match machine.up().is_empty() {
         true => ", run `vxmesh cluster join` with its new address if it has one",
@@ -129,11 +129,7 @@ fn silent(state: &State) -> Vec<Fault> {
                 machine.name_of(&other)
             ),
             // A description that has not arrived cannot be tested.
-            None if causes::of(state, &id) == Cause::None
-                && machine.replica().node(&id).is_some() =>
-            {
-                silent
-            }
+            None if causes::of(state, &id) == Cause::None && machine.replica().node(&id).is_some() => silent,
             None => format!(
                 "{silent}: start its daemon{moved}, and open TCP and UDP {port}; only if the host is lost for good, remove it with `vxmesh node rm {name}`"
             ),
@@ -191,8 +187,7 @@ fn unsettled(state: &State) -> Option<String> {
     let mut waits = machine.unsettled();
     waits.retain(|id| *id != machine.me() && !machine.is_up(id));
     waits.retain(|id| causes::of(state, id) == Cause::NoAnswer);
-    let names: Vec<String> =
-        waits.iter().take(Fault::NAMED).map(|id| machine.name_of(id)).collect();
+    let names: Vec<String> = waits.iter().take(Fault::NAMED).map(|id| machine.name_of(id)).collect();
     (!names.is_empty()).then(|| {
         format!(
             "address ranges of removed nodes cannot be used again before these nodes answer: {}; start their daemons, or remove them too with `vxmesh node rm`",

@@ -16,11 +16,7 @@ static TURNS: Semaphore = Semaphore::const_new(16);
 
 impl Control {
     /// Answers a member.
-    pub(super) async fn answer_question(
-        self: &Arc<Self>,
-        peer: NodeId,
-        question: &str,
-    ) -> Response {
+    pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, question: &str) -> Response {
         let name = &self.options.name;
         let Ok(_turn) = TURNS.try_acquire() else {
             return Response::Refused(format!("host {name} has too many questions: try again"));
@@ -36,9 +32,7 @@ impl Control {
             Question::Explain(request) => self.explain_here(&request).await.and_then(json),
             Question::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
             Question::Traffic => blocking(move || json(control.observer.traffic())).await,
-            Question::Flows { filter, after } => {
-                blocking(move || json(control.observer.flows(&filter, after))).await
-            }
+            Question::Flows { filter, after } => blocking(move || json(control.observer.flows(&filter, after))).await,
             Question::Listeners { endpoint, protocol } => {
                 blocking(move || json(control.listeners(&endpoint, protocol)?)).await
             }
@@ -54,8 +48,7 @@ impl Control {
         let Ok(Question::Underlay { .. }) = serde_json::from_slice(question.as_bytes()) else {
             return None;
         };
-        let answer =
-            UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };
+        let answer = UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };
         json(answer).ok().map(Response::Answer)
     }
 

@@ -23,10 +23,7 @@ pub(super) fn find(state: &State, now: Now) -> Vec<String> {
     });
     let namesake = |id: &NodeId| machine.name_of(id) == own.name;
     let named = machine.up().into_iter().filter(namesake).map(|id| {
-        format!(
-            "node {id:?} is named {} as this one is: start one of the two daemons with another --name",
-            own.name
-        )
+        format!("node {id:?} is named {} as this one is: start one of the two daemons with another --name", own.name)
     });
     identity.into_iter().chain(address).chain(named).collect()
 }
@@ -54,11 +51,8 @@ impl Control {
             }
         }
         let renamed = self.change(|state| {
-            let stored_identity = StoredIdentity {
-                seed: seed.0,
-                tag: state.cluster.stored_identity.tag,
-                ..StoredIdentity::new()?
-            };
+            let stored_identity =
+                StoredIdentity { seed: seed.0, tag: state.cluster.stored_identity.tag, ..StoredIdentity::new()? };
             self.start_anew(state, stored_identity, entries)
         });
         match renamed {

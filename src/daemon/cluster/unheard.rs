@@ -14,8 +14,7 @@ impl Control {
         let before = std::mem::replace(&mut state.cluster.traffic, traffic);
         let unheard = state.cluster.traffic.iter().filter(|(vtep, traffic)| {
             before.get(vtep).is_some_and(|before| {
-                before.sent.packets != traffic.sent.packets
-                    && before.received.packets == traffic.received.packets
+                before.sent.packets != traffic.sent.packets && before.received.packets == traffic.received.packets
             })
         });
         let unheard: Vec<IpAddr> = unheard.map(|(vtep, _)| *vtep).collect();

@@ -134,10 +134,8 @@ impl Control {
     pub fn remove_nodes(&self, references: &str) -> Result<(), Error> {
         let ended = self.change_for_good(|state| {
             state.host.check_belongs()?;
-            let dead = references
-                .split(',')
-                .map(|reference| find_node(state, reference))
-                .collect::<Result<Vec<_>, _>>()?;
+            let dead =
+                references.split(',').map(|reference| find_node(state, reference)).collect::<Result<Vec<_>, _>>()?;
             let up = dead.iter().find(|id| state.host.machine.is_up(id));
             if let Some(up) = up {
                 let name = state.host.machine.name_of(up);
@@ -149,8 +147,7 @@ impl Control {
             begun.map_err(|why| Error::conflict(format!("nothing was removed: {why}")))?;
             Ok(state.cluster.await_removal())
         })?;
-        let waited =
-            self.runtime.block_on(async { tokio::time::timeout(stream::AGREEMENT, ended).await });
+        let waited = self.runtime.block_on(async { tokio::time::timeout(stream::AGREEMENT, ended).await });
         match waited {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(why))) => Err(Error::conflict(format!("nothing was removed: {why}"))),
@@ -205,10 +202,10 @@ pub(in crate::daemon) fn find_node(state: &State, reference: &str) -> Result<Nod
     };
     match *found {
         [one] => Ok(one),
-        [] => Err(Refusal::NotFound(format!(
-            "there is no node {reference:?}: `vxmesh node ls` shows those there are"
-        ))
-        .into()),
+        [] => {
+            Err(Refusal::NotFound(format!("there is no node {reference:?}: `vxmesh node ls` shows those there are"))
+                .into())
+        }
         _ => {
             let ids: Vec<String> = found.iter().take(10).map(|id| format!("{id:?}")).collect();
             Err(Error::conflict(format!(

@@ -147,10 +147,7 @@ fn capacity(machine: &Machine) -> Vec<api::Capacity> {
 }
 
 /// The addresses of each subnet of a network.
-pub(in crate::daemon) fn subnets(
-    machine: &Machine,
-    network: &NetworkBody,
-) -> Vec<(IpNet, api::Capacity)> {
+pub(in crate::daemon) fn subnets(machine: &Machine, network: &NetworkBody) -> Vec<(IpNet, api::Capacity)> {
     let subnet = |(i, pool): (usize, &Pool)| {
         let name = format!("{} {}", network.name, pool.net);
         let parts = [Range::from(pool.part())];
@@ -159,20 +156,12 @@ pub(in crate::daemon) fn subnets(
     network.pools.iter().enumerate().map(subnet).collect()
 }
 
-fn of_space(
-    machine: &Machine,
-    name: &str,
-    resource: Resource,
-    parts: &[Range],
-    block: u128,
-) -> api::Capacity {
+fn of_space(machine: &Machine, name: &str, resource: Resource, parts: &[Range], block: u128) -> api::Capacity {
     let used = machine.used(resource);
     let blocks = |counts: &mut dyn Iterator<Item = u128>| {
         u64::try_from(counts.fold(0, u128::saturating_add) / block).unwrap_or(u64::MAX)
     };
-    let count = |numbers: &Ranges| {
-        blocks(&mut parts.iter().map(|part| numbers.intersect(&(*part).into()).count()))
-    };
+    let count = |numbers: &Ranges| blocks(&mut parts.iter().map(|part| numbers.intersect(&(*part).into()).count()));
     let shares = machine.owned_ranges(resource).map(|(node, owned)| api::Share {
         node: machine.name_of(&node),
         owned: count(&owned.ranges),

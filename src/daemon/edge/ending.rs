@@ -60,8 +60,7 @@ pub(super) fn end_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> {
                 thread::sleep(Duration::from_millis(5));
             }
             _ => {
-                let what =
-                    format!("an old edge process cannot be ended: run \"kill -9 {other}\" as root");
+                let what = format!("an old edge process cannot be ended: run \"kill -9 {other}\" as root");
                 return Err(Error::Failed(what));
             }
         }

@@ -43,8 +43,7 @@ pub(super) fn open(
     let replica = state.host.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
     let (node_ids, hosts) = nodes.unzip();
-    let exit =
-        Exit { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts, node_ids };
+    let exit = Exit { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts, node_ids };
     if state.host.tables.set_exit(Some(Arc::new(exit))) {
         shared.publish(&mut state);
     }
@@ -62,14 +61,7 @@ fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> Rules {
     let metrics = shared.options.metrics.map_or(METRICS_PORT, |at| at.port());
     let metrics = state.nodes().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
     let data = |ip| SocketAddr::new(ip, shared.options.data_port);
-    let mut underlay: Vec<_> =
-        state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();
+    let mut underlay: Vec<_> = state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();
     underlay.extend(state.host.tables.all_foreign().map(data));
-    Rules {
-        subnets: state.host.tables.subnets().to_vec(),
-        underlay,
-        own,
-        metrics,
-        allowed: state.allow_egress.clone(),
-    }
+    Rules { subnets: state.host.tables.subnets().to_vec(), underlay, own, metrics, allowed: state.allow_egress.clone() }
 }

@@ -17,11 +17,8 @@ use crate::wire::protocol::Protocol;
 /// why it gets no route. Blocks.
 pub(super) fn find(shared: &Shared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
     let is_inside = |ip: &IpAddr| subnets.iter().any(|net| net.contains(ip));
-    let mut upstream =
-        shared.own.run(|| upstream::find(&Netlink::open()?, &shared.dns.resolvers()))?;
-    upstream.retain(|ip, kind| {
-        is_inside(ip) && !(*kind == Upstream::Resolver && answers_dns(shared, *ip))
-    });
+    let mut upstream = shared.own.run(|| upstream::find(&Netlink::open()?, &shared.dns.resolvers()))?;
+    upstream.retain(|ip, kind| is_inside(ip) && !(*kind == Upstream::Resolver && answers_dns(shared, *ip)));
     let mut machines: Vec<(IpAddr, String)> = Vec::new();
     machines.extend(upstream.into_iter().map(|(ip, kind)| match kind {
         Upstream::Gateway => (ip, "the gateway".to_owned()),
@@ -34,9 +31,7 @@ pub(super) fn find(shared: &Shared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet,
     machines.extend(foreign.map(|ip| (ip, "the VTEP".to_owned())));
     let reason = |net: &IpNet| {
         let (ip, what) = machines.iter().find(|(ip, _)| net.contains(ip))?;
-        let why = format!(
-            "a route there would hide {what} {ip}; create the network again with another --subnet"
-        );
+        let why = format!("a route there would hide {what} {ip}; create the network again with another --subnet");
         Some((*net, why))
     };
     Ok(subnets.iter().filter_map(reason).collect())
@@ -56,8 +51,5 @@ fn answers_dns(shared: &Shared, ip: IpAddr) -> bool {
     };
     let sockets = attachment.and_then(|place| listening_in(&place, Protocol::Udp).ok());
     let server = forward::at(ip);
-    sockets
-        .iter()
-        .flatten()
-        .any(|at| *at == server || (at.port() == server.port() && at.ip().is_unspecified()))
+    sockets.iter().flatten().any(|at| *at == server || (at.port() == server.port() && at.ip().is_unspecified()))
 }

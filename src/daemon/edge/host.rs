@@ -55,9 +55,7 @@ impl HostPort {
         // If netlink fails, nothing is known.
         let keep = shared.own.run(is_whole).unwrap_or(true);
         if !keep {
-            tracing::warn!(
-                "another program has deleted or changed interface {IFNAME}: it is made anew"
-            );
+            tracing::warn!("another program has deleted or changed interface {IFNAME}: it is made anew");
             HostPort::close(shared);
         }
         keep
@@ -87,8 +85,7 @@ impl HostPort {
             let routes = netlink.routes()?;
             let taken = wanted.iter().filter(|net| !is_free(**net, &link, &routes));
             let why = "the host has a route of its own there, or the addresses are public";
-            let mut left_out: BTreeMap<IpNet, String> =
-                taken.map(|net| (*net, why.to_owned())).collect();
+            let mut left_out: BTreeMap<IpNet, String> = taken.map(|net| (*net, why.to_owned())).collect();
             left_out.extend(hidden);
             let open = wanted.iter().copied().filter(|net| !left_out.contains_key(net)).collect();
             netlink.route_to_containers(&link, &open, mtu)?;
@@ -147,8 +144,7 @@ mod tests {
             dead_end: false,
             alias: None,
         };
-        let route =
-            |to, index| Route { destination: net(to), index: Some(index), source: None, metric: 0 };
+        let route = |to, index| Route { destination: net(to), index: Some(index), source: None, metric: 0 };
         let routes = [
             route("0.0.0.0/0", 2),
             route("192.168.1.0/24", 2),

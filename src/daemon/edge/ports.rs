@@ -9,9 +9,7 @@ use super::process::Program;
 use crate::api::ClosedPort;
 use crate::core::edge::message::Order;
 use crate::core::plan::{Entrance, PortId};
-use crate::core::tables::{
-    Binding, Closed, Id, Opening, OwnAddress, PortRange, Protocol, Published,
-};
+use crate::core::tables::{Binding, Closed, Id, Opening, OwnAddress, PortRange, Protocol, Published};
 use crate::daemon::state::Shared;
 use crate::dataplane::edge::Link;
 use crate::host::bindings;
@@ -60,11 +58,8 @@ impl Running {
         suspended: Vec<(Binding, Entrance)>,
         failed: &mut BTreeMap<Binding, String>,
     ) {
-        let mut wanted: BTreeMap<Binding, Entrance> = openings
-            .iter()
-            .flat_map(|opening| opening.bindings.iter().flatten())
-            .copied()
-            .collect();
+        let mut wanted: BTreeMap<Binding, Entrance> =
+            openings.iter().flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }
@@ -91,11 +86,7 @@ impl Running {
 
     /// Keeps UDP ports open for a while, unless another service or container wants them. TCP connections outlive their
     /// listener, but the edge forgets UDP clients with their socket, and a server could then not answer them.
-    fn linger(
-        &mut self,
-        suspended: Vec<(Binding, Entrance)>,
-        wanted: &mut BTreeMap<Binding, Entrance>,
-    ) {
+    fn linger(&mut self, suspended: Vec<(Binding, Entrance)>, wanted: &mut BTreeMap<Binding, Entrance>) {
         let before = std::mem::take(&mut self.lingering);
         let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).collect();
         let now = Instant::now();
@@ -147,8 +138,7 @@ impl Running {
     fn close(&mut self, wanted: &BTreeMap<Binding, Entrance>) {
         let line = &self.line;
         self.bindings.retain(|binding, listener| {
-            wanted.contains_key(binding)
-                || !order(line, &Order::Unlisten { listener: *listener }, None)
+            wanted.contains_key(binding) || !order(line, &Order::Unlisten { listener: *listener }, None)
         });
     }
 }
@@ -164,8 +154,7 @@ pub(super) fn vacate_source_ports(shared: &Shared, openings: &[Opening]) {
 pub(super) fn own_addresses(shared: &Shared) -> Result<Vec<OwnAddress>, Error> {
     shared.own.run(|| {
         let netlink = Netlink::open()?;
-        let names: BTreeMap<u32, String> =
-            netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();
+        let names: BTreeMap<u32, String> = netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();
         let named = |index| names.get(&index).cloned().unwrap_or_default();
         let addresses = netlink.addresses()?;
         Ok(addresses.iter().map(|a| (named(a.index), a.net.addr())).collect())
@@ -205,18 +194,14 @@ pub(super) fn conflicts(openings: &[Opening]) -> Vec<String> {
             taken.entry(reason.to_string()).or_default().push(opening.port.clone());
         }
     }
-    let ranges = taken.into_iter().flat_map(|(reason, ports)| {
-        PortRange::join(ports).into_iter().map(move |range| (reason.clone(), range))
-    });
+    let ranges = taken
+        .into_iter()
+        .flat_map(|(reason, ports)| PortRange::join(ports).into_iter().map(move |range| (reason.clone(), range)));
     ranges.map(|(reason, range)| format!("published port {range} is closed: {reason}")).collect()
 }
 
 /// The ports that are closed here, and why. `failed`: those that could not be opened.
-pub(super) fn closed(
-    openings: &[Opening],
-    failed: &BTreeMap<Binding, String>,
-    edge: Option<&str>,
-) -> ClosedPorts {
+pub(super) fn closed(openings: &[Opening], failed: &BTreeMap<Binding, String>, edge: Option<&str>) -> ClosedPorts {
     let mut closed = ClosedPorts::new();
     for opening in openings {
         let reason = match &opening.bindings {

@@ -198,9 +198,7 @@ fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error
 
 /// Waits until the new process is ready. The old process reads the same message later.
 fn is_ready(given: &Socket) -> bool {
-    let heard = given
-        .set_read_timeout(Some(PATIENCE))
-        .and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
+    let heard = given.set_read_timeout(Some(PATIENCE)).and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
     heard.is_ok_and(|length| length > 0)
 }
 
@@ -208,8 +206,8 @@ fn is_ready(given: &Socket) -> bool {
 fn hear_before(line: &Socket) -> Result<Vec<Report>, Error> {
     let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX]);
     while !reports.contains(&Report::Complete) {
-        let len = io::Read::read(&mut &*line, &mut buffer)
-            .map_err(failed("the edge process does not say what it has"))?;
+        let len =
+            io::Read::read(&mut &*line, &mut buffer).map_err(failed("the edge process does not say what it has"))?;
         if len == 0 {
             return Err(Error::Failed("the edge process has ended".to_owned()));
         }

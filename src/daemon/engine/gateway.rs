@@ -32,9 +32,9 @@ impl Control {
         let wanted = if self.lock().host.container_publishes(id) { &[] } else { wanted };
         let until = Instant::now() + CLOSING;
         loop {
-            let opened = self.number_ports(wanted).and_then(|ports| {
-                self.change(|state| Ok(state.host.open_gateway(self.now(), id, ports)?))
-            });
+            let opened = self
+                .number_ports(wanted)
+                .and_then(|ports| self.change(|state| Ok(state.host.open_gateway(self.now(), id, ports)?)));
             match opened {
                 Err(Error::Refused(_)) if Instant::now() < until => thread::sleep(PAUSE),
                 opened => return opened.map(|()| self.edge.tend()),
@@ -85,9 +85,7 @@ impl WantedPort {
             true => format!(
                 "port is already allocated, or cannot be opened: {first}/{protocol}: {why}; publish another port"
             ),
-            false => format!(
-                "no port of {first}-{last}/{protocol} is free ({last}: {why}): publish a wider range"
-            ),
+            false => format!("no port of {first}-{last}/{protocol} is free ({last}: {why}): publish a wider range"),
         }))
     }
 }

@@ -27,10 +27,7 @@ use crate::host::error::Error;
 
 impl Control {
     /// Explains the way from a container of any host.
-    pub(super) async fn explain(
-        self: &Arc<Self>,
-        request: api::Explain,
-    ) -> Result<Explanation, Error> {
+    pub(super) async fn explain(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         request.to.parse::<Destination>().map_err(Error::invalid)?;
         let (name, node) = {
             let host = &self.lock().host;
@@ -40,9 +37,7 @@ impl Control {
                 Err(refusal) => {
                     let found = away.find(|(_, e)| e.name.eq_ignore_ascii_case(&request.from));
                     let (node, endpoint) = found.ok_or(refusal)?;
-                    let why = format!(
-                        "host {node} does not answer: start its daemon, or see `vxmesh status`"
-                    );
+                    let why = format!("host {node} does not answer: start its daemon, or see `vxmesh status`");
                     return Ok(self.without_source(&endpoint.name, why));
                 }
             }
@@ -60,20 +55,14 @@ impl Control {
     }
 
     /// Explains the way from a container of this host.
-    pub(super) async fn explain_here(
-        self: &Arc<Self>,
-        request: &api::Explain,
-    ) -> Result<Explanation, Error> {
+    pub(super) async fn explain_here(self: &Arc<Self>, request: &api::Explain) -> Result<Explanation, Error> {
         let to = request.to.parse().map_err(Error::invalid)?;
         let source = {
             let host = &self.lock().host;
             Source::of(host, source::find(host, self.now(), &request.from)?)
         };
         let source = source.ok_or_else(|| {
-            Error::conflict(format!(
-                "endpoint {} is not on host {}: try again",
-                request.from, self.options.name
-            ))
+            Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))
         })?;
         let mut walk = Walk { control: self, source, to, story: self.story() };
         // The story has the failure.

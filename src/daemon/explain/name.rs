@@ -28,39 +28,30 @@ pub(super) fn look_closer(
     let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
     let bare = bare.strip_prefix("tasks.").unwrap_or(bare);
     let fits = |own: &str, aliases: &[String], network: &Network| {
-        let is = |own: &str| {
-            [own, &format!("{own}.{}", network.name)].iter().any(|n| n.eq_ignore_ascii_case(bare))
-        };
+        let is = |own: &str| [own, &format!("{own}.{}", network.name)].iter().any(|n| n.eq_ignore_ascii_case(bare));
         is(own) || aliases.iter().any(|alias| is(alias))
     };
-    let services = tables.services().flat_map(|service| {
-        service.networks.iter().filter_map(move |id| Some((service, tables.get_network(id)?)))
-    });
-    let services: Vec<_> =
-        services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
+    let services = tables
+        .services()
+        .flat_map(|service| service.networks.iter().filter_map(move |id| Some((service, tables.get_network(id)?))));
+    let services: Vec<_> = services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
     if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
         story.ok("name", format!("{name} is service {} on {}", service.name, network.name));
         return Ok(Known::Service(service.id, network.id));
     }
     let away: Vec<_> = host.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
-    let endpoints =
-        away.iter().chain(tables.endpoints()).filter_map(|e| Some((e, tables.network_of(e)?)));
-    let endpoints: Vec<_> =
-        endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
+    let endpoints = away.iter().chain(tables.endpoints()).filter_map(|e| Some((e, tables.network_of(e)?)));
+    let endpoints: Vec<_> = endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
     let seen = endpoints.iter().find(|(_, network)| source.is_on(network));
-    if let Some((ip, network)) =
-        seen.and_then(|(e, network)| Some((*e.addresses.first()?, network)))
-    {
+    if let Some((ip, network)) = seen.and_then(|(e, network)| Some((*e.addresses.first()?, network))) {
         story.ok("name", format!("{name} was {ip} on {}", network.name));
         return Ok(Known::Away(ip));
     }
     let elsewhere = services.first().map(|(_, n)| n).or(endpoints.first().map(|(_, n)| n));
     Err(match elsewhere {
-        Some(network) => story.fail(
-            "name",
-            format!("{name} is on network {}", network.name),
-            other_network(source, name, network),
-        ),
+        Some(network) => {
+            story.fail("name", format!("{name} is on network {}", network.name), other_network(source, name, network))
+        }
         None => story.fail("name", format!("{name} has no address"), unknown(source, name, why)),
     })
 }

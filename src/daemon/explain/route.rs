@@ -27,13 +27,7 @@ impl Target {
     pub(super) fn new(host: &Host, endpoint: &Endpoint, address: IpAddr) -> Target {
         let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
         let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
-        Target {
-            id: endpoint.id,
-            name: endpoint.name.clone(),
-            network: endpoint.network,
-            address,
-            node,
-        }
+        Target { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
     }
 }
 
@@ -57,12 +51,7 @@ pub(super) struct Map<'a> {
 
 impl Map<'_> {
     /// Where the container's packets to an address go, and to which port there.
-    pub(super) fn route(
-        &self,
-        story: &mut Story,
-        to: SocketAddr,
-        protocol: Protocol,
-    ) -> Result<(Lead, u16), Stop> {
+    pub(super) fn route(&self, story: &mut Story, to: SocketAddr, protocol: Protocol) -> Result<(Lead, u16), Stop> {
         let (ip, legs) = (to.ip(), &self.source.legs);
         let is_near = |network: &Network| {
             let planned = self.plan.network(network.vni);
@@ -74,39 +63,24 @@ impl Map<'_> {
         let tables = &self.host.tables;
         if let Some(network) = tables.networks().find(|network| network.pool_of(ip).is_some()) {
             let problem = other_network(self.source, &ip.to_string(), network);
-            return Err(story.fail(
-                "route",
-                format!("{ip} is on network {}", network.name),
-                problem,
-            ));
+            return Err(story.fail("route", format!("{ip} is on network {}", network.name), problem));
         }
         let exit = self.exit(story, ip)?;
         let entrance = exit.binding(to, protocol.number());
-        let there =
-            entrance.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
+        let there = entrance.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
         if let Some((behind, network)) = there {
             let via = format!("{to} is a published port; ");
             return Ok((self.within(story, network, behind.ip(), &via)?, behind.port()));
         }
         if !exit.rules.allow(to) {
-            return Err(story.fail(
-                "route",
-                format!("{ip} is closed to containers"),
-                closed(story, &exit.rules, to),
-            ));
+            return Err(story.fail("route", format!("{ip} is closed to containers"), closed(story, &exit.rules, to)));
         }
         story.ok("route", format!("{ip} is outside, and open to containers"));
         Ok((Lead::Elsewhere, to.port()))
     }
 
     /// Finds an address of a network.
-    fn within(
-        &self,
-        story: &mut Story,
-        network: &Network,
-        ip: IpAddr,
-        via: &str,
-    ) -> Result<Lead, Stop> {
+    fn within(&self, story: &mut Story, network: &Network, ip: IpAddr, via: &str) -> Result<Lead, Stop> {
         let (host, name) = (self.host, &network.name);
         if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
             story.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
@@ -126,15 +100,11 @@ impl Map<'_> {
             return Err(story.fail("route", format!("{ip} is the gateway"), problem));
         }
         if planned.is_some_and(|planned| planned.is_shared(ip) || !planned.foreign.is_empty()) {
-            story.ok(
-                "route",
-                format!("{ip} is a shared address of {name}, or behind a foreign VTEP"),
-            );
+            story.ok("route", format!("{ip} is a shared address of {name}, or behind a foreign VTEP"));
             return Ok(Lead::Elsewhere);
         }
-        let problem = format!(
-            "no container on network {name} has the address {ip}: `vxmesh endpoint ls` shows the addresses"
-        );
+        let problem =
+            format!("no container on network {name} has the address {ip}: `vxmesh endpoint ls` shows the addresses");
         Err(story.fail("route", format!("nobody has {ip}"), problem))
     }
 
@@ -143,8 +113,7 @@ impl Map<'_> {
         let Source { name, legs, .. } = self.source;
         let has_family = |e: &Endpoint| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
         let open = legs.iter().filter(|(_, network)| !network.internal);
-        let chosen =
-            open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
+        let chosen = open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
         let exit = chosen.and_then(|(_, network)| self.plan.network(network.vni)?.exit.as_deref());
         let problem = match chosen {
             _ if open.count() == 0 => format!(
@@ -154,10 +123,7 @@ impl Map<'_> {
             None => format!(
                 "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update`, and attach the container again"
             ),
-            Some(_) => format!(
-                "host {} has no way out at present: `vxmesh status` there says why",
-                story.here
-            ),
+            Some(_) => format!("host {} has no way out at present: `vxmesh status` there says why", story.here),
         };
         exit.ok_or_else(|| story.fail("route", format!("no way to {ip}"), problem))
     }

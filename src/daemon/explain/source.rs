@@ -19,9 +19,10 @@ impl Source {
     pub(super) fn of(host: &Host, named: &Endpoint) -> Option<Source> {
         let place = host.attachments.get(&named.id)?.clone();
         let is_machine = matches!(place.sandbox, Sandbox::Tap(_));
-        let same = host.attachments.iter().filter(|(id, other)| {
-            **id != named.id && !is_machine && other.namespace == place.namespace
-        });
+        let same = host
+            .attachments
+            .iter()
+            .filter(|(id, other)| **id != named.id && !is_machine && other.namespace == place.namespace);
         let endpoints = same.filter_map(|(id, _)| host.tables.get_endpoint(id));
         let leg = |e: &Endpoint| Some((e.clone(), host.tables.network_of(e)?.clone()));
         let legs = [leg(named)?].into_iter().chain(endpoints.filter_map(leg)).collect();
@@ -56,9 +57,7 @@ pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a 
     let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));
     let place = |e: &Endpoint| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));
     match named.next() {
-        Some(first) if found.is_err() && named.all(|other| place(other) == place(first)) => {
-            Ok(first)
-        }
+        Some(first) if found.is_err() && named.all(|other| place(other) == place(first)) => Ok(first),
         _ => found,
     }
 }

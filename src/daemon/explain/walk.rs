@@ -41,18 +41,17 @@ pub(super) struct Walk<'a> {
 impl Walk<'_> {
     /// Takes all steps, up to the first that fails.
     pub(super) async fn run(&mut self) -> Result<(), Stop> {
-        let addresses = self.source.legs.iter().map(|(e, network)| {
-            format!("{} on {}", listed(e.addresses.iter().map(IpAddr::to_string)), network.name)
-        });
+        let addresses =
+            self.source.legs.iter().map(|(e, network)| {
+                format!("{} on {}", listed(e.addresses.iter().map(IpAddr::to_string)), network.name)
+            });
         let addresses = addresses.collect::<Vec<_>>().join(", and ");
         self.story.ok("source", format!("{} has {addresses}", self.source.name));
         let (port, protocol) = self.to.port.unwrap_or((0, Protocol::Tcp));
         let (called, leads) = match self.resolve().await? {
             Ok(addresses) => (addresses.first().copied(), self.route(&addresses, port, protocol)?),
             Err(Known::Away(ip)) => (None, self.route(&[ip], port, protocol)?),
-            Err(Known::Service(service, network)) => {
-                (None, vec![(Lead::Service(service, network), port)])
-            }
+            Err(Known::Service(service, network)) => (None, vec![(Lead::Service(service, network), port)]),
         };
         let mut targets = Vec::new();
         for (lead, port) in leads {
@@ -61,18 +60,12 @@ impl Walk<'_> {
         targets.truncate(TARGETS);
         self.paths(&targets).await?;
         let Some(called) = called else {
-            let problem = format!(
-                "DNS has no address for {} at present, but all else is well: try again",
-                self.to.host
-            );
+            let problem =
+                format!("DNS has no address for {} at present, but all else is well: try again", self.to.host);
             return Err(self.story.fail("name", "no address in DNS", problem));
         };
         if port == 0 {
-            self.story.note(
-                "listener",
-                StepResult::Untried,
-                format!("name a port, as in {}:80", self.to.host),
-            );
+            self.story.note("listener", StepResult::Untried, format!("name a port, as in {}:80", self.to.host));
             return Ok(());
         }
         let to = SocketAddr::new(called, port);
@@ -94,30 +87,20 @@ impl Walk<'_> {
         match timeout(PATIENCE, found).await.unwrap_or(Err(Unresolved::Silence)) {
             Ok(mut addresses) => {
                 addresses.sort_unstable();
-                self.story.ok(
-                    "name",
-                    format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))),
-                );
+                self.story.ok("name", format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))));
                 Ok(Ok(addresses))
             }
             Err(why) => {
                 let host = &control.lock().host;
-                name::look_closer(&mut self.story, (host, control.now()), &self.source, (name, why))
-                    .map(Err)
+                name::look_closer(&mut self.story, (host, control.now()), &self.source, (name, why)).map(Err)
             }
         }
     }
 
     /// Where the addresses lead. A name outside counts with its first address only.
-    fn route(
-        &mut self,
-        addresses: &[IpAddr],
-        port: u16,
-        protocol: Protocol,
-    ) -> Result<Vec<(Lead, u16)>, Stop> {
+    fn route(&mut self, addresses: &[IpAddr], port: u16, protocol: Protocol) -> Result<Vec<(Lead, u16)>, Stop> {
         let (state, plan) = (self.control.lock(), self.control.plan.load());
-        let map =
-            Map { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
+        let map = Map { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
         let mut leads = Vec::new();
         for ip in addresses.iter().take(TARGETS) {
             leads.push(map.route(&mut self.story, (*ip, port).into(), protocol)?);
@@ -142,8 +125,7 @@ impl Walk<'_> {
         let network = tables.get_network(&network).map_or("", |network| &network.name);
         backends.retain(|backend| backend.network == network);
         let target = |backend: &api::Backend| {
-            let endpoint =
-                tables.endpoint(&backend.id).ok().filter(|_| backend.reason.is_none())?;
+            let endpoint = tables.endpoint(&backend.id).ok().filter(|_| backend.reason.is_none())?;
             let fits = |ip: &&IpAddr| called.is_none_or(|called| called.is_ipv4() == ip.is_ipv4());
             Some(Target::new(&state.host, endpoint, *backend.addresses.iter().find(fits)?))
         };
@@ -154,8 +136,7 @@ impl Walk<'_> {
         }
         let count = backends.iter().filter(|backend| backend.reason.is_none()).count();
         let names = listed(ready.iter().map(|target| &target.name));
-        self.story
-            .ok("backend", format!("{count} of {} take connections: {names}", backends.len()));
+        self.story.ok("backend", format!("{count} of {} take connections: {names}", backends.len()));
         Ok(ready)
     }
 
@@ -169,8 +150,7 @@ impl Walk<'_> {
         let control = self.control;
         let pings = nodes.keys().map(async |node| control.ping(&node.to_string()).await);
         for (ping, network) in join_all(pings).await.into_iter().zip(nodes.values()) {
-            let ping =
-                ping.map_err(|e| self.story.fail("path", "cannot be tried", e.to_string()))?;
+            let ping = ping.map_err(|e| self.story.fail("path", "cannot be tried", e.to_string()))?;
             self.tell_path(&ping, network).await?;
         }
         Ok(())
@@ -180,33 +160,18 @@ impl Walk<'_> {
         let (node, advice) = (&ping.node, ping.advice(&self.story.here));
         let (Some(time), Some(_)) = (ping.data_there, ping.data_back) else {
             let is_dead = ping.control_tcp.is_none() && ping.control_udp.is_none();
-            let found = if is_dead {
-                format!("{node} does not answer")
-            } else {
-                format!("no frames to and from {node}")
-            };
+            let found =
+                if is_dead { format!("{node} does not answer") } else { format!("no frames to and from {node}") };
             return Err(self.story.fail("path", found, advice.unwrap_or_default()));
         };
         if let Some(why) = self.lack_of_session(node, network).await {
-            let problem =
-                format!("the network is encrypted, and there is no session with {node}: {why}");
-            return Err(self.story.fail(
-                "path",
-                format!("no encrypted session with {node}"),
-                problem,
-            ));
+            let problem = format!("the network is encrypted, and there is no session with {node}: {why}");
+            return Err(self.story.fail("path", format!("no encrypted session with {node}"), problem));
         }
         let size = ping.packet.map_or("no".to_owned(), |size| size.to_string());
-        let found = format!(
-            "to {node} and back in {:.1} ms, {size} of {} bytes",
-            time as f64 / 1000.0,
-            ping.packet_limit
-        );
-        self.story.note(
-            "path",
-            if advice.is_some() { StepResult::Impaired } else { StepResult::Ok },
-            found,
-        );
+        let found =
+            format!("to {node} and back in {:.1} ms, {size} of {} bytes", time as f64 / 1000.0, ping.packet_limit);
+        self.story.note("path", if advice.is_some() { StepResult::Impaired } else { StepResult::Ok }, found);
         self.story.told.problem = self.story.told.problem.take().or(advice);
         Ok(())
     }
@@ -215,30 +180,21 @@ impl Walk<'_> {
     async fn lack_of_session(&self, node: &str, network: &Id) -> Option<String> {
         let control = network.is_encrypted().then(|| self.control.clone())?;
         let status = blocking(move || Ok(control.status())).await.ok()?;
-        let shown =
-            status.encrypted.networks.into_iter().find(|shown| shown.id == network.to_string())?;
+        let shown = status.encrypted.networks.into_iter().find(|shown| shown.id == network.to_string())?;
         shown.unreachable.into_iter().find(|lack| lack.node == node).map(|lack| lack.reason)
     }
 
     /// Asks the targets' hosts where their containers listen.
-    async fn listeners(
-        &mut self,
-        targets: &[(Target, u16)],
-        protocol: Protocol,
-        is_served: bool,
-    ) -> Result<(), Stop> {
+    async fn listeners(&mut self, targets: &[(Target, u16)], protocol: Protocol, is_served: bool) -> Result<(), Stop> {
         let control = self.control;
         let asked = targets.iter().map(|(target, _)| sockets_of(control, target, protocol));
         for ((target, port), sockets) in targets.iter().zip(join_all(asked).await) {
             let node = target.node.map(|node| control.lock().host.machine.name_of(&node));
-            let checked = |sockets: Vec<_>| {
-                listener::check(&target.name, &sockets, (target.address, *port).into(), protocol)
-            };
+            let checked =
+                |sockets: Vec<_>| listener::check(&target.name, &sockets, (target.address, *port).into(), protocol);
             let (result, found) = match sockets.map(|sockets| sockets.map(checked)) {
                 Ok(Some(Ok(found))) => (StepResult::Ok, found),
-                Ok(Some(Err(_))) if is_served => {
-                    (StepResult::Ok, format!("{} redirects port {port}", target.name))
-                }
+                Ok(Some(Err(_))) if is_served => (StepResult::Ok, format!("{} redirects port {port}", target.name)),
                 Ok(Some(Err((found, problem)))) => {
                     self.story.told.problem = Some(problem);
                     (StepResult::Failed, found)
@@ -264,8 +220,7 @@ impl Walk<'_> {
         let place = self.source.place.clone();
         let socket = blocking(move || sockets::tcp_in(&place, to.ip())).await;
         let (socket, start) = (socket.map_err(|_| ErrorKind::Unsupported)?, Instant::now());
-        let connected =
-            timeout(PATIENCE, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?;
+        let connected = timeout(PATIENCE, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?;
         connected.map(|_| start.elapsed()).map_err(|e| e.kind())
     }
 
@@ -294,13 +249,10 @@ impl Walk<'_> {
         };
         let advice = match (container, connected) {
             (Some(to), _) => format!("look at the firewalls and routes inside {from} and {to}"),
-            (None, Err(ErrorKind::ConnectionRefused)) => {
-                "start the server there, or call another port".to_owned()
+            (None, Err(ErrorKind::ConnectionRefused)) => "start the server there, or call another port".to_owned(),
+            (None, _) => {
+                format!("see whether host {} itself reaches it, and look at the firewalls on the way", story.here)
             }
-            (None, _) => format!(
-                "see whether host {} itself reaches it, and look at the firewalls on the way",
-                story.here
-            ),
         };
         Err(story.fail("connect", &found, format!("{found}: {advice}")))
     }
@@ -326,8 +278,6 @@ fn no_backend(service: &str, network: &str, backends: &[api::Backend]) -> String
         Some((name, reason)) => format!(
             "no backend of service {service} takes connections ({name}: {reason}): `vxmesh service inspect {service}` shows all"
         ),
-        None => format!(
-            "service {service} has no backend on network {network}: attach one with --service {service}"
-        ),
+        None => format!("service {service} has no backend on network {network}: attach one with --service {service}"),
     }
 }

@@ -33,12 +33,7 @@ impl Followed {
     }
 
     /// Notes that an endpoint follows its container.
-    pub(super) fn add(
-        &self,
-        endpoint: &Endpoint,
-        request: api::Attach,
-        cgroup: Option<PathBuf>,
-    ) -> Result<(), Error> {
+    pub(super) fn add(&self, endpoint: &Endpoint, request: api::Attach, cgroup: Option<PathBuf>) -> Result<(), Error> {
         let request = api::Attach {
             network: endpoint.network.to_string(),
             name: Some(endpoint.name.clone()),
@@ -49,9 +44,7 @@ impl Followed {
         };
         let followed = Container { request, cgroup, refused: None };
         let record = (endpoint.id, &followed);
-        self.shared
-            .store
-            .commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
+        self.shared.store.commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
         locked(&self.all).insert(endpoint.id, followed);
         Ok(())
     }
@@ -72,9 +65,7 @@ impl Followed {
     /// The last endpoints of a followed container that does not run, by their name or an id.
     pub(super) fn awaited(&self, reference: &str) -> Vec<Id> {
         let mut meant = self.away();
-        meant.retain(|(id, followed)| {
-            followed.request.name.as_deref() == Some(reference) || id.begins_with(reference)
-        });
+        meant.retain(|(id, followed)| followed.request.name.as_deref() == Some(reference) || id.begins_with(reference));
         let Some((_, first)) = meant.first() else { return Vec::new() };
         let is_same = |other: &Container| match &first.cgroup {
             Some(_) => other.cgroup == first.cgroup,

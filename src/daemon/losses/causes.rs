@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::history::Loss;
 use super::history::Threshold::{self, Once, Repeated};
 use crate::core::bounds::{
-    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS,
-    MAX_RETURN_PATHS, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
+    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
+    NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
 use crate::core::drops::Reason;
 use crate::core::names::forward::{MOST_IN_FLIGHT, MOST_OF_ONE};
@@ -102,15 +102,8 @@ impl Sample<'_> {
         Some(Loss { fault: Fault { kind, object, what }, threshold })
     }
 
-    fn when(
-        &self,
-        counter: &str,
-        kind: &'static str,
-        threshold: Threshold,
-        what: String,
-    ) -> Option<Loss> {
-        (self.rise(counter) > 0)
-            .then_some(Loss { fault: Fault { kind, object: None, what }, threshold })
+    fn when(&self, counter: &str, kind: &'static str, threshold: Threshold, what: String) -> Option<Loss> {
+        (self.rise(counter) > 0).then_some(Loss { fault: Fault { kind, object: None, what }, threshold })
     }
 
     fn of_tables(&self) -> impl Iterator<Item = Loss> {
@@ -179,8 +172,7 @@ mod tests {
     fn faults(risen: &[(&'static str, u64)]) -> Vec<Fault> {
         let names = TRAFFIC.iter().map(|(name, _)| *name).chain([ENTRIES_WITHOUT_ROOM]);
         let names = names.chain(Reason::ALL.iter().map(|reason| reason.name()));
-        let names =
-            names.chain(["names_over_limit", "names_upstream_replies", "names_upstream_silent"]);
+        let names = names.chain(["names_over_limit", "names_upstream_replies", "names_upstream_silent"]);
         let before: BTreeMap<_, _> = names.map(|name| (name, 7)).collect();
         let mut now = before.clone();
         risen.iter().for_each(|(name, rise)| *now.get_mut(name).unwrap() += rise);

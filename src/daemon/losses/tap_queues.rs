@@ -40,17 +40,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
             }
             let (id, name) = (endpoint.id, endpoint.name.clone());
             // The container may have ended meanwhile.
-            let Ok(Some(now)) = blocking(move || tx_stats::read(&attachment, &endpoint)).await
-            else {
+            let Ok(Some(now)) = blocking(move || tx_stats::read(&attachment, &endpoint)).await else {
                 continue;
             };
             if let Some((before, _)) = readings.insert(id, (now, 0)) {
                 let lost = now.dropped.saturating_sub(before.dropped);
-                losses.extend(of_tap_queue(
-                    &name,
-                    lost,
-                    now.packets.saturating_sub(before.packets),
-                ));
+                losses.extend(of_tap_queue(&name, lost, now.packets.saturating_sub(before.packets)));
             }
         }
         shared.lock().problems.tap_queue_losses = history.add(losses);

@@ -41,9 +41,7 @@ async fn listen(control: &Control) -> Option<TcpListener> {
     loop {
         let listener = TcpListener::bind(at).await;
         control.lock().problems.metrics = listener.as_ref().err().map(|e: &io::Error| {
-            format!(
-                "Prometheus cannot read metrics at {at}: {e}; free the port, or give another --metrics"
-            )
+            format!("Prometheus cannot read metrics at {at}: {e}; free the port, or give another --metrics")
         });
         match listener {
             Ok(listener) => return Some(listener),

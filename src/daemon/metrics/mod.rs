@@ -46,10 +46,8 @@ const OUTSIDE: &[(&str, &str)] = &[
     ("outside_in_tcp", r#"{direction="in",protocol="tcp"}"#),
     ("outside_in_udp", r#"{direction="in",protocol="udp"}"#),
 ];
-const OUTSIDE_REFUSED: &[(&str, &str)] = &[
-    ("outside_out_refused", r#"{direction="out"}"#),
-    ("outside_in_refused", r#"{direction="in"}"#),
-];
+const OUTSIDE_REFUSED: &[(&str, &str)] =
+    &[("outside_out_refused", r#"{direction="out"}"#), ("outside_in_refused", r#"{direction="in"}"#)];
 
 /// A network as it is counted here.
 struct Network {
@@ -200,9 +198,7 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     let time = |peer: &PeerMetrics| Some((label(peer), peer.round_trip?.as_secs_f64()));
     let help = "Time of a probe on the data port to another host and back.";
     page.gauges("peer_round_trip_seconds", help, peers.iter().filter_map(time));
-    let exchanged = |counted: fn(&Traffic) -> u64| {
-        peers.iter().map(move |peer| (label(peer), counted(&peer.traffic)))
-    };
+    let exchanged = |counted: fn(&Traffic) -> u64| peers.iter().map(move |peer| (label(peer), counted(&peer.traffic)));
     let help = "Datagrams with frames that were sent to another host.";
     page.counter("peer_sent_packets", help, exchanged(|traffic| traffic.sent.packets));
     let help = "Bytes of datagrams with frames that were sent to another host.";
@@ -212,9 +208,7 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     let help = "Bytes of datagrams with frames that came from another host.";
     page.counter("peer_received_bytes", help, exchanged(|traffic| traffic.received.bytes));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let handshakes = peers
-        .iter()
-        .filter_map(|peer| Some((label(peer), now.saturating_sub(peer.handshake?).as_secs())));
+    let handshakes = peers.iter().filter_map(|peer| Some((label(peer), now.saturating_sub(peer.handshake?).as_secs())));
     let help = "Time of the last handshake with another host for encrypted networks, since 1970.";
     page.gauges("peer_last_handshake_timestamp_seconds", help, handshakes);
 }
@@ -232,9 +226,8 @@ fn services(page: &mut Page, services: &[api::Service]) {
 }
 
 fn outside(page: &mut Page, status: &api::Status) {
-    let samples = |counters: &'static [(&str, &str)]| {
-        counters.iter().map(|(name, labels)| (*labels, count(status, name)))
-    };
+    let samples =
+        |counters: &'static [(&str, &str)]| counters.iter().map(|(name, labels)| (*labels, count(status, name)));
     let help = "Connections between containers and the outside that began.";
     page.counter("outside_connections", help, samples(OUTSIDE));
     let help = "New connections between containers and the outside that were refused.";

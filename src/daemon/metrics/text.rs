@@ -24,12 +24,7 @@ impl Page {
     }
 
     /// Values that only rise.
-    pub(super) fn counter<L: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = (L, u64)>,
-    ) {
+    pub(super) fn counter<L: Display>(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (L, u64)>) {
         self.metric(&format!("vxmesh_{name}_total"), "counter", help, samples);
     }
 

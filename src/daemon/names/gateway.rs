@@ -19,10 +19,7 @@ const NXDOMAIN_DELAY: Duration = Duration::from_millis(500);
 const MAX_DELAYED: usize = 4096;
 
 /// Answers until the data plane ends.
-pub(in crate::daemon) async fn run(
-    shared: Arc<Shared>,
-    mut questions: Receiver<(PortId, Vec<u8>)>,
-) {
+pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<(PortId, Vec<u8>)>) {
     let mut waiting = FuturesUnordered::new();
     let mut delayed = FuturesUnordered::new();
     loop {

@@ -50,8 +50,7 @@ impl Names {
                 false => matches!(attachment.sandbox, Sandbox::Tap(_)),
             };
             // The interface may be opened later.
-            let is_attached =
-                state.host.tables.port(id).is_some() || state.unopened.contains_key(id);
+            let is_attached = state.host.tables.port(id).is_some() || state.unopened.contains_key(id);
             if !is_attached || elsewhere {
                 continue;
             }

@@ -41,12 +41,7 @@ pub(in crate::daemon) struct Captures {
 
 impl Captures {
     /// Begins to capture an endpoint's frames, and returns the capture's id. May wait for the workers.
-    pub(in crate::daemon) fn begin(
-        &self,
-        shared: &Shared,
-        endpoint: Id,
-        owner: Owner,
-    ) -> Result<String, Error> {
+    pub(in crate::daemon) fn begin(&self, shared: &Shared, endpoint: Id, owner: Owner) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
         if running.len() >= MOST {
@@ -66,16 +61,11 @@ impl Captures {
     }
 
     /// The next frames of a capture, and the number of lost ones. Waits a moment if there are none.
-    pub(in crate::daemon) fn read(
-        &self,
-        endpoint: Id,
-        id: &str,
-    ) -> Result<(Vec<api::CapturedFrame>, u64), Error> {
-        let capture =
-            locked(&self.running).get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
-                it.asked = Instant::now();
-                it.capture.clone()
-            });
+    pub(in crate::daemon) fn read(&self, endpoint: Id, id: &str) -> Result<(Vec<api::CapturedFrame>, u64), Error> {
+        let capture = locked(&self.running).get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
+            it.asked = Instant::now();
+            it.capture.clone()
+        });
         let capture = capture.ok_or_else(|| {
             Refusal::NotFound(format!(
                 "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: begin another",

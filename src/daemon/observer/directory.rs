@@ -75,17 +75,14 @@ impl Census {
         for id in host.machine.replica().members() {
             let Some(node) = host.machine.replica().node(&id) else { continue };
             let party = bare(PartyKind::Host, host.machine.name_of(&id));
-            census
-                .places
-                .push((Place::Host(node.vtep), Arc::new(Named { party, is_watched: false })));
+            census.places.push((Place::Host(node.vtep), Arc::new(Named { party, is_watched: false })));
         }
         census
     }
 
     fn add_network(&mut self, host: &Host, network: &Network) {
         let named = |kind, name: &str| {
-            let party =
-                Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
+            let party = Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
             // A container that is its own backend sees the virtual IP as its client.
             Arc::new(Named { party, is_watched: kind == PartyKind::Service })
         };
@@ -143,8 +140,7 @@ impl Directory {
             self.slots.insert(place, Slot { named, left: None, before });
         }
         before.values_mut().for_each(|slot| slot.left = slot.left.or(Some(now)));
-        let gone =
-            before.into_iter().filter(|(_, slot)| slot.left.is_some_and(|at| now < at + KEPT));
+        let gone = before.into_iter().filter(|(_, slot)| slot.left.is_some_and(|at| now < at + KEPT));
         self.slots.extend(gone.take(MOST_GONE));
         (self.subnets, self.local) = (subnets, local);
     }
@@ -211,11 +207,7 @@ mod tests {
         directory.follow(census(Some("new")), s(20));
         directory.follow(census(Some("new")), s(30));
         assert_eq!(name(&directory, 7, IP, 9).unwrap(), "old");
-        assert_eq!(
-            name(&directory, 7, IP, 19).unwrap(),
-            "new",
-            "the census comes after the attach"
-        );
+        assert_eq!(name(&directory, 7, IP, 19).unwrap(), "new", "the census comes after the attach");
         assert_eq!(name(&directory, 8, IP, 21).unwrap(), "new", "from another network");
         directory.follow(census(None), s(40));
         directory.follow(census(None), s(40) + KEPT);

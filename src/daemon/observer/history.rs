@@ -93,8 +93,7 @@ impl Past {
     fn show(&self, container: &Named, now: Now) -> api::ContainerTraffic {
         let (latest, span, at) = self.latest;
         let is_present = now < at + STALE && !span.is_zero();
-        let rate =
-            |bytes: u64| if is_present { bytes as f64 / span.as_secs_f64() } else { 0.0 } as u64;
+        let rate = |bytes: u64| if is_present { bytes as f64 / span.as_secs_f64() } else { 0.0 } as u64;
         let links = || self.links.iter().map(|((_, link), minute)| (link, minute.sum()));
         api::ContainerTraffic {
             container: container.party.clone(),
@@ -175,10 +174,7 @@ impl History {
     }
 
     /// This host's containers, the oldest first, each with all connections that it has begun in vain.
-    pub(super) fn containers(
-        &self,
-        now: Now,
-    ) -> impl Iterator<Item = (api::ContainerTraffic, u64)> {
+    pub(super) fn containers(&self, now: Now) -> impl Iterator<Item = (api::ContainerTraffic, u64)> {
         self.directory.local.iter().map(move |named| match self.containers.get(&named.party.id) {
             Some(past) => (past.show(named, now), past.refused),
             None => (Past::default().show(named, now), 0),
@@ -190,12 +186,9 @@ impl History {
         let all = self.containers.values().flat_map(|past| &past.links);
         let all = all.filter(|((parties, _), _)| !parties.is_second());
         let mut all: Vec<_> = all.map(|(key, minute)| (key, minute.sum())).collect();
-        all.sort_unstable_by_key(|(_, sum)| {
-            std::cmp::Reverse((sum.traffic.bytes(), sum.connections))
-        });
-        let with = |passes: bool| {
-            all.iter().filter(move |((_, link), _)| (link.outcome == Outcome::Forwarded) == passes)
-        };
+        all.sort_unstable_by_key(|(_, sum)| std::cmp::Reverse((sum.traffic.bytes(), sum.connections)));
+        let with =
+            |passes: bool| all.iter().filter(move |((_, link), _)| (link.outcome == Outcome::Forwarded) == passes);
         let chosen = with(true).take(most).chain(with(false).take(most));
         chosen.map(|((parties, link), sum)| parties.link(link, *sum)).collect()
     }

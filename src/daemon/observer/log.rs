@@ -49,9 +49,7 @@ impl FlowLog {
         let ((jobs, taken), state) = (mpsc::channel(), Arc::new(State::default()));
         let log = FlowLog { path: path.clone(), jobs, state: state.clone() };
         let thread = std::thread::Builder::new().name("vxmesh-flow-log".to_owned());
-        thread
-            .spawn(move || work(&path, &taken, &state))
-            .map_err(failed("cannot start a thread"))?;
+        thread.spawn(move || work(&path, &taken, &state)).map_err(failed("cannot start a thread"))?;
         log.add(Vec::new(), 0, SystemTime::UNIX_EPOCH);
         Ok(log)
     }
@@ -103,15 +101,11 @@ fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
             Err(mpsc::RecvTimeoutError::Timeout) => (Vec::new(), SystemTime::UNIX_EPOCH),
             Err(mpsc::RecvTimeoutError::Disconnected) => return,
         };
-        let lines =
-            flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
+        let lines = flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
         let failure = append(path, LARGEST, lines).err().map(|e| e.to_string());
         let mut known = locked(&state.failure);
         // A full disk takes no lines, but lets the file be opened.
-        if !flows.is_empty()
-            || failure.is_some()
-            || !path.metadata().is_ok_and(|file| file.len() > 0)
-        {
+        if !flows.is_empty() || failure.is_some() || !path.metadata().is_ok_and(|file| file.len() > 0) {
             *known = failure;
         }
         state.waiting.fetch_sub(flows.len(), Relaxed);

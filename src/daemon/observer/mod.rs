@@ -157,11 +157,7 @@ impl Observer {
         self.take_census();
         let history = locked(&self.history);
         let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown);
-        api::Traffic {
-            containers: containers.collect(),
-            links: history.links(LINKS),
-            missing: Vec::new(),
-        }
+        api::Traffic { containers: containers.collect(), links: history.links(LINKS), missing: Vec::new() }
     }
 
     /// The `most` oldest containers, each with all connections that it has begun in vain.
@@ -234,9 +230,7 @@ impl Observer {
             );
             Fault::of("traffic", &names.join(","), what)
         });
-        crowded
-            .into_iter()
-            .chain(Fault::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
+        crowded.into_iter().chain(Fault::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
     }
 }
 
@@ -261,9 +255,7 @@ impl Latest {
 
     fn trim(&mut self) {
         if self.flows.len() > self.most {
-            self.flows.select_nth_unstable_by_key(self.most, |flow| {
-                std::cmp::Reverse(flow.connection.began)
-            });
+            self.flows.select_nth_unstable_by_key(self.most, |flow| std::cmp::Reverse(flow.connection.began));
             self.left_out += self.flows.drain(self.most..).count() as u64;
         }
     }

@@ -32,13 +32,7 @@ pub(super) struct Parties {
 
 impl Parties {
     /// The ends of a link of the container `own`, as they were at a time.
-    pub(super) fn find(
-        directory: &Directory,
-        own: &Arc<Named>,
-        vni: Vni,
-        link: &Link,
-        at: Now,
-    ) -> Parties {
+    pub(super) fn find(directory: &Directory, own: &Arc<Named>, vni: Vni, link: &Link, at: Now) -> Parties {
         let other = |ip| match directory.find(vni, ip, at) {
             Ok(named) => Other::Named(named.clone()),
             Err(kind) => Other::Address(kind, ip),
@@ -65,13 +59,9 @@ impl Parties {
     /// The service that the client has called, by its virtual IP or by a published port.
     fn service(&self) -> Option<api::CalledService> {
         let name = match (&self.peer, &self.backend) {
-            (Other::Named(called), _) if called.party.kind == PartyKind::Service => {
-                Some(&called.party.name)
-            }
+            (Other::Named(called), _) if called.party.kind == PartyKind::Service => Some(&called.party.name),
             (_, Some(Other::Named(backend))) => backend.party.service.as_ref(),
-            (Other::Address(PartyKind::Outside, _), _) if !self.outgoing => {
-                self.own.party.service.as_ref()
-            }
+            (Other::Address(PartyKind::Outside, _), _) if !self.outgoing => self.own.party.service.as_ref(),
             _ => None,
         };
         name.map(|name| api::CalledService { name: name.clone() })
@@ -121,11 +111,7 @@ pub(super) struct NamedFlow {
 
 impl NamedFlow {
     /// `None` if another host reports the connection.
-    pub(super) fn new(
-        directory: &Directory,
-        own: &Arc<Named>,
-        connection: Connection,
-    ) -> Option<NamedFlow> {
+    pub(super) fn new(directory: &Directory, own: &Arc<Named>, connection: Connection) -> Option<NamedFlow> {
         let (vni, link) = (connection.owner.vni, connection.link());
         let parties = Parties::find(directory, own, vni, &link, connection.last);
         (!parties.is_second()).then_some(NamedFlow { connection, parties })
@@ -133,18 +119,13 @@ impl NamedFlow {
 
     /// The connection as users see it. `epoch` is the time at which the workers' clock began.
     pub(super) fn show(&self, epoch: SystemTime) -> api::Flow {
-        let Connection { protocol, own, peer, outgoing, traffic, began, last, .. } =
-            self.connection;
+        let Connection { protocol, own, peer, outgoing, traffic, began, last, .. } = self.connection;
         let (client, server) = if outgoing { (own, peer) } else { (peer, own) };
         let (source, destination) = self.parties.client_and_server();
         let port = |port| Protocol::numbered(protocol).map(|_| port);
-        let ports = api::FlowPorts {
-            source_port: port(client.port()),
-            destination_port: port(server.port()),
-        };
+        let ports = api::FlowPorts { source_port: port(client.port()), destination_port: port(server.port()) };
         api::Flow {
-            time: humantime::format_rfc3339_millis((epoch + began).max(SystemTime::UNIX_EPOCH))
-                .to_string(),
+            time: humantime::format_rfc3339_millis((epoch + began).max(SystemTime::UNIX_EPOCH)).to_string(),
             node_name: self.parties.own.party.node_name.clone().unwrap_or_default(),
             traffic_direction: if outgoing { "EGRESS" } else { "INGRESS" }.to_owned(),
             source,
@@ -190,26 +171,19 @@ pub(super) struct Sieve {
 
 impl Sieve {
     pub(super) fn new(filter: &api::FlowFilter) -> Sieve {
-        let wanted =
-            |text: &String| Wanted { text: text.to_ascii_lowercase(), address: text.parse().ok() };
+        let wanted = |text: &String| Wanted { text: text.to_ascii_lowercase(), address: text.parse().ok() };
         let (from, to) = (filter.from.as_ref().map(wanted), filter.to.as_ref().map(wanted));
         Sieve { from, to, refused: filter.refused }
     }
 
     pub(super) fn passes(&self, NamedFlow { connection, parties }: &NamedFlow) -> bool {
-        let is_own = |wanted: &Wanted| {
-            wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip())
-        };
+        let is_own = |wanted: &Wanted| wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip());
         let is_other = |wanted: &Wanted| {
             let addresses = [Some(connection.peer.ip()), connection.backend];
-            [Some(&parties.peer), parties.backend.as_ref()]
-                .iter()
-                .flatten()
-                .any(|end| end.is(wanted))
+            [Some(&parties.peer), parties.backend.as_ref()].iter().flatten().any(|end| end.is(wanted))
                 || wanted.address.is_some() && addresses.contains(&wanted.address)
         };
-        let (own, other) =
-            if connection.outgoing { (&self.from, &self.to) } else { (&self.to, &self.from) };
+        let (own, other) = if connection.outgoing { (&self.from, &self.to) } else { (&self.to, &self.from) };
         (!self.refused || connection.outcome != Outcome::Forwarded)
             && own.as_ref().is_none_or(is_own)
             && other.as_ref().is_none_or(is_other)
@@ -230,9 +204,7 @@ pub(super) fn fate(outcome: Outcome) -> Fate {
     let (verdict, reason) = match outcome {
         Outcome::Forwarded => (Verdict::Forwarded, None),
         Outcome::Refused => (Verdict::Refused, Some("the port is closed")),
-        Outcome::Unreachable => {
-            (Verdict::Refused, Some("a router or a firewall has sent the packet back"))
-        }
+        Outcome::Unreachable => (Verdict::Refused, Some("a router or a firewall has sent the packet back")),
         Outcome::Unanswered => (Verdict::Unanswered, Some("nobody answers")),
         Outcome::Dropped(reason) => (Verdict::Dropped, Some(cause(reason))),
     };

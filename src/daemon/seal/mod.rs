@@ -60,13 +60,8 @@ fn config(machine: &Machine, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port
 
 /// The nodes that exchange frames of an encrypted network with this host: those that share a
 /// network, and those through which outside clients reach one.
-fn wanted(
-    tables: &Tables,
-    nodes: &BTreeMap<Id, NodeId>,
-    members: impl Iterator<Item = NodeId>,
-) -> BTreeSet<NodeId> {
-    let encrypted: BTreeSet<&Id> =
-        tables.networks().filter(|n| n.encrypted()).map(|n: &Network| &n.id).collect();
+fn wanted(tables: &Tables, nodes: &BTreeMap<Id, NodeId>, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
+    let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n: &Network| &n.id).collect();
     if encrypted.is_empty() {
         return BTreeSet::new();
     }

@@ -41,13 +41,7 @@ fn host(n: u8) -> Machine {
         vote: None,
         vouches: Default::default(),
     };
-    let start = Start {
-        identity: identity(n),
-        origin: Origin::Made,
-        node,
-        generation: 1,
-        entries: Vec::new(),
-    };
+    let start = Start { identity: identity(n), origin: Origin::Made, node, generation: 1, entries: Vec::new() };
     Machine::new(NOW, start, [n; 32], [n; 16])
 }
 
@@ -56,10 +50,7 @@ fn admit(machine: &mut Machine, n: u8) {
     let newcomer = host(n);
     let me = newcomer.me();
     let own = newcomer.replica().entry(&Key::Node(me)).cloned();
-    let request = Request::Join {
-        exchange: identity(n).exchange_public(),
-        entries: own.into_iter().collect(),
-    };
+    let request = Request::Join { exchange: identity(n).exchange_public(), entries: own.into_iter().collect() };
     let admitted = machine.admit(NOW, me, request);
     assert!(matches!(admitted, Response::Entries(_)), "{admitted:?}");
 }
@@ -93,9 +84,7 @@ impl Lab {
 
     /// An endpoint of host `at` on a network.
     fn attach(&mut self, network: &Id, at: u8) {
-        let ips = vec![
-            self.tables.get_network(network).unwrap().pools[0].net.hosts().nth(at.into()).unwrap(),
-        ];
+        let ips = vec![self.tables.get_network(network).unwrap().pools[0].net.hosts().nth(at.into()).unwrap()];
         let new = NewEndpoint { name: Some(format!("c{at}")), ips, ..Default::default() };
         let mut id = network.0;
         id[31] = at;
@@ -131,12 +120,8 @@ fn all_other_members_are_told_with_their_keys() {
     );
     assert_eq!((config.primary, config.port), (1, 4789));
     assert!(config.keys.contains_key(&1));
-    let expected = |n| Peer {
-        node: identity(n).id(),
-        public: identity(n).exchange_public(),
-        vtep: vtep(n),
-        wanted: false,
-    };
+    let expected =
+        |n| Peer { node: identity(n).id(), public: identity(n).exchange_public(), vtep: vtep(n), wanted: false };
     let mut peers = config.peers;
     peers.sort_by_key(|p| p.vtep);
     assert_eq!(peers, [expected(2), expected(3)]);
@@ -179,9 +164,7 @@ fn a_removed_member_is_no_peer_at_once() {
     assert_eq!(lab.peers(), [(2, true), (3, true)]);
     // The other hosts do not answer the probes.
     (1..60).for_each(|second| lab.machine.tick(NOW + Duration::from_secs(second)));
-    lab.machine
-        .remove(NOW + Duration::from_secs(60), vec![identity(2).id(), identity(3).id()])
-        .unwrap();
+    lab.machine.remove(NOW + Duration::from_secs(60), vec![identity(2).id(), identity(3).id()]).unwrap();
     lab.machine.tick(NOW + Duration::from_secs(61));
     assert_eq!(lab.peers(), [], "whatever is still in the tables");
 }
@@ -191,10 +174,7 @@ fn nothing_is_told_twice() {
     let mut lab = Lab::new();
     let told = LastPeerConfig(Some(lab.config()));
     assert!(told.is(&lab.config()) && told.has_keys_of(&lab.machine));
-    assert!(
-        !LastPeerConfig::default().is(&lab.config())
-            && !LastPeerConfig::default().has_keys_of(&lab.machine)
-    );
+    assert!(!LastPeerConfig::default().is(&lab.config()) && !LastPeerConfig::default().has_keys_of(&lab.machine));
     lab.machine.rotate_key(NOW);
     assert!(!told.is(&lab.config()) && !told.has_keys_of(&lab.machine), "a second key is accepted");
     let told = LastPeerConfig(Some(lab.config()));
@@ -264,8 +244,7 @@ fn a_session_is_shown_whole() {
     };
     assert_eq!(sessions.with(&identity(2).id()), Some(expected));
     assert_eq!(sessions.with(&identity(3).id()), None);
-    let idle =
-        SessionReport { sealed: 0, opened: 0, drops: BTreeMap::new(), ..report(3, None, None) };
+    let idle = SessionReport { sealed: 0, opened: 0, drops: BTreeMap::new(), ..report(3, None, None) };
     assert_eq!(lab.sessions(&[idle]).with(&identity(3).id()), None, "of no interest");
 }
 

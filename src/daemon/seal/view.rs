@@ -74,11 +74,7 @@ fn is_of_interest(s: &api::Session) -> bool {
 }
 
 /// The part of `status`.
-pub(in crate::daemon) fn encrypted(
-    ability: &Ability,
-    state: &State,
-    reports: &[SessionReport],
-) -> api::Encrypted {
+pub(in crate::daemon) fn encrypted(ability: &Ability, state: &State, reports: &[SessionReport]) -> api::Encrypted {
     let sessions = Sessions::new(reports, state);
     let name = |node: &NodeId| state.host.machine.name_of(node);
     let all = state.host.tables.networks().filter(|n| n.encrypted());

@@ -42,9 +42,7 @@ impl Control {
     pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
         let networks = self.network_ids(&request.networks)?;
         if networks.is_empty() {
-            return Err(Error::invalid(
-                "a service is on at least one network: name one with --network",
-            ));
+            return Err(Error::invalid("a service is on at least one network: name one with --network"));
         }
         let created = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let service = request.clone().record(new_id()?, created, networks);
@@ -55,11 +53,7 @@ impl Control {
     }
 
     /// Changes a service.
-    pub fn update_service(
-        &self,
-        reference: &str,
-        request: &api::ServiceUpdate,
-    ) -> Result<api::Service, Error> {
+    pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
         let id = self.latest_service(reference)?;
         let networks = NetworkChange {
             add: self.network_ids(&request.networks_add)?,

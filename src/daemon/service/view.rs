@@ -113,9 +113,7 @@ impl<'a> Survey<'a> {
                 (api::BackendState::Starting, Some("its interface is being made".to_owned()))
             }
             standing => match host.tables.unreachable(endpoint) {
-                Some(why) => {
-                    (api::BackendState::Away, Some(why_unreachable(why, &host.node_of(endpoint))))
-                }
+                Some(why) => (api::BackendState::Away, Some(why_unreachable(why, &host.node_of(endpoint)))),
                 None => (standing.into(), why_unused(service, standing, weight)),
             },
         };
@@ -156,9 +154,7 @@ impl<'a> Survey<'a> {
             if state.host.tables.backends_of(&service.id).next().is_some() {
                 return format!("no endpoint of service {name} takes traffic");
             }
-            format!(
-                "service {name} has no endpoint within reach: attach some with --service {name}"
-            )
+            format!("service {name} has no endpoint within reach: attach some with --service {name}")
         });
         idle.into_iter().chain(self.conflicts(service)).collect()
     }
@@ -252,23 +248,22 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<F
     let services = if idle.len() == 1 { "service" } else { "services" };
     let idle = (!idle.is_empty()).then(|| {
         let object = idle.join(",");
-        let what = format!(
-            "no endpoint of {services} {} takes traffic: `vxmesh service inspect` says why",
-            listed(idle)
-        );
+        let what =
+            format!("no endpoint of {services} {} takes traffic: `vxmesh service inspect` says why", listed(idle));
         Fault::of("service", &object, what)
     });
-    let conflicts = state.host.tables.services().flat_map(|s| {
-        survey.conflicts(s).into_iter().map(|what| Fault::of("service", &s.name, what))
-    });
+    let conflicts = state
+        .host
+        .tables
+        .services()
+        .flat_map(|s| survey.conflicts(s).into_iter().map(|what| Fault::of("service", &s.name, what)));
     idle.into_iter().chain(conflicts).collect()
 }
 
 /// The services that have an endpoint on any host, also on a silent one, or had one before.
 pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
     let endpoints = state.host.machine.endpoints();
-    let mut served: BTreeSet<Id> =
-        endpoints.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
+    let mut served: BTreeSet<Id> = endpoints.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
     served.extend(&state.problems.served);
     served.retain(|id| state.host.tables.get_service(id).is_some());
     served
@@ -278,9 +273,7 @@ pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
 /// endpoint for its first health check.
 fn is_idle(state: &State, service: &Service) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
-    let starting = |e: &Endpoint| {
-        e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting)
-    };
+    let starting = |e: &Endpoint| e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting);
     !is_usable(state, service)
         && match backends.peek() {
             None => state.problems.served.contains(&service.id),

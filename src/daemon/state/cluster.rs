@@ -59,8 +59,7 @@ impl Cluster {
     ) -> Result<(Cluster, Machine), Error> {
         stored_identity.generation += 1;
         let identity = Identity::from_seed(&stored_identity.seed);
-        let start =
-            Start { identity, origin, node, generation: stored_identity.generation, entries };
+        let start = Start { identity, origin, node, generation: stored_identity.generation, entries };
         let mut machine = Machine::new(now, start, random()?, random()?);
         machine.stored(now, Version::default());
         let cluster = Cluster {
@@ -112,9 +111,7 @@ pub(in crate::daemon) struct StoredIdentity {
 /// The seed is not printed.
 impl fmt::Debug for StoredIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredIdentity")
-            .field("generation", &self.generation)
-            .finish_non_exhaustive()
+        f.debug_struct("StoredIdentity").field("generation", &self.generation).finish_non_exhaustive()
     }
 }
 
@@ -151,8 +148,7 @@ impl Cluster {
         now: Now,
     ) -> Result<(Cluster, Machine), Error> {
         let node = describe(options, underlay)?;
-        let stored: Option<StoredIdentity> =
-            store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
+        let stored: Option<StoredIdentity> = store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
         let Some(mut stored_identity) = stored else {
             return Cluster::start(StoredIdentity::new()?, Origin::Made, Vec::new(), node, now);
         };
@@ -175,8 +171,7 @@ impl Cluster {
         node: Node,
         now: Now,
     ) -> Result<(Cluster, Machine), Error> {
-        let (cluster, mut machine) =
-            Cluster::start(StoredIdentity::new()?, Origin::Made, Vec::new(), node, now)?;
+        let (cluster, mut machine) = Cluster::start(StoredIdentity::new()?, Origin::Made, Vec::new(), node, now)?;
         let pools = entries.iter().find(|entry| entry.key == Key::Pools);
         if let Some(Body::Pools(pools)) = pools.and_then(|entry| entry.body.clone()) {
             machine.write(now, Key::Pools, Some(Body::Pools(pools)));

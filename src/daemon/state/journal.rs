@@ -135,11 +135,7 @@ impl Journal {
     }
 
     /// Takes all unwritten records with their present values; `None` if there are none.
-    pub(in crate::daemon) fn take_batch(
-        &mut self,
-        host: &Host,
-        cluster: &Cluster,
-    ) -> Option<Batch> {
+    pub(in crate::daemon) fn take_batch(&mut self, host: &Host, cluster: &Cluster) -> Option<Batch> {
         let replica = host.machine.replica();
         let changes = std::mem::take(&mut self.changes);
         let anew = std::mem::take(&mut self.anew).then(|| cluster.stored_identity.clone());

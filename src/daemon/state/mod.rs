@@ -26,9 +26,7 @@ use arc_swap::ArcSwap;
 use ipnet::IpNet;
 use tokio::sync::Notify;
 
-pub(super) use self::cluster::{
-    Cluster, CutOff, StoredIdentity, Wait, describe, generation, is_unused, random,
-};
+pub(super) use self::cluster::{Cluster, CutOff, StoredIdentity, Wait, describe, generation, is_unused, random};
 pub(super) use self::diagnoses::{Cause, Diagnosis};
 pub(super) use self::journal::{Batch, Before, Journal, Progress, Writer};
 pub(super) use self::problems::{Fault, Problems};
@@ -171,8 +169,7 @@ impl Shared {
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
         let dns = NameServer::open(&store, &options.dns)?;
         let mut host = Host::new(machine, tables, attachments);
-        host.endpoint_owners
-            .restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
+        host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
         let state = State {
             underlay,
             host,

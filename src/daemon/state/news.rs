@@ -73,8 +73,7 @@ impl LastLogged {
 
     /// Takes note of changed entries.
     pub(in crate::daemon) fn note(&mut self, machine: &Machine, changed: &BTreeSet<Key>) {
-        let of_cluster =
-            |key: &Key| matches!(key, Key::Member(_) | Key::Node(_) | Key::Secret(_) | Key::Token);
+        let of_cluster = |key: &Key| matches!(key, Key::Member(_) | Key::Node(_) | Key::Secret(_) | Key::Token);
         self.stale |= changed.iter().any(of_cluster);
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;

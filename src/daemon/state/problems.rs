@@ -36,11 +36,7 @@ impl Fault {
     }
 
     /// Keeps the first problems of many. A last sentence counts the rest: "3 more", followed by `others`.
-    pub(in crate::daemon) fn few(
-        kind: &'static str,
-        mut all: impl Iterator<Item = Fault>,
-        others: &str,
-    ) -> Vec<Fault> {
+    pub(in crate::daemon) fn few(kind: &'static str, mut all: impl Iterator<Item = Fault>, others: &str) -> Vec<Fault> {
         let mut named: Vec<Fault> = all.by_ref().take(Fault::NAMED).collect();
         let more = all.count();
         named.extend(Fault::about(kind, (more > 0).then(|| format!("{more} more {others}"))));
@@ -150,8 +146,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let found = |sentences: &[&str]| sentences.iter().map(|s| (*s).to_owned()).collect();
-        let news =
-            |begun: &[&str], ended: &[&str]| News { begun: found(begun), ended: found(ended) };
+        let news = |begun: &[&str], ended: &[&str]| News { begun: found(begun), ended: found(ended) };
         let mut problems = Problems::default();
         assert!(problems.is_due(start));
         assert_eq!(problems.follow(found(&["short", "long"]), at(0)), News::default());

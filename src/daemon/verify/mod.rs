@@ -50,11 +50,7 @@ impl Control {
     }
 
     /// The network's name, and the hosts to verify it with.
-    fn to_verify(
-        &self,
-        reference: &str,
-        node: Option<&str>,
-    ) -> Result<(String, Vec<(String, Subject)>), Error> {
+    fn to_verify(&self, reference: &str, node: Option<&str>) -> Result<(String, Vec<(String, Subject)>), Error> {
         let state = self.lock();
         let network = state.host.tables.network(reference)?;
         let name = network.name.clone();
@@ -97,8 +93,7 @@ impl Control {
         let known = marks.clone();
         let capture = Capture::start(here, there, move |bytes| known.concerns(bytes))
             .map_err(failed("the underlay cannot be listened to (is CAP_NET_RAW missing?)"))?;
-        let socket = UdpSocket::bind((vtep, 0))
-            .map_err(failed("there is no socket to play an attacker with"))?;
+        let socket = UdpSocket::bind((vtep, 0)).map_err(failed("there is no socket to play an attacker with"))?;
         let heard = self.dataplane.hear();
         let mut trial = Trial { control: self, subject, heard, socket, fences: BTreeSet::new() };
 
@@ -115,11 +110,7 @@ impl Control {
         trial.fence()?;
         let all = |n: usize| n >= FRAMES;
         Ok(vec![
-            check(
-                "frames go and come back",
-                answered == FRAMES,
-                format!("{answered} of {FRAMES} came back"),
-            ),
+            check("frames go and come back", answered == FRAMES, format!("{answered} of {FRAMES} came back")),
             check(
                 "the underlay shows no clear byte",
                 clear == 0 && all(out.len()) && all(back.len()),
@@ -130,12 +121,7 @@ impl Control {
                 ),
             ),
             trial.refused_here("replays are refused here", here, &back, Reason::SealedReplay)?,
-            trial.refused_here(
-                "forgeries are refused here",
-                here,
-                &forged(&back)?,
-                Reason::SealedForged,
-            )?,
+            trial.refused_here("forgeries are refused here", here, &forged(&back)?, Reason::SealedForged)?,
             trial.refused_there("replays are refused there", there, &out)?,
             trial.refused_there("forgeries are refused there", there, &forged(&out)?)?,
             trial.refused_there("clear frames are refused there", there, &marks.clear(subject))?,
@@ -277,12 +263,7 @@ impl Trial<'_> {
     }
 
     /// Sends datagrams to the other host, and a fence behind them.
-    fn refused_there(
-        &mut self,
-        name: &str,
-        there: SocketAddr,
-        datagrams: &[Vec<u8>],
-    ) -> Result<Check, Error> {
+    fn refused_there(&mut self, name: &str, there: SocketAddr, datagrams: &[Vec<u8>]) -> Result<Check, Error> {
         self.heard.try_iter().for_each(drop);
         self.play(there, datagrams)?;
         let (alive, heard) = self.fence()?;
@@ -321,8 +302,7 @@ impl Trial<'_> {
     }
 
     fn play(&self, to: SocketAddr, datagrams: &[Vec<u8>]) -> Result<(), Error> {
-        let sent: io::Result<Vec<usize>> =
-            datagrams.iter().map(|datagram| self.socket.send_to(datagram, to)).collect();
+        let sent: io::Result<Vec<usize>> = datagrams.iter().map(|datagram| self.socket.send_to(datagram, to)).collect();
         sent.map_err(failed(format!("datagrams cannot be sent to {to}"))).map(drop)
     }
 }

@@ -41,19 +41,14 @@ impl Forwarder {
         let (now, mut admitted) = (self.shared.now(), None);
         let (mut frames, mut bytes) = (0, 0);
         self.ports.watch.start_turn(now);
-        while frames < TURN_FRAMES
-            && bytes < BYTES
-            && !self.ports.watch.is_over()
-            && self.outbox.slot().is_some()
-        {
+        while frames < TURN_FRAMES && bytes < BYTES && !self.ports.watch.is_over() && self.outbox.slot().is_some() {
             let Some((label, len)) = parcel.labels.pop_front() else {
                 let Some(next) = self.parcels.pop_front() else { break };
                 parcel = next;
                 continue;
             };
             let frame = &mut parcel.bytes[..len];
-            if let Err(reason) = self.take_labelled(plan, now, (label, frame), bytes, &mut admitted)
-            {
+            if let Err(reason) = self.take_labelled(plan, now, (label, frame), bytes, &mut admitted) {
                 self.counters.dropped(reason);
             }
             parcel.bytes.advance(len);

@@ -109,15 +109,7 @@ impl Forwarder {
 
     /// Forwards the frame of `len` bytes in the outbox's slot.
     #[inline]
-    pub(super) fn forward(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        id: PortId,
-        len: usize,
-        view: &View,
-        offload: Offload,
-    ) {
+    pub(super) fn forward(&mut self, plan: &Plan, now: Now, id: PortId, len: usize, view: &View, offload: Offload) {
         let (_, frame) = self.outbox.read(len);
         let is_captured = self.ports.captures.are_on();
         if is_captured {
@@ -159,11 +151,7 @@ impl Forwarder {
             }
             Verdict::Common => {
                 let Some(from) = Address::of(plan, id) else { return };
-                self.ports.post.put(
-                    Group::COMMON,
-                    Label::FromPort(from, offload),
-                    &[IoSlice::new(frame)],
-                );
+                self.ports.post.put(Group::COMMON, Label::FromPort(from, offload), &[IoSlice::new(frame)]);
             }
             Verdict::Flood => self.flood(plan, now, id, len, view, offload),
             Verdict::Reply(reason) => {
@@ -186,15 +174,7 @@ impl Forwarder {
         }
     }
 
-    fn flood(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        id: PortId,
-        len: usize,
-        view: &View,
-        mut offload: Offload,
-    ) {
+    fn flood(&mut self, plan: &Plan, now: Now, id: PortId, len: usize, view: &View, mut offload: Offload) {
         let mut vteps = Vec::new();
         let (_, frame) = self.outbox.read(len);
         for target in self.switch.targets() {

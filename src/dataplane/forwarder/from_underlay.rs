@@ -81,14 +81,7 @@ impl Forwarder {
     }
 
     /// Forwards the datagrams of a message, which have `size` bytes each.
-    pub(super) fn take_message(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        arrival: &Arrival,
-        size: usize,
-        hint: Option<u16>,
-    ) {
+    pub(super) fn take_message(&mut self, plan: &Plan, now: Now, arrival: &Arrival, size: usize, hint: Option<u16>) {
         let Arrival { ref range, source, ecn, .. } = *arrival;
         // All datagrams of a message come from one VTEP, and nearly always belong to one VNI.
         let mut admitted = None;
@@ -249,8 +242,7 @@ impl Forwarder {
         }
         let opened = self.outbox.datagrams.sessions.open(now, source, datagram)?;
         let range = range.start + sealed::HEADROOM..range.end.saturating_sub(sealed::TAG);
-        Ok(opened
-            .map(|Opened { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
+        Ok(opened.map(|Opened { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
     }
 }
 

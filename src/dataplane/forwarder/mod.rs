@@ -333,14 +333,7 @@ impl Forwarder {
 }
 
 /// Sends a complete frame that no container sent.
-fn send_own(
-    outbox: &mut Outbox,
-    plan: &Plan,
-    now: Now,
-    to: IpAddr,
-    network: &Network,
-    frame: &[u8],
-) {
+fn send_own(outbox: &mut Outbox, plan: &Plan, now: Now, to: IpAddr, network: &Network, frame: &[u8]) {
     if let Ok(view) = View::parse(frame)
         && outbox.fill(plan, now, frame)
     {

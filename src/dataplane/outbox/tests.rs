@@ -57,15 +57,7 @@ impl Lab {
         let (vni, encap) = (Vni::new(5).unwrap(), Encap::Plain);
         let offload = Offload { gso, ..Offload::NONE };
         let len = frame.len();
-        let out = OutFrame {
-            vni,
-            encap,
-            group: Group::COMMON,
-            port: None,
-            len,
-            view: &view,
-            offload: &offload,
-        };
+        let out = OutFrame { vni, encap, group: Group::COMMON, port: None, len, view: &view, offload: &offload };
         self.outbox.send(&self.plan, Now::ZERO, &out, to);
     }
 
@@ -196,8 +188,7 @@ fn what_was_refused_in_between_does_not_leave() {
 
 /// A queued frame of `len` bytes. The offset `at` shows the order of arrival.
 fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> Queued {
-    let tunnel =
-        Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: Group::COMMON };
+    let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: Group::COMMON };
     let frame = at..at + len;
     Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
 }
@@ -224,9 +215,8 @@ proptest! {
 #[test]
 fn what_has_one_size_comes_together() {
     // Each flow's second frame is longer than its first, and the third shorter.
-    let mut queue: Vec<Queued> = (0..3)
-        .flat_map(|flow| [64, 200, 100].map(|len| queued(flow, Ecn::NotEct, flow as usize, len)))
-        .collect();
+    let mut queue: Vec<Queued> =
+        (0..3).flat_map(|flow| [64, 200, 100].map(|len| queued(flow, Ecn::NotEct, flow as usize, len))).collect();
     queue.push(queued(3, Ecn::Ce, 3, 200));
     arrange(&mut queue);
     let sizes: Vec<usize> = queue.iter().map(|q| q.frame.len()).collect();
@@ -246,9 +236,8 @@ fn what_is_sealed_goes_apart() {
 #[test]
 fn datagrams_of_several_flows_share_messages() {
     let mut lab = lab();
-    let datagram = |flow: u16, mark: u8, len| {
-        Packet { ports: (flow, 53), ..Packet::udp(&vec![mark; len]) }.build(Sum::Complete)
-    };
+    let datagram =
+        |flow: u16, mark: u8, len| Packet { ports: (flow, 53), ..Packet::udp(&vec![mark; len]) }.build(Sum::Complete);
     for flow in 0..100 {
         for (mark, len) in [(1, 20), (2, 80)] {
             lab.hand_over(&datagram(flow, mark, len), None, &[HERE]);

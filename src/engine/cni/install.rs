@@ -19,12 +19,7 @@ const CONFIGURATIONS: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/config"];
 
 /// Makes a network available to container engines, and says if another one comes before it. Pods may choose this
 /// network, and those in `allow`.
-pub fn install(
-    daemon: &Client,
-    network: &str,
-    allow: &[String],
-    steps: &Steps<'_>,
-) -> anyhow::Result<()> {
+pub fn install(daemon: &Client, network: &str, allow: &[String], steps: &Steps<'_>) -> anyhow::Result<()> {
     provide(daemon, network, allow, steps)?;
     if let Some(first) = first_before(Path::new(CONFIGURATIONS[0]), &file_of(network)) {
         steps.note(&first);

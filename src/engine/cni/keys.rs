@@ -13,9 +13,7 @@ const KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
 const ANNOTATIONS: [&str; 4] = ["network", "service", "aliases", "allow-address"];
 
 /// Checks the keys of the plug-in's configuration.
-pub(super) fn check<'a>(
-    keys: impl IntoIterator<Item = (&'a String, &'a Value)>,
-) -> Result<(), String> {
+pub(super) fn check<'a>(keys: impl IntoIterator<Item = (&'a String, &'a Value)>) -> Result<(), String> {
     let meant = |key: &str, value: &Value| match is_list_of_networks(key, value) {
         true => Some(ALLOWED_NETWORKS).filter(|right| key != *right),
         false => misspelt::meant(key, &KEYS),
@@ -42,8 +40,7 @@ pub(super) fn check_annotations(annotations: &BTreeMap<String, String>) -> Resul
         let name = key.split_once('/').map_or(rest, |(_, name)| name);
         let exact = ANNOTATIONS.into_iter().find(|known| *known == name);
         let meant = exact.or_else(|| misspelt::meant(name, &ANNOTATIONS));
-        if let Some(meant) = meant.map(|name| format!("vxmesh/{name}")).filter(|meant| meant != key)
-        {
+        if let Some(meant) = meant.map(|name| format!("vxmesh/{name}")).filter(|meant| meant != key) {
             return Err(misspelt::sentence("annotation", key, &meant));
         }
     }

@@ -13,10 +13,7 @@ use crate::host::netns::Namespace;
 /// The plug-in's name.
 pub(super) const NAME: &str = "loopback";
 
-pub(super) fn run(
-    variable: &dyn Fn(&str) -> Option<String>,
-    version: &str,
-) -> Result<Option<Value>, Problem> {
+pub(super) fn run(variable: &dyn Fn(&str) -> Option<String>, version: &str) -> Result<Option<Value>, Problem> {
     match Command::of(variable)? {
         Command::Version => Ok(Some(answer::versions(version))),
         Command::Add => {

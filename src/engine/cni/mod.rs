@@ -49,9 +49,7 @@ pub fn main(program: &Path) -> ExitCode {
     let variable = |name: &str| std::env::var(name).ok();
     let version = request::version(&text);
     let done = match read {
-        Ok(_) if program.file_name().is_some_and(|name| name == loopback::NAME) => {
-            loopback::run(&variable, &version)
-        }
+        Ok(_) if program.file_name().is_some_and(|name| name == loopback::NAME) => loopback::run(&variable, &version),
         Ok(_) => run(&variable, &text),
         Err(e) => Err(Problem::new(answer::IO, format!("the configuration cannot be read: {e}"))),
     };

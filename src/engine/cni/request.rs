@@ -181,9 +181,8 @@ pub(super) fn version(text: &str) -> String {
 
 impl Config {
     pub(super) fn parse(text: &str) -> Result<Config, Problem> {
-        let config: Config = serde_json::from_str(text).map_err(|e| {
-            Problem::new(answer::UNREADABLE, format!("the configuration cannot be read: {e}"))
-        })?;
+        let config: Config = serde_json::from_str(text)
+            .map_err(|e| Problem::new(answer::UNREADABLE, format!("the configuration cannot be read: {e}")))?;
         if !VERSIONS.contains(&config.version.as_str()) {
             return Err(Problem::new(
                 answer::VERSION,
@@ -196,10 +195,7 @@ impl Config {
         }
         let annotated = config.runtime.annotations.get("vxmesh/network").cloned();
         let Some(network) = annotated.or_else(|| config.own_network.clone()) else {
-            return Err(Problem::new(
-                answer::CONFIG,
-                "the configuration names no network: add \"network\": \"NAME\"",
-            ));
+            return Err(Problem::new(answer::CONFIG, "the configuration names no network: add \"network\": \"NAME\""));
         };
         Ok(Config { network, ..config })
     }
@@ -211,8 +207,7 @@ impl Config {
 
     /// The request to the daemon for a new container.
     pub(super) fn attach(&self, call: &Environment) -> Result<api::Attach, Problem> {
-        let spelling =
-            self.check_keys().and_then(|()| keys::check_annotations(&self.runtime.annotations));
+        let spelling = self.check_keys().and_then(|()| keys::check_annotations(&self.runtime.annotations));
         spelling.map_err(|why| Problem::new(answer::CONFIG, why))?;
         self.check_allowed()?;
         self.check_unlimited()?;
@@ -230,10 +225,7 @@ impl Config {
             aliases: given.into_iter().chain(aliases).chain(call.full_name()).collect(),
             service: annotation("vxmesh/service").cloned(),
             allowed: self.allowed()?,
-            origin: Some(Origin {
-                engine: self.engine().unwrap_or_default(),
-                domain: call.pod_namespace().cloned(),
-            }),
+            origin: Some(Origin { engine: self.engine().unwrap_or_default(), domain: call.pod_namespace().cloned() }),
             container: Some(call.container.clone()),
             published: self.ports()?,
             ..Default::default()
@@ -308,9 +300,7 @@ impl Config {
     /// containerd writes the keys in capitals.
     fn ports(&self) -> Result<Vec<Published>, Problem> {
         let port = |mapping: &BTreeMap<String, Value>| {
-            let get = |key: &str| {
-                mapping.iter().find(|(k, _)| k.eq_ignore_ascii_case(key)).map(|(_, value)| value)
-            };
+            let get = |key: &str| mapping.iter().find(|(k, _)| k.eq_ignore_ascii_case(key)).map(|(_, value)| value);
             let number = |key: &str| {
                 let value = get(key).cloned().unwrap_or_default();
                 let port = value.as_u64().and_then(|port| u16::try_from(port).ok());
@@ -321,12 +311,10 @@ impl Config {
                 return Ok(None);
             }
             let protocol = get("protocol").and_then(Value::as_str).unwrap_or("tcp");
-            let protocol =
-                containers::protocol(protocol).ok_or_else(|| wrong("the protocol", protocol))?;
+            let protocol = containers::protocol(protocol).ok_or_else(|| wrong("the protocol", protocol))?;
             let at = get("hostIP").and_then(Value::as_str).filter(|text| !text.is_empty());
             let at: Option<IpAddr> = parsed(at.map(str::to_owned).as_ref(), "hostIP")?;
-            let port =
-                Published::new(Some(number("hostPort")?), number("containerPort")?, protocol);
+            let port = Published::new(Some(number("hostPort")?), number("containerPort")?, protocol);
             let bind = at.filter(|ip| !ip.is_unspecified()).map(Bind::Address);
             Ok(Some(Published { bind, ..port }))
         };

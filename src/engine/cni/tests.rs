@@ -98,8 +98,7 @@ fn the_engines_choice_of_a_resolver_is_passed_on() {
         answer::dns(&Config::parse(&config.to_string()).unwrap())
     };
     assert_eq!(dns(json!({ "dns": null })), json!({ "nameservers": ["127.0.0.11"] }));
-    let given =
-        json!({ "dns": { "Servers": ["10.96.0.10"], "Searches": ["a.b"], "Options": null } });
+    let given = json!({ "dns": { "Servers": ["10.96.0.10"], "Searches": ["a.b"], "Options": null } });
     assert_eq!(dns(given), json!({ "nameservers": ["10.96.0.10"], "search": ["a.b"] }));
 }
 
@@ -174,8 +173,7 @@ fn keys_of_the_specification_and_of_others_are_accepted() {
 
 #[test]
 fn a_misspelt_annotation_is_refused_by_name() {
-    let annotated =
-        |key: &str| attach("", json!({ "io.kubernetes.cri.pod-annotations": { key: "a" } }));
+    let annotated = |key: &str| attach("", json!({ "io.kubernetes.cri.pod-annotations": { key: "a" } }));
     for (key, meant) in [
         ("vxmesh/netwrok", "vxmesh/network"),
         ("vxmesh.io/network", "vxmesh/network"),
@@ -193,14 +191,10 @@ fn a_misspelt_annotation_is_refused_by_name() {
 
 #[test]
 fn mistakes_have_the_codes_of_the_specification() {
-    let code =
-        |done: Result<Option<Value>, Problem>| done.unwrap_err().page("1.0.0")["code"].clone();
+    let code = |done: Result<Option<Value>, Problem>| done.unwrap_err().page("1.0.0")["code"].clone();
     let none = |_: &str| None;
     assert_eq!(code(run(&none, "{}")), ENVIRONMENT);
-    assert_eq!(
-        code(run(&variables("ADD", ""), r#"{"cniVersion": "9.0", "network": "a"}"#)),
-        VERSION
-    );
+    assert_eq!(code(run(&variables("ADD", ""), r#"{"cniVersion": "9.0", "network": "a"}"#)), VERSION);
     assert_eq!(code(run(&variables("ADD", ""), r#"{"cniVersion": "1.0.0"}"#)), CONFIG);
     let away = r#"{"cniVersion": "1.0.0", "network": "a", "socket": "/no/vxmesh.sock"}"#;
     assert_eq!(code(run(&variables("ADD", ""), away)), 11, "try again when the daemon runs");

@@ -82,13 +82,7 @@ impl Api {
     }
 
     /// Sends a request, and reads the whole answer.
-    pub async fn ask(
-        &self,
-        method: Method,
-        path: &str,
-        kind: &str,
-        body: Bytes,
-    ) -> Result<Bytes, Failure> {
+    pub async fn ask(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Bytes, Failure> {
         self.read(self.open(method, path, kind, body)).await
     }
 
@@ -138,18 +132,11 @@ impl Api {
         }
         let path = format!("/v1.{newest}/version");
         let versions = self.read(self.send(Method::GET, &path, "", Bytes::new())).await?;
-        let oldest =
-            serde_json::from_slice(&versions).ok().and_then(|v: Versions| number(&v.oldest));
+        let oldest = serde_json::from_slice(&versions).ok().and_then(|v: Versions| number(&v.oldest));
         Ok(oldest.map_or(newest, |oldest| oldest.max(TESTED)))
     }
 
-    async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        kind: &str,
-        body: Bytes,
-    ) -> Result<Response<Incoming>, Failure> {
+    async fn send(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.away(e))?;
         let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = shaken.map_err(|e| self.away(e))?;
@@ -169,10 +156,8 @@ impl Api {
         }
         let body = Limited::new(response.into_body(), LARGEST).collect().await;
         let body = body.map_err(|e| self.away(e))?.to_bytes();
-        let said = serde_json::from_slice(&body).map_or_else(
-            |_| String::from_utf8_lossy(&body).trim().to_owned(),
-            |Message { message }| message,
-        );
+        let said = serde_json::from_slice(&body)
+            .map_or_else(|_| String::from_utf8_lossy(&body).trim().to_owned(), |Message { message }| message);
         Err(Failure::Refused(status.as_u16(), said))
     }
 

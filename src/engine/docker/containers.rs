@@ -30,8 +30,7 @@ const LASTING: [&str; 2] = ["always", "unless-stopped"];
 /// Docker's label with the id of a container's service.
 const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
-const EVENTS: &str =
-    "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
+const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -220,12 +219,7 @@ impl Docker {
             }
             let mut aliases = joined.aliases.unwrap_or_default();
             aliases.extend(joined.names.unwrap_or_default());
-            let told = Description {
-                name: name.to_owned(),
-                aliases,
-                container: container.id.clone(),
-                service,
-            };
+            let told = Description { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
             if let Err(e) = blocking(move || control.describe(&endpoint, &told)).await {
                 tracing::warn!("container {name} keeps its old names: {e}");

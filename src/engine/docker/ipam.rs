@@ -24,9 +24,7 @@ const MOST_SUBNETS: usize = 64;
 impl Docker {
     pub(super) fn answer_ipam(&self, path: &str, body: &[u8]) -> Result<Value, Error> {
         match path {
-            "IpamDriver.GetCapabilities" => {
-                Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false }))
-            }
+            "IpamDriver.GetCapabilities" => Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false })),
             "IpamDriver.GetDefaultAddressSpaces" => Ok(json!({
                 "LocalDefaultAddressSpace": ADDRESS_SPACE,
                 "GlobalDefaultAddressSpace": ADDRESS_SPACE,
@@ -53,17 +51,15 @@ impl Docker {
     fn request_pool(&self, request: &PoolRequest) -> Result<Value, Error> {
         let pool: IpNet = match request.pool.as_str() {
             "" if request.ipv6 => {
-                return Err(Error::invalid(
-                    "vxmesh has no IPv6 subnet of its own to give: choose one with --subnet",
-                ));
+                return Err(Error::invalid("vxmesh has no IPv6 subnet of its own to give: choose one with --subnet"));
             }
             "" => {
                 let taken: Vec<IpNet> = self.known().subnets.iter().map(|(net, _)| *net).collect();
                 self.control.offer_subnet(&taken)?
             }
-            pool => pool.parse().map_err(|_| {
-                Error::invalid(format!("{pool:?} is no subnet: give one such as 10.1.0.0/24"))
-            })?,
+            pool => pool
+                .parse()
+                .map_err(|_| Error::invalid(format!("{pool:?} is no subnet: give one such as 10.1.0.0/24")))?,
         };
         let range = match request.sub_pool.parse::<IpNet>() {
             _ if request.sub_pool.is_empty() => None,
@@ -87,8 +83,7 @@ impl Docker {
         let pool = request.pool;
         let wanted: Option<IpAddr> = request.address.parse().ok();
         let is_gateway = request.options.get(KIND).is_some_and(|kind| kind == GATEWAY);
-        let has_network =
-            self.control.all_networks().iter().any(|n| n.pools.iter().any(|p| p.net == pool));
+        let has_network = self.control.all_networks().iter().any(|n| n.pools.iter().any(|p| p.net == pool));
         let ip = match (is_gateway, wanted) {
             (true, wanted) => wanted.unwrap_or_else(|| default_gateway(pool)),
             // The network is still being created.

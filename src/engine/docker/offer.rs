@@ -119,10 +119,7 @@ impl Docker {
     }
 
     /// `declined` has the networks that dockerd has refused, with the time of the next attempt.
-    async fn compare_networks(
-        &self,
-        declined: &mut BTreeMap<Id, (Network, Instant)>,
-    ) -> Result<(), Failure> {
+    async fn compare_networks(&self, declined: &mut BTreeMap<Id, (Network, Instant)>) -> Result<(), Failure> {
         if self.swarm().await?.local_node_state != "inactive" {
             return Ok(());
         }
@@ -145,13 +142,9 @@ impl Docker {
         self.known().cut_off = cut_off;
         for network in self.control.all_networks() {
             let is_named = !here.contains(&network.id) && !is_provisional(&network.name);
-            let is_due = is_named
-                && declined
-                    .get(&network.id)
-                    .is_none_or(|(old, at)| *old != network || *at <= Instant::now());
-            if network.allocator != Allocator::Vxmesh
-                || !is_due
-                || self.has_older_namesake(&network.id, &network.name)
+            let is_due =
+                is_named && declined.get(&network.id).is_none_or(|(old, at)| *old != network || *at <= Instant::now());
+            if network.allocator != Allocator::Vxmesh || !is_due || self.has_older_namesake(&network.id, &network.name)
             {
                 continue;
             }
@@ -218,8 +211,7 @@ impl Docker {
 
     async fn offer_network(&self, network: &Network) -> Result<(), Failure> {
         let subnets = network.pools.iter();
-        let subnets =
-            subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
+        let subnets = subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
         let request = json!({
             "Name": network.name,
             "CheckDuplicate": true,
@@ -233,8 +225,7 @@ impl Docker {
         });
         let body = request.to_string().into();
         self.known().offered = Some(network.id);
-        let created =
-            self.api.ask(Method::POST, "/networks/create", "application/json", body).await;
+        let created = self.api.ask(Method::POST, "/networks/create", "application/json", body).await;
         self.known().offered = None;
         created.map(drop)
     }

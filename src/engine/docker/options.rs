@@ -21,15 +21,14 @@ pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option
     check_options(options)?;
     let Some(list) = list else { return Ok(None) };
     let first = list.split(',').next().and_then(|first| Vni::new(first.trim().parse().ok()?));
-    first.map(Some).ok_or_else(|| {
-        Refusal::Invalid(format!("{VNIS}={list} is no VNI: give a number up to {}", Vni::MAX))
-    })
+    first
+        .map(Some)
+        .ok_or_else(|| Refusal::Invalid(format!("{VNIS}={list} is no VNI: give a number up to {}", Vni::MAX)))
 }
 
 /// Refuses IPv6 on a network of Swarm. Each dockerd counts from the subnet's first address.
 pub(super) fn check_family(ip: IpAddr) -> Result<(), Refusal> {
-    let why =
-        "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6";
+    let why = "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6";
     if ip.is_ipv6() { Err(Refusal::Invalid(why.to_owned())) } else { Ok(()) }
 }
 

@@ -33,10 +33,7 @@ const DOCKER_BRIDGE: &str = "docker0";
 type Shared = State<(Arc<Docker>, Scope)>;
 
 pub(super) fn router(docker: Arc<Docker>, scope: Scope) -> Router {
-    Router::new()
-        .fallback(call)
-        .layer(DefaultBodyLimit::max(replies::LARGEST))
-        .with_state((docker, scope))
+    Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::LARGEST)).with_state((docker, scope))
 }
 
 /// Answers a call.
@@ -66,12 +63,8 @@ impl Docker {
             "NetworkDriver.EndpointOperInfo" => return Ok(json!({ "Value": {} })),
             // The other calls have an empty reply.
             "NetworkDriver.FreeNetwork" => self.free_network(&read(body)?),
-            "NetworkDriver.CreateNetwork" if scope == Scope::Host => {
-                self.create_plain_network(&read(body)?)
-            }
-            "NetworkDriver.DeleteNetwork" if scope == Scope::Host => {
-                self.delete_plain_network(&read(body)?)
-            }
+            "NetworkDriver.CreateNetwork" if scope == Scope::Host => self.create_plain_network(&read(body)?),
+            "NetworkDriver.DeleteNetwork" if scope == Scope::Host => self.delete_plain_network(&read(body)?),
             "NetworkDriver.CreateNetwork" => self.create_network(&read(body)?),
             "NetworkDriver.DeleteNetwork" => self.delete_network(&read(body)?),
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
@@ -230,10 +223,7 @@ impl Docker {
         let noted = thread::Builder::new().name("docker".to_owned()).spawn(move || {
             if let Err(e) = control.note_interface(&id) {
                 let endpoint = control.endpoint(&id.to_string()).map(|endpoint| endpoint.name);
-                tracing::warn!(
-                    endpoint = endpoint.ok(),
-                    "its interface is not as it should be: {e}"
-                );
+                tracing::warn!(endpoint = endpoint.ok(), "its interface is not as it should be: {e}");
             }
         });
         if let Err(e) = noted {
@@ -257,8 +247,7 @@ impl Docker {
 }
 
 pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(body)
-        .map_err(|e| Refusal::Invalid(format!("Docker's call cannot be read: {e}")).into())
+    serde_json::from_slice(body).map_err(|e| Refusal::Invalid(format!("Docker's call cannot be read: {e}")).into())
 }
 
 fn unknown(network: &str) -> Error {

@@ -92,9 +92,7 @@ impl Docker {
         problems.extend(self.known().unbalanced.iter().take(NAMED).cloned());
         let plugin: Option<Plugin> = self.api.find(&format!("/plugins/{DRIVER}/json")).await?;
         if !plugin.is_some_and(|plugin| plugin.enabled) {
-            problems.push(format!(
-                "Docker's Swarm has no plug-in {DRIVER} on this host: run `vxmesh install docker`"
-            ));
+            problems.push(format!("Docker's Swarm has no plug-in {DRIVER} on this host: run `vxmesh install docker`"));
         }
         if swarm.control_available && self.has_swarm_networks() {
             let strangers = strangers(self.api.get("/nodes").await?, &self.control.member_names());

@@ -26,8 +26,7 @@ const BUSY: Duration = Duration::from_millis(500);
 /// For how long a change may have more to come.
 const SETTLING: Duration = Duration::from_secs(20);
 /// Tasks that are to stop: `{"desired-state":["shutdown","remove"]}`.
-const STOPPING: &str =
-    "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
+const STOPPING: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
 /// The most weights that a service's record can have.
 const MOST_WEIGHTS: usize = 64;
 /// Where the kernel has it, dockerd itself opens the ports of services.
@@ -195,8 +194,7 @@ impl Docker {
                 progress = Progress::Changing;
             }
             if let Err(e) = self.take_service(&record, &stopping).await {
-                let problem =
-                    format!("service {} of Docker is not balanced: {e}", record.spec.name);
+                let problem = format!("service {} of Docker is not balanced: {e}", record.spec.name);
                 if !self.known().unbalanced.contains(&problem) {
                     tracing::warn!("{problem}");
                 }
@@ -243,8 +241,7 @@ impl Docker {
         }
         let stopping = stopping.iter().filter(|task| task.service == record.id);
         let containers = stopping.filter_map(|task| task.status.container_status.as_ref());
-        let endpoints =
-            containers.flat_map(|status| self.control.endpoints_of_container(&status.container));
+        let endpoints = containers.flat_map(|status| self.control.endpoints_of_container(&status.container));
         service.weights = endpoints.take(MOST_WEIGHTS).map(|endpoint| (endpoint, 0)).collect();
         let control = self.control.clone();
         blocking(move || control.provide_service(&service, &vips)).await
@@ -253,8 +250,7 @@ impl Docker {
     /// The service, and its virtual IPs by network.
     fn service(&self, record: &Record) -> (Service, BTreeMap<Id, BTreeSet<IpAddr>>) {
         let targets = record.spec.task_template.networks.iter().flatten();
-        let mut networks: Vec<Id> =
-            targets.filter_map(|to| self.find_network(&to.target)).collect();
+        let mut networks: Vec<Id> = targets.filter_map(|to| self.find_network(&to.target)).collect();
         let mut vips: BTreeMap<Id, BTreeSet<IpAddr>> = BTreeMap::new();
         for vip in record.endpoint.vips.iter().flatten() {
             let network = self.find_network(&vip.network).filter(|id| networks.contains(id));

@@ -21,20 +21,13 @@ pub(super) fn provide(daemon: &Client, asked: &Network) -> anyhow::Result<api::N
         };
     };
     if let Some((is, option)) = difference(asked, &request, &network) {
-        bail!(
-            "network {} exists already, {is}: leave {option} out, or choose another name",
-            asked.name
-        );
+        bail!("network {} exists already, {is}: leave {option} out, or choose another name", asked.name);
     }
     Ok(network)
 }
 
 /// Finds an option that an existing network does not have. Returns how the network is, and the option.
-fn difference(
-    asked: &Network,
-    request: &NetworkCreate,
-    network: &api::Network,
-) -> Option<(String, String)> {
+fn difference(asked: &Network, request: &NetworkCreate, network: &api::Network) -> Option<(String, String)> {
     for subnet in asked.subnets.iter().flatten() {
         let net = subnet.subnet;
         let Some(pool) = network.ipam.config.iter().find(|pool| pool.subnet == net) else {

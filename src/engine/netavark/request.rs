@@ -48,9 +48,9 @@ impl Network {
             let vni = text.parse().ok().and_then(Vni::new);
             vni.with_context(|| format!("{text:?} is no VNI: choose a number up to {}", Vni::MAX))
         });
-        let mtu = options.remove("mtu").map(|text| {
-            text.parse().with_context(|| format!("{text:?} is no MTU: choose a number of bytes"))
-        });
+        let mtu = options
+            .remove("mtu")
+            .map(|text| text.parse().with_context(|| format!("{text:?} is no MTU: choose a number of bytes")));
         self.check_known()?;
         Ok(api::NetworkCreate {
             name: self.name.clone(),
@@ -67,10 +67,7 @@ impl Network {
     /// Refuses options of `podman network create` that vxmesh does not have.
     fn check_known(&self) -> anyhow::Result<()> {
         let ranged = self.subnets.iter().flatten().any(|subnet| subnet.lease_range.is_some());
-        ensure!(
-            !ranged,
-            "vxmesh gives the addresses of a subnet to all hosts: leave --ip-range out"
-        );
+        ensure!(!ranged, "vxmesh gives the addresses of a subnet to all hosts: leave --ip-range out");
         let is_given = |key: &str| match self.rest.get(key) {
             None | Some(Value::Null) => false,
             Some(Value::Bool(dns_enabled)) => !dns_enabled,
@@ -87,10 +84,7 @@ impl Network {
             ensure!(!is_given(key), "vxmesh does not know {option}: leave it out");
         }
         let driver = &self.rest.get("ipam_options").unwrap_or(&Value::Null)["driver"];
-        ensure!(
-            *driver != "dhcp",
-            "vxmesh gives containers their addresses: leave --ipam-driver out"
-        );
+        ensure!(*driver != "dhcp", "vxmesh gives containers their addresses: leave --ipam-driver out");
         Ok(())
     }
 
@@ -98,11 +92,7 @@ impl Network {
     /// the same.
     pub(super) fn describe(&mut self, network: &api::Network) {
         let configs = network.ipam.config.iter();
-        let subnet = |c: &api::IpamConfig| Subnet {
-            subnet: c.subnet,
-            gateway: Some(c.gateway),
-            lease_range: None,
-        };
+        let subnet = |c: &api::IpamConfig| Subnet { subnet: c.subnet, gateway: Some(c.gateway), lease_range: None };
         self.subnets = Some(configs.map(subnet).collect());
         self.ipv6_enabled = network.enable_ipv6;
         self.internal = network.internal;

@@ -27,14 +27,9 @@ fn a_container_gets_what_podman_says() {
     assert_eq!((request.network.as_str(), request.default_name.as_deref()), ("blue", Some("z1")));
     assert_eq!(request.ips, ["10.67.0.5".parse::<std::net::IpAddr>().unwrap()]);
     assert_eq!(request.aliases, ["foo", "86ddd186e10c"]);
-    let ports: Vec<_> =
-        request.published.iter().map(|p| (p.published.unwrap(), p.target, p.protocol)).collect();
-    let expected = [
-        (8123, 80, Protocol::Tcp),
-        (8124, 81, Protocol::Tcp),
-        (53, 53, Protocol::Tcp),
-        (53, 53, Protocol::Udp),
-    ];
+    let ports: Vec<_> = request.published.iter().map(|p| (p.published.unwrap(), p.target, p.protocol)).collect();
+    let expected =
+        [(8123, 80, Protocol::Tcp), (8124, 81, Protocol::Tcp), (53, 53, Protocol::Tcp), (53, 53, Protocol::Udp)];
     assert_eq!(ports, expected);
     let allowed: Vec<String> = request.allowed.iter().map(ToString::to_string).collect();
     assert_eq!(allowed, ["10.67.0.100/32", "172.16.0.0/16"]);
@@ -88,8 +83,7 @@ fn a_new_network_has_the_options_that_the_user_gives() {
 #[test]
 fn options_that_vxmesh_does_not_have_are_refused() {
     let refused = |key: &str, value: Value| {
-        let mut text =
-            json!({ "name": "blue", "dns_enabled": true, "routes": [], "network_interface": null });
+        let mut text = json!({ "name": "blue", "dns_enabled": true, "routes": [], "network_interface": null });
         text[key] = value;
         parse::<Network>(&text.to_string()).unwrap().request().err().map(|e| e.to_string())
     };
@@ -103,10 +97,7 @@ fn options_that_vxmesh_does_not_have_are_refused() {
         ("ipam_options", json!({ "driver": "dhcp" }), "--ipam-driver"),
     ] {
         let why = refused(key, value).unwrap();
-        assert!(
-            why.ends_with(&format!("{option} out")) || why.contains(&format!("know {option}:")),
-            "{why}"
-        );
+        assert!(why.ends_with(&format!("{option} out")) || why.contains(&format!("know {option}:")), "{why}");
     }
 }
 

@@ -47,8 +47,7 @@ fn sentence(line: &str, lines: &[&str], message: &str) -> String {
 
 /// Whether a character looks like a blank, or like nothing, and is none for TOML.
 fn is_invisible(c: char) -> bool {
-    (c.is_whitespace() && !c.is_ascii())
-        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+    (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }
 
 /// The key of a line, and what follows, also in other formats than TOML: `KEY: VALUE`, `KEY VALUE`.
@@ -69,8 +68,7 @@ fn own_value(key: &str, value: &str) -> Option<String> {
         return None;
     }
     let items = value.split([',', ' ']).map(|item| item.trim_matches(outside));
-    let items: Vec<String> =
-        items.filter(|item| !item.is_empty()).map(|item| format!("{item:?}")).collect();
+    let items: Vec<String> = items.filter(|item| !item.is_empty()).map(|item| format!("{item:?}")).collect();
     let forms = [format!("{value:?}"), value.to_owned(), format!("[{}]", items.join(", "))];
     forms.map(|form| format!("{key} = {form}")).into_iter().find(|line| is_right(line))
 }
@@ -80,15 +78,12 @@ fn is_right(line: &str) -> bool {
     let settings = toml::from_str::<Settings>(line);
     // Both keys are needed, and a line has one.
     let alone = |settings| Settings { join: None, token_file: None, ..settings };
-    settings
-        .is_ok_and(|settings| settings != Settings::default() && alone(settings).resolve().is_ok())
+    settings.is_ok_and(|settings| settings != Settings::default() && alone(settings).resolve().is_ok())
 }
 
 fn examples() -> impl Iterator<Item = (&'static str, &'static str)> {
     let lines = EXAMPLE.lines().filter_map(|line| line.strip_prefix('#'));
-    lines
-        .filter_map(|line| Some((line.split_once(" = ")?.0, line)))
-        .filter(|(key, _)| !key.contains(' '))
+    lines.filter_map(|line| Some((line.split_once(" = ")?.0, line))).filter(|(key, _)| !key.contains(' '))
 }
 
 fn example(key: &str) -> Option<String> {

@@ -201,13 +201,10 @@ named! {
 
 /// `host-a`, `192.0.2.1:7946`, `fd00::1` or `[fd00::1]:7946`.
 pub(crate) fn host(text: &str) -> Result<String, String> {
-    let address = text.parse::<IpAddr>().is_ok()
-        || text.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
+    let address = text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
     let (name, port) = text.split_once(':').unwrap_or((text, "7946"));
     let letter = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    let named = !name.is_empty()
-        && name.chars().all(letter)
-        && port.parse::<u16>().is_ok_and(|port| port != 0);
+    let named = !name.is_empty() && name.chars().all(letter) && port.parse::<u16>().is_ok_and(|port| port != 0);
     if address || named {
         return Ok(text.into());
     }
@@ -218,17 +215,15 @@ pub(crate) fn host(text: &str) -> Result<String, String> {
 
 /// `10.1.0.2`.
 pub(crate) fn address(text: &str) -> Result<IpAddr, String> {
-    text.parse().map_err(|_| {
-        "not an IP address: write it without a prefix length, 10.1.0.2 or fd00:1::2".into()
-    })
+    text.parse().map_err(|_| "not an IP address: write it without a prefix length, 10.1.0.2 or fd00:1::2".into())
 }
 
 /// An address or a subnet.
 pub(crate) fn destination(text: &str) -> Result<IpNet, String> {
     let address = || text.parse::<IpAddr>().map(IpNet::from);
-    text.parse().or_else(|_| address()).map_err(|_| {
-        format!("{text:?} is not an address or subnet: write 192.0.2.1 or 192.0.2.0/24")
-    })
+    text.parse()
+        .or_else(|_| address())
+        .map_err(|_| format!("{text:?} is not an address or subnet: write 192.0.2.1 or 192.0.2.0/24"))
 }
 
 fn destinations<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Vec<IpNet>>, D::Error> {

@@ -58,9 +58,7 @@ mod tests {
 
     #[test]
     fn a_number_may_have_quotes() {
-        for (value, count) in
-            [("1", Some(1)), ("'15'", Some(15)), ("'auto'", None), ("'Auto'", None)]
-        {
+        for (value, count) in [("1", Some(1)), ("'15'", Some(15)), ("'auto'", None), ("'Auto'", None)] {
             assert_eq!(read(value), Ok(Workers(count)));
         }
     }

@@ -53,16 +53,8 @@ pub enum Part {
 
 impl Part {
     /// All parts, in the order in which they are shown.
-    pub const ALL: [Part; 8] = [
-        Part::Namespaces,
-        Part::Tun,
-        Part::Veth,
-        Part::Bridge,
-        Part::Nat,
-        Part::Vxlan,
-        Part::IpVs,
-        Part::Esp,
-    ];
+    pub const ALL: [Part; 8] =
+        [Part::Namespaces, Part::Tun, Part::Veth, Part::Bridge, Part::Nat, Part::Vxlan, Part::IpVs, Part::Esp];
 }
 
 /// How a part was found.

@@ -26,15 +26,11 @@ pub struct Port {
 
 /// Tries the ports of containers and of the cluster. `daemon` is the process id of this host's daemon.
 pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
-    let wanted = [
-        (data, Protocol::Udp, "containers"),
-        (gossip, Protocol::Udp, "cluster"),
-        (gossip, Protocol::Tcp, "cluster"),
-    ];
+    let wanted =
+        [(data, Protocol::Udp, "containers"), (gossip, Protocol::Udp, "cluster"), (gossip, Protocol::Tcp, "cluster")];
     let own = daemon.map(|pid| format!("(process {pid}) "));
     let port = |(port, protocol, purpose)| {
-        let binding =
-            Binding { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
+        let binding = Binding { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
         let why = bindings::open(binding, true).err();
         let ours = own.as_ref().zip(why.as_ref()).is_some_and(|(own, why)| why.contains(own));
         Port { port, protocol, purpose, free: why.is_none(), why, ours }

@@ -73,8 +73,8 @@ impl Sockets {
 
     /// Serves the sockets. Call this on the runtime.
     pub(crate) async fn serve(self, service: Arc<Service>, asker: Asker) {
-        let sockets = UdpSocket::from_std(self.clients)
-            .and_then(|clients| Ok((clients, UdpSocket::from_std(self.engine)?)));
+        let sockets =
+            UdpSocket::from_std(self.clients).and_then(|clients| Ok((clients, UdpSocket::from_std(self.engine)?)));
         let Ok((clients, engine)) = sockets else { return };
         let mut waiting: Vec<Option<Asked>> = vec![None; WAITING];
         let mut next = 0;
@@ -91,9 +91,7 @@ impl Sockets {
                 let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
                 let question = &mut buffer[..length];
                 match service.decide(&asker, DATAGRAM, question) {
-                    Verdict::Answer(answer)
-                        if answer.get(CODE).is_some_and(|b| b & 0xf != REFUSED) =>
-                    {
+                    Verdict::Answer(answer) if answer.get(CODE).is_some_and(|b| b & 0xf != REFUSED) => {
                         let _ = clients.try_send_to(&answer, client);
                     }
                     Verdict::Drop => {}

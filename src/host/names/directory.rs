@@ -43,9 +43,7 @@ mod tests {
     #[test]
     fn only_files_of_namespaces_have_one() {
         assert_eq!(of(Path::new("/etc/netns/web/resolv.conf")), Some(Path::new("/etc/netns/web")));
-        for elsewhere in
-            ["/etc/resolv.conf", "/etc/netns/resolv.conf", "/etc/netns/a/b/resolv.conf"]
-        {
+        for elsewhere in ["/etc/resolv.conf", "/etc/netns/resolv.conf", "/etc/netns/a/b/resolv.conf"] {
             assert_eq!(of(Path::new(elsewhere)), None, "{elsewhere}");
         }
     }

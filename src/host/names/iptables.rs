@@ -25,8 +25,7 @@ pub(super) fn withdraw() -> Result<(), Error> {
 
 /// Deletes the chosen ones of vxmesh's rules.
 fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
-    let own =
-        format!("-d {ADDRESS}/32 -p udp -m udp --dport {PORT} -j DNAT --to-destination {ADDRESS}:");
+    let own = format!("-d {ADDRESS}/32 -p udp -m udp --dport {PORT} -j DNAT --to-destination {ADDRESS}:");
     let rules = iptables("-S OUTPUT")?;
     let mut chosen = rules.lines().filter(|rule| rule.contains(&own) && is_chosen(rule));
     chosen.try_for_each(|rule| iptables(&rule.replacen("-A", "-D", 1)).map(drop))
@@ -36,11 +35,10 @@ fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
 pub(super) fn resolver_of_engine() -> Result<SocketAddr, Error> {
     let rules = iptables(&format!("-S {CHAIN}"))?;
     let of_datagrams = rules.lines().filter(|rule| rule.contains("-p udp"));
-    let mut ports = of_datagrams
-        .filter_map(|rule| rule.split("--to-destination ").nth(1)?.split_whitespace().next());
-    ports.find_map(|address| address.parse().ok()).ok_or_else(|| {
-        Error::Failed("the container engine has no resolver in the container".to_owned())
-    })
+    let mut ports = of_datagrams.filter_map(|rule| rule.split("--to-destination ").nth(1)?.split_whitespace().next());
+    ports
+        .find_map(|address| address.parse().ok())
+        .ok_or_else(|| Error::Failed("the container engine has no resolver in the container".to_owned()))
 }
 
 /// Runs iptables in this thread's namespace.

@@ -48,11 +48,7 @@ pub(crate) async fn look_up(
     result
 }
 
-async fn forward(
-    service: &Service,
-    asker: &Asker,
-    question: Vec<u8>,
-) -> Result<Vec<IpAddr>, Unresolved> {
+async fn forward(service: &Service, asker: &Asker, question: Vec<u8>) -> Result<Vec<IpAddr>, Unresolved> {
     let pending = service.begin(asker.clone(), question).map_err(|_| Unresolved::Silence)?;
     read(&pending.forward(Transport::Datagram(512)).await, Unresolved::Outside)
 }

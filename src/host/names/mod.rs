@@ -155,9 +155,10 @@ impl NameServer {
         }
         let of_engine = host.attachments.values().filter(|attachment| attachment.engine);
         let of_engine: BTreeSet<NamespaceId> = of_engine.map(|a| a.namespace).collect();
-        let domains = host.attachments.values().filter_map(|attachment| {
-            Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?))
-        });
+        let domains = host
+            .attachments
+            .values()
+            .filter_map(|attachment| Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?)));
         let domains: BTreeMap<NamespaceId, &str> = domains.collect();
         let view = |(asker, zones)| {
             let view = View::new(zones, subnets.clone()).knowing(known.clone());
@@ -267,16 +268,9 @@ impl NameServer {
         unwritten
     }
 
-    fn open_sockets(
-        &self,
-        runtime: &Handle,
-        identity: NamespaceId,
-        wanted: &Wanted,
-    ) -> Result<Server, Error> {
+    fn open_sockets(&self, runtime: &Handle, identity: NamespaceId, wanted: &Wanted) -> Result<Server, Error> {
         let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
-            return Err(Error::Failed(
-                "names are not served in a sandbox that the daemon cannot find".to_owned(),
-            ));
+            return Err(Error::Failed("names are not served in a sandbox that the daemon cannot find".to_owned()));
         };
         let (service, asker) = (self.service.clone(), Asker::Sandbox(identity));
         Ok(if wanted.engine {
@@ -304,13 +298,9 @@ fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
 }
 
 /// For each network that the host reaches: the names that its gateway gives to the host.
-fn views_of_host<'a>(
-    tables: &'a Tables,
-    zones: &BTreeMap<Id, Arc<Zone>>,
-) -> Vec<(&'a Network, View)> {
+fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<Zone>>) -> Vec<(&'a Network, View)> {
     let open = tables.open_to_host();
-    let open: Vec<_> =
-        open.into_iter().filter_map(|(id, network)| Some((network, zones.get(id)?))).collect();
+    let open: Vec<_> = open.into_iter().filter_map(|(id, network)| Some((network, zones.get(id)?))).collect();
     let all: Vec<_> = open.iter().map(|(_, zone)| (*zone).clone()).collect();
     let view = |own| View::new(all.clone(), tables.subnets()).of_host(own);
     open.into_iter().map(|(network, own)| (network, view(own))).collect()

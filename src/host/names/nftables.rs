@@ -37,8 +37,7 @@ impl Nftables {
     /// Connects in the calling thread's namespace. `None` if the engine has no table there, or the kernel no nftables.
     pub(super) fn of_engine() -> Option<Nftables> {
         let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
-        let socket =
-            Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
+        let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
         let nftables = Nftables(socket.ok()?);
         nftables.send(&table(libc::NFT_MSG_GETTABLE, OF_ENGINE)).ok()?;
         Some(nftables)
@@ -55,8 +54,7 @@ impl Nftables {
     }
 
     fn commit(&self, requests: &[Vec<u8>]) -> Result<(), Error> {
-        let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
-            .map(|kind| message(kind, 0, &[]));
+        let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END].map(|kind| message(kind, 0, &[]));
         let sent = self.send(&[begin, requests.concat(), end].concat());
         sent.map_err(failed("cannot change the rule for names in the container's nftables"))
     }
@@ -117,8 +115,7 @@ fn compare((header, offset): (c_int, c_int), operator: c_int, bytes: &[u8]) -> V
 
 /// Translates the packet's destination.
 fn translate(port: u16) -> Vec<u8> {
-    let load =
-        |register, bytes: &[u8]| expression("immediate", &[number(1, register), value(2, bytes)]);
+    let load = |register, bytes: &[u8]| expression("immediate", &[number(1, register), value(2, bytes)]);
     let (of_address, of_port) = (libc::NFT_REG_1, libc::NFT_REG_2);
     let (kind, family) = (number(1, libc::NFT_NAT_DNAT), number(2, libc::NFPROTO_IPV4));
     let nat = expression("nat", &[kind, family, number(3, of_address), number(5, of_port)]);

@@ -25,11 +25,8 @@ use crate::host::store::{self, Store};
 /// The file with the resolvers of the host's programs.
 const HOST: &str = "/etc/resolv.conf";
 /// Where systemd-resolved, NetworkManager and Debian's dnsmasq list the resolvers that they ask.
-const BEHIND_STUB: [&str; 3] = [
-    "/run/systemd/resolve/resolv.conf",
-    "/run/NetworkManager/no-stub-resolv.conf",
-    "/run/dnsmasq/resolv.conf",
-];
+const BEHIND_STUB: [&str; 3] =
+    ["/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf"];
 /// The first line of each file that the daemon writes.
 const HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
@@ -62,11 +59,7 @@ pub(crate) fn host_resolvers() -> Vec<IpAddr> {
 }
 
 fn resolvers_in(text: &str) -> Vec<SocketAddr> {
-    text.lines()
-        .filter_map(|line| words(line, "nameserver")?.next())
-        .filter_map(resolver)
-        .take(MOST)
-        .collect()
+    text.lines().filter_map(|line| words(line, "nameserver")?.next()).filter_map(resolver).take(MOST).collect()
 }
 
 /// The host's file, or nothing.
@@ -104,18 +97,13 @@ pub(crate) fn place(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
     }
     let path = PathBuf::from(path);
     let refused = |why: &str| {
-        Err(Error::invalid(format!(
-            "{} {why}: give the path of a resolv.conf, without symbolic links",
-            path.display()
-        )))
+        Err(Error::invalid(format!("{} {why}: give the path of a resolv.conf, without symbolic links", path.display())))
     };
     if !path.is_absolute() {
         return refused("is not an absolute path");
     }
     match file::read(&path) {
-        Ok(None) if !path.parent().is_some_and(Path::is_dir) => {
-            refused("lies in no directory that is there")
-        }
+        Ok(None) if !path.parent().is_some_and(Path::is_dir) => refused("lies in no directory that is there"),
         Ok(_) => Ok(Some(path)),
         Err(e) => refused(&format!("cannot be written ({e})")),
     }
@@ -130,11 +118,7 @@ fn of_namespace(sandbox: &Sandbox) -> Option<PathBuf> {
 }
 
 /// Writes a sandbox's file, and stores what it was before.
-pub(crate) fn write(
-    store: &Store,
-    path: &Path,
-    files: &mut BTreeMap<PathBuf, Written>,
-) -> Result<(), Error> {
+pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Written>) -> Result<(), Error> {
     let unwritten = || failed(format!("{} does not name {ADDRESS}", path.display()));
     let before = file::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
     // Without a file of its own, the sandbox has used the host's.
@@ -168,11 +152,7 @@ fn original(path: &Path, text: String) -> Option<String> {
 
 /// Restores a file, and deletes its record. If somebody has changed the file since, it stays as it
 /// is.
-pub(crate) fn put_back(
-    store: &Store,
-    path: &Path,
-    files: &mut BTreeMap<PathBuf, Written>,
-) -> Result<(), Error> {
+pub(crate) fn put_back(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Written>) -> Result<(), Error> {
     let Some(written) = files.remove(path) else { return Ok(()) };
     // A file that cannot be read was replaced by somebody, or went with its directory.
     let ours = file::read(path).ok().flatten().as_ref() == Some(&written.text);

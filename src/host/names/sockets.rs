@@ -56,9 +56,8 @@ impl Sockets {
         redirected.or_else(|why| {
             tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{PORT}: {why}");
             Feature::BpfSkLookup.note_missing(&why);
-            Sockets::bind(PORT).map_err(failed(format!(
-                "names are not served at {ADDRESS}:{PORT}; end what else listens there"
-            )))
+            Sockets::bind(PORT)
+                .map_err(failed(format!("names are not served at {ADDRESS}:{PORT}; end what else listens there")))
         })
     }
 
@@ -69,10 +68,7 @@ impl Sockets {
         match (udp, tcp) {
             (Ok(udp), Ok(tcp)) => {
                 let clients = Clients { socket: udp, redirect: self.redirect };
-                tokio::join!(
-                    datagrams(&service, &asker, &clients),
-                    connections(&service, &asker, &tcp)
-                );
+                tokio::join!(datagrams(&service, &asker, &clients), connections(&service, &asker, &tcp));
             }
             (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot serve names: {e}"),
         }
@@ -115,10 +111,7 @@ pub(crate) struct Server {
 impl Server {
     /// Spawns the task that owns and serves all sockets of a sandbox. The sockets close when the
     /// task ends.
-    pub(crate) fn start(
-        runtime: &Handle,
-        serving: impl Future<Output = ()> + Send + 'static,
-    ) -> Server {
+    pub(crate) fn start(runtime: &Handle, serving: impl Future<Output = ()> + Send + 'static) -> Server {
         let (end, ended) = mpsc::channel();
         let task = runtime.spawn(async move {
             // Dropped after the sockets.
@@ -209,10 +202,7 @@ async fn converse(service: &Service, asker: &Asker, mut stream: TcpStream) {
 }
 
 /// Reads a message of at most `most` bytes, after its length.
-pub(crate) async fn read_message(
-    stream: &mut (impl AsyncRead + Unpin),
-    most: usize,
-) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     if length > most {
         return Err(io::ErrorKind::InvalidData.into());
@@ -223,10 +213,7 @@ pub(crate) async fn read_message(
 }
 
 /// Writes a message after its length, in one piece.
-pub(crate) async fn write_message(
-    stream: &mut (impl AsyncWrite + Unpin),
-    message: &[u8],
-) -> io::Result<()> {
+pub(crate) async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
 }

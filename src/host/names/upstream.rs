@@ -30,10 +30,7 @@ pub(crate) async fn exchange(
 
 /// Asks from a new socket, and so from a random port. The socket is connected: the kernel then
 /// drops datagrams from other addresses, and reports if no resolver listens.
-async fn by_datagram(
-    attempt: &Attempt,
-    mut judge: impl FnMut(Vec<u8>) -> Heard,
-) -> io::Result<Heard> {
+async fn by_datagram(attempt: &Attempt, mut judge: impl FnMut(Vec<u8>) -> Heard) -> io::Result<Heard> {
     let any = match attempt.upstream.ip() {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -33,9 +33,7 @@ impl Netlink {
         let route = self.handle.route().add(default_route(link, gateway, TABLES + link.index));
         if let Err(e) = added.and_then(|()| self.wait(route.execute())) {
             let (name, why) = (&link.name, reason(e));
-            tracing::info!(
-                "published ports cannot answer through {name}, which has no default route: {why}"
-            );
+            tracing::info!("published ports cannot answer through {name}, which has no default route: {why}");
         }
     }
 
@@ -55,11 +53,8 @@ fn rules(link: &Link, from: IpAddr) -> [RuleMessage; 2] {
         rule.header.family = family(from);
         rule.header.src_len = IpNet::from(from).prefix_len();
         rule.header.action = RuleAction::ToTable;
-        rule.attributes = vec![
-            RuleAttribute::Priority(priority),
-            RuleAttribute::Source(from),
-            RuleAttribute::Table(table),
-        ];
+        rule.attributes =
+            vec![RuleAttribute::Priority(priority), RuleAttribute::Source(from), RuleAttribute::Table(table)];
         rule
     };
     let mut main = rule(PRIORITY, RouteHeader::RT_TABLE_MAIN.into());

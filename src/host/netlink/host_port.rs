@@ -22,19 +22,12 @@ const OWN_TABLE: u32 = 4789;
 /// Just before the kernel's rule for the main table, which has 32766.
 const RULE_PRIORITY: u32 = 32_690;
 /// The next hops in that table. No machine has these addresses.
-const NEXT_HOPS: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 11)),
-    IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2)),
-];
+const NEXT_HOPS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 0, 11)), IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2))];
 
 impl Netlink {
     /// Routes exactly these subnets to `vxmesh0`. IPv4 packets have at most `mtu` bytes there.
-    pub(crate) fn route_to_containers(
-        &self,
-        link: &Link,
-        subnets: &BTreeSet<IpNet>,
-        mtu: u16,
-    ) -> Result<(), Error> {
+    pub(crate) fn route_to_containers(&self, link: &Link, subnets: &BTreeSet<IpNet>, mtu: u16) -> Result<(), Error> {
         let (mut in_main, mut in_own) = (BTreeSet::new(), BTreeSet::new());
         for message in self.route_messages()? {
             let Some(net) = subnet_behind(link, &message) else { continue };
@@ -118,8 +111,7 @@ fn subnet_behind(link: &Link, message: &RouteMessage) -> Option<IpNet> {
     let has_gateway = message.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_)));
     let route = route(message).filter(|route| has_gateway && route.index == Some(link.index))?;
     // Old kernels list cached path MTUs as routes to single addresses.
-    (route.destination.prefix_len() < route.destination.max_prefix_len())
-        .then_some(route.destination)
+    (route.destination.prefix_len() < route.destination.max_prefix_len()).then_some(route.destination)
 }
 
 fn has_host_ttl(message: &RouteMessage) -> bool {

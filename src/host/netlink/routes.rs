@@ -5,9 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
-};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Link, Netlink, errno, reason, refused};
@@ -47,8 +45,7 @@ impl Netlink {
 
     /// The gateways of all routes that do not lead to an interface of vxmesh.
     pub(crate) fn gateways(&self) -> Result<Vec<IpAddr>, Error> {
-        let ours: Vec<u32> =
-            self.links()?.into_iter().filter(Link::is_ours).map(|link| link.index).collect();
+        let ours: Vec<u32> = self.links()?.into_iter().filter(Link::is_ours).map(|link| link.index).collect();
         let is_ours = |route: Route| route.index.is_some_and(|index| ours.contains(&index));
         let mut messages = self.route_messages()?;
         messages.retain(|message| !route(message).is_some_and(is_ours));
@@ -94,26 +91,19 @@ impl Netlink {
     pub(super) fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<bool, Error> {
         let route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
         match self.wait(self.handle.route().add(route).execute()) {
-            Err(e) if errno(&e) != Some(libc::EEXIST) => Err(refused(format!(
-                "cannot set the default route of {} to {gateway}",
-                link.name
-            ))(e)),
+            Err(e) if errno(&e) != Some(libc::EEXIST) => {
+                Err(refused(format!("cannot set the default route of {} to {gateway}", link.name))(e))
+            }
             added => Ok(added.is_ok()),
         }
     }
 
     /// Adds a route through a gateway, unless there is one to this subnet.
-    pub(crate) fn add_route_via(
-        &self,
-        link: &Link,
-        to: IpNet,
-        gateway: IpAddr,
-    ) -> Result<(), Error> {
+    pub(crate) fn add_route_via(&self, link: &Link, to: IpNet, gateway: IpAddr) -> Result<(), Error> {
         match self.wait(self.handle.route().add(via(link, to, gateway).build()).execute()) {
-            Err(e) if errno(&e) != Some(libc::EEXIST) => Err(refused(format!(
-                "cannot add a route to {to} via {gateway} on {}",
-                link.name
-            ))(e)),
+            Err(e) if errno(&e) != Some(libc::EEXIST) => {
+                Err(refused(format!("cannot add a route to {to} via {gateway} on {}", link.name))(e))
+            }
             _ => Ok(()),
         }
     }
@@ -151,8 +141,7 @@ impl Netlink {
     /// Removes a route that [`Netlink::add_route`] has added.
     pub fn remove_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
         let request = self.handle.route().del(to_switch(link, to)).execute();
-        self.wait(request)
-            .map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
+        self.wait(request).map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
     }
 
     /// Adds a route as it is.
@@ -179,8 +168,7 @@ pub(super) fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMe
 /// Makes a route through a gateway that does not exist. Without a gateway, each neighbour would
 /// take a place in the kernel's small table.
 pub(super) fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
-    let gateway =
-        if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
+    let gateway = if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
     via(link, to, gateway).onlink().build()
 }
 

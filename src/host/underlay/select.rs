@@ -94,12 +94,12 @@ impl Interfaces {
 
     fn by_address(&self, ip: IpAddr) -> Result<&Address, Error> {
         let why = match self.address(ip) {
-            Some(address) if address.flags.contains(Flags::Dadfailed) => format!(
-                "another machine has the address {ip} to advertise too: give one of the two another address"
-            ),
-            Some(address) if address.flags.contains(Flags::Tentative) => format!(
-                "the address {ip} to advertise is still tentative: see whether its interface has a carrier"
-            ),
+            Some(address) if address.flags.contains(Flags::Dadfailed) => {
+                format!("another machine has the address {ip} to advertise too: give one of the two another address")
+            }
+            Some(address) if address.flags.contains(Flags::Tentative) => {
+                format!("the address {ip} to advertise is still tentative: see whether its interface has a carrier")
+            }
             Some(address) => return Ok(address),
             None => {
                 let own = self.addresses.iter().filter(|a| a.global);
@@ -145,8 +145,7 @@ impl Interfaces {
         }
         let is_default = |route: &&Route| {
             let ipv6 = route.destination.addr().is_ipv6();
-            route.destination.prefix_len() == 0
-                && selection.needs_ipv6().is_none_or(|v6| v6 == ipv6)
+            route.destination.prefix_len() == 0 && selection.needs_ipv6().is_none_or(|v6| v6 == ipv6)
         };
         let candidates = self.routes.iter().filter(is_default).filter_map(|route| {
             let (index, ipv6) = (route.index?, route.destination.addr().is_ipv6());
@@ -173,16 +172,9 @@ impl Interfaces {
     }
 
     /// A stable address of an interface: IPv4 before IPv6, then the one so far, then the oldest.
-    fn stable_address(
-        &self,
-        index: u32,
-        ipv6: Option<bool>,
-        selection: &Selection,
-    ) -> Option<&Address> {
+    fn stable_address(&self, index: u32, ipv6: Option<bool>, selection: &Selection) -> Option<&Address> {
         let fits = |a: &&Address| {
-            a.index == index
-                && ipv6.is_none_or(|ipv6| a.net.addr().is_ipv6() == ipv6)
-                && self.is_stable(a, selection)
+            a.index == index && ipv6.is_none_or(|ipv6| a.net.addr().is_ipv6() == ipv6) && self.is_stable(a, selection)
         };
         let (v6, v4): (Vec<&Address>, Vec<&Address>) =
             self.addresses.iter().filter(fits).partition(|a| a.net.addr().is_ipv6());

@@ -71,12 +71,7 @@ impl Interfaces {
         self.addresses.retain(|a| a.net.addr() != ip(text));
     }
 
-    fn find(
-        &self,
-        advertise: Option<&str>,
-        last: Option<&Underlay>,
-        peers: &[&str],
-    ) -> Result<Underlay, Error> {
+    fn find(&self, advertise: Option<&str>, last: Option<&Underlay>, peers: &[&str]) -> Result<Underlay, Error> {
         let peers: Vec<IpAddr> = peers.iter().map(|peer| ip(peer)).collect();
         self.select(&Selection { advertise, last, peers: &peers })
     }
@@ -197,9 +192,8 @@ fn a_deprecated_address_stays_until_there_is_a_better_one() {
     host.remove("192.0.2.2");
     let before = host.find(Some("eth0"), None, &[]).unwrap();
     host.addresses[2].flags = Flags::Deprecated;
-    let follow = |host: &Interfaces| {
-        [None, Some("eth0")].map(|advertise| host.vtep(advertise, Some(&before), &["2001:db8::9"]))
-    };
+    let follow =
+        |host: &Interfaces| [None, Some("eth0")].map(|advertise| host.vtep(advertise, Some(&before), &["2001:db8::9"]));
     assert_eq!(follow(&host), ["2001:db8::2"; 2]);
     host.addresses.push(address(ETH0, "2001:db8:2::2/64", Flags::empty()));
     assert_eq!(follow(&host), ["2001:db8:2::2"; 2]);

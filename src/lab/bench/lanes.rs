@@ -201,11 +201,7 @@ pub(super) struct Lane {
 
 impl Lane {
     /// A lane without daemons.
-    pub(super) fn new(
-        from: Arc<Namespace>,
-        to: Vec<Counterpart>,
-        _held: Vec<Arc<Namespace>>,
-    ) -> Lane {
+    pub(super) fn new(from: Arc<Namespace>, to: Vec<Counterpart>, _held: Vec<Arc<Namespace>>) -> Lane {
         Lane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held }
     }
 }
@@ -224,22 +220,14 @@ pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result
         Kind::Vxlan => underlay(wire).and_then(|u| kernel::vxlan(&u)).map_err(Into::into),
         Kind::Bridge => kernel::bridge().map_err(Into::into),
         Kind::Vxmesh => mesh::two_hosts(underlay(wire)?, &[], Clear, custody),
-        Kind::VxmeshPlain => {
-            mesh::two_hosts(underlay(wire)?, &["--offload", "off"], Clear, custody)
-        }
-        Kind::VxmeshAes => {
-            mesh::two_hosts(underlay(wire)?, &["--cipher", "aes-256-gcm"], Encrypted, custody)
-        }
-        Kind::VxmeshChacha => {
-            mesh::two_hosts(underlay(wire)?, &["--cipher", "chacha20-poly1305"], Encrypted, custody)
-        }
+        Kind::VxmeshPlain => mesh::two_hosts(underlay(wire)?, &["--offload", "off"], Clear, custody),
+        Kind::VxmeshAes => mesh::two_hosts(underlay(wire)?, &["--cipher", "aes-256-gcm"], Encrypted, custody),
+        Kind::VxmeshChacha => mesh::two_hosts(underlay(wire)?, &["--cipher", "chacha20-poly1305"], Encrypted, custody),
         Kind::OneWorker => workers("1", Clear),
         Kind::TwoWorkers => workers("2", Clear),
         Kind::OneWorkerAes => workers("1", Encrypted),
         Kind::TwoWorkersAes => workers("2", Encrypted),
-        Kind::VxmeshCrowded => {
-            mesh::crowd(mesh::two_hosts(underlay(wire)?, &[], Clear, custody)?, 500)
-        }
+        Kind::VxmeshCrowded => mesh::crowd(mesh::two_hosts(underlay(wire)?, &[], Clear, custody)?, 500),
         Kind::VxmeshVip => mesh::behind_a_service(underlay(wire)?, custody),
         Kind::VxmeshLocal => mesh::one_host(underlay(wire)?, custody),
         Kind::VxmeshShared => mesh::beside_a_tenant(underlay(wire)?, custody),
@@ -250,9 +238,7 @@ pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result
         Kind::VxmeshOut => edges::mesh::out(underlay(wire)?, custody),
         Kind::Dnat => edges::plain::dnat().map_err(Into::into),
         Kind::Haproxy => edges::plain::haproxy("splice-auto", custody).map_err(Into::into),
-        Kind::HaproxySplicing => {
-            edges::plain::haproxy("splice-request", custody).map_err(Into::into)
-        }
+        Kind::HaproxySplicing => edges::plain::haproxy("splice-request", custody).map_err(Into::into),
         Kind::VxmeshPublished => edges::mesh::published(underlay(wire)?, 1, custody),
         Kind::VxmeshPublishedAfar => edges::mesh::published(underlay(wire)?, 2, custody),
         Kind::VxmeshEncrypted => mesh::two_hosts(underlay(wire)?, &[], Encrypted, custody),

@@ -58,9 +58,7 @@ impl Meter {
         let plain = |value| Sample { value, details: Vec::new() };
         match self.load {
             Load::Bulk(crowd) => self.bulk(lane, crowd),
-            Load::BulkCpu => Ok(plain(
-                tcp::bulk(from, to, Crowd::ONE, self.time, process::busy_seconds)?.cpu_s_per_gb,
-            )),
+            Load::BulkCpu => Ok(plain(tcp::bulk(from, to, Crowd::ONE, self.time, process::busy_seconds)?.cpu_s_per_gb)),
             Load::Datagrams(shape) => self.datagrams(lane, shape).map(plain),
             Load::EchoTcp => echo::tcp(from, to, 1, self.time).map(Sample::from),
             Load::LongAnswers => echo::tcp(from, to, 64 << 10, self.time).map(Sample::from),
@@ -70,19 +68,13 @@ impl Meter {
                 Ok(Sample { value: pings.p50_us, details })
             }
             Load::EchoUdp => echo::udp(from, to, self.time).map(Sample::from),
-            Load::EchoCrowd => {
-                crowd::echo(&crowd::connect(&lane.pairs)?, self.time).map(Sample::from)
-            }
-            Load::Queued => queued::drain(lane).map(|(value, cpu)| Sample {
-                value,
-                details: vec![("daemon_cpu_us_per_packet", cpu)],
-            }),
+            Load::EchoCrowd => crowd::echo(&crowd::connect(&lane.pairs)?, self.time).map(Sample::from),
+            Load::Queued => queued::drain(lane)
+                .map(|(value, cpu)| Sample { value, details: vec![("daemon_cpu_us_per_packet", cpu)] }),
             Load::Connections(visit) => connect::rate(from, to, visit, self.time).map(plain),
             Load::IdleConnections => self.idle(lane).map(plain),
             Load::Names => names::rate(from, mesh::PEER, self.time).map(Sample::from),
-            Load::NamesLatency => {
-                names::rate(from, mesh::PEER, self.time).map(|echoes| plain(echoes.p99_us))
-            }
+            Load::NamesLatency => names::rate(from, mesh::PEER, self.time).map(|echoes| plain(echoes.p99_us)),
             Load::Neighbour(attack) => self.neighbour(lane, attack),
             Load::Memory => {
                 self.bulk(lane, Crowd::ONE)?;

@@ -143,12 +143,7 @@ pub(super) fn idle(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane
     Ok(lane(from, to, hosts, underlay))
 }
 
-pub(super) fn lane(
-    from: Counterpart,
-    to: Vec<Counterpart>,
-    daemons: Vec<Host>,
-    under: Underlay,
-) -> Lane {
+pub(super) fn lane(from: Counterpart, to: Vec<Counterpart>, daemons: Vec<Host>, under: Underlay) -> Lane {
     let held = under.sites.into_iter().map(|site| site.namespace).collect();
     Lane { daemons, ..Lane::new(from.namespace.into(), to, held) }
 }

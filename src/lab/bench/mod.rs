@@ -100,12 +100,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 
 type Lanes = BTreeMap<(Kind, Wire), Lane>;
 
-fn perform(
-    options: &Options,
-    custody: &Custody,
-    progress: Progress,
-    report: &mut Report,
-) -> anyhow::Result<()> {
+fn perform(options: &Options, custody: &Custody, progress: Progress, report: &mut Report) -> anyhow::Result<()> {
     let kinds = options.rows.iter().flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)));
     let lanes = build(kinds.collect(), custody, progress, report)?;
     let subject = |row: &Row| Some((row.subject()?, row.wire));
@@ -145,10 +140,9 @@ fn build(
         progress.show(&format!("building the lab: {kind}, {wire}"));
         match lanes::build(kind, wire, custody) {
             Ok(lane) => drop(lanes.insert((kind, wire), lane)),
-            Err(e) if is_unsupported(&e) => report.remarks.push(format!(
-                "\"{kind}\" ({wire}) is left out, since this machine cannot do it: {}",
-                e.root_cause()
-            )),
+            Err(e) if is_unsupported(&e) => report
+                .remarks
+                .push(format!("\"{kind}\" ({wire}) is left out, since this machine cannot do it: {}", e.root_cause())),
             Err(e) => return Err(e),
         }
     }
@@ -156,10 +150,7 @@ fn build(
 }
 
 fn is_unsupported(error: &anyhow::Error) -> bool {
-    error
-        .chain()
-        .filter_map(|e| e.downcast_ref::<io::Error>())
-        .any(|e| e.kind() == io::ErrorKind::Unsupported)
+    error.chain().filter_map(|e| e.downcast_ref::<io::Error>()).any(|e| e.kind() == io::ErrorKind::Unsupported)
 }
 
 /// Measures a row on its lanes, in turn.
@@ -174,9 +165,7 @@ fn rounds(
     for round in 1..=options.rounds {
         for (((kind, lane), meter), samples) in lanes.iter().zip(&mut meters).zip(&mut samples) {
             progress(round, *kind);
-            let sample = meter
-                .sample(lane)
-                .with_context(|| format!("\"{}\" on \"{kind}\" failed", row.title))?;
+            let sample = meter.sample(lane).with_context(|| format!("\"{}\" on \"{kind}\" failed", row.title))?;
             samples.push(sample);
         }
     }

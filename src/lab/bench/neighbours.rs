@@ -37,8 +37,7 @@ impl Neighbours {
         thread::sleep(time / SETTLE);
         let (before, start) = (self.sent()?, Instant::now());
         let seen = self.victim.measure(time)?;
-        let mut details =
-            vec![("lost_percent", seen.loss * 100.0), ("silence_ms", milliseconds(seen.silence))];
+        let mut details = vec![("lost_percent", seen.loss * 100.0), ("silence_ms", milliseconds(seen.silence))];
         details.extend(seen.p50.map(|p50| ("p50_ms", milliseconds(p50))));
         if self.attack.is_some() {
             let sent = self.sent()? - before;

@@ -24,9 +24,7 @@ const LONGEST: f64 = 5.0;
 /// The picture, as the text of an SVG file. Rows without a ratio are left out, and
 /// rows of which less is better.
 pub fn svg(report: &Report) -> String {
-    let drawn = |row: &&Outcome| {
-        row.reference.is_some() && !matches!(row.target, Target::AtMostMore { .. })
-    };
+    let drawn = |row: &&Outcome| row.reference.is_some() && !matches!(row.target, Target::AtMostMore { .. });
     let rows: Vec<&Outcome> = report.rows.iter().filter(drawn).collect();
     let ratios = rows.iter().flat_map(|row| &row.lanes).filter_map(|lane| lane.ratio);
     let largest = ratios.map(|ratio| ratio.median).fold(1.0, f64::max);
@@ -83,13 +81,7 @@ fn heading(out: &mut String, report: &Report) {
     let title = format!("vxmesh {} beside the kernel: ratios, more is better", report.version);
     let place = format!(
         "{}, {} cores, Linux {}, {}, {} build, {} rounds of {} s",
-        machine.cpu,
-        machine.cores,
-        machine.kernel,
-        report.date,
-        report.build,
-        report.rounds,
-        report.seconds
+        machine.cpu, machine.cores, machine.kernel, report.date, report.build, report.rounds, report.seconds
     );
     let _ = writeln!(
         out,
@@ -97,7 +89,8 @@ fn heading(out: &mut String, report: &Report) {
         escaped(&title)
     );
     text(out, (MARGIN, 46.0), "start", "#666666", &place);
-    let legend = "bar: median of the rounds; thin line: from the lowest to the highest; red mark: floor, green mark: goal";
+    let legend =
+        "bar: median of the rounds; thin line: from the lowest to the highest; red mark: floor, green mark: goal";
     text(out, (MARGIN, 62.0), "start", "#666666", legend);
 }
 
@@ -140,10 +133,8 @@ fn bar(out: &mut String, axis: &Axis, row: &Outcome, lane: &Measured, y: f64) {
     );
     // Whiskers from the slowest round to the fastest.
     let (low, high, middle) = (axis.x(ratio.min), axis.x(ratio.max), y + BAR / 2.0 - 0.5);
-    let _ = writeln!(
-        out,
-        "<line x1=\"{low:.1}\" x2=\"{high:.1}\" y1=\"{middle}\" y2=\"{middle}\" stroke=\"#333333\"/>"
-    );
+    let _ =
+        writeln!(out, "<line x1=\"{low:.1}\" x2=\"{high:.1}\" y1=\"{middle}\" y2=\"{middle}\" stroke=\"#333333\"/>");
     let label = format!("{:.2}  ({} {})", ratio.median, three_digits(lane.value.median), row.unit);
     text(out, (axis.x(axis.end) + 10.0, baseline), "start", "#333333", &label);
 }
@@ -153,21 +144,16 @@ fn colour(kind: Kind) -> &'static str {
         Kind::Veth => "#d5d8dc",
         Kind::VxmeshVip => "#7d3c98",
         Kind::VxmeshPlain => "#aed6f1",
-        Kind::VxmeshAes
-        | Kind::VxmeshChacha
-        | Kind::VxmeshEncrypted
-        | Kind::OneWorkerAes
-        | Kind::TwoWorkersAes => "#1e8449",
+        Kind::VxmeshAes | Kind::VxmeshChacha | Kind::VxmeshEncrypted | Kind::OneWorkerAes | Kind::TwoWorkersAes => {
+            "#1e8449"
+        }
         _ if kind.is_ours() => "#2e86c1",
         _ => "#85929e",
     }
 }
 
 fn line(out: &mut String, x: f64, (top, bottom): (f64, f64), colour: &str) {
-    let _ = writeln!(
-        out,
-        "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{top}\" y2=\"{bottom}\" stroke=\"{colour}\"/>"
-    );
+    let _ = writeln!(out, "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{top}\" y2=\"{bottom}\" stroke=\"{colour}\"/>");
 }
 
 fn text(out: &mut String, (x, y): (f64, f64), anchor: &str, colour: &str, text: &str) {

@@ -20,8 +20,7 @@ fn with_edges(daemons: &[Host]) -> Vec<u32> {
 /// The processes that one has started; none if the kernel does not tell.
 fn children(pid: u32) -> impl Iterator<Item = u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let lists =
-        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
+    let lists = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
     lists.flat_map(|list| list.split_whitespace().flat_map(str::parse).collect::<Vec<_>>())
 }
 
@@ -136,10 +135,7 @@ mod tests {
         assert_eq!(running(""), None);
         assert_eq!(kib("Name:\tx\nVmRSS:\t    1234 kB\n", "VmRSS:"), Some(1234));
         assert_eq!(kib("Name:\tx\n", "VmRSS:"), None);
-        assert_eq!(
-            used("TCP   100  130  2432  13  8 : tunables 0 0 0 : slabdata 10 10 0"),
-            Some(243_200)
-        );
+        assert_eq!(used("TCP   100  130  2432  13  8 : tunables 0 0 0 : slabdata 10 10 0"), Some(243_200));
         assert_eq!(used("# name  <active_objs> <num_objs> <objsize>"), None);
         assert!(kernel_objects().unwrap() > 0);
         let stat = "cpu  100 20 3 9999 777 4 5 888 50 6\ncpu0 1 1 1 1 1 1 1 0 0 0\n";

@@ -45,14 +45,12 @@ pub(super) fn drain(lane: &Lane) -> io::Result<(f64, f64)> {
     // Each container's last datagram goes to a neighbour on its own host, and shows that its queue is empty.
     let end = lane.from.run_io(|| UdpSocket::bind((mesh::address(77, 11), 0)))?;
     end.set_read_timeout(Some(PATIENCE))?;
-    let mark =
-        || pairs.iter().try_for_each(|[near, _]| near.send_to(&[1], end.local_addr()?).map(drop));
+    let mark = || pairs.iter().try_for_each(|[near, _]| near.send_to(&[1], end.local_addr()?).map(drop));
     let await_marks = || pairs.iter().try_for_each(|_| end.recv(&mut [0]).map(drop));
     mark().and_then(|()| await_marks())?;
     crowd::echo(&pairs, Duration::ZERO)?;
 
-    let sent =
-        || Ok::<_, io::Error>(status()?.counters.get("udp_datagrams_out").copied().unwrap_or(0));
+    let sent = || Ok::<_, io::Error>(status()?.counters.get("udp_datagrams_out").copied().unwrap_or(0));
     let before = sent()?;
     let (waiting, deaf) = (Stopped::new(sender)?, Stopped::new(receiver)?);
     for [near, _] in &pairs {

@@ -151,12 +151,11 @@ fn cpu_model(info: &str) -> Option<&str> {
 impl Outcome {
     pub(super) fn new(row: &Row, lanes: Vec<Measured>) -> Outcome {
         let find = |kind| lanes.iter().find(|lane| Some(lane.lane) == kind);
-        let verdict = find(row.subject()).and_then(|subject| {
-            match verdict(row.target, subject, find(row.reference())) {
+        let verdict =
+            find(row.subject()).and_then(|subject| match verdict(row.target, subject, find(row.reference())) {
                 Some(_) if exceeds(row.limits, subject) => Some(Verdict::Below),
                 verdict => verdict,
-            }
-        });
+            });
         let ratio_to_baseline = find(row.subject())
             .zip(find(Some(Kind::Baseline)))
             .and_then(|(own, baseline)| Summary::of(&ratios(&own.samples, &baseline.samples)));
@@ -213,9 +212,7 @@ fn verdict(target: Target, subject: &Measured, reference: Option<&Measured>) -> 
 
 /// Sums up what was measured on each lane of a row.
 pub(super) fn measured(row: &Row, lanes: Vec<(Kind, Vec<Sample>)>) -> Vec<Measured> {
-    let values = |samples: &[Sample]| -> Vec<f64> {
-        samples.iter().map(|sample| sample.value / row.scale).collect()
-    };
+    let values = |samples: &[Sample]| -> Vec<f64> { samples.iter().map(|sample| sample.value / row.scale).collect() };
     let reference = row.reference().and_then(|kind| lanes.iter().find(|(k, _)| *k == kind));
     let reference = reference.map(|(_, samples)| values(samples));
     let sum_up = |(kind, samples): &(Kind, Vec<Sample>)| {
@@ -261,8 +258,7 @@ pub(crate) mod tests {
             rows: Vec::new(),
         };
         let lanes = |values: [f64; 5], kind| (kind, values.map(sample).to_vec());
-        let [tcp, idle] =
-            ["tcp-1", "idle-cpu"].map(|id| rows::ROWS.iter().find(|row| row.id == id).unwrap());
+        let [tcp, idle] = ["tcp-1", "idle-cpu"].map(|id| rows::ROWS.iter().find(|row| row.id == id).unwrap());
         let kernel = lanes([10.0, 11.0, 10.0, 9.0, 10.0], Kind::Vxlan);
         let ours = lanes([20.0, 22.0, 20.0, 18.0, 20.0], Kind::Vxmesh);
         report.rows.push(Outcome::new(tcp, measured(tcp, vec![kernel, ours])));
@@ -313,11 +309,8 @@ pub(crate) mod tests {
     #[test]
     fn the_subject_is_compared_with_the_baseline_round_by_round() {
         let row = rows::ROWS.iter().find(|row| row.id == "tcp-1-cpu").unwrap();
-        let lane = |kind, values: [f64; 3]| {
-            (kind, values.map(|value| Sample { value, details: Vec::new() }).to_vec())
-        };
-        let lanes =
-            vec![lane(Kind::Vxmesh, [1.0, 2.0, 9.0]), lane(Kind::Baseline, [2.0, 8.0, 12.0])];
+        let lane = |kind, values: [f64; 3]| (kind, values.map(|value| Sample { value, details: Vec::new() }).to_vec());
+        let lanes = vec![lane(Kind::Vxmesh, [1.0, 2.0, 9.0]), lane(Kind::Baseline, [2.0, 8.0, 12.0])];
         let ratio = Outcome::new(row, measured(row, lanes)).ratio_to_baseline.unwrap();
         assert_eq!((ratio.min, ratio.median, ratio.max), (0.25, 0.5, 0.75));
         assert!(example().rows[0].ratio_to_baseline.is_none());

@@ -4,11 +4,10 @@ use anyhow::bail;
 use serde::Serialize;
 
 use super::lanes::Kind::{
-    self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker,
-    OneWorkerAes, Slirp4netns, TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes,
-    VxmeshChacha, VxmeshCrowded, VxmeshCutOff, VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut,
-    VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar, VxmeshShared, VxmeshVip, Wireguard,
-    WireguardGo,
+    self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
+    TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
+    VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
+    VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
 };
 use super::lanes::Wire::{self, Segmenting, Whole};
 use super::load::connect::Visit;
@@ -129,9 +128,7 @@ impl Row {
             Load::Bulk(_) => ("Gbit/s", 1.0),
             Load::BulkCpu => ("CPU s/GB", 1.0),
             Load::Datagrams(_) | Load::Queued => ("thousand packets/s", 1e3),
-            Load::EchoTcp | Load::LongAnswers | Load::EchoUdp | Load::EchoCrowd => {
-                ("thousand requests/s", 1e3)
-            }
+            Load::EchoTcp | Load::LongAnswers | Load::EchoUdp | Load::EchoCrowd => ("thousand requests/s", 1e3),
             Load::LoadedPing => ("ms", 1e3),
             Load::Connections(_) => ("thousand connections/s", 1e3),
             Load::IdleConnections => ("KiB", 1.0),
@@ -221,14 +218,11 @@ const MULTICAST: Attack = Attack::Multicast { sockets: 6000, rate: 1000 };
 /// Everything that can be measured.
 pub static ROWS: &[Row] = &[
     Row::new("tcp-1", "TCP, 1 stream", STREAM).ratio(0.65, 1.0),
-    Row::new("tcp-1-cpu", "processor time for TCP, 1 stream; less is better", Load::BulkCpu)
-        .on(&[Vxlan, Vxmesh]),
+    Row::new("tcp-1-cpu", "processor time for TCP, 1 stream; less is better", Load::BulkCpu).on(&[Vxlan, Vxmesh]),
     Row::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", WINDOW).on(&[Vxlan, Vxmesh]),
     Row::new("tcp-4", "TCP, 4 streams", STREAMS).ratio(0.42, 0.6),
     Row::new("tcp-4-threads", "TCP, 4 streams, a thread for each", THREADS),
-    Row::new("tcp-1-segmenting", "TCP, 1 stream, underlay segments", STREAM)
-        .segmenting()
-        .ratio(0.9, 1.3),
+    Row::new("tcp-1-segmenting", "TCP, 1 stream, underlay segments", STREAM).segmenting().ratio(0.9, 1.3),
     Row::new("tcp-4-segmenting", "TCP, 4 streams, underlay segments", STREAMS).segmenting(),
     Row::new("udp-64", "UDP, 64 bytes, one flow", SMALL).ratio(2.5, 4.0),
     Row::new("udp-64-segmenting", "UDP, 64 bytes, one flow, underlay segments", SMALL).segmenting(),
@@ -236,84 +230,40 @@ pub static ROWS: &[Row] = &[
     Row::new("udp-mtu", "UDP, MTU-size, one flow", FULL),
     Row::new("udp-mtu-segmenting", "UDP, MTU-size, one flow, underlay segments", FULL).segmenting(),
     Row::new("udp-gso", "UDP, application with UDP_SEGMENT", GSO).ratio(0.65, 1.0),
-    Row::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, underlay segments", GSO)
-        .segmenting(),
+    Row::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, underlay segments", GSO).segmenting(),
     Row::new("udp-gso-gro", "UDP, applications with UDP_SEGMENT and UDP_GRO", GSO_GRO),
-    Row::new("local-tcp-1", "TCP, 1 stream, two containers of one host", STREAM)
-        .on(LOCAL)
-        .ratio(1.0, 1.3),
-    Row::new("local-udp-64", "UDP, 64 bytes, two containers of one host", SMALL)
-        .on(LOCAL)
-        .ratio(1.0, 2.0),
+    Row::new("local-tcp-1", "TCP, 1 stream, two containers of one host", STREAM).on(LOCAL).ratio(1.0, 1.3),
+    Row::new("local-udp-64", "UDP, 64 bytes, two containers of one host", SMALL).on(LOCAL).ratio(1.0, 2.0),
     Row::new("rr-tcp", "request/response, TCP, 1 byte", Load::EchoTcp).ratio(0.70, 0.9),
     Row::new("rr-udp", "request/response, UDP, 1 byte", Load::EchoUdp).ratio(0.70, 0.9),
-    Row::new("answers-64k", "request/response, TCP, answers of 64 KiB", Load::LongAnswers)
-        .on(&[Vxlan, Vxmesh]),
-    Row::new(
-        "ping-under-load",
-        "ping beside the container's own TCP stream; less is better",
-        Load::LoadedPing,
-    )
-    .on(&[Vxlan, Vxmesh])
-    .at_most(1.0, 0.3),
-    Row::new(
-        "workers-queued",
-        "UDP, 64 bytes, the daemon alone with 30 filled queues",
-        Load::Queued,
-    )
-    .on(WORKERS)
-    .ratio(1.4, 1.8),
-    Row::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", STREAM)
-        .on(WORKERS_AND_KERNEL)
-        .ratio(0.9, 1.0),
-    Row::new("workers-tcp-1-cpu", "processor time for the same; less is better", Load::BulkCpu)
-        .on(WORKERS_AND_KERNEL),
+    Row::new("answers-64k", "request/response, TCP, answers of 64 KiB", Load::LongAnswers).on(&[Vxlan, Vxmesh]),
+    Row::new("ping-under-load", "ping beside the container's own TCP stream; less is better", Load::LoadedPing)
+        .on(&[Vxlan, Vxmesh])
+        .at_most(1.0, 0.3),
+    Row::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", Load::Queued)
+        .on(WORKERS)
+        .ratio(1.4, 1.8),
+    Row::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", STREAM).on(WORKERS_AND_KERNEL).ratio(0.9, 1.0),
+    Row::new("workers-tcp-1-cpu", "processor time for the same; less is better", Load::BulkCpu).on(WORKERS_AND_KERNEL),
     Row::new("workers-rr-tcp", "request/response, TCP, two workers beside one", Load::EchoTcp)
         .on(WORKERS_AND_KERNEL)
         .ratio(0.9, 1.0),
-    Row::new("crowd", "request/response, UDP, 1,000 containers at once", Load::EchoCrowd)
-        .on(&[VxmeshCrowded]),
-    Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside clear", STREAM)
-        .on(AES)
-        .ratio(0.60, 0.80),
-    Row::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside clear", SMALL)
-        .on(AES)
-        .ratio(0.80, 1.0),
-    Row::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside clear", Load::EchoTcp)
-        .on(AES)
+    Row::new("crowd", "request/response, UDP, 1,000 containers at once", Load::EchoCrowd).on(&[VxmeshCrowded]),
+    Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside clear", STREAM).on(AES).ratio(0.60, 0.80),
+    Row::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside clear", SMALL).on(AES).ratio(0.80, 1.0),
+    Row::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside clear", Load::EchoTcp).on(AES).ratio(0.85, 1.0),
+    Row::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside clear", STREAM).on(CHACHA).ratio(0.40, 0.60),
+    Row::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside clear", SMALL).on(CHACHA).ratio(0.80, 1.0),
+    Row::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside clear", Load::EchoTcp)
+        .on(CHACHA)
         .ratio(0.85, 1.0),
-    Row::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside clear", STREAM)
-        .on(CHACHA)
-        .ratio(0.40, 0.60),
-    Row::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside clear", SMALL)
-        .on(CHACHA)
-        .ratio(0.80, 1.0),
-    Row::new(
-        "chacha-rr-tcp",
-        "request/response, TCP, ChaCha20-Poly1305 beside clear",
-        Load::EchoTcp,
-    )
-    .on(CHACHA)
-    .ratio(0.85, 1.0),
     Row::new("encrypted-tcp-1", "TCP, 1 stream, beside other encrypted tunnels", STREAM).on(VPNS),
-    Row::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", Load::BulkCpu)
-        .on(VPNS),
-    Row::new(
-        "encrypted-requests",
-        "request/response, TCP, beside other encrypted tunnels",
-        Load::EchoTcp,
-    )
-    .on(VPNS),
-    Row::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", STREAM)
-        .on(VIP)
-        .ratio(0.95, 1.0),
+    Row::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", Load::BulkCpu).on(VPNS),
+    Row::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", Load::EchoTcp).on(VPNS),
+    Row::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", STREAM).on(VIP).ratio(0.95, 1.0),
     Row::new("vip-rr-tcp", "request/response, TCP, through a virtual IP", Load::EchoTcp).on(VIP),
-    Row::new("vip-connect", "TCP connections, through a virtual IP", CONNECTIONS)
-        .on(VIP)
-        .ratio(0.90, 1.0),
-    Row::new("names", "DNS answers while resolvers are away", Load::Names)
-        .on(&[VxmeshCutOff])
-        .at_least(30.0, 60.0),
+    Row::new("vip-connect", "TCP connections, through a virtual IP", CONNECTIONS).on(VIP).ratio(0.90, 1.0),
+    Row::new("names", "DNS answers while resolvers are away", Load::Names).on(&[VxmeshCutOff]).at_least(30.0, 60.0),
     Row::new("names-p99", "99th percentile of the same answers' latency", Load::NamesLatency)
         .on(&[VxmeshCutOff])
         .at_most(1000.0, 500.0),
@@ -343,38 +293,24 @@ pub static ROWS: &[Row] = &[
         "the same with 64 datagrams in each frame",
         Some(Attack::SlowFilter { segments: 64 }),
     ),
-    Row::neighbour(
-        "neighbour-syn-flood",
-        "the same while it floods a virtual IP with SYNs",
-        Some(Attack::SynFlood),
-    ),
+    Row::neighbour("neighbour-syn-flood", "the same while it floods a virtual IP with SYNs", Some(Attack::SynFlood)),
     Row::neighbour(
         "neighbour-udp-flood",
         "the same while it floods another host with small datagrams",
         Some(Attack::UdpFlood),
     ),
-    Row::neighbour(
-        "neighbour-broadcast",
-        "the same while it broadcasts as fast as it can",
-        Some(Attack::Broadcast),
-    ),
+    Row::neighbour("neighbour-broadcast", "the same while it broadcasts as fast as it can", Some(Attack::Broadcast)),
     Row::neighbour(
         "neighbour-new-flows",
         "the same while each of its datagrams opens a flow through a virtual IP",
         Some(Attack::NewFlows),
     ),
-    Row::new("edges-out-tcp-1", "TCP, 1 stream, from a container to the outside", STREAM)
-        .on(OUT)
-        .ratio(0.28, 0.40),
+    Row::new("edges-out-tcp-1", "TCP, 1 stream, from a container to the outside", STREAM).on(OUT).ratio(0.28, 0.40),
     Row::new("edges-out-tcp-1-slirp", "the same beside slirp4netns", STREAM)
         .on(&[Slirp4netns, VxmeshOut])
         .ratio(3.0, 5.0),
-    Row::new("edges-out-connect", "connections with a request each, to the outside", VISITS)
-        .on(OUT)
-        .ratio(0.45, 0.65),
-    Row::new("edges-out-udp-64", "UDP, 64 bytes, one flow, to the outside", SMALL)
-        .on(OUT)
-        .ratio(0.45, 0.70),
+    Row::new("edges-out-connect", "connections with a request each, to the outside", VISITS).on(OUT).ratio(0.45, 0.65),
+    Row::new("edges-out-udp-64", "UDP, 64 bytes, one flow, to the outside", SMALL).on(OUT).ratio(0.45, 0.70),
     Row::new("edges-in-tcp-1", "TCP, 1 stream, from the outside to a published port", STREAM)
         .on(&[Haproxy, HaproxySplicing, VxmeshPublished])
         .ratio(0.80, 1.0),
@@ -384,26 +320,16 @@ pub static ROWS: &[Row] = &[
     Row::new("edges-in-connect", "connections with a request each, published port", VISITS)
         .on(PROXIES)
         .ratio(0.65, 0.90),
-    Row::new("edges-in-udp-64", "UDP, 64 bytes, one flow, published port", SMALL)
-        .on(IN)
-        .ratio(0.60, 0.90),
-    Row::new(
-        "edges-in-afar-tcp-1",
-        "TCP, 1 stream, published port, beside container to container",
-        STREAM,
-    )
-    .on(&[Vxmesh, VxmeshPublishedAfar])
-    .ratio(0.50, 0.75),
+    Row::new("edges-in-udp-64", "UDP, 64 bytes, one flow, published port", SMALL).on(IN).ratio(0.60, 0.90),
+    Row::new("edges-in-afar-tcp-1", "TCP, 1 stream, published port, beside container to container", STREAM)
+        .on(&[Vxmesh, VxmeshPublishedAfar])
+        .ratio(0.50, 0.75),
     Row::new("edges-idle", "memory of an idle connection, published port", Load::IdleConnections)
         .on(IN)
         .at_most_more(12.0, 8.0),
     Row::new("memory", "memory of a daemon after bulk traffic", Load::Memory).on(&[Vxmesh]),
-    Row::new("idle-memory", "memory, idle with 100 endpoints", Load::IdleMemory)
-        .on(&[VxmeshIdle])
-        .at_most(40.0, 20.0),
-    Row::new("idle-cpu", "processor, idle with 100 endpoints", Load::IdleCpu)
-        .on(&[VxmeshIdle])
-        .at_most(0.2, 0.05),
+    Row::new("idle-memory", "memory, idle with 100 endpoints", Load::IdleMemory).on(&[VxmeshIdle]).at_most(40.0, 20.0),
+    Row::new("idle-cpu", "processor, idle with 100 endpoints", Load::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
 ];
 
 /// The rows whose id contains one of the patterns, or all rows without patterns. A pattern that

@@ -64,8 +64,7 @@ impl Search {
         let passed = probe.loss() <= LOSS;
         // A sender that does not keep up, but sent more than ever, was only
         // kept from running for a while.
-        let kept_up = probe.sent as f64 >= self.next * probe.seconds * KEPT_UP
-            || probe.rate() > self.best * CLOSE;
+        let kept_up = probe.sent as f64 >= self.next * probe.seconds * KEPT_UP || probe.rate() > self.best * CLOSE;
         if passed {
             self.best = self.best.max(probe.rate());
         }

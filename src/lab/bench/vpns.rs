@@ -36,11 +36,7 @@ struct VpnHost {
 }
 
 /// WireGuard by the kernel, or by a `program` in user space.
-pub(super) fn wireguard(
-    program: Option<&str>,
-    underlay: Underlay,
-    custody: &Custody,
-) -> io::Result<Lane> {
+pub(super) fn wireguard(program: Option<&str>, underlay: Underlay, custody: &Custody) -> io::Result<Lane> {
     let hosts = hosts(underlay, program.unwrap_or("wireguard"), custody)?;
     // The keys protect nothing: no packet leaves the lab.
     let keys = [1, 2].map(|n| StaticSecret::from([n; 32]));
@@ -69,8 +65,7 @@ pub(super) fn wireguard(
             peer.ip,
         );
         fs::write(&file, settings)?;
-        let configure =
-            || run(host.isolated("wg").args(["setconf", IFNAME]).arg(&file), "wireguard-tools");
+        let configure = || run(host.isolated("wg").args(["setconf", IFNAME]).arg(&file), "wireguard-tools");
         namespace.run_io(configure)?;
         link::set_mtu(namespace, IFNAME, MTU)?;
         link::set_up(namespace, IFNAME)?;
@@ -83,8 +78,7 @@ pub(super) fn wireguard(
 pub(super) fn nebula(underlay: Underlay, custody: &Custody) -> io::Result<Lane> {
     let hosts = hosts(underlay, "nebula", custody)?;
     let ca = &hosts[0].directory;
-    let cert =
-        |args: &[&str]| run(Command::new("nebula-cert").args(args).current_dir(ca), "nebula");
+    let cert = |args: &[&str]| run(Command::new("nebula-cert").args(args).current_dir(ca), "nebula");
     cert(&["ca", "-name", "lab"])?;
     for (n, host) in hosts.iter().enumerate() {
         let (name, peer) = (format!("host{n}"), &hosts[1 - n]);

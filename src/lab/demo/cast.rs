@@ -75,12 +75,7 @@ pub(super) struct Role {
 }
 
 impl Role {
-    const fn new(
-        name: &'static str,
-        host: usize,
-        network: &'static Segment,
-        ips: &'static [IpAddr],
-    ) -> Role {
+    const fn new(name: &'static str, host: usize, network: &'static Segment, ips: &'static [IpAddr]) -> Role {
         Role { name, host, network, ips, serves: false }
     }
 
@@ -110,10 +105,7 @@ pub(super) static PAGE_3: Role = Role::new("page-3", 2, &GREEN, &[ipv4(10, 66, 0
 
 /// All containers, in the order in which they appear.
 pub(super) fn roles() -> [&'static Role; 12] {
-    [
-        &WEB_1, &WEB_2, &DB_1, &DB_2, &RED_1, &RED_2, &GOLD_1, &GOLD_2, &CALLER, &PAGE_1, &PAGE_2,
-        &PAGE_3,
-    ]
+    [&WEB_1, &WEB_2, &DB_1, &DB_2, &RED_1, &RED_2, &GOLD_1, &GOLD_2, &CALLER, &PAGE_1, &PAGE_2, &PAGE_3]
 }
 
 /// `--ip 10.88.0.11 --ip fd00:88::11`.

@@ -58,10 +58,7 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 
 fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let name = GREEN.service.unwrap_or_default();
-    report.command(
-        HOSTS[0],
-        format_args!("vxmesh service update {name} --publish-add {PORT}:{PORT}"),
-    );
+    report.command(HOSTS[0], format_args!("vxmesh service update {name} --publish-add {PORT}:{PORT}"));
     let port = Published::new(Some(PORT), PORT, Protocol::Tcp);
     let update = ServiceUpdate { published_add: vec![port], ..ServiceUpdate::default() };
     let _: Service = world.hosts[0].api.post(&format!("/v1/services/{name}/update"), &update)?;
@@ -71,8 +68,7 @@ fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 /// Connects to a server, and checks the client address that it has seen.
 fn sees(from: &Namespace, to: IpAddr, expected: IpAddr) -> anyhow::Result<String> {
     let mut first = true;
-    let answers: io::Result<BTreeMap<String, usize>> =
-        calls::calls(from, to, move || std::mem::take(&mut first));
+    let answers: io::Result<BTreeMap<String, usize>> = calls::calls(from, to, move || std::mem::take(&mut first));
     let seen = answers?.into_keys().next().unwrap_or_default();
     ensure!(seen == expected.to_string(), "it sees {seen:?}");
     Ok(seen)

@@ -30,14 +30,7 @@ pub(super) struct Checks {
 
 impl Checks {
     pub(super) fn new() -> Checks {
-        Checks {
-            start: Instant::now(),
-            step: 0,
-            passed: 0,
-            failed: 0,
-            figures: Vec::new(),
-            silent: Arc::default(),
-        }
+        Checks { start: Instant::now(), step: 0, passed: 0, failed: 0, figures: Vec::new(), silent: Arc::default() }
     }
 
     /// A flag that stops all output. While the lab is removed, checks fail for no other reason.

@@ -33,10 +33,7 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.check(format_args!("caller asks for {name}"), anyhow::Ok(vip));
 
     let answers = calls::calls(caller, vip, times(CALLS));
-    report.check(
-        format_args!("caller calls {vip}"),
-        reached(answers, &["page-1", "page-2", "page-3"]),
-    );
+    report.check(format_args!("caller calls {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
 
     report.command(HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
     let stop = AtomicBool::new(false);

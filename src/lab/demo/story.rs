@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 
 use super::cast::{
-    self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, Segment,
-    WEB_1, WEB_2, ip_flags,
+    self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, Segment, WEB_1, WEB_2,
+    ip_flags,
 };
 use super::report::{Checks, size, time};
 use super::world::{World, counter, drops};
@@ -65,10 +65,7 @@ pub(super) fn explore(world: &World, report: &Checks, standing: Standing) {
         if let Ok(sandbox) = world.sandbox(role) {
             let net = sandbox.path().display().to_string();
             let gateway = role.network.gateways[0];
-            report.text(format_args!(
-                "   nsenter{user} --net={net:19} ping {gateway}   # in {}",
-                role.name
-            ));
+            report.text(format_args!("   nsenter{user} --net={net:19} ping {gateway}   # in {}", role.name));
         }
     }
     report.text("Press Ctrl-C to take it down.");
@@ -78,10 +75,7 @@ fn start_daemons(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     report.step("A daemon on each host");
     for host in &mut world.hosts {
         let vtep = host.site.vtep;
-        report.command(
-            &host.name,
-            format_args!("vxmesh daemon --name {} --advertise {vtep}", host.name),
-        );
+        report.command(&host.name, format_args!("vxmesh daemon --name {} --advertise {vtep}", host.name));
         let took = host.start()?;
         report.check(format_args!("{} answers", host.name), anyhow::Ok(time(took)));
         for offload in host.status()?.offload.iter().filter(|o| !o.active) {
@@ -112,12 +106,7 @@ fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 /// Makes a network, attaches its containers, and waits until all hosts know.
-pub(super) fn create(
-    world: &World,
-    report: &mut Checks,
-    segment: &'static Segment,
-    title: &str,
-) -> anyhow::Result<()> {
+pub(super) fn create(world: &World, report: &mut Checks, segment: &'static Segment, title: &str) -> anyhow::Result<()> {
     report.step(title);
     let subnets: String = segment.subnets.iter().map(|s| format!(" --subnet {s}")).collect();
     let first = &world.hosts[0];
@@ -140,10 +129,7 @@ pub(super) fn create(
         );
     }
     if let Some(name) = segment.service {
-        report.command(
-            &first.name,
-            format_args!("vxmesh service create {name} --network {}", segment.name),
-        );
+        report.command(&first.name, format_args!("vxmesh service create {name} --network {}", segment.name));
         let vip = first.serve(name, segment.name, Vec::new());
         report.check(format_args!("{name} has a virtual IP"), vip);
         for host in &world.hosts {
@@ -183,10 +169,7 @@ fn pings(world: &World, report: &mut Checks) -> anyhow::Result<()> {
         for ip in to.ips {
             let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
             let pings = world.ping(from, *ip, 5)?;
-            report.check(
-                format_args!("{} to {}, {how}, {family}", from.name, to.name),
-                answered(pings),
-            );
+            report.check(format_args!("{} to {}, {how}, {family}", from.name, to.name), answered(pings));
         }
     }
     for gateway in BLUE.gateways {
@@ -240,10 +223,7 @@ fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let saw = until(Duration::from_secs(2), || {
         world.status_at(&WEB_1).and_then(|now| dropped(&before, &now, Reason::Stranger)).ok()
     });
-    report.check(
-        "VXLAN from a stranger's address: dropped",
-        saw.context("the daemon has not counted it"),
-    );
+    report.check("VXLAN from a stranger's address: dropped", saw.context("the daemon has not counted it"));
     Ok(())
 }
 
@@ -256,9 +236,8 @@ fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     });
     let what = format_args!("{} has a session with {}", host.name, HOSTS[GOLD_2.host]);
     report.check(what, sessions.map(|_| "keys by Noise IK, over UDP 4789"));
-    let sealed = host.await_status(|s| {
-        s.encrypted.networks.iter().any(|n| n.name == GOLD.name && n.unreachable.is_empty())
-    });
+    let sealed =
+        host.await_status(|s| s.encrypted.networks.iter().any(|n| n.name == GOLD.name && n.unreachable.is_empty()));
     report.check(
         format_args!("{} has keys with {}", host.name, HOSTS[GOLD_2.host]),
         sealed.map(|s| {
@@ -276,8 +255,7 @@ fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.check("gold-1 to gold-2, every byte checked", across.map(shown));
 
     report.command(&host.name, format_args!("vxmesh network verify {}", GOLD.name));
-    let found: Verification =
-        host.api.post(&format!("/v1/networks/{}/verify", GOLD.name), &Verify::default())?;
+    let found: Verification = host.api.post(&format!("/v1/networks/{}/verify", GOLD.name), &Verify::default())?;
     for check in found.peers.into_iter().flat_map(|peer| peer.checks) {
         let saw = if check.passed { Ok(check.found) } else { Err(anyhow!(check.found)) };
         report.check(check.name, saw);
@@ -353,8 +331,7 @@ struct Mean {
 }
 
 const TAP_READ: Mean = Mean { sum: "tap_read_bytes", count: "tap_reads", path: "tap" };
-const TAP_SUPER_WRITE: Mean =
-    Mean { sum: "tap_super_write_bytes", count: "tap_super_writes", path: "tap" };
+const TAP_SUPER_WRITE: Mean = Mean { sum: "tap_super_write_bytes", count: "tap_super_writes", path: "tap" };
 const UDP_SEND: Mean = Mean { sum: "udp_send_bytes", count: "udp_sends", path: "udp-gso" };
 
 /// The counters of the sender's daemon before and after a transfer.
@@ -391,12 +368,7 @@ impl Used {
 }
 
 /// Runs a transfer, and reads the counters of the sender's daemon.
-fn measured(
-    world: &World,
-    from: &Role,
-    to: &Role,
-    limit: Limit,
-) -> anyhow::Result<(anyhow::Result<Transfer>, Used)> {
+fn measured(world: &World, from: &Role, to: &Role, limit: Limit) -> anyhow::Result<(anyhow::Result<Transfer>, Used)> {
     let before = world.status_at(from)?;
     let transfer = world.bulk(from, to, to.ips[0], limit).and_then(|b| Ok(b.finish()?));
     Ok((transfer, Used { before, after: world.status_at(from)? }))

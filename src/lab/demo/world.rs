@@ -37,17 +37,15 @@ impl World {
     /// Hosts and containers that are not connected to anything yet.
     pub(super) fn new(custody: &Custody) -> anyhow::Result<World> {
         // One more site, for a computer outside the cluster.
-        let underlay = Underlay::new(HOSTS.len() as u8 + 1, 1500)
-            .context("the hosts' namespaces and links cannot be made")?;
+        let underlay =
+            Underlay::new(HOSTS.len() as u8 + 1, 1500).context("the hosts' namespaces and links cannot be made")?;
         let hosts = HOSTS
             .iter()
             .zip(&underlay.sites)
             .map(|(name, site)| Host::new(name, site.clone(), custody))
             .collect::<anyhow::Result<_>>()?;
-        let containers = cast::roles()
-            .into_iter()
-            .map(|role| Ok((role, Namespace::new()?)))
-            .collect::<std::io::Result<_>>()?;
+        let containers =
+            cast::roles().into_iter().map(|role| Ok((role, Namespace::new()?))).collect::<std::io::Result<_>>()?;
         Ok(World { underlay, hosts, containers })
     }
 
@@ -79,11 +77,7 @@ impl World {
             name: segment.name.to_owned(),
             subnets: segment.subnets.to_vec(),
             vni: Vni::new(segment.vni),
-            options: segment
-                .encrypted
-                .then(|| ("encrypted".into(), String::new()))
-                .into_iter()
-                .collect(),
+            options: segment.encrypted.then(|| ("encrypted".into(), String::new())).into_iter().collect(),
             ..NetworkCreate::default()
         };
         host.api.post("/v1/networks", &create)
@@ -115,8 +109,7 @@ impl World {
             all.iter().any(|e| e.name == role.name).then_some(())
         };
         for host in &self.hosts {
-            until(GOSSIP, || knows(host))
-                .with_context(|| format!("{} does not hear of {}", host.name, role.name))?;
+            until(GOSSIP, || knows(host)).with_context(|| format!("{} does not hear of {}", host.name, role.name))?;
         }
         Ok(start.elapsed())
     }
@@ -135,13 +128,7 @@ impl World {
     }
 
     /// Starts a checked transfer between containers.
-    pub(super) fn bulk(
-        &self,
-        from: &Role,
-        to: &Role,
-        ip: IpAddr,
-        limit: Limit,
-    ) -> anyhow::Result<Bulk> {
+    pub(super) fn bulk(&self, from: &Role, to: &Role, ip: IpAddr, limit: Limit) -> anyhow::Result<Bulk> {
         Ok(Bulk::start(self.sandbox(from)?, self.sandbox(to)?, ip, limit)?)
     }
 }

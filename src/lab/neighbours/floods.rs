@@ -19,12 +19,7 @@ const SYN: u8 = 0x02;
 
 /// Small datagrams at a rate. The lengths grow, since vxmesh joins datagrams of one length,
 /// and a joined frame costs the receiver less.
-pub(super) fn udp(
-    threads: &mut Threads,
-    from: &Container,
-    to: Ipv4Addr,
-    rate: Rate,
-) -> io::Result<()> {
+pub(super) fn udp(threads: &mut Threads, from: &Container, to: Ipv4Addr, rate: Rate) -> io::Result<()> {
     let socket = connect(from, to)?;
     let mut lengths = (SMALL..2 * SMALL).cycle();
     threads.send(rate, move || {
@@ -35,12 +30,7 @@ pub(super) fn udp(
 }
 
 /// GSO batches of `count` small datagrams each, as fast as possible.
-pub(super) fn gso_batches(
-    threads: &mut Threads,
-    from: &Container,
-    to: Ipv4Addr,
-    count: usize,
-) -> io::Result<()> {
+pub(super) fn gso_batches(threads: &mut Threads, from: &Container, to: Ipv4Addr, count: usize) -> io::Result<()> {
     let (socket, payload) = (connect(from, to)?, vec![0x5a; SMALL * count]);
     setsockopt(&socket, sockopt::UdpGsoSegment, &(SMALL as i32))?;
     threads.send(Rate::Unlimited, move || socket.send(&payload).map(drop));

@@ -98,9 +98,7 @@ impl Attack {
                 receivers::sink(&mut threads, &tenant.remote)?;
                 floods::udp(&mut threads, sender, tenant.remote.ip, Rate::Unlimited)
             }
-            Attack::Broadcast => {
-                floods::udp(&mut threads, sender, Ipv4Addr::BROADCAST, Rate::Unlimited)
-            }
+            Attack::Broadcast => floods::udp(&mut threads, sender, Ipv4Addr::BROADCAST, Rate::Unlimited),
             Attack::NewFlows => floods::new_flows(&mut threads, sender, tenant.vip),
         }?;
         Ok(Running(threads))

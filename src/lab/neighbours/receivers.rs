@@ -28,11 +28,7 @@ fn slow_program() -> Vec<SockFilter> {
 }
 
 /// Packet sockets that hear everything, each with a slow filter.
-pub(super) fn packet_sockets(
-    threads: &mut Threads,
-    at: &Container,
-    count: usize,
-) -> io::Result<()> {
+pub(super) fn packet_sockets(threads: &mut Threads, at: &Container, count: usize) -> io::Result<()> {
     let program = slow_program();
     threads.hold(&at.namespace, count, move || {
         let all = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));

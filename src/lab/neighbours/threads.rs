@@ -47,11 +47,7 @@ impl Threads {
     }
 
     /// Calls `send` again and again, at most this often.
-    pub(super) fn send(
-        &mut self,
-        rate: Rate,
-        mut send: impl FnMut() -> io::Result<()> + Send + 'static,
-    ) {
+    pub(super) fn send(&mut self, rate: Rate, mut send: impl FnMut() -> io::Result<()> + Send + 'static) {
         let shared = self.shared.clone();
         self.handles.push(thread::spawn(move || {
             let (start, mut sent) = (Instant::now(), 0);
@@ -115,11 +111,7 @@ impl Drop for Threads {
 
 /// Opens sockets in the namespace at `path`. The thread gets its own descriptor table, because the
 /// descriptor limit is for each table.
-fn open_all<S: Send>(
-    path: &Path,
-    count: usize,
-    open: &(impl Fn() -> io::Result<S> + Sync),
-) -> io::Result<Vec<S>> {
+fn open_all<S: Send>(path: &Path, count: usize, open: &(impl Fn() -> io::Result<S> + Sync)) -> io::Result<Vec<S>> {
     unshare(CloneFlags::CLONE_FILES)?;
     Namespace::open(path)?.run_io(|| (0..count).map(|_| open()).collect())
 }

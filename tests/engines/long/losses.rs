@@ -112,8 +112,7 @@ impl Service {
             settle(&self.hosts, 3);
         });
         let is_reset = |(_, request): &Loss| {
-            request.began < stopped
-                && request.lost.as_ref().is_some_and(|why| why.contains("reset"))
+            request.began < stopped && request.lost.as_ref().is_some_and(|why| why.contains("reset"))
         };
         if lost.len() <= 5 && lost.iter().all(is_reset) { Vec::new() } else { lost }
     }
@@ -127,8 +126,7 @@ impl Service {
         };
         let rate = RATE.div_ceil(clients.len() as u32);
         let to_vip = |index: &usize| (*index, Load::start(self.client(*index), &self.vip, rate));
-        let loads: [Vec<_>; 2] =
-            [(0..3).map(to_port).collect(), clients.iter().map(to_vip).collect()];
+        let loads: [Vec<_>; 2] = [(0..3).map(to_port).collect(), clients.iter().map(to_vip).collect()];
         sleep(MARGIN);
         let start = Instant::now();
         happen();

@@ -67,10 +67,7 @@ fn bypass(site: &Site<2>, create: &str) {
         for _ in 0..4 {
             wait_until("the host's own container answers", || {
                 let name = site.ask_udp(host, 53);
-                assert!(
-                    name.is_empty() || name.starts_with(&own),
-                    "{name} answers instead of {own}"
-                );
+                assert!(name.is_empty() || name.starts_with(&own), "{name} answers instead of {own}");
                 name.starts_with(&own)
             });
         }

@@ -56,9 +56,7 @@ fn customize_ingress(site: &Site<2>) {
     let a = &site.hosts[0];
     let publish = match site.context {
         Context::Vxmesh => "docker service create --detach --name open -p 8080:80 nginx",
-        Context::Default => {
-            "docker service create --detach --name open -p 8080:80 --network my-network nginx"
-        }
+        Context::Default => "docker service create --detach --name open -p 8080:80 --network my-network nginx",
     };
     a.run(publish);
     site.serves(8080, 1);

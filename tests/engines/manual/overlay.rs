@@ -61,19 +61,13 @@ fn create_services(site: &Site<3>) {
 fn change_network(site: &Site<3>) {
     let manager = &site.hosts[0];
     manager.run(&format!("docker network create -d {} nginx-net-2", site.driver()));
-    converges(
-        manager,
-        "docker service update --network-add nginx-net-2 --network-rm nginx-net my-nginx",
-    );
+    converges(manager, "docker service update --network-add nginx-net-2 --network-rm nginx-net my-nginx");
     shows(manager, "docker service ls", &["my-nginx replicated 5/5"]);
     site.serves(80, 5);
     assert_eq!((containers(site, "nginx-net"), containers(site, "nginx-net-2")), (0, 5));
     manager.run("docker service rm my-nginx");
     // Swarm refuses for as long as it has not told the tasks to stop.
-    eventually(
-        manager,
-        "docker network rm nginx-net nginx-net-2 || ! docker network ls | grep nginx",
-    );
+    eventually(manager, "docker network rm nginx-net nginx-net-2 || ! docker network ls | grep nginx");
     for host in &site.hosts {
         eventually(host, "! { docker network ls; vxmesh network ls; } | grep nginx-net");
     }
@@ -113,8 +107,7 @@ fn standalone_containers(site: &Site<3>) {
     host2.run("docker run -dit --name alpine2 --network test-net alpine");
     prints(host2, "docker network ls", &[&format!("{id:.12} test-net {driver} swarm")]);
     alpine1.ping("alpine2");
-    let alpine3 =
-        Terminal::open(host2, "docker run -it --rm --name alpine3 --network test-net alpine");
+    let alpine3 = Terminal::open(host2, "docker run -it --rm --name alpine3 --network test-net alpine");
     alpine3.ping("alpine1");
     alpine3.exit();
     alpine1.exit();

@@ -49,10 +49,7 @@ const REPLACED: [(&str, &str); 5] = [
     // Nomad would watch the job for ten seconds.
     ("nomad job run", "nomad job run -detach"),
     // There is no registry.
-    (
-        "ctr image pull docker.io/library/busybox:latest",
-        "tar -c -C /run/archive . | ctr image import -",
-    ),
+    ("ctr image pull docker.io/library/busybox:latest", "tar -c -C /run/archive . | ctr image import -"),
     // Cgroups outlive a test that fails. The host removes those below its own.
     ("ctr run", "ctr run --cgroup /$CGROUP/ctr"),
 ];
@@ -99,9 +96,7 @@ fn nomad_follows_the_page() {
     wait_until("Nomad runs jobs", || host.run("nomad node status || true").contains(" ready"));
     page.run(&host);
     let ask = format!("curl --silent --max-time 2 http://{}:8080/cgi-bin/page", host.address());
-    wait_until("the job answers", || {
-        underlay.run(&format!("{ask} || true")) == "host-1 192.0.2.254"
-    });
+    wait_until("the job answers", || underlay.run(&format!("{ask} || true")) == "host-1 192.0.2.254");
     host.run("nomad job stop -detach shop");
     wait_until("the job is gone", || host.run("vxmesh endpoint ls --quiet").is_empty());
 }

@@ -16,8 +16,7 @@ const REPLACED: [(&str, &str); 4] = [
 ];
 
 /// The images `nginx` and `redis`, without a registry.
-const IMAGES: &str =
-    r#"printf 'FROM busybox\nCMD ["web"]\n' | docker build --tag nginx --tag redis - 2>&1"#;
+const IMAGES: &str = r#"printf 'FROM busybox\nCMD ["web"]\n' | docker build --tag nginx --tag redis - 2>&1"#;
 
 /// Starts two hosts with dockerd.
 fn hosts(underlay: &Underlay) -> [Host; 2] {

@@ -72,9 +72,7 @@ mkdir -p "$root/$CGROUP.slice/systemd-nspawn@web.service"
 
 /// Checks that a container on the other host reaches `web` by its name.
 fn reach(b: &Host) {
-    wait_until("web answers", || {
-        b.try_run("ip netns exec visitor ping -c 1 -W 1 web").status.success()
-    });
+    wait_until("web answers", || b.try_run("ip netns exec visitor ping -c 1 -W 1 web").status.success());
 }
 
 #[test]
@@ -88,9 +86,7 @@ fn lxc_and_systemd_nspawn_follow_the_page() {
     let mut page = Reader::open("docs/lxc.md", &[]);
     page.run(a);
     b.run("ip netns add visitor");
-    wait_until("the network is there", || {
-        b.try_run("vxmesh attach blue --netns visitor").status.success()
-    });
+    wait_until("the network is there", || b.try_run("vxmesh attach blue --netns visitor").status.success());
     a.run(&format!("CONFIG='{}'\n{LXC}", page.next()));
     page.run(a);
     reach(b);

@@ -33,9 +33,7 @@ fn machines_follow_the_page() {
     let mut page = Reader::open("docs/machines.md", &[("disk.qcow2", &disk.options())]);
     page.run(a);
     b.run("ip netns add web");
-    wait_until("the network is there", || {
-        b.try_run("vxmesh attach blue --netns web").status.success()
-    });
+    wait_until("the network is there", || b.try_run("vxmesh attach blue --netns web").status.success());
     exercise(&page.next(), a, b);
 
     let socket = page.next();

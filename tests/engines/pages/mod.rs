@@ -110,8 +110,7 @@ fn hosts(underlay: &Underlay) -> [Host; 2] {
 fn each_page_about_an_engine_has_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
-    let mut names: Vec<String> =
-        files.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
+    let mut names: Vec<String> = files.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
     names.retain(|name| name.ends_with(".md"));
     names.retain(|name| read(name).blocks.iter().any(|block| block.kind == Kind::Engine));
     names.sort();

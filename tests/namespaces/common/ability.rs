@@ -31,8 +31,7 @@ pub(crate) fn root() -> Result<(), String> {
 /// Returns an error if a program is not installed.
 pub(crate) fn tool(name: &str) -> Result<(), String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path)
-        .chain(["/usr/sbin".into(), "/sbin".into()])
-        .any(|dir| dir.join(name).is_file());
+    let found =
+        std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(name).is_file());
     if found { Ok(()) } else { Err(format!("{name} is not installed")) }
 }

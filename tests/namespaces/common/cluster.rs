@@ -52,9 +52,8 @@ fn view(host: &Host) -> View {
 /// Returns the endpoints that hosts hold themselves. Every host must show exactly these.
 fn held(hosts: &[&Host]) -> BTreeSet<Shown> {
     let local = |e: &Endpoint| matches!(e.holder, Holder::Local { .. });
-    let of = |host: &&Host| -> Vec<Shown> {
-        host.endpoints().iter().filter(|e| local(e)).map(|e| shown(host, e)).collect()
-    };
+    let of =
+        |host: &&Host| -> Vec<Shown> { host.endpoints().iter().filter(|e| local(e)).map(|e| shown(host, e)).collect() };
     hosts.iter().flat_map(of).collect()
 }
 
@@ -96,9 +95,7 @@ pub(crate) fn wait_agreement(hosts: &[&Host]) {
 /// Waits until `host` says that the node of `other` is down.
 pub(crate) fn wait_down(host: &Host, other: &Host) {
     let down = holds_within(LONG, || {
-        let is_down = |n: &vxmesh::api::Node| {
-            n.name == other.ns.name() && matches!(n.state, NodeState::Down { .. })
-        };
+        let is_down = |n: &vxmesh::api::Node| n.name == other.ns.name() && matches!(n.state, NodeState::Down { .. });
         host.nodes().iter().any(is_down)
     });
     assert!(down, "{} does not see {} go down", host.ns.name(), other.ns.name());

@@ -83,8 +83,7 @@ type Heard = Arc<Mutex<Vec<(u16, Vec<u8>)>>>;
 
 impl Upstream {
     pub(crate) fn start(ns: &Netns, ip: Ipv4Addr, manner: Manner) -> Upstream {
-        let (udp, tcp) =
-            ns.enter(|| (UdpSocket::bind((ip, 53)).unwrap(), TcpListener::bind((ip, 53)).unwrap()));
+        let (udp, tcp) = ns.enter(|| (UdpSocket::bind((ip, 53)).unwrap(), TcpListener::bind((ip, 53)).unwrap()));
         udp.set_nonblocking(true).unwrap();
         tcp.set_nonblocking(true).unwrap();
         let (heard, end) = (Heard::default(), Arc::new(AtomicBool::new(false)));

@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, recvmsg, sendmsg,
-    socket_with, sockopt,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, SocketAddrUnix, SocketFlags, SocketType, recvmsg, sendmsg, socket_with, sockopt,
 };
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
@@ -103,9 +102,7 @@ impl EdgeLab {
     /// ended. Returns what the new process reports.
     pub(crate) fn renew(&mut self) -> Vec<Report> {
         let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
-        let next = self.host.enter(|| {
-            spawn(VXMESH.as_ref(), &self.dir, "--take-over", OwnedFd::from(taken).into())
-        });
+        let next = self.host.enter(|| spawn(VXMESH.as_ref(), &self.dir, "--take-over", OwnedFd::from(taken).into()));
         self.daemon.order_with(&Order::HandOver, given.as_fd());
         drop(given);
         wait_until("the earlier process ends", || self.has_ended());
@@ -146,8 +143,7 @@ impl EdgeLab {
     pub(crate) fn publish(&mut self, listener: u32, family: usize) -> (SocketAddr, TcpListener) {
         let port = self.host.enter(|| TcpListener::bind((HOST[family], 0)).unwrap());
         let at = port.local_addr().unwrap();
-        self.daemon
-            .order_with(&Order::Listen { listener, udp: false, v6: family == 1 }, port.as_fd());
+        self.daemon.order_with(&Order::Listen { listener, udp: false, v6: family == 1 }, port.as_fd());
         let any = ["0.0.0.0", "::"][family];
         let mut container = None;
         // A process that is just starting may still have a copy of the previous socket.
@@ -161,8 +157,7 @@ impl EdgeLab {
 
 fn spawn(program: &Path, dir: &TempDir, options: &str, stdin: Stdio) -> Child {
     let program = program.display();
-    let line =
-        format!("{program} edge {options} --socket {}", dir.path().join("edge.sock").display());
+    let line = format!("{program} edge {options} --socket {}", dir.path().join("edge.sock").display());
     let log = File::options().create(true).append(true).open(dir.path().join("log")).unwrap();
     command(&line).stdin(stdin).stderr(log).spawn().unwrap()
 }
@@ -205,9 +200,7 @@ fn plug_in(containers: &Netns) {
     containers.address("fd76:786d:6573:6800::2/128", "vxmesh");
     containers.ip(&format!("route add {EDGE_V4} dev vxmesh"));
     containers.ip(&format!("route add {EDGE_V6} dev vxmesh"));
-    for (to, via) in
-        [("100.64.0.0/10", "192.0.0.9"), ("fd76:786d:6573:6801::/64", "fd76:786d:6573:6800::2")]
-    {
+    for (to, via) in [("100.64.0.0/10", "192.0.0.9"), ("fd76:786d:6573:6801::/64", "fd76:786d:6573:6800::2")] {
         run(&format!("route add {via} dev vxmesh"));
         run(&format!("route add {to} via {via} dev vxmesh onlink congctl cubic"));
     }

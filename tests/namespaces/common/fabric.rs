@@ -41,9 +41,7 @@ impl Fabric {
     pub(crate) fn cable(&self, ns: &Netns, interface: &str, mtu: u16) {
         let bridge = self.ns.name();
         let port = format!("p-{interface}");
-        ns.ip(&format!(
-            "link add {interface} mtu {mtu} up type veth peer name {port} netns {bridge}"
-        ));
+        ns.ip(&format!("link add {interface} mtu {mtu} up type veth peer name {port} netns {bridge}"));
         self.ns.ip(&format!("link set {port} master br0 up"));
     }
 

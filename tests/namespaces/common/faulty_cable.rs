@@ -121,7 +121,5 @@ fn has_partial_checksum(frame: &[u8]) -> bool {
     }
     let inner = &datagram[vxlan::LEN..];
     // One complete checksum in 65,535 looks partial.
-    View::parse(inner).is_ok_and(|view| {
-        partial::looks_partial(inner, &view) && !partial::is_complete(inner, &view)
-    })
+    View::parse(inner).is_ok_and(|view| partial::looks_partial(inner, &view) && !partial::is_complete(inner, &view))
 }

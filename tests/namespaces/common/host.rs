@@ -57,12 +57,7 @@ impl Host {
     }
 
     /// As [`Host::start`], with the state in an existing directory.
-    pub(crate) fn start_on(
-        ns: Netns,
-        vtep: IpAddr,
-        arguments: &[&str],
-        data_dir: Option<&Path>,
-    ) -> Host {
+    pub(crate) fn start_on(ns: Netns, vtep: IpAddr, arguments: &[&str], data_dir: Option<&Path>) -> Host {
         Host::start_program(VXMESH.as_ref(), ns, vtep, arguments, data_dir)
     }
 
@@ -96,9 +91,7 @@ impl Host {
 
     /// Starts a second daemon while this one runs, and returns its output.
     pub(crate) fn second_daemon(&self, data_dir: &Path, socket: &Path) -> Output {
-        self.ns.enter(|| {
-            Output::of(&mut daemon_command(&self.program, data_dir, socket, self.vtep, &[]))
-        })
+        self.ns.enter(|| Output::of(&mut daemon_command(&self.program, data_dir, socket, self.vtep, &[])))
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
@@ -253,11 +246,7 @@ impl Host {
     /// Attaches through the API, for tests that must not wait for a process.
     pub(crate) fn try_attach(&self, network: &str, container: &Netns, name: &str) -> Answer {
         let sandbox = json!({ "netns": container.name() });
-        self.api(
-            "POST",
-            "/v1/endpoints",
-            &json!({ "network": network, "sandbox": sandbox, "name": name }),
-        )
+        self.api("POST", "/v1/endpoints", &json!({ "network": network, "sandbox": sandbox, "name": name }))
     }
 }
 
@@ -308,13 +297,7 @@ pub(crate) fn with_mount(dir: TempDir, mount: &str) -> (TempDir, PathBuf) {
 
 /// Returns the command that starts a daemon. Arguments of the form `NAME=VALUE` become environment
 /// variables, as with env(1).
-fn daemon_command(
-    program: &Path,
-    data: &Path,
-    socket: &Path,
-    vtep: IpAddr,
-    arguments: &[String],
-) -> Command {
+fn daemon_command(program: &Path, data: &Path, socket: &Path, vtep: IpAddr, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
     command.arg("daemon").arg("--data-dir").arg(data).arg("--socket").arg(socket);
     if vtep != AUTOMATIC && !arguments.iter().any(|a| a == "--advertise") {
@@ -329,14 +312,7 @@ fn daemon_command(
     command
 }
 
-fn spawn(
-    program: &Path,
-    ns: &Netns,
-    dir: &Path,
-    data: &Path,
-    vtep: IpAddr,
-    arguments: &[String],
-) -> Daemon {
+fn spawn(program: &Path, ns: &Netns, dir: &Path, data: &Path, vtep: IpAddr, arguments: &[String]) -> Daemon {
     let log = File::options().create(true).append(true).open(dir.join("log")).unwrap();
     let mut command = daemon_command(program, data, &dir.join("vxmesh.sock"), vtep, arguments);
     if !arguments.iter().any(|a| a == "--name") {

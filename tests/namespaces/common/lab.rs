@@ -114,18 +114,10 @@ pub(crate) fn wait_network(name: &str, hosts: &[&Host]) {
 }
 
 /// Attaches a container, and waits until the other hosts know it.
-pub(crate) fn attach_known(
-    host: &Host,
-    network: &str,
-    container: &Netns,
-    more: &str,
-    others: &[&Host],
-) -> Endpoint {
+pub(crate) fn attach_known(host: &Host, network: &str, container: &Netns, more: &str, others: &[&Host]) -> Endpoint {
     let endpoint = host.attach(network, container, more);
     for other in others {
-        wait_until(&format!("{} knows {}", other.ns.name(), endpoint.name), || {
-            other.knows(&endpoint)
-        });
+        wait_until(&format!("{} knows {}", other.ns.name(), endpoint.name), || other.knows(&endpoint));
     }
     endpoint
 }
@@ -134,9 +126,7 @@ pub(crate) fn attach_known(
 /// from the namespace `at`, and is the `eth0` of a new container.
 pub(crate) fn kernel_vtep(at: &Netns, vni: u32, local: IpAddr, remote: IpAddr, mtu: u16) -> Netns {
     let container = Netns::new("kernel");
-    at.ip(&format!(
-        "link add vxlan0 type vxlan id {vni} local {local} remote {remote} dstport 4789"
-    ));
+    at.ip(&format!("link add vxlan0 type vxlan id {vni} local {local} remote {remote} dstport 4789"));
     // The device still sends from the namespace in which it was made.
     at.ip(&format!("link set vxlan0 netns {} name eth0", container.name()));
     container.ip(&format!("link set eth0 mtu {mtu} up"));

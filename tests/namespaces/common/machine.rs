@@ -13,7 +13,8 @@ use super::ability::tool;
 /// `tests/run` puts a kernel and its modules here.
 const KERNEL: &str = "/usr/local/lib/vxmesh-tests";
 /// The kernel's modules for the network, in the order of loading.
-const MODULES: &str = "virtio_ring virtio virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net";
+const MODULES: &str =
+    "virtio_ring virtio virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net";
 
 const INIT: &str = r"#!/bin/busybox sh
 /bin/busybox --install -s /bin

@@ -57,11 +57,7 @@ impl PacketSocket {
         address.sll_ifindex = if_nametoindex(interface)?.cast_signed();
         // SAFETY: the address is a sockaddr_ll and its length is given.
         let bound = unsafe {
-            libc::bind(
-                fd.as_raw_fd(),
-                (&raw const address).cast(),
-                size_of::<libc::sockaddr_ll>() as libc::socklen_t,
-            )
+            libc::bind(fd.as_raw_fd(), (&raw const address).cast(), size_of::<libc::sockaddr_ll>() as libc::socklen_t)
         };
         if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(PacketSocket(fd)) }
     }

@@ -41,12 +41,7 @@ impl Drop for Enough {
 impl Transfer {
     /// Sends at least this many bytes, in whole chunks, from one namespace to an address in
     /// another.
-    pub(crate) fn start(
-        from: &Netns,
-        to: &Netns,
-        address: impl Into<IpAddr>,
-        bytes: u64,
-    ) -> Transfer {
+    pub(crate) fn start(from: &Netns, to: &Netns, address: impl Into<IpAddr>, bytes: u64) -> Transfer {
         let at = SocketAddr::new(address.into(), 0);
         let listener = to.enter(|| TcpListener::bind(at).unwrap());
         let at = listener.local_addr().unwrap();
@@ -54,12 +49,7 @@ impl Transfer {
     }
 
     /// As [`Transfer::start`], to an address that leads to the listener, such as a virtual IP.
-    pub(crate) fn to_listener(
-        from: &Netns,
-        at: SocketAddr,
-        listener: TcpListener,
-        bytes: u64,
-    ) -> Transfer {
+    pub(crate) fn to_listener(from: &Netns, at: SocketAddr, listener: TcpListener, bytes: u64) -> Transfer {
         let (received, enough) = (Arc::new(AtomicU64::new(0)), Enough::default());
         let (progress, end) = (received.clone(), enough.0.clone());
         let receiver = std::thread::spawn(move || receive(&listener, &progress));

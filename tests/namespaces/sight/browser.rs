@@ -28,23 +28,14 @@ impl Browser<'_> {
         let profile = tempfile::tempdir().unwrap();
         let driver = ns.enter(|| {
             let mut driver = Command::new("chromedriver");
-            Running::start(
-                driver.arg("--port=9515").env("HOME", profile.path()).env("TMPDIR", profile.path()),
-            )
+            Running::start(driver.arg("--port=9515").env("HOME", profile.path()).env("TMPDIR", profile.path()))
         });
         driver.line_with("started successfully");
         // These tests run as root, for whom Chromium has no sandbox.
-        let args = [
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--disable-background-networking",
-            "--hide-scrollbars",
-        ];
-        let wanted =
-            json!({"goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"}});
-        let mut browser =
-            Browser { ns, session: String::new(), _driver: driver, _profile: profile };
+        let args =
+            ["--headless", "--no-sandbox", "--disable-gpu", "--disable-background-networking", "--hide-scrollbars"];
+        let wanted = json!({"goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"}});
+        let mut browser = Browser { ns, session: String::new(), _driver: driver, _profile: profile };
         let begun = browser.call("", &json!({"capabilities": {"alwaysMatch": wanted}}));
         browser.session = format!("/{}", begun["sessionId"].as_str().unwrap());
         browser
@@ -59,8 +50,7 @@ impl Browser<'_> {
 
     fn call(&self, what: &str, body: &Value) -> Value {
         let answer = self.curl(what, &["--json", &body.to_string()]);
-        let mut answer: Value =
-            serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{what}: {e}"));
+        let mut answer: Value = serde_json::from_str(&answer.out).unwrap_or_else(|e| panic!("{what}: {e}"));
         assert!(answer["value"]["error"].is_null(), "{what} {body}: {answer}");
         answer["value"].take()
     }
@@ -75,8 +65,7 @@ impl Browser<'_> {
 
     /// Sets the screen's size, and `light` or `dark`.
     pub(super) fn screen(&self, (width, height): (u32, u32), scheme: &str) {
-        let metrics =
-            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.devtools("Emulation.setDeviceMetricsOverride", metrics);
         self.devtools(
             "Emulation.setEmulatedMedia",
@@ -101,23 +90,14 @@ impl Browser<'_> {
 
     pub(super) fn wait_text(&self, selector: &str, words: &str) {
         let is_shown = holds_within(SOON, || self.text(selector).contains(words));
-        assert!(
-            is_shown,
-            "{selector} has no {words:?}:\n{}\n{:?}",
-            self.text("body"),
-            self.complaints()
-        );
+        assert!(is_shown, "{selector} has no {words:?}:\n{}\n{:?}", self.text("body"), self.complaints());
     }
 
     /// Presses keys, one after the other.
     pub(super) fn press(&self, keys: &str) {
-        let press =
-            |key: char| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
+        let press = |key: char| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
         let actions: Vec<Value> = keys.chars().flat_map(press).collect();
-        self.call(
-            "/actions",
-            &json!({"actions": [{"type": "key", "id": "keys", "actions": actions}]}),
-        );
+        self.call("/actions", &json!({"actions": [{"type": "key", "id": "keys", "actions": actions}]}));
     }
 
     /// Errors of scripts, and requests that have failed or were forbidden, since the last call.

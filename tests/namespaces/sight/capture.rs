@@ -19,11 +19,7 @@ use crate::edges::{Mirror, PORT, see};
 /// `web` on host-a and `db` on host-b. Only host-b lets others capture all.
 fn lab(fabric: &Fabric, options: &str) -> ([Host; 2], [Netns; 2]) {
     let hosts = [(1, "host-a", "plain"), (2, "host-b", "all")].map(|(number, name, remote)| {
-        Host::start(
-            fabric.plug(number),
-            Fabric::vtep(number),
-            &["--name", name, "--remote-capture", remote],
-        )
+        Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name, "--remote-capture", remote])
     });
     hosts[1].join(&hosts[0]);
     wait_members(&hosts.each_ref());
@@ -35,9 +31,7 @@ fn lab(fabric: &Fabric, options: &str) -> ([Host; 2], [Netns; 2]) {
 }
 
 fn capture(host: &Host, line: &str) -> Running {
-    let running = Running::start(
-        &mut host.command(&format!("capture {line}").split(' ').collect::<Vec<_>>()),
-    );
+    let running = Running::start(&mut host.command(&format!("capture {line}").split(' ').collect::<Vec<_>>()));
     running.line_with("capturing on ");
     running
 }
@@ -59,39 +53,22 @@ fn a_capture_of_an_encrypted_network_has_names_verdicts_and_readable_payload() {
     let printer = capture(&hosts[0], "db");
     let (client, _) = see(&web, at(&hosts[0], "db", PORT)).unwrap();
     see(&web, SocketAddr::new(Fabric::vtep(1), 22)).unwrap_err();
-    wait_until("the refusal is written", || {
-        !fields(&file, "icmp.type == 3", &["ip.src"]).is_empty()
-    });
+    wait_until("the refusal is written", || !fields(&file, "icmp.type == 3", &["ip.src"]).is_empty());
     drop(writer);
 
-    let shown =
-        ["frame.interface_name", "ip.src_host", "ip.dst_host", "frame.comment", "tcp.payload"];
+    let shown = ["frame.interface_name", "ip.src_host", "ip.dst_host", "frame.comment", "tcp.payload"];
     let payload = data_encoding::HEXLOWER.encode(client.to_string().as_bytes());
     let segments = fields(&file, "tcp.len > 0", &shown).replace('\n', "");
+    assert_eq!(segments.split("host-a/web/eth0|db|web|db > web: forwarded|").collect::<String>(), payload);
     assert_eq!(
-        segments.split("host-a/web/eth0|db|web|db > web: forwarded|").collect::<String>(),
-        payload
-    );
-    assert_eq!(
-        fields(
-            &file,
-            "tcp.dstport == 22 && !icmp",
-            &["frame.packet_flags_direction", "frame.comment"]
-        ),
+        fields(&file, "tcp.dstport == 22 && !icmp", &["frame.packet_flags_direction", "frame.comment"]),
         "0x00000002|web > 10.99.0.1: dropped: egress (the host keeps this destination closed (daemon --allow-egress))\n"
     );
-    assert!(
-        Output::of(Command::new("tcpdump").arg("-nr").arg(&file))
-            .out
-            .contains(&format!(".{}", client.port()))
-    );
+    assert!(Output::of(Command::new("tcpdump").arg("-nr").arg(&file)).out.contains(&format!(".{}", client.port())));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let line = printer.line_with("tcp [S]");
-    assert!(
-        line.ends_with(&format!(" web:{} > db:80: tcp [S], 0 bytes, forwarded", client.port())),
-        "{line}"
-    );
+    assert!(line.ends_with(&format!(" web:{} > db:80: tcp [S], 0 bytes, forwarded", client.port())), "{line}");
     assert!(hosts[1].ok("events --here").contains("capture begun   by=host-a   endpoint=db"));
     let refused = hosts[1].try_line("capture web");
     let sentence = "vxmesh: host host-a gives other hosts no frames of encrypted networks: capture on host-a, or start its daemon with --remote-capture all\n";
@@ -111,24 +88,16 @@ fn super_frames_are_captured_whole_and_a_reader_that_stops_holds_up_nobody() {
     transfer(&db, &web, to, 40 << 20);
     assert!(writer.succeeds());
     let lengths = fields(&file, "!_ws.malformed", &["frame.len", "ip.len"]);
-    let lengths: Vec<Vec<usize>> =
-        lengths.lines().map(|line| line.split('|').flat_map(str::parse).collect()).collect();
+    let lengths: Vec<Vec<usize>> = lengths.lines().map(|line| line.split('|').flat_map(str::parse).collect()).collect();
     assert!(lengths.len() == 50 && lengths.iter().any(|len| len[0] > 2000), "{lengths:?}");
     assert!(lengths.iter().all(|len| len.get(1).is_none_or(|ip| ip + 14 == len[0])), "{lengths:?}");
 
     let next = |endpoint: &str| {
-        hosts[0].api(
-            "POST",
-            &format!("/v1/endpoints/{endpoint}/capture"),
-            &serde_json::json!({"id": begun["id"]}),
-        )
+        hosts[0].api("POST", &format!("/v1/endpoints/{endpoint}/capture"), &serde_json::json!({"id": begun["id"]}))
     };
     let late = next("web");
     // On a very busy machine, the capture has ended meanwhile.
-    assert!(
-        late.body["lost"].as_u64() > Some(0) || late.message().contains("nobody has read it"),
-        "{late:?}"
-    );
+    assert!(late.body["lost"].as_u64() > Some(0) || late.message().contains("nobody has read it"), "{late:?}");
     if late.body["lost"].is_u64() {
         assert_eq!(hosts[0].counter("tap_big_writes"), 0, "a captured frame has its IP length");
     }
@@ -146,9 +115,8 @@ fn only_root_may_capture() {
     for place in [dir.path(), socket.parent().unwrap(), &socket] {
         fs::set_permissions(place, fs::Permissions::from_mode(0o777)).unwrap();
     }
-    let as_nobody = |line: &[&str]| {
-        Output::of(Command::new(&program).arg("--socket").arg(&socket).args(line).uid(65534))
-    };
+    let as_nobody =
+        |line: &[&str]| Output::of(Command::new(&program).arg("--socket").arg(&socket).args(line).uid(65534));
     assert!(as_nobody(&["top"]).ok());
     for endpoint in ["web", "db"] {
         let refused = as_nobody(&["capture", endpoint, "-w", "-"]);
@@ -162,8 +130,7 @@ fn wireshark_lists_containers_and_captures_there() {
     need!(root().and(tool("tshark")).and(tool("unshare")));
     let fabric = Fabric::new();
     let (hosts, [web, _db]) = lab(&fabric, "");
-    let _pings =
-        Running::inside(&web, &format!("ping -i 0.1 -w 60 {}", at(&hosts[0], "db", 0).ip()));
+    let _pings = Running::inside(&web, &format!("ping -i 0.1 -w 60 {}", at(&hosts[0], "db", 0).ip()));
     // The directory of this machine's Wireshark stays as it is.
     let script = format!(
         r#"set -e
@@ -179,12 +146,9 @@ fn wireshark_lists_containers_and_captures_there() {
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--net", "sh", "-c", &script]).env("VXMESH_SOCKET", hosts[0].socket());
     let output = Output::of(&mut shell);
-    for words in [
-        "(Container web on red, this host)",
-        "(Container db on red, host-b)",
-        "web > db: forwarded\n",
-        "left: \n",
-    ] {
+    for words in
+        ["(Container web on red, this host)", "(Container db on red, host-b)", "web > db: forwarded\n", "left: \n"]
+    {
         assert!(output.ok() && output.out.contains(words), "{words}: {output:?}");
     }
 }

@@ -28,9 +28,7 @@ impl Crowd {
     }
 
     fn add(&mut self, client: &Netns, connections: usize) {
-        self.clients.extend(
-            client.enter(|| (0..connections / PORTS.len()).map(|_| bind(0)).collect::<Vec<_>>()),
-        );
+        self.clients.extend(client.enter(|| (0..connections / PORTS.len()).map(|_| bind(0)).collect::<Vec<_>>()));
     }
 
     /// Sends a datagram on each connection, and one back. Datagrams are sent again if they do not arrive, since new
@@ -39,9 +37,7 @@ impl Crowd {
         for client in &self.clients {
             let mut silent: Vec<_> = PORTS.zip(&self.servers).collect();
             wait_until("all servers hear the client", || {
-                silent
-                    .iter()
-                    .for_each(|(port, _)| drop(client.send_to(b"hello", (self.to, *port))));
+                silent.iter().for_each(|(port, _)| drop(client.send_to(b"hello", (self.to, *port))));
                 let end = Instant::now() + Duration::from_millis(20);
                 while !silent.is_empty() && Instant::now() < end {
                     silent.retain(|(_, server)| !answer(server, client));
@@ -71,11 +67,8 @@ fn bind(port: u16) -> UdpSocket {
 /// Answers a client's datagram. Returns whether there was one.
 fn answer(server: &UdpSocket, client: &UdpSocket) -> bool {
     let port = client.local_addr().unwrap().port();
-    let mut senders =
-        std::iter::from_fn(|| server.recv_from(&mut [0; 8]).ok()).map(|(_, from)| from);
-    senders
-        .find(|from| from.port() == port)
-        .is_some_and(|from| server.send_to(b"yes", from).is_ok())
+    let mut senders = std::iter::from_fn(|| server.recv_from(&mut [0; 8]).ok()).map(|(_, from)| from);
+    senders.find(|from| from.port() == port).is_some_and(|from| server.send_to(b"yes", from).is_ok())
 }
 
 fn lab() -> ([Host; 1], [Netns; 2]) {

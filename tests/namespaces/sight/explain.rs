@@ -30,18 +30,13 @@ impl Lab {
         let outside = fabric.plug(99);
         let upstream = Upstream::start(&outside, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest);
         let hosts = [(1, "host-a"), (2, "host-b")].map(|(number, name)| {
-            Host::start(
-                fabric.plug(number),
-                Fabric::vtep(number),
-                &["--name", name, "--dns", "10.99.0.99"],
-            )
+            Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name, "--dns", "10.99.0.99"])
         });
         hosts[1].join(&hosts[0]);
         wait_members(&hosts.each_ref());
         hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 {options}"));
         wait_network("red", &hosts.each_ref());
-        let [web, db] =
-            [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));
+        let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));
         let server = db.enter(|| TcpListener::bind(("0.0.0.0", 5432)).unwrap());
         web.ping(at(&hosts[0], "db", 0).ip());
         Lab { hosts, _web: web, db, _server: server, upstream: Some(upstream), outside, fabric }
@@ -54,13 +49,8 @@ impl Lab {
 
     fn passes(&self, line: &str, steps: &str) {
         let told = self.explain(line);
-        let passed =
-            told.steps.iter().filter(|step| step.result == StepResult::Ok).map(|step| &*step.step);
-        assert_eq!(
-            (&*passed.collect::<Vec<_>>().join(" "), &told.problem),
-            (steps, &None),
-            "{told:#?}"
-        );
+        let passed = told.steps.iter().filter(|step| step.result == StepResult::Ok).map(|step| &*step.step);
+        assert_eq!((&*passed.collect::<Vec<_>>().join(" "), &told.problem), (steps, &None), "{told:#?}");
     }
 
     fn fails(&self, line: &str, step: &str, cause: &str) {
@@ -71,8 +61,7 @@ impl Lab {
 fn explain(host: &Host, line: &str) -> Explanation {
     let output = host.try_line(&format!("explain {line} --format json"));
     let told: Explanation = serde_json::from_str(&output.out).expect(&output.err);
-    let said =
-        told.problem.as_ref().map(|problem| format!("vxmesh: {problem}\n")).unwrap_or_default();
+    let said = told.problem.as_ref().map(|problem| format!("vxmesh: {problem}\n")).unwrap_or_default();
     assert_eq!((output.code, output.err), (Some(told.problem.is_some().into()), said));
     told
 }
@@ -80,8 +69,7 @@ fn explain(host: &Host, line: &str) -> Explanation {
 /// The last step must be the only one that fails.
 fn check(told: &Explanation, step: &str, cause: &str) {
     println!("{step}: {}", told.problem.as_deref().unwrap_or_default());
-    let failed: Vec<_> =
-        told.steps.iter().skip_while(|step| step.result != StepResult::Failed).collect();
+    let failed: Vec<_> = told.steps.iter().skip_while(|step| step.result != StepResult::Failed).collect();
     assert!(matches!(*failed, [last] if last.step == step), "not at {step}: {told:#?}");
     assert!(told.problem.as_ref().unwrap().contains(cause), "not {cause:?}: {told:#?}");
 }
@@ -92,10 +80,7 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
     let lab = Lab::new("--opt encrypted");
     lab.passes("web db:5432", "source name route path listener connect");
     lab.passes("web db.red", "source name route path");
-    lab.passes(
-        &format!("db {}", at(&lab.hosts[0], "db", 5432)),
-        "source route path listener connect",
-    );
+    lab.passes(&format!("db {}", at(&lab.hosts[0], "db", 5432)), "source route path listener connect");
     let told = lab.explain("web db:5433");
     check(
         &told,
@@ -105,19 +90,12 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
     let nodes: Vec<&str> = told.steps.iter().map(|step| &*step.node_name).collect();
     assert_eq!(nodes, ["host-a", "host-a", "host-a", "host-a", "host-b"]);
     lab.fails("web db:5432/udp", "listener", "nothing listens at port 5432/udp");
-    let _others = lab.db.enter(|| {
-        (TcpListener::bind("127.0.0.1:6379").unwrap(), UdpSocket::bind("[::]:514").unwrap())
-    });
+    let _others = lab.db.enter(|| (TcpListener::bind("127.0.0.1:6379").unwrap(), UdpSocket::bind("[::]:514").unwrap()));
     lab.fails("web db:6379", "listener", "listens at 127.0.0.1 only: let it listen at 0.0.0.0");
     lab.passes("web db:514/udp", "source name route path listener");
     lab.db.run("nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; add rule ip wall in tcp dport 5432 drop");
     lab.fails("web db:5432", "connect", "look at the firewalls and routes inside web and db");
-    assert!(
-        lab.hosts[0]
-            .try_line("explain nobody db:1")
-            .err
-            .contains("there is no endpoint \"nobody\"")
-    );
+    assert!(lab.hosts[0].try_line("explain nobody db:1").err.contains("there is no endpoint \"nobody\""));
     assert_eq!(lab.hosts[0].try_line("explain web db:x").code, Some(2));
 }
 
@@ -128,37 +106,25 @@ fn names_networks_and_closed_destinations_are_explained() {
     lab.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --internal");
     wait_network("blue", &[&lab.hosts[0]]);
     let far = named(&lab.hosts, 0, "blue", "far", "--ip 10.2.0.9");
-    lab.fails(
-        "web far:80",
-        "name",
-        "far is on network blue, and web is on red: attach both to one network",
-    );
+    lab.fails("web far:80", "name", "far is on network blue, and web is on red: attach both to one network");
     lab.fails("web 10.2.0.9:80", "route", "10.2.0.9 is on network blue, and web is on red");
-    lab.fails(
-        "web 10.1.0.200:80",
-        "route",
-        "no container on network red has the address 10.1.0.200",
-    );
+    lab.fails("web 10.1.0.200:80", "route", "no container on network red has the address 10.1.0.200");
     lab.fails("web 10.1.0.1:80", "route", "is the gateway of network red");
-    lab.fails(
-        "web dbb.vxmesh.internal:5432",
-        "name",
-        "no container or service on red has the name dbb",
-    );
+    lab.fails("web dbb.vxmesh.internal:5432", "name", "no container or service on red has the name dbb");
     lab.fails("far dbb:5432", "name", "internal networks have no names of the outside");
     lab.fails("far 10.99.0.99:80", "route", "far is only on internal networks (blue)");
-    lab.fails("web 10.99.0.1:22", "route", "host host-a keeps 10.99.0.1 closed to containers: start its daemon with --allow-egress 10.99.0.1");
+    lab.fails(
+        "web 10.99.0.1:22",
+        "route",
+        "host host-a keeps 10.99.0.1 closed to containers: start its daemon with --allow-egress 10.99.0.1",
+    );
     lab.fails("web 10.99.0.2:7946", "route", "no option opens it");
 
     lab.outside.address(&format!("{ELSEWHERE}/32"), UNDERLAY);
     lab.hosts[0].ns.ip(&format!("route add {ELSEWHERE} dev {UNDERLAY}"));
     let _server = lab.outside.enter(|| TcpListener::bind(("0.0.0.0", 443)).unwrap());
     lab.passes("web www.example.com:443", "source name route connect");
-    lab.fails(
-        "web www.example.com:444",
-        "connect",
-        "refuses the connection: start the server there",
-    );
+    lab.fails("web www.example.com:444", "connect", "refuses the connection: start the server there");
 
     // One name on two networks is one container.
     lab.hosts[0].ok(&format!("attach red --netns {} --name far --ifname eth1", far.name()));
@@ -166,11 +132,7 @@ fn names_networks_and_closed_destinations_are_explained() {
     lab.passes("far db:5432", "source name route path listener connect");
 
     lab.upstream = None;
-    lab.fails(
-        "web dbb:5432",
-        "name",
-        "has the name dbb, and the resolvers outside give no address",
-    );
+    lab.fails("web dbb:5432", "name", "has the name dbb, and the resolvers outside give no address");
     lab.fails("web example.com:443", "name", "the resolvers outside do not answer");
 }
 
@@ -178,8 +140,7 @@ fn names_networks_and_closed_destinations_are_explained() {
 fn services_are_followed_to_their_backends() {
     need!(root());
     let lab = Lab::new("");
-    lab.hosts[0]
-        .ok("service create shop --network red --publish 8080:80 --health tcp:81,interval=100ms");
+    lab.hosts[0].ok("service create shop --network red --publish 8080:80 --health tcp:81,interval=100ms");
     wait_until("the service is known", || lab.hosts[1].try_line("service inspect shop").ok());
     let vip = super::vip(&lab.hosts[0], "shop", 80);
     for to in ["shop:80", &vip.to_string()] {
@@ -215,25 +176,13 @@ fn a_closed_data_port_a_narrow_path_and_a_dead_host_are_told_apart() {
     wait_named(&lab.hosts[0], "large packets do not arrive");
     let told = lab.explain("web db:5432");
     let path = told.steps.iter().find(|step| step.step == "path").unwrap();
-    assert!(
-        path.result == StepResult::Impaired && path.found.ends_with("1400 of 1500 bytes"),
-        "{told:#?}"
-    );
+    assert!(path.result == StepResult::Impaired && path.found.ends_with("1400 of 1500 bytes"), "{told:#?}");
     assert!(told.problem.unwrap().starts_with("packets of 1500 bytes do not arrive at host-b"));
-    assert_eq!(
-        told.steps.last().map(|step| (&*step.step, step.result)),
-        Some(("connect", StepResult::Ok))
-    );
+    assert_eq!(told.steps.last().map(|step| (&*step.step, step.result)), Some(("connect", StepResult::Ok)));
 
     lab.fabric.heal();
     lab.hosts[1].kill_9();
-    let dead = || {
-        check(
-            &explain(&lab.hosts[0], "web db:5432"),
-            "path",
-            "host-b does not answer: start its daemon",
-        )
-    };
+    let dead = || check(&explain(&lab.hosts[0], "web db:5432"), "path", "host-b does not answer: start its daemon");
     dead();
     wait_until("the container is hidden", || lab.hosts[0].endpoints().len() == 1);
     dead();

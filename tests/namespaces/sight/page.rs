@@ -56,21 +56,14 @@ fn send(client: &Netns, server: &Netns, to: SocketAddr, bytes: usize) {
 }
 
 const NAMES: [[&str; 10]; 3] = [
-    [
-        "agent-1", "agent-2", "agent-3", "api-1", "backup", "cache-1", "proxy", "queue", "web-1",
-        "web-2",
-    ],
+    ["agent-1", "agent-2", "agent-3", "api-1", "backup", "cache-1", "proxy", "queue", "web-1", "web-2"],
     ["agent-4", "agent-5", "agent-6", "api-2", "cache-2", "db", "mail", "search", "web-3", "web-4"],
-    [
-        "agent-7", "agent-8", "agent-9", "api-3", "files", "grafana", "logs", "metrics", "web-5",
-        "web-6",
-    ],
+    ["agent-7", "agent-8", "agent-9", "api-3", "files", "grafana", "logs", "metrics", "web-5", "web-6"],
 ];
 
 /// Three hosts with 30 containers. `backup` sends most, and `agent-5` calls its host.
 fn shop(fabric: &Fabric) -> (Vec<Host>, Vec<Netns>) {
-    let start =
-        |(number, name)| Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name]);
+    let start = |(number, name)| Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name]);
     let hosts: Vec<Host> = (1..).zip(["host-a", "host-b", "host-c"]).map(start).collect();
     hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
     wait_members(&hosts.iter().collect::<Vec<_>>());
@@ -79,13 +72,7 @@ fn shop(fabric: &Fabric) -> (Vec<Host>, Vec<Netns>) {
     wait_network("shop", &hosts.iter().collect::<Vec<_>>());
     let mut boxes = Vec::new();
     for (host, name) in (0..3).flat_map(|host| NAMES[host].map(|name| (host, name))) {
-        boxes.push(named(
-            &hosts,
-            host,
-            "shop",
-            name,
-            if name.starts_with("api") { "--service api" } else { "" },
-        ));
+        boxes.push(named(&hosts, host, "shop", name, if name.starts_with("api") { "--service api" } else { "" }));
     }
     let ns = |name| &boxes[NAMES.as_flattened().iter().position(|own| *own == name).unwrap()];
     let api = ["api-1", "api-2", "api-3"].map(|name| crate::edges::Mirror::start(ns(name)));
@@ -104,8 +91,7 @@ fn shop(fabric: &Fabric) -> (Vec<Host>, Vec<Netns>) {
         send(ns(from), ns(to), at(&hosts[0], to, port), megabytes * 1_000_000);
     }
     send(ns("agent-2"), &fabric.plug(99), SocketAddr::new(Fabric::vtep(99), 443), 2_000_000);
-    (0..3)
-        .for_each(|_| drop(see(ns("agent-5"), SocketAddr::new(Fabric::vtep(2), 22)).unwrap_err()));
+    (0..3).for_each(|_| drop(see(ns("agent-5"), SocketAddr::new(Fabric::vtep(2), 22)).unwrap_err()));
     (hosts, boxes)
 }
 
@@ -125,17 +111,8 @@ fn the_page_shows_who_fills_the_line_and_who_is_refused() {
     assert!(browser.text("#refused").contains("the host keeps this destination closed"));
     assert!(browser.text("#services").contains("3 of 3 ready"));
     let widest = "[...document.querySelectorAll('#map path')].sort((a, b) => b.getAttribute('stroke-width') - a.getAttribute('stroke-width'))";
-    assert!(
-        browser
-            .value(&format!("{widest}[0].textContent"))
-            .as_str()
-            .unwrap()
-            .starts_with("backup → files")
-    );
-    assert_eq!(
-        (browser.count("#map path.refused"), browser.text("#map .bad")),
-        (1, "refused".to_owned())
-    );
+    assert!(browser.value(&format!("{widest}[0].textContent")).as_str().unwrap().starts_with("backup → files"));
+    assert_eq!((browser.count("#map path.refused"), browser.text("#map .bad")), (1, "refused".to_owned()));
     let background = || browser.value("getComputedStyle(document.body).backgroundColor");
     let light = background();
     browser.picture("light");
@@ -143,26 +120,23 @@ fn the_page_shows_who_fills_the_line_and_who_is_refused() {
     assert_ne!(background(), light);
     browser.picture("dark");
     browser.screen((360, 2300), "light");
-    wait_until("nothing is wider than a telephone", || {
-        browser.value("document.documentElement.scrollWidth") == 360
-    });
+    wait_until("nothing is wider than a telephone", || browser.value("document.documentElement.scrollWidth") == 360);
     browser.picture("narrow");
 
     // With the keyboard alone: the filter, Pause, the map's two rows, and the refusal's button.
     browser.screen((1280, 760), "light");
     browser.press("/agent-5");
-    assert_eq!(
-        (browser.count("#map path"), browser.text("#count")),
-        (1, "Containers (1 of 30)".to_owned())
-    );
+    assert_eq!((browser.count("#map path"), browser.text("#count")), (1, "Containers (1 of 30)".to_owned()));
     browser.press(&format!("{}{ENTER}", TAB.repeat(4)));
-    browser.wait_text(
-        "#cause",
-        "host host-b keeps 10.99.0.2 closed to containers: start its daemon with --allow-egress",
-    );
+    browser
+        .wait_text("#cause", "host host-b keeps 10.99.0.2 closed to containers: start its daemon with --allow-egress");
     browser.picture("explain");
     assert_eq!(browser.complaints(), [serde_json::Value::Null; 0]);
-    assert_eq!(browser.value("performance.getEntriesByType('resource').filter(it => !it.name.startsWith(location.href)).length"), 0);
+    assert_eq!(
+        browser
+            .value("performance.getEntriesByType('resource').filter(it => !it.name.startsWith(location.href)).length"),
+        0
+    );
 
     hosts[2].kill_9();
     browser.wait_text("#problems", "node host-c does not answer");
@@ -178,7 +152,8 @@ fn five_hundred_containers_are_filtered_and_names_stay_text() {
     host.ok("network create red --subnet 10.1.0.0/22");
     // Machines are attached faster than namespaces.
     for n in 0..500 {
-        let machine = serde_json::json!({"network": "red", "sandbox": {"tap": format!("vm{n}")}, "name": format!("box-{n}")});
+        let machine =
+            serde_json::json!({"network": "red", "sandbox": {"tap": format!("vm{n}")}, "name": format!("box-{n}")});
         assert_eq!(host.api("POST", "/v1/endpoints", &machine).status, 201);
     }
     let served = Served::start(&host);
@@ -186,9 +161,7 @@ fn five_hundred_containers_are_filtered_and_names_stay_text() {
     browser.screen((1280, 900), "light");
     browser.open(&served.url);
     browser.wait_text("#count", "Containers (500)");
-    assert!(
-        browser.text("#map").contains("and 489 more") && browser.text("#map h3").starts_with(name)
-    );
+    assert!(browser.text("#map").contains("and 489 more") && browser.text("#map h3").starts_with(name));
     assert_eq!(browser.count("#containers tbody tr"), 500);
     browser.picture("many");
     for (typed, found) in [("/ox-49", 11), ("9", 1), ("9", 0)] {
@@ -208,8 +181,7 @@ fn the_page_is_only_at_its_secret_address_and_changes_nothing() {
     let (mut served, other) = (Served::start(&host), Served::start(&host));
     let page = served.get("");
     assert!(
-        page.starts_with("HTTP/1.1 200")
-            && page.contains("content-security-policy: default-src 'none';"),
+        page.starts_with("HTTP/1.1 200") && page.contains("content-security-policy: default-src 'none';"),
         "{page:.500}"
     );
     let (root, token) = served.url.trim_end_matches('/').rsplit_once('/').unwrap();
@@ -223,14 +195,7 @@ fn the_page_is_only_at_its_secret_address_and_changes_nothing() {
     ] {
         assert!(served.curl(&format!("{root}/{path}")).starts_with("HTTP/1.1 404"), "{path}");
     }
-    assert!(
-        served.curl(&format!("--request POST {}state", served.url)).starts_with("HTTP/1.1 405")
-    );
-    assert!(
-        served
-            .ns
-            .run("ss --tcp --listening --numeric --no-header")
-            .contains(&root["http://".len()..])
-    );
+    assert!(served.curl(&format!("--request POST {}state", served.url)).starts_with("HTTP/1.1 405"));
+    assert!(served.ns.run("ss --tcp --listening --numeric --no-header").contains(&root["http://".len()..]));
     assert!(served.ui.child.try_wait().unwrap().is_none());
 }

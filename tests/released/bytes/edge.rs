@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use vxmesh::core::edge::Flow;
 use vxmesh::core::edge::handover::{self, Connection, Item, Owner, Rest, Stage, Way};
-use vxmesh::core::edge::message::{
-    Container, Failure, Full, Order, Origin, Placement, Report, Sharer, Shortage,
-};
+use vxmesh::core::edge::message::{Container, Failure, Full, Order, Origin, Placement, Report, Sharer, Shortage};
 
 use super::{Sample, at, each, v4, v6};
 
@@ -49,10 +47,7 @@ pub(super) fn samples() -> Vec<Sample> {
         RawSocket: Shortage::RawSocket,
         ReceiveBuffer: Shortage::ReceiveBuffer,
     }));
-    all.extend(each!(Sharer {
-        Container: Sharer::Container(v4(9)),
-        Listener: Sharer::Listener(3),
-    }));
+    all.extend(each!(Sharer { Container: Sharer::Container(v4(9)), Listener: Sharer::Listener(3) }));
     let placed = Some(placement);
     all.extend(each!(Origin {
         Container: Origin::Container { from, to, udp: true },
@@ -75,25 +70,15 @@ pub(super) fn samples() -> Vec<Sample> {
 fn handed_over(from: Container) -> Vec<Sample> {
     let (flow, to, second) = (Flow(300), at(200, 443), Duration::from_secs(1));
     let origin = Origin::Container { from, to, udp: true };
-    let datagrams = handover::Datagrams {
-        flow,
-        origin,
-        port: 5,
-        to,
-        source: Some(v4(1)),
-        idle: second,
-        answered: true,
-    };
+    let datagrams =
+        handover::Datagrams { flow, origin, port: 5, to, source: Some(v4(1)), idle: second, answered: true };
     let connection = Connection {
         flow,
         origin,
         stage: Stage::Open,
         age: second,
         inner: true,
-        ways: [
-            Way { over: false, rest: Rest::Bytes(vec![1, 2]) },
-            Way { over: true, rest: Rest::Pipe(500) },
-        ],
+        ways: [Way { over: false, rest: Rest::Bytes(vec![1, 2]) }, Way { over: true, rest: Rest::Pipe(500) }],
     };
     let mut all = each!(Item {
         Process: Item::Process { next: 500 },

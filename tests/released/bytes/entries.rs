@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use vxmesh::core::cluster::entry::{
-    Body, EndpointBody, Entry, Extension, Key, Member, Node, Pools, Realm, Resource, Secret,
-    Version,
+    Body, EndpointBody, Entry, Extension, Key, Member, Node, Pools, Realm, Resource, Secret, Version,
 };
 use vxmesh::core::cluster::owned::{OwnedRanges, Range, Ranges, Transfer};
 use vxmesh::core::cluster::secret::identity::Identity;
@@ -12,8 +11,7 @@ use vxmesh::core::cluster::voting::{Ballot, Change, Decision, Reason, Record};
 use vxmesh::core::ipam::Pool;
 use vxmesh::core::plan::{Scheduler, Standing};
 use vxmesh::core::tables::{
-    Allocator, Backing, Bind, Health, Mode, NetworkBody, Probe, Protocol, PublishMode, Published,
-    ServiceBody,
+    Allocator, Backing, Bind, Health, Mode, NetworkBody, Probe, Protocol, PublishMode, Published, ServiceBody,
 };
 use vxmesh::wire::mac::Mac;
 use vxmesh::wire::vxlan::Vni;
@@ -55,11 +53,7 @@ pub(super) fn samples() -> Vec<Sample> {
         Endpoint: Body::Endpoint(endpoint()),
         Extension: Body::Extension(vec![1, 2, 3]),
     }));
-    all.extend(each!(Reason {
-        Command: Reason::Command,
-        Left: Reason::Left,
-        Absent: Reason::Absent,
-    }));
+    all.extend(each!(Reason { Command: Reason::Command, Left: Reason::Left, Absent: Reason::Absent }));
     all.extend(services());
     all.push(Sample::postcard("Entry", signed()));
     let deleted = author().sign_entry(Key::Endpoint(author().id(), id(2), id(4)), Version(9), None);
@@ -76,10 +70,7 @@ fn services() -> Vec<Sample> {
         Maglev: Scheduler::Maglev,
         LeastConn: Scheduler::LeastConn,
     }));
-    all.extend(each!(Probe {
-        Tcp: Probe::Tcp(80),
-        Http: Probe::Http { port: 8080, path: "/up".to_owned() },
-    }));
+    all.extend(each!(Probe { Tcp: Probe::Tcp(80), Http: Probe::Http { port: 8080, path: "/up".to_owned() } }));
     all.extend(each!(Standing {
         Starting: Standing::Starting,
         Ready: Standing::Ready,
@@ -89,10 +80,7 @@ fn services() -> Vec<Sample> {
     }));
     all.extend(each!(Protocol { Tcp: Protocol::Tcp, Udp: Protocol::Udp, Sctp: Protocol::Sctp }));
     all.extend(each!(PublishMode { Ingress: PublishMode::Ingress, Host: PublishMode::Host }));
-    all.extend(each!(Bind {
-        Address: Bind::Address(v6(1)),
-        Interface: Bind::Interface("eth0".to_owned()),
-    }));
+    all.extend(each!(Bind { Address: Bind::Address(v6(1)), Interface: Bind::Interface("eth0".to_owned()) }));
     all
 }
 
@@ -160,10 +148,7 @@ fn network() -> NetworkBody {
         created: "2026-12-24T06:13:36Z".to_owned(),
         vni: Vni::new(4096).unwrap(),
         mtu: Some(1400),
-        pools: vec![
-            pool("10.1.0.0/24", v4(1), Some("10.1.0.64/26")),
-            pool("fd01::/64", v6(1), None),
-        ],
+        pools: vec![pool("10.1.0.0/24", v4(1), Some("10.1.0.64/26")), pool("fd01::/64", v6(1), None)],
         allocator: Allocator::Vxmesh,
         internal: true,
         options: map(&[("multicast", "true")]),
@@ -189,12 +174,7 @@ fn service() -> ServiceBody {
         mode: Mode::Vip,
         scheduler: Scheduler::RoundRobin,
         affinity: Some(600),
-        health: Some(Health {
-            probe: Probe::Tcp(80),
-            interval_ms: 7000,
-            timeout_ms: 3000,
-            retries: 4,
-        }),
+        health: Some(Health { probe: Probe::Tcp(80), interval_ms: 7000, timeout_ms: 3000, retries: 4 }),
         drain: 30,
         aliases: vec!["store".to_owned()],
         published: vec![published()],

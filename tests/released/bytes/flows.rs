@@ -23,12 +23,10 @@ fn again(bytes: &[u8]) -> (usize, Vec<u8>) {
 pub(super) fn samples() -> Vec<Sample> {
     let (tcp, udp) = (6, 17);
     let numbers = (1 << 20, 1 << 21, 1 << 30);
-    let flow = |port, protocol, phase| -> Saved {
-        (4096, v4(9), v4(2), v4(7), protocol, (port, 80), phase, 0, numbers, 1)
-    };
+    let flow =
+        |port, protocol, phase| -> Saved { (4096, v4(9), v4(2), v4(7), protocol, (port, 80), phase, 0, numbers, 1) };
     // In the phases: opening, answered, open, closed.
-    let mut flows: Vec<Saved> =
-        (0..4).map(|phase| flow(5000 + u16::from(phase), tcp, phase)).collect();
+    let mut flows: Vec<Saved> = (0..4).map(|phase| flow(5000 + u16::from(phase), tcp, phase)).collect();
     flows.push(flow(6000, udp, 2));
     flows.push((4096, v6(9), v6(2), v6(7), tcp, (7000, 80), 2, 0, numbers, 1));
     let format = 1;

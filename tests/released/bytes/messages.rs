@@ -20,10 +20,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(requests());
     all.extend(responses());
     let range = Range { first: 4096, last: 5000 };
-    all.extend(each!(RangeRequest {
-        Exactly: RangeRequest::Exactly(range),
-        Within: RangeRequest::Within(range, 3),
-    }));
+    all.extend(each!(RangeRequest { Exactly: RangeRequest::Exactly(range), Within: RangeRequest::Within(range, 3) }));
     all.extend(liveness());
     all
 }
@@ -45,12 +42,7 @@ fn requests() -> Vec<Sample> {
         },
         Leave: Request::Leave(entries()),
         Promise: Request::Promise { number: 4, ballot: ballot() },
-        Vote: Request::Vote {
-            number: 4,
-            ballot: ballot(),
-            change: Box::new(change()),
-            entries: entries(),
-        },
+        Vote: Request::Vote { number: 4, ballot: ballot(), change: Box::new(change()), entries: entries() },
         Ranges: Request::Ranges(4),
         Join: Request::Join { exchange: [5; 32], entries: entries() },
         Drain: Request::Drain { entries: entries(), endpoint: id(4), reset: true },
@@ -66,11 +58,7 @@ fn responses() -> Vec<Sample> {
     each!(Response {
         Done: Response::Done,
         Starts: Response::Starts(vec![started()]),
-        Summaries: Response::Summaries(Summaries {
-            realms: vec![Realm::Cluster],
-            have,
-            end: Some(Key::Pools),
-        }),
+        Summaries: Response::Summaries(Summaries { realms: vec![Realm::Cluster], have, end: Some(Key::Pools) }),
         Entries: Response::Entries(vec![signed()]),
         Refused: Response::Refused("no".to_owned()),
         Removed: Response::Removed(vec![signed()]),
@@ -128,9 +116,7 @@ fn liveness() -> Vec<Sample> {
         let header = Header { src: peer(1), src_incarnation: 2, dst: peer(2), message };
         let news = if bare { Vec::new() } else { news.to_vec() };
         let packet = membership::Packet { header, news };
-        Sample::new(&name, packet.encode(), move |bytes| {
-            membership::Packet::decode(bytes).as_ref() == Some(&packet)
-        })
+        Sample::new(&name, packet.encode(), move |bytes| membership::Packet::decode(bytes).as_ref() == Some(&packet))
     };
     messages.into_iter().map(sample).collect()
 }

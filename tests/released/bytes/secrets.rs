@@ -24,10 +24,9 @@ pub(super) fn samples() -> Vec<Sample> {
     let ring = || KeyRing::new(7, Secret([6; 32]));
     let sealed = Sealer::new(author().id(), [3; 16]).seal(&ring(), b"a datagram").unwrap();
     let opens = move |bytes: &[u8]| {
-        let opened =
-            Opener::default().open(&ring(), &mut bytes.to_vec()).map(|(from, key, content)| {
-                (from, key) == (author().id(), 7) && content == b"a datagram"
-            });
+        let opened = Opener::default()
+            .open(&ring(), &mut bytes.to_vec())
+            .map(|(from, key, content)| (from, key) == (author().id(), 7) && content == b"a datagram");
         opened == Ok(true)
     };
 

@@ -14,8 +14,7 @@ use crate::common::netns::Netns;
 use crate::common::{LONG, SOON, holds_within, root, wait_until};
 
 /// Maps whose keys are no names of fields.
-const ANY_KEY: &[&str] =
-    &["Containers", "Labels", "Options", "labels", "labels_add", "options", "events ->[].fields"];
+const ANY_KEY: &[&str] = &["Containers", "Labels", "Options", "labels", "labels_add", "options", "events ->[].fields"];
 
 /// Adds a line for each field. Lists have one element `[]`, and maps one key `{}`.
 fn fields(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
@@ -75,8 +74,7 @@ fn create(hosts: &[Host; 2], sandboxes: &[Netns; 2], lines: &mut BTreeSet<String
     });
     call(&hosts[0], "POST /v1/networks", &[], &network, lines);
     wait_network("red", &[&hosts[1]]);
-    let health =
-        json!({ "probe": { "tcp": 80 }, "interval_ms": 1000, "timeout_ms": 500, "retries": 2 });
+    let health = json!({ "probe": { "tcp": 80 }, "interval_ms": 1000, "timeout_ms": 500, "retries": 2 });
     let port = |published: u16| {
         let protocol = "tcp";
         json!({ "published": published, "target": 80, "protocol": protocol, "mode": "ingress", "bind": "10.99.0.1" })
@@ -178,16 +176,13 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
 /// Removes everything again.
 fn remove(hosts: &[Host; 2], lines: &mut BTreeSet<String>) {
     let host = &hosts[0];
-    let mut call =
-        |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
+    let mut call = |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
     call("POST /v1/networks/{network}/verify", &["red"], json!({ "node": hosts[1].ns.name() }));
     call("DELETE /v1/networks/{network}/vteps/{ip}", &["plain", "10.99.0.77"], Value::Null);
     call("DELETE /v1/endpoints/{endpoint}", &["box0"], Value::Null);
     call("DELETE /v1/endpoints/{endpoint}?drain={seconds}", &["box1", "0"], Value::Null);
     call("DELETE /v1/services/{service}", &["shop"], Value::Null);
-    wait_until("the network is not in use", || {
-        hosts[1].endpoints().is_empty() && host.endpoints().is_empty()
-    });
+    wait_until("the network is not in use", || hosts[1].endpoints().is_empty() && host.endpoints().is_empty());
     call("DELETE /v1/networks/{network}", &["red"], Value::Null);
     call("POST /v1/networks/prune", &[], Value::Null);
     call("POST /v1/cluster/token/rotate", &[], Value::Null);
@@ -214,9 +209,7 @@ fn metrics(page: &str) -> BTreeSet<String> {
     let line = |series: &str| {
         let (name, rest) = series.split_once(['{', ' ']).unwrap();
         let labels = rest.split_once('}').map_or("", |(labels, _)| labels);
-        let keys = labels
-            .split("\",")
-            .filter_map(|label| Some(label.split_once('=')?.0.trim().to_owned()));
+        let keys = labels.split("\",").filter_map(|label| Some(label.split_once('=')?.0.trim().to_owned()));
         std::iter::once(name.to_owned()).chain(keys).collect::<Vec<_>>().join(" ")
     };
     series.map(line).collect()
@@ -226,14 +219,12 @@ fn metrics(page: &str) -> BTreeSet<String> {
 fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts = [1, 2].map(|number| {
-        Host::start(fabric.plug(number), Fabric::vtep(number), &["--container-metrics", "10"])
-    });
+    let hosts =
+        [1, 2].map(|number| Host::start(fabric.plug(number), Fabric::vtep(number), &["--container-metrics", "10"]));
     // Only a host without problems has `vxmesh_problems` without a label, and the service below is unhealthy.
     let mut series = metrics(&hosts[0].metrics());
     let mut lines = BTreeSet::new();
-    let pools =
-        json!({ "default_addr_pool": ["10.32.0.0/12"], "default_addr_pool_mask_length": 26 });
+    let pools = json!({ "default_addr_pool": ["10.32.0.0/12"], "default_addr_pool_mask_length": 26 });
     call(&hosts[0], "POST /v1/cluster/init", &[], &pools, &mut lines);
     let join = json!({ "token": hosts[0].token(), "hosts": ["10.99.0.1"] });
     call(&hosts[1], "POST /v1/cluster/join", &[], &join, &mut lines);
@@ -256,9 +247,8 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     recover(&fabric, &mut lines);
 
     // `Host::metrics` calls the page for Prometheus.
-    let called = |route: &String| {
-        route == "GET /metrics" || lines.iter().any(|line| line.starts_with(&format!("{route} ")))
-    };
+    let called =
+        |route: &String| route == "GET /metrics" || lines.iter().any(|line| line.starts_with(&format!("{route} ")));
     let routes = routes_of_router();
     assert!(routes.len() > 35, "the router is not understood: {routes:#?}");
     let forgotten: Vec<_> = routes.iter().filter(|route| !called(route)).collect();

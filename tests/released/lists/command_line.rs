@@ -42,8 +42,7 @@ fn describe(command: &mut Command, name: &str, lines: &mut BTreeSet<String>) {
 /// Returns all ways in which users write an argument, each with its choices.
 fn forms(arg: &Arg) -> Vec<String> {
     let many = matches!(arg.get_action(), ArgAction::Append | ArgAction::Count);
-    let many =
-        if many || arg.get_num_args().is_some_and(|n| n.max_values() > 1) { "..." } else { "" };
+    let many = if many || arg.get_num_args().is_some_and(|n| n.max_values() > 1) { "..." } else { "" };
     let takes = if arg.get_action().takes_values() { " VALUE" } else { "" };
     let long = arg.get_long_and_visible_aliases().unwrap_or_default();
     let short = arg.get_short_and_visible_aliases().unwrap_or_default();

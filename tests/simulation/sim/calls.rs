@@ -67,14 +67,7 @@ pub(crate) struct Leaving {
 
 impl World {
     /// Sends a request to a host whose key is known.
-    pub(crate) fn call(
-        &mut self,
-        from: usize,
-        caller: Caller,
-        expected: [u8; 32],
-        at: SocketAddr,
-        request: Request,
-    ) {
+    pub(crate) fn call(&mut self, from: usize, caller: Caller, expected: [u8; 32], at: SocketAddr, request: Request) {
         self.ask(from, caller, Some(expected), at, request);
     }
 
@@ -227,8 +220,7 @@ impl World {
 
     /// Ends the requests of leaving hosts to a host that has died, without an answer.
     pub(crate) fn abandon_leaving(&mut self, host: usize) {
-        let (dead, rest) =
-            std::mem::take(&mut self.leaving).into_iter().partition(|l| l.host == host);
+        let (dead, rest) = std::mem::take(&mut self.leaving).into_iter().partition(|l| l.host == host);
         self.leaving = rest;
         let dead: Vec<Leaving> = dead;
         for Leaving { to, life, .. } in dead {

@@ -98,8 +98,8 @@ fn whole(world: &mut World) -> Result<(), String> {
     let waiting = world.hosts.iter().filter(|h| h.machine().is_some_and(waits)).count();
     match (time, world.founded, world.truth.violations.first()) {
         (Some(_), 1, None) => Ok(()),
-        (time, founded, violation) => Err(format!(
-            "{founded} clusters were set up, {waiting} hosts wait, whole after {time:?}: {violation:?}"
-        )),
+        (time, founded, violation) => {
+            Err(format!("{founded} clusters were set up, {waiting} hosts wait, whole after {time:?}: {violation:?}"))
+        }
     }
 }

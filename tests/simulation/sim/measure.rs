@@ -44,9 +44,7 @@ impl Figures {
 
     /// Returns the table's row for this cluster.
     pub(crate) fn row(&self) -> String {
-        let pair = |times: &[Duration]| {
-            format!("{:.2} s, {:.2} s", seconds(times, 50), seconds(times, 99))
-        };
+        let pair = |times: &[Duration]| format!("{:.2} s, {:.2} s", seconds(times, 50), seconds(times, 99));
         let [datagrams, bytes, messages, message_bytes] = self.load;
         format!(
             "| {} | {:.1} s | {} | {} | {} | {} | {datagrams:.1} | {bytes:.0} | {messages:.2} | {message_bytes:.0} |",
@@ -89,12 +87,7 @@ fn idle(world: &mut World) -> [f64; 4] {
         let sum: u64 = world.hosts.iter().map(|h| of(&h.load)).sum();
         sum as f64 / world.hosts.len() as f64 / IDLE.as_secs_f64()
     };
-    [
-        each(|l| l.datagrams),
-        each(|l| l.datagram_bytes),
-        each(|l| l.messages),
-        each(|l| l.message_bytes),
-    ]
+    [each(|l| l.datagrams), each(|l| l.datagram_bytes), each(|l| l.messages), each(|l| l.message_bytes)]
 }
 
 fn endpoints(world: &mut World, times: usize) -> Result<Vec<Duration>, String> {
@@ -121,8 +114,7 @@ fn endpoints(world: &mut World, times: usize) -> Result<Vec<Duration>, String> {
             }
             world.run(STEP);
             let hosts = &world.hosts;
-            let knows =
-                |h: &usize| hosts[*h].machine().is_some_and(|m| m.replica().get(&key).is_some());
+            let knows = |h: &usize| hosts[*h].machine().is_some_and(|m| m.replica().get(&key).is_some());
             let before = waiting.len();
             waiting.retain(|h| !knows(h));
             known.extend((waiting.len()..before).map(|_| world.now - start));

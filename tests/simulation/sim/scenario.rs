@@ -161,8 +161,7 @@ fn rest(world: &mut World) -> Result<(), String> {
     if !world.agree() {
         return Err(format!("tables differ after a rest: {}", state(world)));
     }
-    if let Some(host) = world.hosts.iter().position(|h| h.node.as_ref().is_some_and(tables_differ))
-    {
+    if let Some(host) = world.hosts.iter().position(|h| h.node.as_ref().is_some_and(tables_differ)) {
         return Err(format!("the tables of host {host} do not follow: {}", state(world)));
     }
     let hosts: Vec<usize> = world.members().map(|(i, _)| i).collect();
@@ -204,9 +203,8 @@ pub(crate) fn slow_member(seed: u64, hosts: usize, time: Duration) -> Result<(),
     let end = world.now + time;
     while world.now < end {
         world.run(Duration::from_millis(50));
-        let healthy = |w: &World| -> Vec<NodeId> {
-            w.members().filter(|(i, _)| *i != slow).map(|(_, m)| m.me()).collect()
-        };
+        let healthy =
+            |w: &World| -> Vec<NodeId> { w.members().filter(|(i, _)| *i != slow).map(|(_, m)| m.me()).collect() };
         let ids = healthy(&world);
         for (i, machine) in world.members().filter(|(i, _)| *i != slow) {
             if let Some(dead) = ids.iter().find(|id| **id != machine.me() && !machine.is_up(id)) {
@@ -277,11 +275,5 @@ pub(crate) fn state(world: &World) -> String {
         ),
     });
     let hosts: Vec<String> = hosts.collect();
-    format!(
-        "at {:?}, {} leaving, {} jobs\n  {}",
-        world.now,
-        world.leaving.len(),
-        world.jobs.len(),
-        hosts.join("\n  ")
-    )
+    format!("at {:?}, {} leaving, {} jobs\n  {}", world.now, world.leaving.len(), world.jobs.len(), hosts.join("\n  "))
 }

@@ -64,9 +64,7 @@ impl World {
         };
         let known: BTreeSet<(Place, Id)> = self.staying().flat_map(of_host).collect();
         let sound: BTreeSet<NodeId> = self.staying().map(Host::id).collect();
-        self.truth.vips.0.retain(|place, (service, node)| {
-            sound.contains(node) || known.contains(&(*place, *service))
-        });
+        self.truth.vips.0.retain(|place, (service, node)| sound.contains(node) || known.contains(&(*place, *service)));
     }
 }
 
@@ -127,8 +125,7 @@ impl Truth {
     /// Checks that an endpoint's new address is not a virtual IP.
     pub(crate) fn check_not_virtual(&mut self, node: NodeId, network: Id, ip: IpAddr) {
         if let Some((_, by)) = self.vips.0.get(&(network, ip)) {
-            let what =
-                format!("{node:?} gives {ip} to an endpoint, and {by:?} gave it to a service");
+            let what = format!("{node:?} gives {ip} to an endpoint, and {by:?} gave it to a service");
             self.violated(what);
         }
     }
@@ -175,9 +172,7 @@ impl Truth {
             }
         }
         let lost =
-            self.vips.0.iter().find(|(place, (service, _))| {
-                alive(&place.0) && owners.get(place) != Some(service)
-            });
+            self.vips.0.iter().find(|(place, (service, _))| alive(&place.0) && owners.get(place) != Some(service));
         if let Some(((_, ip), (_, by))) = lost {
             self.violated(format!("host {host} has lost {ip} that {by:?} chose for a service"));
         }

@@ -90,9 +90,7 @@ impl Truth {
             let both = theirs.intersect(&ranges);
             if let Some(Range { first, .. }) = both.iter().next() {
                 let count = both.count();
-                doubled.push(format!(
-                    "{count} of {resource:?} from {first} are owned by {me:?} and {other:?}"
-                ));
+                doubled.push(format!("{count} of {resource:?} from {first} are owned by {me:?} and {other:?}"));
             }
         }
         if ranges.is_empty() {
@@ -157,9 +155,8 @@ impl Truth {
 
     /// Returns a member that a removed node had admitted, and that is `unknown` to all others.
     pub(crate) fn orphan(&self, unknown: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
-        let orphan = |(id, by): &(&NodeId, &NodeId)| {
-            self.removed.contains(by) && !self.removed.contains(id) && unknown(id)
-        };
+        let orphan =
+            |(id, by): &(&NodeId, &NodeId)| self.removed.contains(by) && !self.removed.contains(id) && unknown(id);
         self.admitted.iter().find(orphan).map(|(id, _)| *id)
     }
 
@@ -225,8 +222,7 @@ impl Truth {
 
     /// Checks that a member has no deleted entries.
     pub(crate) fn check_deleted(&mut self, host: usize, machine: &Machine) {
-        let back: Vec<Key> =
-            self.deleted.keys().filter(|k| machine.replica().get(k).is_some()).copied().collect();
+        let back: Vec<Key> = self.deleted.keys().filter(|k| machine.replica().get(k).is_some()).copied().collect();
         for key in back {
             self.violated(format!("{key:?} was deleted, and host {host} has it"));
         }

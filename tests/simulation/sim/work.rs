@@ -9,8 +9,7 @@ use ipnet::IpNet;
 use vxmesh::core::Now;
 use vxmesh::core::cluster::rpc::Response;
 use vxmesh::core::node::{
-    self, Attachment, Choice, Errand, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step,
-    TapKind,
+    self, Attachment, Choice, Errand, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step, TapKind,
 };
 use vxmesh::core::tables::{Endpoint, Holder, Id, Network, NewEndpoint, NewNetwork, Service};
 use vxmesh::wire::vxlan::Vni;
@@ -182,9 +181,7 @@ impl World {
                     vni: *vni,
                     ..NewNetwork::default()
                 };
-                Box::new(move |node, now| {
-                    node.create_network(now, &new, random, CREATED, &[]).map(Made::Network)
-                })
+                Box::new(move |node, now| node.create_network(now, &new, random, CREATED, &[]).map(Made::Network))
             }
             Command::Attach(network, ip) => {
                 let (network, id) = (*network, Id(random));
@@ -206,9 +203,7 @@ impl World {
             Command::Change(service, networks, drain) => {
                 let (id, networks) = (*service, networks.clone());
                 let update = ServiceUpdate { drain: *drain, ..ServiceUpdate::default() };
-                Box::new(move |node, now| {
-                    node.update_service(now, &id, &networks, &update).map(Made::Service)
-                })
+                Box::new(move |node, now| node.update_service(now, &id, &networks, &update).map(Made::Service))
             }
         }
     }

@@ -215,11 +215,7 @@ impl World {
     }
 
     /// As [`World::with`], for commands.
-    pub(crate) fn with_node(
-        &mut self,
-        host: usize,
-        work: impl FnOnce(&mut node::Host, Now),
-    ) -> bool {
+    pub(crate) fn with_node(&mut self, host: usize, work: impl FnOnce(&mut node::Host, Now)) -> bool {
         let clock = self.hosts[host].clock(self.now);
         let Some(node) = &mut self.hosts[host].node else { return false };
         work(node, clock);
@@ -343,9 +339,7 @@ impl World {
                     self.send(host, SocketAddr::new(vtep, 7946), bytes);
                 }
                 // The daemon, too, sends no entries that it cannot store.
-                Output::Call { id, request, .. }
-                    if self.store_failed(host) && !request.is_without_entries() =>
-                {
+                Output::Call { id, request, .. } if self.store_failed(host) && !request.is_without_entries() => {
                     self.with(host, |machine, clock| machine.answered(clock, id, None));
                 }
                 Output::Call { id, exchange, at, request, .. } => {

@@ -27,8 +27,7 @@ pub const IPV4: Range = Range { first: 0, last: u32::MAX as u128 };
 pub const IPV6: Range = Range { first: 0, last: u128::MAX };
 
 /// All resources that no network has, with their numbers.
-pub const RESOURCES: [(Resource, Range); 3] =
-    [(Resource::Vni, VNIS), (Resource::Ipv4, IPV4), (Resource::Ipv6, IPV6)];
+pub const RESOURCES: [(Resource, Range); 3] = [(Resource::Vni, VNIS), (Resource::Ipv4, IPV4), (Resource::Ipv6, IPV6)];
 
 /// A node's knowledge of one resource.
 #[derive(Clone, Debug)]
@@ -121,9 +120,7 @@ impl View {
         let remedy = "remove a network, or give --subnet";
         let ipv4 = pools.iter().any(|pool| pool.addr().is_ipv4());
         let family = |net: &&IpNet| net.addr().is_ipv4() == ipv4;
-        let numbers = |nets: &[IpNet]| -> Ranges {
-            nets.iter().filter(family).map(|net| Range::from(*net)).collect()
-        };
+        let numbers = |nets: &[IpNet]| -> Ranges { nets.iter().filter(family).map(|net| Range::from(*net)).collect() };
         let parts = numbers(pools).subtract(&numbers(routes));
         let bits = if ipv4 { 32 } else { 128 };
         let prefix_len = prefix_len.min(bits);
@@ -150,11 +147,8 @@ impl View {
         if !nowhere.is_empty() {
             return Err(Refusal::Conflict(self.ownerless(&nowhere, what)).into());
         }
-        let away: Vec<String> = owners
-            .iter()
-            .filter(|(node, _)| !self.reaches(*node))
-            .map(|(node, _)| self.name(*node))
-            .collect();
+        let away: Vec<String> =
+            owners.iter().filter(|(node, _)| !self.reaches(*node)).map(|(node, _)| self.name(*node)).collect();
         if !away.is_empty() {
             let names = listed(&away);
             let why = format!(
@@ -170,16 +164,15 @@ impl View {
 
     /// Returns why numbers without an owner cannot be had.
     fn ownerless(&self, numbers: &Ranges, what: &str) -> String {
-        let transfers =
-            self.owned_ranges.iter().flat_map(|(from, h)| h.given.iter().map(|g| (*from, g)));
+        let transfers = self.owned_ranges.iter().flat_map(|(from, h)| h.given.iter().map(|g| (*from, g)));
         let under_way = transfers
             .filter(|(_, transfer)| !numbers.intersect(&transfer.range.into()).is_empty())
             .map(|(from, transfer)| (self.name(from), self.name(transfer.to)))
             .next();
         match under_way {
-            Some((from, to)) => format!(
-                "{what} is on its way from {from} to {to}: try again in a moment, or choose another"
-            ),
+            Some((from, to)) => {
+                format!("{what} is on its way from {from} to {to}: try again in a moment, or choose another")
+            }
             None => format!(
                 "no node that this host knows of owns {what}: try again when it has heard from the others, or choose another"
             ),
@@ -231,9 +224,7 @@ impl View {
             total = total.saturating_add(owned);
             let name = self.name(*node);
             if free > 0 && !self.reaches(*node) {
-                held.push(format!(
-                    "{name} {owned} ({free} of them free, but it cannot be reached)"
-                ));
+                held.push(format!("{name} {owned} ({free} of them free, but it cannot be reached)"));
                 away.push(name);
             } else if owned > 0 {
                 held.push(format!("{name} {owned}"));
@@ -244,9 +235,7 @@ impl View {
         let mut why = format!("{lack}: {total} are held{by}{held}; {remedy}");
         if !away.is_empty() {
             let away = listed(&away);
-            why += &format!(
-                ", or wait for {away}, or remove with `vxmesh node rm` what is gone for good"
-            );
+            why += &format!(", or wait for {away}, or remove with `vxmesh node rm` what is gone for good");
         }
         why
     }

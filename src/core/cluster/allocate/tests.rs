@@ -11,10 +11,7 @@ const C: NodeId = NodeId([3; 32]);
 
 /// The hosts a (this one), b and c. Host c cannot be reached.
 fn cluster(a: &[Range], b: &[Range], c: &[Range]) -> View {
-    let owned = |ranges: &[Range]| OwnedRanges {
-        ranges: ranges.iter().copied().collect(),
-        ..OwnedRanges::default()
-    };
+    let owned = |ranges: &[Range]| OwnedRanges { ranges: ranges.iter().copied().collect(), ..OwnedRanges::default() };
     let peer = |name: &str, alive| Owner { name: name.to_owned(), alive };
     View {
         resource: Resource::Ipv4,
@@ -152,8 +149,7 @@ fn vnis_begin_at_4096() {
 fn subnets_are_aligned_and_overlap_nothing() {
     let mut view = cluster(&[IPV4], &[], &[]);
     let pools = [net("10.0.0.0/8")];
-    view.used =
-        [nets("10.0.0.0/24"), nets("10.0.1.128/25"), nets("192.168.0.0/16")].into_iter().collect();
+    view.used = [nets("10.0.0.0/24"), nets("10.0.1.128/25"), nets("192.168.0.0/16")].into_iter().collect();
     let routes = [net("10.0.2.7/32"), net("::/0"), net("10.0.3.0/24")];
     let found = view.subnet(&pools, 24, &routes);
     assert_eq!(found, Ok(net("10.0.4.0/24")));

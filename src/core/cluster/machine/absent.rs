@@ -22,14 +22,9 @@ const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 impl Machine {
     /// Returns a network's hidden endpoints that still prevent its removal: their nodes have been silent for
     /// less than a day. The time before this node's start does not count.
-    pub fn hidden_endpoints(
-        &self,
-        now: Now,
-        network: &Id,
-    ) -> impl Iterator<Item = (NodeId, &EndpointBody)> {
+    pub fn hidden_endpoints(&self, now: Now, network: &Id) -> impl Iterator<Item = (NodeId, &EndpointBody)> {
         let network = *network;
-        let recent =
-            move |node: &NodeId| !self.is_visible(now, node) && self.silence(now, node) < PATIENCE;
+        let recent = move |node: &NodeId| !self.is_visible(now, node) && self.silence(now, node) < PATIENCE;
         self.endpoints()
             .filter(move |(node, of, ..)| *of == network && recent(node))
             .map(|(node, _, _, body)| (node, body))
@@ -38,9 +33,7 @@ impl Machine {
     /// Whether a member does not answer, but may only have paused: the data plane keeps the
     /// member's endpoints, and nobody else sees them.
     pub fn is_silent(&self, now: Now, id: &NodeId) -> bool {
-        self.local.admitted.contains_key(id)
-            && !self.is_visible(now, id)
-            && self.silence(now, id) < SILENCE
+        self.local.admitted.contains_key(id) && !self.is_visible(now, id) && self.silence(now, id) < SILENCE
     }
 
     /// How long a node has been silent. The time before this node's start does not count.

@@ -13,8 +13,7 @@ impl Machine {
     /// Fails if a member runs a version without extensions. `what` needs them, such as `--allow-address`.
     pub fn check_additions(&self, what: &str) -> Result<(), String> {
         let old = |id: &NodeId| self.release_of(id) < Release::WITH_EXTENSIONS;
-        let names: Vec<String> =
-            self.local.replica.members().filter(old).map(|id| self.name_of(&id)).collect();
+        let names: Vec<String> = self.local.replica.members().filter(old).map(|id| self.name_of(&id)).collect();
         if names.is_empty() {
             return Ok(());
         }

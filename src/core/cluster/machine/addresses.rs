@@ -122,8 +122,7 @@ impl Machine {
 
     /// The members that are up, but whose data path seems closed in one direction or both.
     pub fn suspect_paths(&self) -> BTreeSet<NodeId> {
-        let is_faulty =
-            |path: DataPath| matches!(path.standing, Standing::Silent(_)) || !path.is_heard;
+        let is_faulty = |path: DataPath| matches!(path.standing, Standing::Silent(_)) || !path.is_heard;
         let up = self.data_peers().filter(|id| self.is_up(id));
         up.filter(|id| self.data_path(id).is_some_and(is_faulty)).collect()
     }

@@ -73,13 +73,7 @@ impl Machine {
 
     /// Transfers a part of this node's ranges to the node that asks. The response contains the changed entry,
     /// so response and gossip may arrive in any order.
-    fn share(
-        &mut self,
-        now: Now,
-        to: NodeId,
-        resource: Resource,
-        want: RangeRequest,
-    ) -> Result<Response, String> {
+    fn share(&mut self, now: Now, to: NodeId, resource: Resource, want: RangeRequest) -> Result<Response, String> {
         self.check_sole()?;
         let (key, used) = (Key::OwnedRanges(self.me(), resource), self.used(resource));
         let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
@@ -104,9 +98,9 @@ impl Machine {
     /// Syncs bring the rest.
     pub fn admit(&mut self, now: Now, newcomer: NodeId, request: Request) -> Response {
         match request {
-            Request::Join { exchange, entries } => self
-                .take_up(now, newcomer, exchange, entries, None)
-                .unwrap_or_else(Response::Refused),
+            Request::Join { exchange, entries } => {
+                self.take_up(now, newcomer, exchange, entries, None).unwrap_or_else(Response::Refused)
+            }
             _ => Response::Refused("a host that is no member may only ask to join".into()),
         }
     }
@@ -131,8 +125,7 @@ impl Machine {
         self.local.check_disk()?;
         if self.local.replica.is_removed(&newcomer) {
             return Err(
-                "this host was removed from the cluster: run `vxmesh cluster leave` here, and join again"
-                    .into(),
+                "this host was removed from the cluster: run `vxmesh cluster leave` here, and join again".into()
             );
         }
         let (own, admissions): (Vec<Entry>, Vec<Entry>) =
@@ -147,9 +140,7 @@ impl Machine {
         if admissions.is_empty() {
             self.check_release(node)?;
             self.check_free(now, newcomer, node, copy_of)?;
-            self.local
-                .replica
-                .write(Key::Member(newcomer), Some(Body::Member(Member { exchange })));
+            self.local.replica.write(Key::Member(newcomer), Some(Body::Member(Member { exchange })));
         } else {
             // A member joins again. If the node that has admitted it was removed, the member's ranges have another owner.
             self.local.replica.readmit(admissions);
@@ -160,29 +151,18 @@ impl Machine {
         self.learn(now, newcomer, own);
         self.drain_membership(now);
         // Entries of single networks have greater keys.
-        let first =
-            self.local.replica.entries().take_while(|entry| entry.key < Key::Network(Id::FIRST));
+        let first = self.local.replica.entries().take_while(|entry| entry.key < Key::Network(Id::FIRST));
         Ok(Response::Entries(first.cloned().collect()))
     }
 
     /// Fails if a newcomer cannot have its address or name. A copy of a member may keep the member's name,
     /// because it must not stay without a network for that.
-    fn check_free(
-        &self,
-        now: Now,
-        newcomer: NodeId,
-        new: &Node,
-        copy_of: Option<NodeId>,
-    ) -> Result<(), String> {
+    fn check_free(&self, now: Now, newcomer: NodeId, new: &Node, copy_of: Option<NodeId>) -> Result<(), String> {
         let Node { name, vtep, .. } = new;
-        let members =
-            self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
+        let members = self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
         for id in members {
             let Some(node) = self.local.replica.node(&id) else { continue };
-            if copy_of.is_none()
-                && node.name.eq_ignore_ascii_case(name)
-                && self.is_visible(now, &id)
-            {
+            if copy_of.is_none() && node.name.eq_ignore_ascii_case(name) && self.is_visible(now, &id) {
                 return Err(format!(
                     "a node named {} is a member already ({id:?}): start the daemon with another --name",
                     node.name

@@ -100,7 +100,8 @@ impl Claim {
                 "the data directory of node {me} may be a copy, since this machine has another machine-id than at the last start, and no other node answers: start one, or run `vxmesh cluster recover` if they are lost for good"
             ),
             Standing::Asking(_) => {
-                "this host asks the others whether it is the only one with its data directory: try again in a moment".to_owned()
+                "this host asks the others whether it is the only one with its data directory: try again in a moment"
+                    .to_owned()
             }
             Standing::Copy(Copy { other, refusal, .. }) => format!(
                 "this host has a copy of the data directory of the host at {}, and is not admitted as a node of its own yet: {}",
@@ -144,13 +145,7 @@ impl Claim {
     }
 
     /// Takes the answer to one of the claim's calls.
-    pub(super) fn answered(
-        &mut self,
-        local: &mut Local,
-        now: Now,
-        call: Call,
-        response: Option<Response>,
-    ) {
+    pub(super) fn answered(&mut self, local: &mut Local, now: Now, call: Call, response: Option<Response>) {
         match (call, response) {
             (Call::Starts, response) => self.starts_answered(local, now, response),
             (Call::Admission, response) => self.admission_answered(local, now, response),
@@ -183,13 +178,7 @@ impl Claim {
     }
 
     /// Answers [`Request::Start`] from a member, or from another start of this node.
-    pub(super) fn starts_of(
-        &mut self,
-        local: &mut Local,
-        now: Now,
-        peer: NodeId,
-        started: Started,
-    ) -> Vec<Started> {
+    pub(super) fn starts_of(&mut self, local: &mut Local, now: Now, peer: NodeId, started: Started) -> Vec<Started> {
         if peer == local.me() {
             let own = own_start(local);
             if started.control != own.control {
@@ -288,9 +277,7 @@ impl Claim {
     pub(super) fn due(&self, local: &Local) -> Option<Now> {
         match &self.standing {
             Standing::Sole => None,
-            Standing::Asking(asking) => {
-                (asking.heard || !has_questions(local)).then_some(asking.next)
-            }
+            Standing::Asking(asking) => (asking.heard || !has_questions(local)).then_some(asking.next),
             Standing::Copy(Copy { next, .. }) | Standing::Doubled { next, .. } => Some(*next),
         }
     }

@@ -28,8 +28,7 @@ impl Machine {
         let me = self.me();
         let up = self.up();
         let turn = up.iter().filter(|id| **id < me).count() as u32;
-        let is_absent =
-            |id: &NodeId| !self.is_visible(now, id) && self.silence(now, id) >= limit + turn * TURN;
+        let is_absent = |id: &NodeId| !self.is_visible(now, id) && self.silence(now, id) >= limit + turn * TURN;
         let mut absent: BTreeSet<NodeId> = self.local.replica.others().filter(is_absent).collect();
         // Hosts that return after a recovery would remove those that went on, and nobody would hear of the split.
         absent.retain(|id| !self.disowners.contains(id));
@@ -41,12 +40,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn begin_removal(
-        &mut self,
-        now: Now,
-        nodes: BTreeSet<NodeId>,
-        reason: Reason,
-    ) -> Result<(), String> {
+    pub(super) fn begin_removal(&mut self, now: Now, nodes: BTreeSet<NodeId>, reason: Reason) -> Result<(), String> {
         self.local.check_disk()?;
         self.check_sole()?;
         // Each removal is reported by itself.
@@ -90,10 +84,7 @@ impl Machine {
         }
         let (me, voters) = (self.me(), self.voters());
         let first = voters.iter().find(|id| **id == me || self.is_up(id));
-        if first == Some(&me)
-            && self.check_sole().is_ok()
-            && vote::next_voters(&self.local, now) != voters
-        {
+        if first == Some(&me) && self.check_sole().is_ok() && vote::next_voters(&self.local, now) != voters {
             self.voting.propose(now, BTreeSet::new(), Reason::Command);
             self.begin_attempt(now);
         }
@@ -110,8 +101,7 @@ impl Machine {
                 for to in voters {
                     if to == self.me() {
                         let ready = self.local.check_request(to, &request);
-                        let answer =
-                            ready.and_then(|()| self.answer_ballot(now, to, request.clone()));
+                        let answer = ready.and_then(|()| self.answer_ballot(now, to, request.clone()));
                         let response = answer.unwrap_or_else(Response::Refused);
                         self.voter_answered(now, to, call, Some(response));
                     } else if !self.local.call(to, call, request.clone()) {
@@ -134,13 +124,7 @@ impl Machine {
     }
 
     /// Handles a voter's answer. `None` if there was none.
-    pub(super) fn voter_answered(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        call: Call,
-        response: Option<Response>,
-    ) {
+    pub(super) fn voter_answered(&mut self, now: Now, from: NodeId, call: Call, response: Option<Response>) {
         if let Some(Response::Entries(decisions)) = &response {
             self.learn(now, from, decisions.clone());
         }
@@ -149,12 +133,7 @@ impl Machine {
     }
 
     /// Answers a request for a promise or a vote, also this node's own.
-    pub(super) fn answer_ballot(
-        &mut self,
-        now: Now,
-        peer: NodeId,
-        request: Request,
-    ) -> Result<Response, String> {
+    pub(super) fn answer_ballot(&mut self, now: Now, peer: NodeId, request: Request) -> Result<Response, String> {
         let next = self.local.replica.next_decision();
         match request {
             Request::Promise { number, .. } | Request::Vote { number, .. } if number < next => {
@@ -222,7 +201,9 @@ impl Machine {
         let voters = self.voters();
         let rest = voters.iter().filter(|id| !is_lost(id)).count();
         if is_majority(rest, &voters) && !vote::is_blocked(&self.local, now) {
-            return Err("more than half of the voters answer: remove the nodes that are lost with `vxmesh node rm`".to_owned());
+            return Err(
+                "more than half of the voters answer: remove the nodes that are lost with `vxmesh node rm`".to_owned()
+            );
         }
         let number = self.local.replica.next_decision();
         let ballot = Ballot { round: u32::MAX, by: me, nonce: 0 };

@@ -32,12 +32,7 @@ pub(super) struct Echoes(BTreeMap<NodeId, Echo>);
 
 impl Echoes {
     /// Sends an echo to each suspect, and returns those that have not answered earlier ones in time.
-    pub(super) fn round(
-        &mut self,
-        local: &mut Local,
-        now: Now,
-        suspects: &BTreeSet<NodeId>,
-    ) -> BTreeSet<NodeId> {
+    pub(super) fn round(&mut self, local: &mut Local, now: Now, suspects: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.0.retain(|id, _| suspects.contains(id));
         for id in suspects {
             let Some(vtep) = local.replica.node(id).map(|node| node.vtep) else { continue };

@@ -34,8 +34,7 @@ impl Machine {
     /// The members that cannot read the tables, since others have written later forms of entries already.
     pub fn too_old(&self) -> impl Iterator<Item = NodeId> {
         let level = self.level();
-        let described =
-            self.local.replica.members().filter(|id| self.local.replica.node(id).is_some());
+        let described = self.local.replica.members().filter(|id| self.local.replica.node(id).is_some());
         described.filter(move |id| self.release_of(id) < level)
     }
 

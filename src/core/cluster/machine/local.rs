@@ -179,14 +179,7 @@ impl Local {
         true
     }
 
-    pub(super) fn call_at(
-        &mut self,
-        to: NodeId,
-        exchange: [u8; 32],
-        at: SocketAddr,
-        call: Call,
-        request: Request,
-    ) {
+    pub(super) fn call_at(&mut self, to: NodeId, exchange: [u8; 32], at: SocketAddr, call: Call, request: Request) {
         self.last_call += 1;
         let id = CallId(self.last_call);
         self.calls.insert(id, (to, call));

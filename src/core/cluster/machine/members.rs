@@ -57,8 +57,7 @@ impl Machine {
     /// Members with this host's VTEP address that are up, or were up a moment ago. Hosts with the same
     /// address receive each other's answers.
     pub fn same_address(&self, now: Now) -> Vec<NodeId> {
-        let recent =
-            |id: &NodeId| self.down_since(id).is_some_and(|at| now.saturating_sub(at) < RECENT);
+        let recent = |id: &NodeId| self.down_since(id).is_some_and(|at| now.saturating_sub(at) < RECENT);
         let same = self.probes.claims.iter().filter(|(_, holder)| **holder == self.me());
         same.map(|(id, _)| *id).filter(|id| self.is_up(id) || recent(id)).collect()
     }
@@ -109,8 +108,7 @@ impl Machine {
     /// The node with this X25519 public key: a member, or else a removed node.
     pub fn peer_by_exchange(&self, exchange: &[u8; 32]) -> Option<NodeId> {
         let mut members = self.local.replica.members();
-        let member =
-            members.find(|id| self.local.replica.exchange_of(id).as_ref() == Some(exchange));
+        let member = members.find(|id| self.local.replica.exchange_of(id).as_ref() == Some(exchange));
         let mut admitted = self.local.replica.admitted();
         member.or_else(|| admitted.find(|(_, key)| key == exchange).map(|(id, _)| id))
     }

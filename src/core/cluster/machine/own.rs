@@ -25,8 +25,7 @@ impl Machine {
         let me = self.me();
         let exchange = self.local.replica.identity().exchange_public();
         self.local.replica.write(Key::Member(me), Some(Body::Member(Member { exchange })));
-        let (ballot, change) =
-            (Ballot { round: 0, by: me, nonce: 0 }, Change::of_voters(me, [me].into()));
+        let (ballot, change) = (Ballot { round: 0, by: me, nonce: 0 }, Change::of_voters(me, [me].into()));
         let decision = Decision { ballot, change, votes: BTreeMap::new() };
         self.local.replica.write(Key::Decision(0), Some(Body::Decision(decision)));
         for key in [Key::Secret(1), Key::Token] {
@@ -38,9 +37,7 @@ impl Machine {
         self.local.replica.write(Key::Pools, Some(Body::Pools(pools)));
         for (resource, extent) in allocate::RESOURCES {
             let whole = OwnedRanges::whole(extent);
-            self.local
-                .replica
-                .write(Key::OwnedRanges(me, resource), Some(Body::OwnedRanges(whole)));
+            self.local.replica.write(Key::OwnedRanges(me, resource), Some(Body::OwnedRanges(whole)));
         }
     }
 

@@ -154,8 +154,7 @@ impl Probes {
             local.send_by_data_port(vtep, &packet);
         }
         while let Some((node, mtu)) = self.prober.changed() {
-            if let Some(vtep) = self.probed.get(&node).filter(|_| !self.claims.contains_key(&node))
-            {
+            if let Some(vtep) = self.probed.get(&node).filter(|_| !self.claims.contains_key(&node)) {
                 local.outputs.push_back(Output::PathMtu { vtep: *vtep, mtu: Some(mtu) });
             }
         }
@@ -174,14 +173,7 @@ impl Probes {
         }
     }
 
-    pub(super) fn seen(
-        &mut self,
-        local: &mut Local,
-        now: Now,
-        by: NodeId,
-        nonce: u64,
-        unanswered: bool,
-    ) {
+    pub(super) fn seen(&mut self, local: &mut Local, now: Now, by: NodeId, nonce: u64, unanswered: bool) {
         if let Some(at) = self.pings.iter().position(|ping| *ping == nonce) {
             self.pings.remove(at);
             local.outputs.push_back(Output::Pong(nonce));
@@ -197,13 +189,7 @@ impl Probes {
         self.drain_prober(local);
     }
 
-    pub(super) fn ping(
-        &mut self,
-        local: &mut Local,
-        to: &NodeId,
-        way: Way,
-        size: u16,
-    ) -> Option<u64> {
+    pub(super) fn ping(&mut self, local: &mut Local, to: &NodeId, way: Way, size: u16) -> Option<u64> {
         let node = local.replica.node(to)?;
         let (vtep, control, nonce) = (node.vtep, node.control, local.rng.next_u64());
         if self.pings.len() >= PINGS {

@@ -10,9 +10,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{Key, NodeId, Signature};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::cluster::secret::identity::verify_vote;
-use crate::core::cluster::voting::{
-    Ballot, Change, Decision, Reason, Record, is_majority, must_repeat,
-};
+use crate::core::cluster::voting::{Ballot, Change, Decision, Reason, Record, is_majority, must_repeat};
 
 /// How long voters are asked again. Some notice later than others that a node is down.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -85,8 +83,7 @@ impl Attempt {
     }
 
     fn votes(&self) -> BTreeMap<NodeId, Signature> {
-        let vote =
-            |answer: &_| if let Some(Response::Vote(vote)) = answer { Some(*vote) } else { None };
+        let vote = |answer: &_| if let Some(Response::Vote(vote)) = answer { Some(*vote) } else { None };
         self.answers.iter().filter_map(|(id, answer)| Some((*id, vote(answer)?))).collect()
     }
 
@@ -193,8 +190,8 @@ impl Voting {
         // A captured voter could block the decision with a change that it claims to have accepted. The other
         // voters' answers show whether the change can have been decided.
         let is_free = attempt.promises().all(|record| record.accepted.is_none());
-        let has_promises = is_majority(attempt.promises().count(), voters)
-            && (is_free || !open.any(|id| local.is_up(id)));
+        let has_promises =
+            is_majority(attempt.promises().count(), voters) && (is_free || !open.any(|id| local.is_up(id)));
         let votes = attempt.votes();
         let decided = attempt.change.clone().filter(|_| is_majority(votes.len(), voters));
         if let Some(change) = decided {
@@ -233,8 +230,7 @@ impl Voting {
 
     fn wanted_change(&self, local: &Local, now: Now) -> Change {
         let (me, voters) = (local.me(), local.voters());
-        let Some(Proposal { nodes, reason, .. }) =
-            self.proposal.as_ref().filter(|proposal| !proposal.nodes.is_empty())
+        let Some(Proposal { nodes, reason, .. }) = self.proposal.as_ref().filter(|proposal| !proposal.nodes.is_empty())
         else {
             return Change::of_voters(me, vote::next_voters(local, now));
         };

@@ -47,8 +47,7 @@ impl Machine {
         }
         let (next, key) = (newest.saturating_add(1), self.local.secret());
         self.local.replica.write(Key::Secret(next), Some(Body::Secret(key)));
-        let old =
-            keys_of(&self.local.replica).map(|(n, _)| n).filter(|n| n.saturating_add(KEPT) < next);
+        let old = keys_of(&self.local.replica).map(|(n, _)| n).filter(|n| n.saturating_add(KEPT) < next);
         for number in old.collect::<Vec<_>>() {
             self.local.replica.write(Key::Secret(number), None);
         }
@@ -80,8 +79,7 @@ impl Machine {
     /// Uses the next key after its delay. The first node that is up also makes new keys when due.
     pub(super) fn turn_ring(&mut self, now: Now) {
         let primary = self.key_number();
-        let ripe =
-            |(n, since): (&u32, &Now)| (*n > primary && now >= *since + KEY_DELAY).then_some(*n);
+        let ripe = |(n, since): (&u32, &Now)| (*n > primary && now >= *since + KEY_DELAY).then_some(*n);
         if let Some(next) = self.local.keys.learned.iter().find_map(ripe) {
             return self.local.keys.use_key(next);
         }

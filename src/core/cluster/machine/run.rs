@@ -6,8 +6,8 @@ use rand_core::Rng;
 
 use super::sync::SYNC_INTERVAL;
 use super::{
-    Call, CallId, Claim, Counters, Local, Machine, Origin, Output, Packet, Probes, Progress, Start,
-    Succession, Voting, vote,
+    Call, CallId, Claim, Counters, Local, Machine, Origin, Output, Packet, Probes, Progress, Start, Succession, Voting,
+    vote,
 };
 use crate::core::Now;
 use crate::core::cluster::membership::GOSSIP_INTERVAL;
@@ -102,9 +102,7 @@ impl Machine {
         match packet {
             Some(Packet::Swim(bytes)) => self.local.membership.datagram(now, &bytes),
             Some(Packet::News(entries)) => self.learn(now, sender, entries),
-            Some(Packet::Probe { nonce, back, .. }) => {
-                self.probes.answer(&mut self.local, sender, nonce, back)
-            }
+            Some(Packet::Probe { nonce, back, .. }) => self.probes.answer(&mut self.local, sender, nonce, back),
             Some(Packet::ProbeSeen { nonce, unanswered }) => {
                 self.probes.seen(&mut self.local, now, sender, nonce, unanswered);
             }
@@ -125,16 +123,11 @@ impl Machine {
             self.disowners.remove(&to);
         }
         match (call, response) {
-            (
-                Call::Digests(_) | Call::Exchange(_) | Call::Probe,
-                Some(Response::Removed(entries)),
-            ) => {
+            (Call::Digests(_) | Call::Exchange(_) | Call::Probe, Some(Response::Removed(entries))) => {
                 local.replica.accept(to, entries);
                 self.disowners.insert(to);
             }
-            (Call::Digests(at), Some(Response::Summaries(part))) => {
-                self.compare(now, to, at, &part)
-            }
+            (Call::Digests(at), Some(Response::Summaries(part))) => self.compare(now, to, at, &part),
             (Call::Exchange(at), Some(Response::Entries(entries))) => {
                 local.replica.accept(to, entries);
                 local.sync(to, at);
@@ -186,8 +179,7 @@ impl Machine {
             self.sync_with_someone();
             // Sync with new members in quick succession, because some may not answer.
             let soon = !self.sync_soon.is_empty();
-            self.next_sync =
-                now + self.local.jittered(if soon { GOSSIP_INTERVAL } else { SYNC_INTERVAL });
+            self.next_sync = now + self.local.jittered(if soon { GOSSIP_INTERVAL } else { SYNC_INTERVAL });
         }
         self.turn_ring(now);
         self.probes.tick(&mut self.local, now);
@@ -208,8 +200,7 @@ impl Machine {
         }
         let heard = self.local.membership.up().next().is_some() && self.local.replica.has_rumours();
         let gossip = heard.then_some(self.next_gossip);
-        let others =
-            gossip.into_iter().chain([self.local.membership.due()]).chain(self.probes.due());
+        let others = gossip.into_iter().chain([self.local.membership.due()]).chain(self.probes.due());
         let others = others.chain(self.next_silence).chain(self.claim.due(&self.local));
         let others = others.chain(self.voting.due()).chain(self.succession.due());
         others.fold(self.next_sync, Now::min)

@@ -41,9 +41,7 @@ impl Succession {
     /// Reports the end of a removal once the removed nodes' ranges can be used again, unless that takes long.
     pub(super) fn report(&mut self, local: &mut Local, now: Now, number: u64, is_successor: bool) {
         let Some(end) = self.awaited_until else { return };
-        let waits = is_successor
-            && self.done != Some(number)
-            && local.replica.others().all(|id| local.is_up(&id));
+        let waits = is_successor && self.done != Some(number) && local.replica.others().all(|id| local.is_up(&id));
         if !waits || now >= end {
             self.awaited_until = None;
             local.outputs.push_back(Output::Removal(Ok(())));
@@ -120,8 +118,7 @@ pub(super) fn settle(local: &mut Local, number: u64) -> bool {
     if local.replica.node(&me).is_none_or(|node| node.settled >= number) {
         return false;
     }
-    let all =
-        Key::OwnedRanges(me, Resource::Vni)..=Key::OwnedRanges(me, Resource::Pool(Id::LAST, 0xff));
+    let all = Key::OwnedRanges(me, Resource::Vni)..=Key::OwnedRanges(me, Resource::Pool(Id::LAST, 0xff));
     let own = local.replica.contents::<OwnedRanges>(all).map(|(key, owned)| (key, owned.clone()));
     for (key, mut owned) in own.collect::<Vec<_>>() {
         if owned.forget(|id| local.replica.is_removed(id)) {
@@ -134,9 +131,7 @@ pub(super) fn settle(local: &mut Local, number: u64) -> bool {
 
 /// A digest of all entries about owned or used addresses, subnets and VNIs.
 fn digest_of_ranges(local: &Local) -> u64 {
-    let matters = |key: &Key| {
-        matches!(key, Key::Member(_) | Key::Network(_) | Key::OwnedRanges(..) | Key::Vips(..))
-    };
+    let matters = |key: &Key| matches!(key, Key::Member(_) | Key::Network(_) | Key::OwnedRanges(..) | Key::Vips(..));
     let entries = local.replica.entries().filter(|entry| matters(&entry.key));
     entries.fold(0, |digest, entry| digest ^ entry.fingerprint())
 }

@@ -39,8 +39,7 @@ impl Machine {
                 self.local.call(*to, Call::Push, request);
             }
         }
-        let targets: Vec<SocketAddr> =
-            targets.iter().filter_map(|id| self.local.control_of(id)).collect();
+        let targets: Vec<SocketAddr> = targets.iter().filter_map(|id| self.local.control_of(id)).collect();
         for news in packed.into_iter().map(Packet::News) {
             targets.iter().for_each(|to| self.local.send(*to, &news));
         }

@@ -15,9 +15,7 @@ use crate::core::tables::{Allocator, Id, NetworkBody, ServiceBody};
 pub(super) fn tend(replica: &mut Replica, changed: &BTreeSet<Key>) {
     for key in changed {
         match key {
-            Key::OwnedRanges(node, resource) if *node != replica.me() => {
-                trade(replica, *node, *resource)
-            }
+            Key::OwnedRanges(node, resource) if *node != replica.me() => trade(replica, *node, *resource),
             Key::Network(id) if replica.get(key).is_none() => {
                 let_go(replica, *id);
                 free_vips(replica);
@@ -55,8 +53,8 @@ fn trade(replica: &mut Replica, other: NodeId, resource: Resource) {
 
 fn let_go(replica: &mut Replica, network: Id) {
     let me = replica.me();
-    let mine = Key::OwnedRanges(me, Resource::Pool(network, 0))
-        ..=Key::OwnedRanges(me, Resource::Pool(network, u8::MAX));
+    let mine =
+        Key::OwnedRanges(me, Resource::Pool(network, 0))..=Key::OwnedRanges(me, Resource::Pool(network, u8::MAX));
     let keys: Vec<Key> = replica.contents::<OwnedRanges>(mine).map(|(key, _)| key).collect();
     keys.into_iter().for_each(|key| replica.write(key, None));
 }

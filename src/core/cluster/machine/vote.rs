@@ -84,25 +84,19 @@ fn objection(local: &Local, now: Now, change: &Change) -> Option<String> {
         return Some(format!("{} still hears from {}", local.name_of(&me), local.name_of(up)));
     }
     let before = local.voters();
-    let dropped =
-        before.difference(&change.voters).find(|id| !change.removed.contains(id) && is_here(id));
+    let dropped = before.difference(&change.voters).find(|id| !change.removed.contains(id) && is_here(id));
     // If all voters go, somebody else must vote.
     let is_last = before.is_subset(&change.removed) && change.voters == [change.successor].into();
     let added = change.voters.difference(&before).find(|id| !is_last && !may_vote(local, id));
     let wrong = dropped.or(added).or(change.voters.intersection(&change.removed).next())?;
-    Some(format!(
-        "{} does not agree about the vote of {}",
-        local.name_of(&me),
-        local.name_of(wrong)
-    ))
+    Some(format!("{} does not agree about the vote of {}", local.name_of(&me), local.name_of(wrong)))
 }
 
 /// Whether more than half of the voters vouch for a member. Their entries prove it, so all nodes come to the
 /// same result.
 fn may_vote(local: &Local, id: &NodeId) -> bool {
     let voters = local.voters();
-    let vouches =
-        |voter: &&NodeId| local.replica.node(voter).is_some_and(|n| n.vouches.contains(id));
+    let vouches = |voter: &&NodeId| local.replica.node(voter).is_some_and(|n| n.vouches.contains(id));
     is_majority(voters.iter().filter(vouches).count(), &voters)
 }
 
@@ -110,10 +104,8 @@ fn may_vote(local: &Local, id: &NodeId) -> bool {
 /// whether this node's entry has changed.
 pub(super) fn vouch(local: &mut Local, now: Now, setup_end: Now) -> bool {
     let (me, voters) = (local.me(), local.voters());
-    let is_complete =
-        voters.len() == MOST_VOTERS && voters.iter().all(|id| local.is_visible(now, id));
-    let Some(node) = local.replica.node(&me).filter(|_| voters.contains(&me) && !is_complete)
-    else {
+    let is_complete = voters.len() == MOST_VOTERS && voters.iter().all(|id| local.is_visible(now, id));
+    let Some(node) = local.replica.node(&me).filter(|_| voters.contains(&me) && !is_complete) else {
         return false;
     };
     let is_known = |id: &NodeId| {
@@ -137,8 +129,7 @@ pub(super) fn next_voters(local: &Local, now: Now) -> BTreeSet<NodeId> {
     let mut voters = local.voters();
     let is_fit = |id: &NodeId| !voters.contains(id) && local.is_up(id) && may_vote(local, id);
     let others: Vec<NodeId> = local.replica.members().filter(is_fit).collect();
-    let is_away =
-        |id: &&NodeId| local.down.get(*id).is_some_and(|since| now.saturating_sub(*since) >= AWAY);
+    let is_away = |id: &&NodeId| local.down.get(*id).is_some_and(|since| now.saturating_sub(*since) >= AWAY);
     let away = voters.iter().filter(is_away).take(others.len()).copied();
     voters = &voters - &away.collect();
     let free = MOST_VOTERS - voters.len();

@@ -138,8 +138,7 @@ impl Membership {
 
     /// Sends a datagram that foca would not send by itself.
     pub(super) fn say(&mut self, to: Peer, message: Message<Peer>, news: Vec<Member<Peer>>) {
-        let header =
-            Header { src: *self.me(), src_incarnation: self.incarnation, dst: to, message };
+        let header = Header { src: *self.me(), src_incarnation: self.incarnation, dst: to, message };
         let bytes = Packet { header, news }.encode();
         self.outputs.push_back(Output::Datagram { to, bytes });
     }

@@ -52,9 +52,7 @@ impl Packet {
     pub(super) fn third(&self) -> Option<&Peer> {
         match &self.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
-            Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => {
-                Some(origin)
-            }
+            Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => Some(origin),
             _ => None,
         }
     }

@@ -41,8 +41,7 @@ pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn config(nodes: usize) -> Config {
     let nodes = nodes.max(1) as f64;
     let tellings = RETRANSMIT * (1.0 + (nodes + 1.0).log10().ceil());
-    let periodic =
-        |frequency, members| Some(PeriodicParams { frequency, num_members: at_least_one(members) });
+    let periodic = |frequency, members| Some(PeriodicParams { frequency, num_members: at_least_one(members) });
     Config {
         probe_period: PROBE_INTERVAL,
         probe_rtt: PROBE_TIMEOUT,

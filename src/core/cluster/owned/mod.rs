@@ -143,11 +143,7 @@ impl OwnedRanges {
     /// Returns whether there was a rest.
     ///
     /// If this node then has more than [`Ranges::MAX`] ranges, the smallest stay without an owner.
-    pub fn take_rest<'a>(
-        &mut self,
-        resource: &Ranges,
-        all: impl IntoIterator<Item = &'a OwnedRanges>,
-    ) -> bool {
+    pub fn take_rest<'a>(&mut self, resource: &Ranges, all: impl IntoIterator<Item = &'a OwnedRanges>) -> bool {
         let mut rest = resource.clone();
         for owned in all {
             let under_way: Ranges = owned.given.iter().map(|transfer| transfer.range).collect();

@@ -31,12 +31,9 @@ enum Step {
 fn steps() -> impl Strategy<Value = Step> {
     let host = || 0usize..6;
     let want = prop_oneof![
-        (0..=LAST, 0u128..8)
-            .prop_map(|(first, len)| RangeRequest::Exactly(Range { first, last: first + len })),
-        (0..=LAST, 0u128..64, 0u8..3).prop_map(|(first, len, align)| RangeRequest::Within(
-            Range { first, last: first + len },
-            align
-        )),
+        (0..=LAST, 0u128..8).prop_map(|(first, len)| RangeRequest::Exactly(Range { first, last: first + len })),
+        (0..=LAST, 0u128..64, 0u8..3)
+            .prop_map(|(first, len, align)| RangeRequest::Within(Range { first, last: first + len }, align)),
         Just(RangeRequest::Within(Range { first: 0, last: LAST }, 0)),
     ];
     let age = prop_oneof![3 => Just(0), 1 => 0usize..12];
@@ -225,8 +222,7 @@ impl World {
 
     /// All hosts receive all entries, and the successor gets all answers.
     fn rest(&mut self) {
-        let members: Vec<usize> =
-            (0..self.hosts.len()).filter(|n| !self.removed.contains(n)).collect();
+        let members: Vec<usize> = (0..self.hosts.len()).filter(|n| !self.removed.contains(n)).collect();
         for _ in 0..4 {
             for (who, of) in members.iter().flat_map(|a| members.iter().map(move |b| (*a, *b))) {
                 self.hear(who, of, 0);

@@ -80,10 +80,9 @@ impl Ranges {
         }
         let start = self.0.partition_point(|r| r.last.saturating_add(1) < range.first);
         let end = self.0.partition_point(|r| r.first <= range.last.saturating_add(1));
-        let merged = self.0[start..end].iter().fold(range, |all, r| Range {
-            first: all.first.min(r.first),
-            last: all.last.max(r.last),
-        });
+        let merged = self.0[start..end]
+            .iter()
+            .fold(range, |all, r| Range { first: all.first.min(r.first), last: all.last.max(r.last) });
         self.0.splice(start..end, [merged]);
     }
 
@@ -154,9 +153,7 @@ impl Ranges {
     /// Returns the whole blocks of `size` numbers, lowest first.
     pub fn iter_blocks(&self, size: u128) -> impl Iterator<Item = Range> {
         self.iter().flat_map(move |range| {
-            iter::successors(range.block(range.first, size), move |b| {
-                range.block(b.last.checked_add(1)?, size)
-            })
+            iter::successors(range.block(range.first, size), move |b| range.block(b.last.checked_add(1)?, size))
         })
     }
 

@@ -47,20 +47,14 @@ fn a_range_that_ends_before_it_begins_has_nothing() {
     assert!(!some.covers(r(6, 5)));
     assert_eq!((r(6, 1).count(), r(6, 1).blocks(1)), (0, 0));
     let mut owned = OwnedRanges { ranges: some, ..OwnedRanges::default() };
-    for want in [
-        RangeRequest::Exactly(r(6, 5)),
-        RangeRequest::Within(r(6, 1), 0),
-        RangeRequest::Within(r(0, 9), 200),
-    ] {
+    for want in [RangeRequest::Exactly(r(6, 5)), RangeRequest::Within(r(6, 1), 0), RangeRequest::Within(r(0, 9), 200)] {
         assert_eq!(owned.grant(node(1), want, &Ranges::default()), None, "{want:?}");
     }
 }
 
 #[test]
 fn what_is_out_of_order_is_no_set_of_ranges() {
-    let decode = |ranges: &[(u128, u128)]| {
-        postcard::from_bytes::<Ranges>(&postcard::to_allocvec(ranges).unwrap()).ok()
-    };
+    let decode = |ranges: &[(u128, u128)]| postcard::from_bytes::<Ranges>(&postcard::to_allocvec(ranges).unwrap()).ok();
     assert_eq!(decode(&[(0, 1), (3, u128::MAX)]), Some(set(&[(0, 1), (3, u128::MAX)])));
     assert_eq!(decode(&[]), Some(Ranges::default()));
     for wrong in [
@@ -218,10 +212,7 @@ fn a_gift_is_taken_once_and_settled_then() {
 fn scattering_ends_before_an_entry_gets_too_large() {
     let mut giver = OwnedRanges::whole(r(0, 99_999));
     let mut granted = 0;
-    while giver
-        .grant(node(1), RangeRequest::Exactly(r(2 * granted, 2 * granted)), &Ranges::default())
-        .is_some()
-    {
+    while giver.grant(node(1), RangeRequest::Exactly(r(2 * granted, 2 * granted)), &Ranges::default()).is_some() {
         granted += 1;
     }
     assert!(giver.ranges.len() <= Ranges::MAX / 4 && giver.given.len() <= Ranges::MAX / 4);

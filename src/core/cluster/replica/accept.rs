@@ -145,21 +145,14 @@ impl Replica {
     }
 
     /// Whether more than half of the voters have signed a decision.
-    fn judge_decision(
-        &self,
-        number: u64,
-        decision: &Decision,
-        entry: &Entry,
-    ) -> Result<bool, EntryRefusal> {
+    fn judge_decision(&self, number: u64, decision: &Decision, entry: &Entry) -> Result<bool, EntryRefusal> {
         // A sync brings missing decisions in their order.
         let before = number.checked_sub(1).and_then(|before| self.decision(before));
         let Some(before) = before else { return Ok(false) };
         let voters = &before.change.voters;
         let has_voted = |voter: &NodeId| {
             let vote = decision.votes.get(voter);
-            vote.is_some_and(|vote| {
-                identity::verify_vote(*voter, vote, number, decision.ballot, &decision.change)
-            })
+            vote.is_some_and(|vote| identity::verify_vote(*voter, vote, number, decision.ballot, &decision.change))
         };
         let count = voters.iter().filter(|voter| has_voted(voter)).count();
         let recovers = self.recovering && self.is_member(&entry.author);
@@ -172,9 +165,7 @@ impl Replica {
     /// Returns whether the entry would be taken if its author were a member and could write it. Requests to
     /// join are checked with this first.
     pub fn is_credible(&self, entry: &Entry) -> bool {
-        rules::shape(entry).is_ok()
-            && entry.version.0 <= self.clock.saturating_add(LEAP)
-            && identity::verify(entry)
+        rules::shape(entry).is_ok() && entry.version.0 <= self.clock.saturating_add(LEAP) && identity::verify(entry)
     }
 
     /// Whether a newer entry is known, or the owner has deleted this one.

@@ -82,12 +82,7 @@ impl Room {
 
     /// Makes room for an entry that replaces one by `before`. Returns the keys to drop, or `None` if the new
     /// entry itself would be dropped. Entries of `me` stay.
-    pub(super) fn fit(
-        &mut self,
-        me: NodeId,
-        entry: &Entry,
-        before: Option<NodeId>,
-    ) -> Option<Vec<Key>> {
+    pub(super) fn fit(&mut self, me: NodeId, entry: &Entry, before: Option<NodeId>) -> Option<Vec<Key>> {
         let (author, key) = (entry.author, entry.key);
         let replaced = before.and_then(|by| Some((by, key, self.remove(by, &key)?)));
         self.add(author, key, cost(entry));
@@ -108,8 +103,7 @@ impl Room {
     /// Returns the author that loses an entry next, and the key of its last entry.
     fn gives_way(&mut self, me: NodeId) -> Option<(NodeId, Key)> {
         let admitters = self.admitters.take().unwrap_or_else(|| self.find_admitters());
-        let own: Vec<usize> =
-            self.written.iter().map(|(id, w)| if *id == me { 0 } else { w.cost }).collect();
+        let own: Vec<usize> = self.written.iter().map(|(id, w)| if *id == me { 0 } else { w.cost }).collect();
         let mut group = own.clone();
         let mut largest = vec![(0, 0); own.len()];
         let mut outermost = vec![true; own.len()];
@@ -132,8 +126,7 @@ impl Room {
     /// Returns pairs of a member and its admitter, as places in `written`. The pair of an admitter comes
     /// after the pairs of its members. Members that have admitted each other in a circle are left out.
     fn find_admitters(&self) -> Vec<(usize, usize)> {
-        let places: BTreeMap<&NodeId, usize> =
-            self.written.keys().enumerate().map(|(at, id)| (id, at)).collect();
+        let places: BTreeMap<&NodeId, usize> = self.written.keys().enumerate().map(|(at, id)| (id, at)).collect();
         let mut by = vec![None; places.len()];
         let mut waits_for = vec![0; places.len()];
         for (at, written) in self.written.values().enumerate() {

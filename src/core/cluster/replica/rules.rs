@@ -55,15 +55,12 @@ pub fn shape(entry: &Entry) -> Result<(), EntryRefusal> {
         (_, None) => true,
         (Key::Member(_), Some(Body::Member(_))) => true,
         (Key::Decision(_), Some(Body::Decision(decision))) => {
-            (1..=MOST_VOTERS).contains(&decision.change.voters.len())
-                && decision.votes.len() <= MOST_VOTERS
+            (1..=MOST_VOTERS).contains(&decision.change.voters.len()) && decision.votes.len() <= MOST_VOTERS
         }
         (Key::Secret(_) | Key::Token, Some(Body::Secret(_))) => true,
         (Key::Pools, Some(Body::Pools(pools))) => {
             let fits = |p: &ipnet::Ipv4Net| p.prefix_len() <= pools.length && *p == p.trunc();
-            pools.length <= 30
-                && (1..=MANY).contains(&pools.pools.len())
-                && pools.pools.iter().all(fits)
+            pools.length <= 30 && (1..=MANY).contains(&pools.pools.len()) && pools.pools.iter().all(fits)
         }
         (Key::Node(_), Some(Body::Node(node))) => {
             node.floor < entry.version
@@ -115,9 +112,7 @@ fn is_network(network: &NetworkBody) -> bool {
         && network.vni.get() != 0
         && (1..=MANY).contains(&network.pools.len())
         && network.pools.iter().all(|p| {
-            whole(p.net)
-                && p.net.contains(&p.gateway)
-                && p.range.is_none_or(|r| whole(r) && p.net.contains(&r))
+            whole(p.net) && p.net.contains(&p.gateway) && p.range.is_none_or(|r| whole(r) && p.net.contains(&r))
         })
         && is_text(&network.created, 40)
 }

@@ -49,12 +49,7 @@ impl Replica {
 
     /// Returns new entries for a few datagrams of `budget` bytes each, all of which go to `targets` of
     /// `hosts` nodes, and the new entries that are too long for a datagram.
-    pub fn rumours(
-        &mut self,
-        budget: usize,
-        hosts: usize,
-        targets: usize,
-    ) -> (Vec<Vec<Entry>>, Vec<Entry>) {
+    pub fn rumours(&mut self, budget: usize, hosts: usize, targets: usize) -> (Vec<Vec<Entry>>, Vec<Entry>) {
         let (me, stored) = (self.me(), self.stored);
         let tellable = |entry: &Entry| entry.author != me || entry.version <= stored;
         self.rumours.pack(&self.entries, tellable, budget, hosts, targets)

@@ -26,9 +26,8 @@ impl Replica {
         let theirs: BTreeMap<Realm, u64> = theirs.iter().copied().collect();
         let mine = &self.digests;
         let all: BTreeSet<Realm> = mine.keys().chain(theirs.keys()).copied().collect();
-        let differ = |realm: &Realm| {
-            mine.get(realm) != theirs.get(realm) && behind.is_none_or(|key| key.realm() <= *realm)
-        };
+        let differ =
+            |realm: &Realm| mine.get(realm) != theirs.get(realm) && behind.is_none_or(|key| key.realm() <= *realm);
         let mut of_realm: BTreeMap<Realm, Vec<&Entry>> =
             all.into_iter().filter(differ).map(|realm| (realm, Vec::new())).collect();
         for entry in self.entries.values().filter(|e| is_behind(&e.key, behind)) {
@@ -57,13 +56,11 @@ impl Replica {
     /// `behind`.
     pub fn ask_exchange(&self, behind: Option<Key>, part: &Summaries) -> Option<(Request, usize)> {
         let have = &part.have;
-        let theirs: BTreeMap<Key, (Version, u64)> =
-            have.iter().map(|(k, v, f)| (*k, (*v, *f))).collect();
+        let theirs: BTreeMap<Key, (Version, u64)> = have.iter().map(|(k, v, f)| (*k, (*v, *f))).collect();
         // The version does not tell which of two entries counts if both have the same version, or if they are
         // about a service or an admission. Both nodes then send theirs.
         let unclear = |e: &Entry, version: Version, fingerprint: u64| {
-            let undecided =
-                e.version == version || matches!(e.key, Key::Service(_) | Key::Member(_));
+            let undecided = e.version == version || matches!(e.key, Key::Service(_) | Key::Member(_));
             undecided && e.fingerprint() != fingerprint
         };
         let newer = |e: &&Entry| match theirs.get(&e.key) {
@@ -81,8 +78,7 @@ impl Replica {
         };
         let mine = self.entries().filter(in_part);
         let news: Vec<&Entry> = mine.filter(newer).collect();
-        let mut want: Vec<Key> =
-            have.iter().filter(|(k, v, p)| older(k, *v, *p)).map(|(k, ..)| *k).collect();
+        let mut want: Vec<Key> = have.iter().filter(|(k, v, p)| older(k, *v, *p)).map(|(k, ..)| *k).collect();
         let differing = news.len() + want.len();
         want.truncate(WANT);
         let entries = batch(news.into_iter());
@@ -128,8 +124,7 @@ fn batch<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<Entry> {
         left = left.saturating_sub(*len);
         fits
     };
-    let mut batch: Vec<Entry> =
-        order.into_iter().take_while(fits).map(|(.., entry)| entry.clone()).collect();
+    let mut batch: Vec<Entry> = order.into_iter().take_while(fits).map(|(.., entry)| entry.clone()).collect();
     batch.sort_unstable_by_key(|entry| entry.key);
     batch
 }

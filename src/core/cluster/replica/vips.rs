@@ -22,8 +22,7 @@ impl Replica {
     /// the entry itself.
     pub(super) fn is_unused(&self, key: &Key) -> bool {
         let Key::Vips(node, network, service) = *key else { return false };
-        self.is_removed(&node)
-            && (self.is_deleted(&Key::Network(network)) || self.is_deleted(&Key::Service(service)))
+        self.is_removed(&node) && (self.is_deleted(&Key::Network(network)) || self.is_deleted(&Key::Service(service)))
     }
 
     /// Whether an entry has a removed node's virtual IP that was given away again later. The node had deleted the
@@ -39,9 +38,7 @@ impl Replica {
             let all = Key::Vips(*node, Id::FIRST, Id::FIRST)..=Key::Vips(*node, Id::LAST, Id::LAST);
             self.left_vips.extend(self.entries.range(all).map(|(key, _)| *key));
         }
-        self.drop_vips(|replica, entry| {
-            replica.is_unused(&entry.key) || replica.is_given_again(entry)
-        });
+        self.drop_vips(|replica, entry| replica.is_unused(&entry.key) || replica.is_given_again(entry));
     }
 
     /// Drops removed nodes' virtual IPs that a new entry shows to be out of use.
@@ -53,9 +50,9 @@ impl Replica {
             Key::Network(_) | Key::Service(_) => {
                 self.drop_vips(|replica, entry| replica.is_unused(&entry.key));
             }
-            Key::Endpoint(..) | Key::Vips(..) => self.drop_vips(|replica, entry| {
-                replica.entry(key).is_some_and(|later| gives_again(later, entry))
-            }),
+            Key::Endpoint(..) | Key::Vips(..) => {
+                self.drop_vips(|replica, entry| replica.entry(key).is_some_and(|later| gives_again(later, entry)))
+            }
             _ => {}
         }
     }

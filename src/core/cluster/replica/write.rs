@@ -90,8 +90,8 @@ impl Replica {
     /// Returns the entries that belong to a node: its description, ranges, virtual IPs, endpoints and extensions.
     pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Entry> {
         let (first, last) = (Id::FIRST, Id::LAST);
-        let owned_ranges = Key::OwnedRanges(node, Resource::Vni)
-            ..=Key::OwnedRanges(node, Resource::Pool(last, u8::MAX));
+        let owned_ranges =
+            Key::OwnedRanges(node, Resource::Vni)..=Key::OwnedRanges(node, Resource::Pool(last, u8::MAX));
         let vips = Key::Vips(node, first, first)..=Key::Vips(node, last, last);
         let endpoints = Key::Endpoint(node, first, first)..=Key::Endpoint(node, last, last);
         let own = self.entry(&Key::Node(node)).into_iter();
@@ -137,8 +137,7 @@ impl Replica {
             node.floor = old.into_iter().fold(node.floor, Version::max);
             self.write(Key::Node(me), Some(Body::Node(node)));
         } else if young.len() >= OWN_TOMBSTONES {
-            let live: Vec<(Key, Option<Body>)> =
-                live.into_iter().map(|e| (e.key, e.body.clone())).collect();
+            let live: Vec<(Key, Option<Body>)> = live.into_iter().map(|e| (e.key, e.body.clone())).collect();
             for (key, body) in live {
                 self.write_next_version(key, body);
             }

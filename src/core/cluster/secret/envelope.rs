@@ -69,8 +69,7 @@ impl Sealer {
         datagram.extend(plaintext);
         let (header, body) = datagram.split_first_chunk_mut::<HEADER>()?;
         let [_, _, _, _, _, nonce @ ..] = &*header;
-        let tag =
-            ring.cipher(number)?.encrypt_inout_detached(nonce.into(), header, body.into()).ok()?;
+        let tag = ring.cipher(number)?.encrypt_inout_detached(nonce.into(), header, body.into()).ok()?;
         datagram.extend(tag);
         Some(datagram)
     }
@@ -105,8 +104,7 @@ impl Opener {
         ring: &KeyRing,
         datagram: &'d mut [u8],
     ) -> Result<(NodeId, u32, &'d [u8]), DatagramRefusal> {
-        let (header, rest) =
-            datagram.split_first_chunk_mut::<HEADER>().ok_or(DatagramRefusal::Malformed)?;
+        let (header, rest) = datagram.split_first_chunk_mut::<HEADER>().ok_or(DatagramRefusal::Malformed)?;
         let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(DatagramRefusal::Malformed)?;
         let [FORMAT, n0, n1, n2, n3, nonce @ ..] = &*header else {
             return Err(DatagramRefusal::Malformed);

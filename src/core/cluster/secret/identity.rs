@@ -91,20 +91,13 @@ pub fn verify(entry: &Entry) -> bool {
 }
 
 /// Whether a node has voted for a change, as the decision with this number.
-pub fn verify_vote(
-    voter: NodeId,
-    signature: &Signature,
-    number: u64,
-    ballot: Ballot,
-    change: &Change,
-) -> bool {
+pub fn verify_vote(voter: NodeId, signature: &Signature, number: u64, ballot: Ballot, change: &Change) -> bool {
     is_signed_by(voter, &signed(&(VOTES, number, ballot, change)), signature)
 }
 
 fn is_signed_by(node: NodeId, message: &[u8], signature: &Signature) -> bool {
     let signature = ed25519_dalek::Signature::from_components(signature.r, signature.s);
-    VerifyingKey::from_bytes(&node.0)
-        .is_ok_and(|key| key.verify_strict(message, &signature).is_ok())
+    VerifyingKey::from_bytes(&node.0).is_ok_and(|key| key.verify_strict(message, &signature).is_ok())
 }
 
 /// Returns the bytes that a signature covers.

@@ -75,12 +75,8 @@ impl Handshake {
 
     fn new(me: &Identity, known: Known<'_>, tag: Tag, seed: &[u8; 32], initiator: bool) -> Self {
         let (pattern, label, lengths): (_, &[u8], &[usize]) = match known {
-            Known::Nothing | Known::Peer(_) => {
-                ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48])
-            }
-            Known::Token(_) => {
-                ("Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s", b"vxmesh join 1", &[48, 96, 64])
-            }
+            Known::Nothing | Known::Peer(_) => ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48]),
+            Known::Token(_) => ("Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s", b"vxmesh join 1", &[48, 96, 64]),
         };
         let prologue = [label, &tag.0].concat();
         let state = pattern

@@ -157,13 +157,7 @@ impl Cipher for ChaChaPoly {
         plaintext.len() + TAG
     }
 
-    fn decrypt(
-        &self,
-        number: u64,
-        header: &[u8],
-        ciphertext: &[u8],
-        out: &mut [u8],
-    ) -> Result<usize, Error> {
+    fn decrypt(&self, number: u64, header: &[u8], ciphertext: &[u8], out: &mut [u8]) -> Result<usize, Error> {
         let (text, tag) = ciphertext.split_last_chunk::<TAG>().ok_or(Error::Decrypt)?;
         let out = out.get_mut(..text.len()).ok_or(Error::Decrypt)?;
         out.copy_from_slice(text);

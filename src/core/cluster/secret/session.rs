@@ -39,9 +39,7 @@ pub enum NoiseError {
     )]
     Forged,
     /// A message was read or written out of turn, or has the wrong length.
-    #[error(
-        "the other end does not keep to the protocol: check that both hosts run the same version"
-    )]
+    #[error("the other end does not keep to the protocol: check that both hosts run the same version")]
     Protocol,
     /// A message is longer than [`MAX_MESSAGE`].
     #[error("a message is longer than 4 MiB: send it in parts")]
@@ -85,9 +83,7 @@ impl Session {
             sent.extend((length as u16).to_be_bytes());
             let at = sent.len();
             sent.resize(at + length, 0);
-            self.state
-                .write_message(&plaintext, &mut sent[at..])
-                .map_err(|_| NoiseError::Protocol)?;
+            self.state.write_message(&plaintext, &mut sent[at..]).map_err(|_| NoiseError::Protocol)?;
         }
         Ok(sent)
     }
@@ -112,9 +108,7 @@ impl Session {
                 return Err(NoiseError::TooLong);
             }
             self.message.resize(at + carried + END, 0);
-            self.state
-                .read_message(&frame, &mut self.message[at..])
-                .map_err(|_| NoiseError::Forged)?;
+            self.state.read_message(&frame, &mut self.message[at..]).map_err(|_| NoiseError::Forged)?;
             match self.message.pop() {
                 Some(1) => return Ok(Some(std::mem::take(&mut self.message))),
                 Some(0) if carried == FULL => {}

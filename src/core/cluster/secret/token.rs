@@ -135,10 +135,9 @@ fn encode(bytes: &[u8]) -> String {
 
 fn decode<const N: usize>(text: &str) -> Result<[u8; N], TokenError> {
     let text = Zeroizing::new(text.to_ascii_uppercase());
-    let bytes =
-        Zeroizing::new(BASE32.decode(text.as_bytes()).map_err(|error| match error.kind {
-            DecodeKind::Length => TokenError::Incomplete,
-            _ => TokenError::Typo,
-        })?);
+    let bytes = Zeroizing::new(BASE32.decode(text.as_bytes()).map_err(|error| match error.kind {
+        DecodeKind::Length => TokenError::Incomplete,
+        _ => TokenError::Typo,
+    })?);
     bytes.as_slice().try_into().map_err(|_| TokenError::Incomplete)
 }

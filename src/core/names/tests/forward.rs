@@ -133,11 +133,7 @@ fn the_next_one_is_asked_where_one_fails() {
     assert_eq!(asked(&mut f, ms(1600), &mut question), Some(3));
     f.failed(ms(3100), &question);
     // A resolver that has refused is not asked again, and a silent one is.
-    assert_eq!(
-        f.next(ms(3100), &mut question, ID).unwrap().deadline,
-        BUDGET,
-        "no longer than that"
-    );
+    assert_eq!(f.next(ms(3100), &mut question, ID).unwrap().deadline, BUDGET, "no longer than that");
     assert_eq!(asked(&mut f, ms(3200), &mut question), Some(3));
     assert_eq!(asked(&mut f, ms(3300), &mut question), None);
     let answer = question.give_up();
@@ -160,11 +156,9 @@ fn a_complaint_without_the_question_is_heard() {
 #[test]
 fn a_name_without_a_dot_that_no_resolver_finds_does_not_exist() {
     let mut f = forwarder(0);
-    for (name, code) in [
-        ("printer.", ResponseCode::NXDomain),
-        ("printer.lan.", ResponseCode::ServFail),
-        (".", ResponseCode::ServFail),
-    ] {
+    for (name, code) in
+        [("printer.", ResponseCode::NXDomain), ("printer.lan.", ResponseCode::ServFail), (".", ResponseCode::ServFail)]
+    {
         let asked = super::question(name, RecordType::A).to_vec().unwrap();
         let answer = f.begin(ms(0), 1, asked).unwrap().give_up();
         assert_eq!(Message::from_vec(&answer).unwrap().response_code, code, "{name}");

@@ -189,8 +189,7 @@ fn the_rest_is_forwarded_as_it_was_asked_and_without_what_is_between_neighbours(
         let mut asked = question(name, RecordType::A);
         let mut edns = Edns::new();
         edns.set_max_payload(4096).set_dnssec_ok(true);
-        edns.options_mut()
-            .insert(hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![1; 8]));
+        edns.options_mut().insert(hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![1; 8]));
         asked.set_edns(edns);
         let Verdict::Forward(bytes) = verdict(&view(), &asked) else { panic!("{name}") };
         let sent = Message::from_vec(&bytes).unwrap();
@@ -226,18 +225,10 @@ fn who_is_on_internal_networks_only_asks_nobody_outside() {
 fn nobody_outside_is_asked_for_a_name_that_a_network_had() {
     let entry = Entry { name: "api", aliases: &[], addresses: &[ip("10.1.0.2")] };
     let zone = Zone::new("web", false, [entry], []);
-    let known =
-        [("web", "api"), ("web", "gone"), ("other", "theirs"), ("other", "www.example.com")];
+    let known = [("web", "api"), ("web", "gone"), ("other", "theirs"), ("other", "www.example.com")];
     let known = known.map(|(network, name)| (network.into(), Arc::new([name.into()].into())));
     let view = View::new(vec![zone.into()], [].into()).knowing(known.into());
-    for name in [
-        "gone.",
-        "Gone.WEB.",
-        "tasks.gone.",
-        "_80._tcp.gone.",
-        "gone.web.vxmesh.internal.",
-        "theirs.other.",
-    ] {
+    for name in ["gone.", "Gone.WEB.", "tasks.gone.", "_80._tcp.gone.", "gone.web.vxmesh.internal.", "theirs.other."] {
         let code = answered(&view, &question(name, RecordType::A)).response_code;
         assert_eq!(code, ResponseCode::NXDomain, "{name}");
     }
@@ -360,8 +351,7 @@ fn hostile_messages_are_form_errors() {
 
 /// Many endpoints behind one alias.
 fn crowd(count: u32) -> View {
-    let ips: Vec<String> =
-        (0..count).map(|n| std::net::Ipv4Addr::from(0x0a01_0002 + n).to_string()).collect();
+    let ips: Vec<String> = (0..count).map(|n| std::net::Ipv4Addr::from(0x0a01_0002 + n).to_string()).collect();
     let ips: Vec<&str> = ips.iter().map(String::as_str).collect();
     View::new(vec![zone("web", false, &[("all", &[], &ips)])], [].into())
 }
@@ -408,9 +398,7 @@ fn the_order_is_shuffled_and_nothing_is_lost() {
     let (view, bytes) = (crowd(6), question("all.", RecordType::A).to_vec().unwrap());
     let mut firsts = BTreeSet::new();
     for seed in 0..200 {
-        let Verdict::Answer(reply) = answer(&view, Transport::Datagram(4096), &bytes, seed) else {
-            panic!()
-        };
+        let Verdict::Answer(reply) = answer(&view, Transport::Datagram(4096), &bytes, seed) else { panic!() };
         let reply = Message::from_vec(&reply).unwrap();
         let data: Vec<String> = reply.answers.iter().map(|r| r.data.to_string()).collect();
         assert_eq!(data.iter().collect::<BTreeSet<_>>().len(), 6);

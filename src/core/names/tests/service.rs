@@ -74,10 +74,7 @@ fn tasks_stand_for_endpoints_and_so_do_names_without_virtual_ips() {
     let mut firsts = BTreeSet::new();
     let bytes = question("peers.", RecordType::A).to_vec().unwrap();
     for seed in 0..50 {
-        let Verdict::Answer(reply) = answer(&services(), Transport::Datagram(4096), &bytes, seed)
-        else {
-            panic!()
-        };
+        let Verdict::Answer(reply) = answer(&services(), Transport::Datagram(4096), &bytes, seed) else { panic!() };
         firsts.insert(Message::from_vec(&reply).unwrap().answers[0].data.to_string());
     }
     assert_eq!(firsts.len(), 2, "in random order");
@@ -104,8 +101,7 @@ fn who_has_nobody_has_a_name_without_data() {
 fn ports_are_found_at_the_virtual_ip() {
     for name in ["_80._tcp.shop.", "_80._TCP.Front.web."] {
         assert_eq!(data(name, RecordType::SRV), ["0 0 80 Shop.web."], "{name}");
-        let extras: Vec<String> =
-            reply(name, RecordType::SRV).additionals.iter().map(ToString::to_string).collect();
+        let extras: Vec<String> = reply(name, RecordType::SRV).additionals.iter().map(ToString::to_string).collect();
         assert!(extras.len() == 2 && extras[0].contains("Shop.web."), "{extras:?}");
         assert_eq!(data(name, RecordType::A), [""; 0], "{name}");
     }

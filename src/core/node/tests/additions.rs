@@ -17,8 +17,7 @@ fn upgrade(host: &mut Host, n: u8) {
 /// Begins to attach endpoint `n`, which may use further addresses.
 fn try_allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Result<Endpoint, String> {
     let allowed: Vec<IpNet> = allowed.iter().map(|text| text.parse().unwrap()).collect();
-    let new =
-        NewEndpoint { default_name: Some(format!("c{n}")), allowed, ..NewEndpoint::default() };
+    let new = NewEndpoint { default_name: Some(format!("c{n}")), allowed, ..NewEndpoint::default() };
     let (id, attachment) = (Id([n; 32]), attachment(&format!("eth{n}")));
     let decide = |host: &mut Host, now| host.attach(now, network, &new, &id, &attachment, CREATED);
     match Errand::new(decide).next(host, NOW) {
@@ -47,10 +46,7 @@ fn further_addresses_wait_for_the_last_upgrade() {
     let network = create(&mut host, "web", "10.1.0.0/24");
     upgrade(&mut host, 1);
     let why = try_allow(&mut host, &network, 1, &["10.1.0.100/32"]).unwrap_err();
-    assert!(
-        why.contains("--allow-address needs vxmesh 0.2") && why.contains("upgrade n2"),
-        "{why}"
-    );
+    assert!(why.contains("--allow-address needs vxmesh 0.2") && why.contains("upgrade n2"), "{why}");
     assert!(try_allow(&mut host, &network, 2, &[]).is_ok());
 }
 
@@ -61,12 +57,7 @@ fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
     let publish = |host: &mut Host, n: u8| {
         let published = vec![Published::tcp(80, 8080)];
         let ips = vec![format!("10.1.0.{n}").parse().unwrap()];
-        let new = NewEndpoint {
-            default_name: Some(format!("c{n}")),
-            ips,
-            published,
-            ..Default::default()
-        };
+        let new = NewEndpoint { default_name: Some(format!("c{n}")), ips, published, ..Default::default() };
         let attachment = attachment(&format!("eth{n}"));
         let endpoint = host.attach(NOW, &network, &new, &Id([n; 32]), &attachment, CREATED);
         let endpoint = endpoint.map_err(|why| format!("{why:?}"))?;

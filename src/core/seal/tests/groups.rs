@@ -68,12 +68,7 @@ impl Pair {
         self.open_in(side, group, bytes).map(|_| group)
     }
 
-    fn open_in(
-        &mut self,
-        side: usize,
-        group: usize,
-        bytes: &[u8],
-    ) -> Result<Option<Opened>, Reason> {
+    fn open_in(&mut self, side: usize, group: usize, bytes: &[u8]) -> Result<Option<Opened>, Reason> {
         let (header, source) = (Header::parse(bytes).unwrap(), at(1 - side));
         let (Side { common, groups }, bytes) = (&mut self.sides[side], &mut bytes.to_vec());
         match group {

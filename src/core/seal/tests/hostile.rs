@@ -100,10 +100,7 @@ fn nothing_is_taken_twice() {
             for packet in packets {
                 let to = if packet.to == address(1) { 1 } else { 2 };
                 let refused = world.play(to, packet.from, &packet.bytes).unwrap_err();
-                assert!(matches!(
-                    refused,
-                    Reason::HandshakeReplay | Reason::SealedReplay | Reason::SealedUnknownKey
-                ));
+                assert!(matches!(refused, Reason::HandshakeReplay | Reason::SealedReplay | Reason::SealedUnknownKey));
             }
             assert_eq!(world.current(1, 2), settled);
             world.run(seconds(3));
@@ -221,9 +218,7 @@ fn a_forged_cookie_is_nothing() {
         for other in changed(&good, 0) {
             let refused = world.play(from, address(to), &other).unwrap_err();
             let expected = match other.len() {
-                COOKIE if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => {
-                    Reason::HandshakeForged
-                }
+                COOKIE if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => Reason::HandshakeForged,
                 COOKIE if other[0] == sealed::COOKIE => Reason::HandshakeReplay,
                 _ => Reason::SealedMalformed,
             };

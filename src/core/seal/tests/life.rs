@@ -72,8 +72,7 @@ fn ten_rekeys_lose_nothing() {
     }
 }
 
-const DIRECT: Route =
-    Route { to: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT), translated: false };
+const DIRECT: Route = Route { to: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT), translated: false };
 
 #[test]
 fn a_worn_key_is_replaced() {

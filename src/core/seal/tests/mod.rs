@@ -228,8 +228,7 @@ impl World {
         let mut bytes = datagram(text);
         let now = self.now;
         let host = self.host(from);
-        let Route { to, translated } =
-            host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
+        let Route { to, translated } = host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
         let port = if translated { host.outside.port() } else { POOL };
         let from = SocketAddr::new(host.outside.ip(), port);
         self.drain();
@@ -300,9 +299,8 @@ impl World {
             }
         }
         self.run(millis(50));
-        let got = |world: &mut World, from: u8, to: u8| {
-            world.host(to).got.contains(&(address(from).ip(), text.to_vec()))
-        };
+        let got =
+            |world: &mut World, from: u8, to: u8| world.host(to).got.contains(&(address(from).ip(), text.to_vec()));
         got(self, a, b) && got(self, b, a)
     }
 

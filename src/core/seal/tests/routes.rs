@@ -35,9 +35,7 @@ fn a_peer_behind_a_translator() {
                 world.run(seconds(1));
             }
             let lives = |world: &World, from: SocketAddr| {
-                let sign = |packet: &&Packet| {
-                    packet.from == from && packet.bytes.len() == sealed::HEADER + TAG
-                };
+                let sign = |packet: &&Packet| packet.from == from && packet.bytes.len() == sealed::HEADER + TAG;
                 world.log[start..].iter().filter(sign).count()
             };
             assert!(lives(&world, elsewhere(1, 60_001)) >= 3);
@@ -77,11 +75,7 @@ fn an_address_that_does_not_answer_is_asked_once() {
         for _ in 0..60 {
             let mut bytes = datagram(b"frame");
             let now = world.now;
-            world
-                .host(1)
-                .seal
-                .seal(now, (address(2).ip(), Group::COMMON), vni(), &mut bytes)
-                .unwrap();
+            world.host(1).seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut bytes).unwrap();
             world.play(2, elsewhere(9, POOL), &bytes).unwrap();
             world.run(seconds(1));
         }
@@ -124,8 +118,7 @@ fn a_vtep_that_changes_in_the_tables() {
         world.run(seconds(5));
         let now = world.now;
         let seal = &mut world.host(1).seal;
-        let route =
-            seal.seal(now, (address(5).ip(), Group::COMMON), vni(), &mut datagram(b"new")).unwrap();
+        let route = seal.seal(now, (address(5).ip(), Group::COMMON), vni(), &mut datagram(b"new")).unwrap();
         assert_eq!(route, Route { to: address(5), translated: false });
         let old = seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut datagram(b"old"));
         assert_eq!(old, Err(Reason::NoSession));

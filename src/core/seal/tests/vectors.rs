@@ -3,9 +3,7 @@
 use serde::Deserialize;
 
 use super::super::gate::{Cookie, RingKey};
-use super::super::noise::{
-    Hello, INITIATION, Initiator, MAC, Message, Pair, RESPONSE, Reply, Responder, Stamp,
-};
+use super::super::noise::{Hello, INITIATION, Initiator, MAC, Message, Pair, RESPONSE, Reply, Responder, Stamp};
 use super::*;
 
 const FILE: &str = include_str!("../../../../tests/vectors/handshake.json");
@@ -56,11 +54,7 @@ impl Vector {
 
     fn hello(&self) -> Hello {
         let stamp = Stamp { generation: self.generation, count: self.count };
-        Hello {
-            stamp,
-            suites: self.suites[0].iter().filter_map(|n| suite(*n)).collect(),
-            grouped: false,
-        }
+        Hello { stamp, suites: self.suites[0].iter().filter_map(|n| suite(*n)).collect(), grouped: false }
     }
 
     fn reply(&self) -> Reply {
@@ -80,21 +74,18 @@ fn handshakes_are_as_in_the_vectors() {
         let seeds = vector.seeds.each_ref().map(|seed| key(seed));
         let numbers = (vector.ring_number, vector.index(0));
 
-        let made =
-            Initiator::new(&ours, &theirs.public, &ring.psk, &seeds[0], numbers, &vector.hello());
+        let made = Initiator::new(&ours, &theirs.public, &ring.psk, &seeds[0], numbers, &vector.hello());
         let (mut initiator, mut initiation) = made.unwrap();
         ring.sign(&theirs.public, &mut initiation, INITIATION - 2 * MAC);
         assert_eq!(initiation, unhex(&vector.initiation));
-        let Some(Message::Initiation { ring: number, index, noise }) = Message::parse(&initiation)
-        else {
+        let Some(Message::Initiation { ring: number, index, noise }) = Message::parse(&initiation) else {
             panic!("it is one");
         };
         assert_eq!((number, index), numbers);
         let responder = Responder::read(&theirs, &ring.psk, &seeds[1], noise).unwrap();
         assert_eq!((responder.peer, &responder.hello), (ours.public, &vector.hello()));
 
-        let (message, split) =
-            responder.answer(vector.index(0), vector.index(1), &vector.reply()).unwrap();
+        let (message, split) = responder.answer(vector.index(0), vector.index(1), &vector.reply()).unwrap();
         let mut response = message;
         ring.sign(&ours.public, &mut response, RESPONSE - MAC);
         assert_eq!(response, unhex(&vector.response));

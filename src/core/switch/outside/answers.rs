@@ -113,12 +113,7 @@ impl Translator<'_> {
 
     /// Forwards an ICMP error about a datagram to the host that the client came through. Resets find
     /// their way like other answers.
-    pub(crate) fn tell_other_host(
-        &mut self,
-        arrival: Arrival,
-        frame: &mut [u8],
-        ends: &Ends,
-    ) -> Option<Verdict> {
+    pub(crate) fn tell_other_host(&mut self, arrival: Arrival, frame: &mut [u8], ends: &Ends) -> Option<Verdict> {
         let quote = Quote::read(frame, arrival.view)?;
         let (vtep, port) = self.outside.visitors.back(ends, None, arrival.now)?;
         let verdict = self.inside.forward(arrival, frame, Target::Vtep(vtep));

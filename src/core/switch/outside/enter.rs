@@ -16,13 +16,7 @@ use crate::wire::vxlan::Vni;
 
 impl Translator<'_> {
     /// Handles a packet from the edge process.
-    pub(super) fn take_from_edge(
-        &mut self,
-        port: PortId,
-        frame: &mut [u8],
-        view: &View,
-        offload: &Offload,
-    ) -> Verdict {
+    pub(super) fn take_from_edge(&mut self, port: PortId, frame: &mut [u8], view: &View, offload: &Offload) -> Verdict {
         let Translator { plan, now, .. } = *self;
         let Some(flow) = Flow::at(view.destination) else {
             // The kernel in the edge's namespace sends router solicitations and multicast reports.
@@ -42,9 +36,7 @@ impl Translator<'_> {
         let packet = Packet::read(frame, view);
         let opens = matches!(packet, Packet::Headed { segment: Some(tcp), .. } if tcp.opens());
         let verdict = self.enter(arrival, frame);
-        if matches!(verdict, Verdict::To(_) | Verdict::Tunnel(..))
-            && self.outside.flows.placed(flow, opens)
-        {
+        if matches!(verdict, Verdict::To(_) | Verdict::Tunnel(..)) && self.outside.flows.placed(flow, opens) {
             self.note_place(flow, &ends, frame);
         }
         if matches!(verdict, Verdict::Reply(_)) {

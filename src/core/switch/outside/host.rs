@@ -20,13 +20,7 @@ use crate::wire::vxlan::Vni;
 
 impl Translator<'_> {
     /// Handles a packet that the host's kernel has routed to containers.
-    pub(super) fn take_from_host(
-        &mut self,
-        port: PortId,
-        frame: &mut [u8],
-        view: &View,
-        offload: &Offload,
-    ) -> Verdict {
+    pub(super) fn take_from_host(&mut self, port: PortId, frame: &mut [u8], view: &View, offload: &Offload) -> Verdict {
         if view.ttl != HOST_TTL && view.dst != HOST_NEXT_HOP_MAC {
             return Verdict::Drop(Reason::HostForwarded);
         }

@@ -42,13 +42,7 @@ impl Translator<'_> {
     /// Handles a frame from a TAP that belongs to no network: the edge's, or the host's.
     #[cold]
     #[inline(never)] // out of the way of containers' frames
-    pub(super) fn take(
-        &mut self,
-        port: PortId,
-        frame: &mut [u8],
-        view: &View,
-        offload: &Offload,
-    ) -> Verdict {
+    pub(super) fn take(&mut self, port: PortId, frame: &mut [u8], view: &View, offload: &Offload) -> Verdict {
         let plan = self.plan;
         let early = [PortId::EDGE, PortId::HOST].contains(&port) && !plan.has_port(port);
         if early || view.dst.is_multicast() {

@@ -48,10 +48,7 @@ impl Translator<'_> {
             }
             Report::Room { flows } => self.outside.flows.set_most(flows as usize),
             Report::Full(full) => self.outside.full.push(full),
-            Report::Hello
-            | Report::Listening { .. }
-            | Report::Program { .. }
-            | Report::Shortage(_) => {}
+            Report::Hello | Report::Listening { .. } | Report::Program { .. } | Report::Shortage(_) => {}
         }
     }
 
@@ -65,11 +62,7 @@ impl Translator<'_> {
         // A client appears as the gateway if the container cannot answer to the client's address.
         let ip = client.ip().to_canonical();
         let shown = match network.subnet_of(to.ip()) {
-            Some(subnet)
-                if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() =>
-            {
-                subnet.gateway
-            }
+            Some(subnet) if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() => subnet.gateway,
             _ => ip,
         };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
@@ -164,8 +157,7 @@ impl Translator<'_> {
         let Translator { plan, now, .. } = *self;
         let (Some(network), Ok(view)) = (plan.network(vni), View::parse(frame)) else { return };
         let Some(target) = network.lookup(view.src) else { return };
-        let arrival =
-            Arrival { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
+        let arrival = Arrival { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
         let verdict = match (failure, Packet::read(frame, &view)) {
             (Failure::Silence, _) => return,
             (Failure::Refused, Packet::Headed { segment: Some(_), .. }) => {

@@ -36,8 +36,7 @@ impl Outside {
         let programs = self.programs.save(now).take(limit).map(SavedReturnPath::Program);
         let clients = self.visitors.save(now).take(limit).map(SavedReturnPath::RemoteClient);
         // Writing numbers and addresses to memory cannot fail.
-        let append =
-            |out, record: SavedReturnPath| postcard::to_extend(&record, out).unwrap_or_default();
+        let append = |out, record: SavedReturnPath| postcard::to_extend(&record, out).unwrap_or_default();
         let mut clients = clients.peekable();
         let nodes = clients.peek().map(|_| SavedReturnPath::Nodes(self.nodes.clone()));
         programs.chain(clients).chain(nodes).fold(Vec::new(), append)
@@ -45,18 +44,11 @@ impl Outside {
 
     /// Restores paths, `elapsed` after they were saved. Returns their number, and whether all could be
     /// read.
-    pub(crate) fn restore_return_paths(
-        &mut self,
-        mut bytes: &[u8],
-        elapsed: Duration,
-        now: Now,
-    ) -> (usize, bool) {
+    pub(crate) fn restore_return_paths(&mut self, mut bytes: &[u8], elapsed: Duration, now: Now) -> (usize, bool) {
         let mut restored = 0;
         while let Ok((record, rest)) = postcard::take_from_bytes(bytes) {
             restored += usize::from(match record {
-                SavedReturnPath::Program(path) => {
-                    self.programs.restore(&path, identity, elapsed, now)
-                }
+                SavedReturnPath::Program(path) => self.programs.restore(&path, identity, elapsed, now),
                 SavedReturnPath::RemoteClient(path) => {
                     self.visitors.restore(&path, |by| (by.ip(), by.port()), elapsed, now)
                 }
@@ -123,11 +115,7 @@ impl Translator<'_> {
             let probe = (ends.inside, SocketAddr::new(host, ends.outside.port()));
             let mut frame = Vec::new();
             reset::write(&mut frame, (network.router_mac, HOST_MAC), probe, (0, 0, tcp::ACK));
-            self.inside.notices.push(Notice {
-                vni: network.vni,
-                target: Target::Port(port),
-                frame,
-            });
+            self.inside.notices.push(Notice { vni: network.vni, target: Target::Port(port), frame });
         }
         // Programs of all hosts appear as the gateway.
         let is_local = matches!(arrival.from, Target::Port(_));

@@ -6,11 +6,9 @@ const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
 fn unicast_goes_where_the_plan_says() {
     for ip in BOTH {
         let from = (a().mac, ip(a()));
-        for (to, target) in [
-            (b(), Target::Port(B)),
-            (remote(), Target::Vtep(member())),
-            (remote2(), Target::Vtep(member2())),
-        ] {
+        for (to, target) in
+            [(b(), Target::Port(B)), (remote(), Target::Vtep(member())), (remote2(), Target::Vtep(member2()))]
+        {
             let frame = udp(from, (to.mac, ip(to)), 100);
             let mut sent = frame.clone();
             assert_eq!(Lab::closed().port(A, &mut sent), Verdict::To(target));
@@ -172,11 +170,7 @@ fn vteps_are_admitted_by_network() {
         (own_vtep(), 9, Err(Reason::OwnAddress)),
         (member(), 9, Err(Reason::UnknownVni)),
     ] {
-        assert_eq!(
-            Switch::admit(&plan, vtep, vni(n), Encap::Plain).map(drop),
-            admitted,
-            "{vtep} in {n}"
-        );
+        assert_eq!(Switch::admit(&plan, vtep, vni(n), Encap::Plain).map(drop), admitted, "{vtep} in {n}");
     }
 }
 

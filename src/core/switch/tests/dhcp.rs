@@ -14,12 +14,7 @@ fn message(client: Host, kind: DhcpMessageType, requested: Option<Ipv4Addr>) -> 
     message_from(client, NONE, kind, requested)
 }
 
-fn message_from(
-    client: Host,
-    own: Ipv4Addr,
-    kind: DhcpMessageType,
-    requested: Option<Ipv4Addr>,
-) -> Vec<u8> {
+fn message_from(client: Host, own: Ipv4Addr, kind: DhcpMessageType, requested: Option<Ipv4Addr>) -> Vec<u8> {
     let repr = DhcpRepr {
         message_type: kind,
         transaction_id: 42,
@@ -46,11 +41,8 @@ fn message_from(
     let mut bytes = vec![0; repr.buffer_len()];
     repr.emit(&mut DhcpPacket::new_unchecked(&mut bytes)).unwrap();
     let udp = [&[0, 68, 0, 67][..], &(8 + bytes.len() as u16).to_be_bytes(), &[0, 0]].concat();
-    let envelope = Envelope {
-        from: (client.mac, own.into()),
-        to: (Mac::BROADCAST, Ipv4Addr::BROADCAST.into()),
-        hop_limit: 64,
-    };
+    let envelope =
+        Envelope { from: (client.mac, own.into()), to: (Mac::BROADCAST, Ipv4Addr::BROADCAST.into()), hop_limit: 64 };
     let mut frame = Vec::new();
     envelope.write(&mut frame, protocol::UDP, &[&udp, &bytes], 6);
     frame

@@ -18,8 +18,7 @@ const EDGE_MAC: Mac = Mac([2, 0x76, 0, 0, 0, 1]);
 fn exit() -> Option<Arc<Exit>> {
     let subnets = spec().subnets.iter().map(|subnet| subnet.net).collect();
     let rules = Rules { subnets, ..Rules::default() };
-    let (hosts, entrances, bindings) =
-        (vec![member(), member2()], Default::default(), Default::default());
+    let (hosts, entrances, bindings) = (vec![member(), member2()], Default::default(), Default::default());
     Some(Arc::new(Exit {
         port: EDGE,
         host: None,
@@ -66,11 +65,7 @@ impl Lab {
 
     /// Frames that the switch sends on its own.
     fn noticed(&mut self) -> Vec<(Target, Vec<u8>)> {
-        self.switch
-            .notices(&self.plan)
-            .into_iter()
-            .map(|notice| (notice.target, notice.frame))
-            .collect()
+        self.switch.notices(&self.plan).into_iter().map(|notice| (notice.target, notice.frame)).collect()
     }
 
     /// Opens a connection of container A, and gives its number.
@@ -143,11 +138,7 @@ fn what_follows_is_translated_whatever_its_checksum_holds() {
         };
         assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::To(Target::Port(EDGE)));
         let view = View::parse(&frame).unwrap();
-        assert!(if sum == Sum::Partial {
-            looks_partial(&frame, &view)
-        } else {
-            is_complete(&frame, &view)
-        });
+        assert!(if sum == Sum::Partial { looks_partial(&frame, &view) } else { is_complete(&frame, &view) });
         assert_eq!(view.ttl, 63);
     }
 }
@@ -297,9 +288,7 @@ fn long_pings_are_put_together() {
             assert_eq!(lab.port(A, &mut piece), Verdict::Consumed);
         }
         let orders = lab.orders();
-        let [Order::Ping { to, sequence: 3, payload, .. }] = &orders[..] else {
-            panic!("{orders:?}")
-        };
+        let [Order::Ping { to, sequence: 3, payload, .. }] = &orders[..] else { panic!("{orders:?}") };
         assert_eq!((*to, &payload[..]), (server(v6), &[9; 80][..]));
     }
 }
@@ -312,9 +301,7 @@ fn pings_are_sent_by_the_edge() {
         let mut request = ping((a().mac, container), (lab.router_mac(), server(v6)));
         assert_eq!(lab.port(A, &mut request), Verdict::Consumed);
         let orders = lab.orders();
-        let [Order::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else {
-            panic!("{orders:?}")
-        };
+        let [Order::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else { panic!("{orders:?}") };
         assert_eq!((*to, *ttl, *sequence, &payload[..]), (server(v6), 63, 3, &b"payload"[..]));
         lab.hear(Report::Echoed { flow: *flow, sequence: 3, payload: payload.clone() });
         let noticed = lab.noticed();

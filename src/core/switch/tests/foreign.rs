@@ -5,11 +5,7 @@ const AGE: Duration = Duration::from_secs(300);
 
 /// An ARP request or a solicitation for `target` by a host behind a foreign VTEP.
 fn ask(from: (Mac, IpAddr), target: IpAddr) -> Vec<u8> {
-    if target.is_ipv4() {
-        arp(REQUEST, from, Mac::BROADCAST, target)
-    } else {
-        solicit(from, target)
-    }
+    if target.is_ipv4() { arp(REQUEST, from, Mac::BROADCAST, target) } else { solicit(from, target) }
 }
 
 /// The stranger sends a frame to A, from which the switch learns.
@@ -253,8 +249,7 @@ fn routes_from_foreign_hosts_to_containers_here() {
         lab.vtep(foreign2(), &mut ask((foreign_mac(1), ip(host(2, 98))), ip(a())));
         assert_eq!(lab.vtep(foreign(), &mut to(ip(host(2, 98)))), not_here, "split horizon");
 
-        let (none, outside) =
-            if v4 { ("10.0.1.77", "192.0.2.77") } else { ("fd00:1::77", "2001:db8::77") };
+        let (none, outside) = if v4 { ("10.0.1.77", "192.0.2.77") } else { ("fd00:1::77", "2001:db8::77") };
         for (destination, reason) in [(none, Reason::HostUnreachable), (outside, Reason::NoRoute)] {
             let verdict = lab.vtep(foreign(), &mut to(self::ip(destination)));
             assert_eq!(verdict, Verdict::Reply(Some(reason)));

@@ -21,27 +21,15 @@ fn what_a_container_may_not_send() {
         ("another's IPv6", udp((a.mac, b.v6), (b.mac, b.v6), 20), Reason::GuardIp),
         ("another's link-local", udp((a.mac, b.link_local()), (b.mac, b.v6), 20), Reason::GuardIp),
         ("the gateway's", udp((a.mac, ip("10.0.1.1")), (b.mac, b.v4), 20), Reason::GuardIp),
-        (
-            "0.0.0.0",
-            udp((a.mac, ip("0.0.0.0")), (Mac::BROADCAST, ip("255.255.255.255")), 20),
-            Reason::GuardIp,
-        ),
+        ("0.0.0.0", udp((a.mac, ip("0.0.0.0")), (Mac::BROADCAST, ip("255.255.255.255")), 20), Reason::GuardIp),
         ("UDP from ::", udp(unspecified, all_nodes(), 20), Reason::GuardIp),
-        (
-            "MLD from :: to one host",
-            icmp(unspecified, (b.mac, b.v6), 1, (131, 0), [0; 4], &[0; 16]),
-            Reason::GuardIp,
-        ),
+        ("MLD from :: to one host", icmp(unspecified, (b.mac, b.v6), 1, (131, 0), [0; 4], &[0; 16]), Reason::GuardIp),
         (
             "a fragment from ::",
             fragment(&icmp(unspecified, all_nodes(), 1, (131, 0), [0; 4], &[0; 16]), 0, true, 58),
             Reason::GuardIp,
         ),
-        (
-            "a ping from ::",
-            icmp(unspecified, all_nodes(), 1, (128, 0), [0; 4], &[]),
-            Reason::GuardIp,
-        ),
+        ("a ping from ::", icmp(unspecified, all_nodes(), 1, (128, 0), [0; 4], &[]), Reason::GuardIp),
         (
             "ARP with another's MAC inside",
             {
@@ -51,33 +39,16 @@ fn what_a_container_may_not_send() {
             },
             Reason::GuardArp,
         ),
-        (
-            "an ARP request for another",
-            arp(REQUEST, (a.mac, b.v4), Mac::BROADCAST, b.v4),
-            Reason::GuardArp,
-        ),
+        ("an ARP request for another", arp(REQUEST, (a.mac, b.v4), Mac::BROADCAST, b.v4), Reason::GuardArp),
         ("an ARP reply for another", arp(ANSWER, (a.mac, c().v4), b.mac, b.v4), Reason::GuardArp),
-        (
-            "an ARP reply for the gateway",
-            arp(ANSWER, (a.mac, ip("10.0.1.1")), b.mac, b.v4),
-            Reason::GuardArp,
-        ),
-        (
-            "an ARP reply of 0.0.0.0",
-            arp(ANSWER, (a.mac, ip("0.0.0.0")), b.mac, b.v4),
-            Reason::GuardArp,
-        ),
+        ("an ARP reply for the gateway", arp(ANSWER, (a.mac, ip("10.0.1.1")), b.mac, b.v4), Reason::GuardArp),
+        ("an ARP reply of 0.0.0.0", arp(ANSWER, (a.mac, ip("0.0.0.0")), b.mac, b.v4), Reason::GuardArp),
         ("reverse ARP", arp(3, own4, Mac::BROADCAST, b.v4), Reason::GuardArp),
-        (
-            "NS with another's MAC",
-            nd(own6, solicited(b.v6), 135, [0; 4], b.v6, Some((1, b.mac))),
-            Reason::GuardNd,
-        ),
+        ("NS with another's MAC", nd(own6, solicited(b.v6), 135, [0; 4], b.v6, Some((1, b.mac))), Reason::GuardNd),
         (
             "NS that contradicts itself",
             {
-                let options =
-                    [octets(b.v6).as_slice(), &[1, 1], &b.mac.0, &[1, 1], &a.mac.0].concat();
+                let options = [octets(b.v6).as_slice(), &[1, 1], &b.mac.0, &[1, 1], &a.mac.0].concat();
                 icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &options)
             },
             Reason::GuardNd,
@@ -91,26 +62,10 @@ fn what_a_container_may_not_send() {
             },
             Reason::GuardNd,
         ),
-        (
-            "NS with a code",
-            icmp(own6, solicited(b.v6), 255, (135, 1), [0; 4], &octets(b.v6)),
-            Reason::GuardNd,
-        ),
-        (
-            "NS cut short",
-            icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[0xfd; 15]),
-            Reason::GuardNd,
-        ),
-        (
-            "NS with an empty option",
-            icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[0; 24]),
-            Reason::GuardNd,
-        ),
-        (
-            "NS with half an option",
-            icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[1; 17]),
-            Reason::GuardNd,
-        ),
+        ("NS with a code", icmp(own6, solicited(b.v6), 255, (135, 1), [0; 4], &octets(b.v6)), Reason::GuardNd),
+        ("NS cut short", icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[0xfd; 15]), Reason::GuardNd),
+        ("NS with an empty option", icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[0; 24]), Reason::GuardNd),
+        ("NS with half an option", icmp(own6, solicited(b.v6), 255, (135, 0), [0; 4], &[1; 17]), Reason::GuardNd),
         (
             "NS with a long MAC",
             {
@@ -119,37 +74,17 @@ fn what_a_container_may_not_send() {
             },
             Reason::GuardNd,
         ),
-        (
-            "NS for a group",
-            nd(own6, all_nodes(), 135, [0; 4], ip("ff02::1"), None),
-            Reason::GuardNd,
-        ),
-        (
-            "a probe with a MAC",
-            nd(unspecified, solicited(b.v6), 135, [0; 4], b.v6, Some((1, a.mac))),
-            Reason::GuardNd,
-        ),
+        ("NS for a group", nd(own6, all_nodes(), 135, [0; 4], ip("ff02::1"), None), Reason::GuardNd),
+        ("a probe with a MAC", nd(unspecified, solicited(b.v6), 135, [0; 4], b.v6, Some((1, a.mac))), Reason::GuardNd),
         ("a probe to all", nd(unspecified, all_nodes(), 135, [0; 4], b.v6, None), Reason::GuardNd),
-        (
-            "NA of another's address",
-            nd(own6, all_nodes(), 136, [0; 4], b.v6, Some((2, a.mac))),
-            Reason::GuardNd,
-        ),
+        ("NA of another's address", nd(own6, all_nodes(), 136, [0; 4], b.v6, Some((2, a.mac))), Reason::GuardNd),
         (
             "NA of the gateway's",
             nd(own6, (b.mac, b.v6), 136, [0; 4], ip("fd00:1::1"), Some((2, a.mac))),
             Reason::GuardNd,
         ),
-        (
-            "NA with another's MAC",
-            nd(own6, (b.mac, b.v6), 136, [0; 4], a.v6, Some((2, b.mac))),
-            Reason::GuardNd,
-        ),
-        (
-            "NA in a fragment",
-            fragment(&advertise(own6, (b.mac, b.v6)), 0, true, 58),
-            Reason::GuardNd,
-        ),
+        ("NA with another's MAC", nd(own6, (b.mac, b.v6), 136, [0; 4], a.v6, Some((2, b.mac))), Reason::GuardNd),
+        ("NA in a fragment", fragment(&advertise(own6, (b.mac, b.v6)), 0, true, 58), Reason::GuardNd),
         (
             "ND behind options",
             with_options(&nd(own6, (b.mac, b.v6), 136, [0; 4], b.v6, Some((2, a.mac)))),
@@ -165,27 +100,11 @@ fn what_a_container_may_not_send() {
             },
             Reason::GuardNd,
         ),
-        (
-            "a fragment in a fragment",
-            fragment(&udp(own6, (b.mac, b.v6), 24), 0, true, 44),
-            Reason::GuardNd,
-        ),
+        ("a fragment in a fragment", fragment(&udp(own6, (b.mac, b.v6), 24), 0, true, 44), Reason::GuardNd),
         ("an empty ICMPv6 message", packet(own6, (b.mac, b.v6), 58, 64, &[]), Reason::GuardNd),
-        (
-            "RA",
-            icmp((a.mac, a.link_local()), all_nodes(), 255, (134, 0), [64, 0, 7, 8], &[0; 8]),
-            Reason::GuardRa,
-        ),
-        (
-            "RA to one host",
-            icmp(own6, (b.mac, b.v6), 255, (134, 0), [64, 0, 7, 8], &[0; 8]),
-            Reason::GuardRa,
-        ),
-        (
-            "RA behind options",
-            with_options(&icmp(own6, all_nodes(), 255, (134, 0), [0; 4], &[0; 8])),
-            Reason::GuardRa,
-        ),
+        ("RA", icmp((a.mac, a.link_local()), all_nodes(), 255, (134, 0), [64, 0, 7, 8], &[0; 8]), Reason::GuardRa),
+        ("RA to one host", icmp(own6, (b.mac, b.v6), 255, (134, 0), [64, 0, 7, 8], &[0; 8]), Reason::GuardRa),
+        ("RA behind options", with_options(&icmp(own6, all_nodes(), 255, (134, 0), [0; 4], &[0; 8])), Reason::GuardRa),
         (
             "RA in a fragment",
             fragment(&icmp(own6, all_nodes(), 255, (134, 0), [0; 4], &[0; 8]), 0, true, 58),
@@ -210,16 +129,8 @@ fn what_a_container_may_not_send() {
             },
             Reason::GuardRa,
         ),
-        (
-            "an ICMPv6 redirect",
-            icmp(own6, (b.mac, b.v6), 255, (137, 0), [0; 4], &[0; 32]),
-            Reason::GuardRa,
-        ),
-        (
-            "an ICMP redirect",
-            icmp(own4, (b.mac, b.v4), 64, (5, 1), [10, 0, 1, 10], &[0; 28]),
-            Reason::GuardRa,
-        ),
+        ("an ICMPv6 redirect", icmp(own6, (b.mac, b.v6), 255, (137, 0), [0; 4], &[0; 32]), Reason::GuardRa),
+        ("an ICMP redirect", icmp(own4, (b.mac, b.v4), 64, (5, 1), [10, 0, 1, 10], &[0; 28]), Reason::GuardRa),
         (
             "an ICMP redirect in a fragment",
             {
@@ -252,19 +163,12 @@ fn what_a_container_may_send() {
         ("a later fragment that looks like RA", {
             fragment(&packet(own6, (b.mac, b.v6), 59, 64, &[134; 16]), 3, false, 58)
         }),
-        (
-            "a fragment behind options",
-            fragment(&with_options(&udp(own6, (b.mac, b.v6), 24)), 0, true, 60),
-        ),
+        ("a fragment behind options", fragment(&with_options(&udp(own6, (b.mac, b.v6), 24)), 0, true, 60)),
         ("an ARP reply", arp(ANSWER, (a.mac, a.v4), b.mac, b.v4)),
         ("an advertisement", advertise(own6, (b.mac, b.v6))),
-        (
-            "an advertisement without a MAC",
-            nd(own6, (b.mac, b.v6), 136, [0x40, 0, 0, 0], a.v6, None),
-        ),
+        ("an advertisement without a MAC", nd(own6, (b.mac, b.v6), 136, [0x40, 0, 0, 0], a.v6, None)),
         ("an advertisement with other options", {
-            let body =
-                [octets(a.v6).as_slice(), &[14, 1, 1, 2, 3, 4, 5, 6], &[2, 1], &a.mac.0].concat();
+            let body = [octets(a.v6).as_slice(), &[14, 1, 1, 2, 3, 4, 5, 6], &[2, 1], &a.mac.0].concat();
             icmp(own6, (b.mac, b.v6), 255, (136, 0), [0x60, 0, 0, 0], &body)
         }),
     ];

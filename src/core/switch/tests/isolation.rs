@@ -82,9 +82,7 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
             proptest::sample::select(vec![0, 1, 2, 64, 255]),
             payloads(),
         )
-            .prop_map(|(from, to, protocol, ttl, payload)| {
-                packet(from, to, protocol, ttl, &payload)
-            })
+            .prop_map(|(from, to, protocol, ttl, payload)| packet(from, to, protocol, ttl, &payload))
     });
     let arps = ((macs(), addresses(true)), macs(), addresses(true), 0u16..4)
         .prop_map(|(from, dst, target, op)| arp(op, from, dst, target));

@@ -62,16 +62,8 @@ fn what_a_member_may_not_send() {
         ("a MAC of a third host", udp((far.mac, far.v4), here(), 20), Reason::SpoofedMac),
         ("the MAC of a third host", udp((far.mac, v4), here(), 20), Reason::SpoofedMac),
         ("a MAC of nobody", udp((nobody, v4), here(), 20), Reason::SpoofedMac),
-        (
-            "a MAC of nobody, in an unknown protocol",
-            ethernet(nobody, a().mac, 0x88cc, &[0; 50]),
-            Reason::SpoofedMac,
-        ),
-        (
-            "the router's MAC in an unknown protocol",
-            ethernet(router, a().mac, 0x88cc, &[0; 50]),
-            Reason::SpoofedMac,
-        ),
+        ("a MAC of nobody, in an unknown protocol", ethernet(nobody, a().mac, 0x88cc, &[0; 50]), Reason::SpoofedMac),
+        ("the router's MAC in an unknown protocol", ethernet(router, a().mac, 0x88cc, &[0; 50]), Reason::SpoofedMac),
         ("an address of this host", udp((mac, near.v4), here(), 20), Reason::SpoofedIp),
         ("an address of a third host", udp((mac, far.v6), here6(), 20), Reason::SpoofedIp),
         ("an address of nobody", udp((mac, ip("192.0.2.77")), here(), 20), Reason::SpoofedIp),
@@ -82,26 +74,10 @@ fn what_a_member_may_not_send() {
         ("routed for this host", udp((router, near.v6), here6(), 20), Reason::SpoofedIp),
         ("routed from outside", udp((router, ip("192.0.2.77")), here(), 20), Reason::SpoofedIp),
         ("UDP from ::", udp((mac, ip("::")), all_nodes(), 20), Reason::SpoofedIp),
-        (
-            "an ARP reply for this host",
-            arp(ANSWER, (mac, near.v4), a().mac, a().v4),
-            Reason::GuardArp,
-        ),
-        (
-            "an ARP reply for the gateway",
-            arp(ANSWER, (mac, ip("10.0.1.1")), a().mac, a().v4),
-            Reason::GuardArp,
-        ),
-        (
-            "an ARP reply by the gateway",
-            arp(ANSWER, (router, ip("10.0.1.1")), a().mac, a().v4),
-            Reason::SpoofedMac,
-        ),
-        (
-            "an ARP reply by a third host",
-            arp(ANSWER, (far.mac, far.v4), a().mac, a().v4),
-            Reason::SpoofedMac,
-        ),
+        ("an ARP reply for this host", arp(ANSWER, (mac, near.v4), a().mac, a().v4), Reason::GuardArp),
+        ("an ARP reply for the gateway", arp(ANSWER, (mac, ip("10.0.1.1")), a().mac, a().v4), Reason::GuardArp),
+        ("an ARP reply by the gateway", arp(ANSWER, (router, ip("10.0.1.1")), a().mac, a().v4), Reason::SpoofedMac),
+        ("an ARP reply by a third host", arp(ANSWER, (far.mac, far.v4), a().mac, a().v4), Reason::SpoofedMac),
         (
             "an ARP reply with another MAC inside",
             {
@@ -111,16 +87,8 @@ fn what_a_member_may_not_send() {
             },
             Reason::GuardArp,
         ),
-        (
-            "NA of a third host's address",
-            nd((mac, v6), here6(), 136, [0; 4], far.v6, Some((2, mac))),
-            Reason::GuardNd,
-        ),
-        (
-            "NA with a third host's MAC",
-            nd((mac, v6), here6(), 136, [0; 4], v6, Some((2, far.mac))),
-            Reason::GuardNd,
-        ),
+        ("NA of a third host's address", nd((mac, v6), here6(), 136, [0; 4], far.v6, Some((2, mac))), Reason::GuardNd),
+        ("NA with a third host's MAC", nd((mac, v6), here6(), 136, [0; 4], v6, Some((2, far.mac))), Reason::GuardNd),
         (
             "NA that puts an endpoint behind the router",
             nd((router, v6), here6(), 136, [0; 4], v6, Some((2, router))),
@@ -165,8 +133,7 @@ fn routed_frames_pass_between_hosts() {
     for ip in [|h: Host| h.v4, |h: Host| h.v6] {
         let mut frame = udp((sibling().mac, ip(sibling())), (lab.router_mac(), ip(a())), 100);
         let view = View::parse(&frame).unwrap();
-        let verdict =
-            Switch::new(9).from_port(&theirs, lab.now, A, &mut frame, &view, &Offload::NONE);
+        let verdict = Switch::new(9).from_port(&theirs, lab.now, A, &mut frame, &view, &Offload::NONE);
         assert_eq!(verdict, Verdict::To(Target::Vtep(own_vtep())));
         assert_eq!(lab.vtep(member(), &mut frame), Verdict::To(Target::Port(A)));
     }

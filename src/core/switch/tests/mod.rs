@@ -113,8 +113,7 @@ fn vni(n: u32) -> Vni {
 
 fn spec() -> Spec {
     let subnet = |net: &str, gateway| Subnet { net: net.parse().unwrap(), gateway: ip(gateway) };
-    let port =
-        |id, host: Host| Port { id, mac: host.mac, addresses: host.addresses(), machine: true };
+    let port = |id, host: Host| Port { id, mac: host.mac, addresses: host.addresses(), machine: true };
     let far = |host: Host, vtep| Remote { mac: host.mac, addresses: host.addresses(), vtep };
     Spec {
         mtu: MTU,
@@ -143,8 +142,7 @@ fn spec() -> Spec {
 fn plan(spec: Spec) -> Plan {
     let mut other = self::spec();
     other.ports = vec![Port { id: X, ..other.ports[0].clone() }];
-    let networks = [(VNI, spec), (OTHER, other)]
-        .map(|(n, spec)| Arc::new(Network::new(u64::from(n), vni(n), spec)));
+    let networks = [(VNI, spec), (OTHER, other)].map(|(n, spec)| Arc::new(Network::new(u64::from(n), vni(n), spec)));
     Plan::new(1, own_vtep(), networks)
 }
 
@@ -205,8 +203,7 @@ impl Lab {
     }
 }
 
-const FOREIGN_ONLY: fn() -> Vec<Target> =
-    || vec![Target::Vtep(foreign()), Target::Vtep(foreign2())];
+const FOREIGN_ONLY: fn() -> Vec<Target> = || vec![Target::Vtep(foreign()), Target::Vtep(foreign2())];
 
 /// An ICMP message that the switch wrote.
 #[derive(Debug)]
@@ -248,13 +245,7 @@ fn ethernet(src: Mac, dst: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
 }
 
 /// An IP packet in a frame. `to` is the Ethernet destination.
-fn packet(
-    from: (Mac, IpAddr),
-    to: (Mac, IpAddr),
-    protocol: u8,
-    ttl: u8,
-    payload: &[u8],
-) -> Vec<u8> {
+fn packet(from: (Mac, IpAddr), to: (Mac, IpAddr), protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
     let len = payload.len() as u16;
     match (from.1, to.1) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
@@ -291,14 +282,7 @@ fn gso(frame: &[u8], size: u16) -> Offload {
 }
 
 /// An ICMP or ICMPv6 message (by the addresses' family) with its checksum.
-fn icmp(
-    from: (Mac, IpAddr),
-    to: (Mac, IpAddr),
-    ttl: u8,
-    kind: (u8, u8),
-    rest: [u8; 4],
-    body: &[u8],
-) -> Vec<u8> {
+fn icmp(from: (Mac, IpAddr), to: (Mac, IpAddr), ttl: u8, kind: (u8, u8), rest: [u8; 4], body: &[u8]) -> Vec<u8> {
     let message = [&[kind.0, kind.1, 0, 0], rest.as_slice(), body].concat();
     let protocol = if from.1.is_ipv4() { protocol::ICMP } else { protocol::ICMPV6 };
     finish(packet(from, to, protocol, ttl, &message))
@@ -328,9 +312,7 @@ const ANSWER: u16 = 2;
 
 /// An ARP packet whose sender and target hardware addresses are `from`'s and zero.
 fn arp(op: u16, from: (Mac, IpAddr), dst: Mac, target: IpAddr) -> Vec<u8> {
-    let (IpAddr::V4(sender), IpAddr::V4(target)) = (from.1, target) else {
-        panic!("ARP is for IPv4")
-    };
+    let (IpAddr::V4(sender), IpAddr::V4(target)) = (from.1, target) else { panic!("ARP is for IPv4") };
     let mut body = [0, 1, 8, 0, 6, 4].to_vec();
     body.extend(op.to_be_bytes());
     body.extend(from.0.0);

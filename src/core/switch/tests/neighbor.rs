@@ -44,9 +44,7 @@ fn assert_advertised(lab: &Lab, owner: (Mac, IpAddr), to: (Mac, IpAddr), flags: 
 #[test]
 fn the_table_answers_arp() {
     let asker = (a().mac, a().v4);
-    for (name, owner) in
-        [("local", b()), ("remote", remote()), ("gateway", gateway()), ("other subnet", c())]
-    {
+    for (name, owner) in [("local", b()), ("remote", remote()), ("gateway", gateway()), ("other subnet", c())] {
         let owner = (owner.mac, owner.v4);
         // To all, and to one, as Linux asks again for a neighbor that it knows.
         for dst in [Mac::BROADCAST, owner.0] {

@@ -84,8 +84,7 @@ fn beside_blue(backend: Host) -> Lab {
     let port = Port { id: CALLER, mac: caller().mac, addresses: vec![caller().v4], machine: false };
     let (subnets, exit) = (vec![blue_subnet()], red.exit.clone());
     let blue = Spec { mtu: MTU, subnets, exit, ports: vec![port], ..Spec::default() };
-    let networks =
-        [(VNI, red), (BLUE, blue)].map(|(n, spec)| Arc::new(Network::new(1, vni(n), spec)));
+    let networks = [(VNI, red), (BLUE, blue)].map(|(n, spec)| Arc::new(Network::new(1, vni(n), spec)));
     let mut lab = Lab::closed();
     lab.plan = Plan::new(1, own_vtep(), networks);
     lab.switch.replan(&lab.plan, lab.now);
@@ -132,8 +131,7 @@ fn backend_at(host: Host) -> SocketAddr {
 
 /// A client outside has connected to the edge process, which sends this SYN to the flow's address.
 fn called(lab: &mut Lab) -> Vec<u8> {
-    let report =
-        Report::Incoming { flow: FLOW, listener: LISTENER, client: client(), called: own_vtep() };
+    let report = Report::Incoming { flow: FLOW, listener: LISTENER, client: client(), called: own_vtep() };
     lab.switch.hear(&lab.plan, lab.now, report);
     let there = SocketAddr::new(FLOW.address(false), PORT);
     segment(FLOW.edge(false, true), there, (Mac([2; 6]), lab.router_mac()), flag::SYN)
@@ -306,8 +304,7 @@ fn calls_of_hosts_and_of_the_service_are_told_apart() {
     let mut lab = lab(b());
     let (own, router) = (SocketAddr::new(a().v4, 6000), lab.router_mac());
     let hosts = [own_vtep(), member()].map(|host| SocketAddr::new(host, 8080));
-    let places =
-        [(vip(), router), (hosts[0], router), (hosts[1], router), (backend_at(b()), b().mac)];
+    let places = [(vip(), router), (hosts[0], router), (hosts[1], router), (backend_at(b()), b().mac)];
     let mut shown = Vec::new();
     for (to, mac) in places {
         let mut syn = segment(own, to, (a().mac, mac), flag::SYN);
@@ -361,10 +358,7 @@ fn a_container_of_another_network_keeps_its_address_too() {
             assert_eq!(lab.port(B, &mut stray), Verdict::Reply(Some(Reason::NoRoute)));
             assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(CALLER)));
         } else {
-            assert_eq!(
-                (there, lab.switch.outside.entered()),
-                (Verdict::Tunnel(member()), Some(vni(VNI)))
-            );
+            assert_eq!((there, lab.switch.outside.entered()), (Verdict::Tunnel(member()), Some(vni(VNI))));
             assert_eq!(lab.vtep(member(), &mut stray), Verdict::Drop(Reason::NotHere));
             assert_eq!(lab.vtep(member(), &mut answer), Verdict::To(Target::Port(CALLER)));
         }

@@ -38,8 +38,7 @@ fn the_gateway_is_asked_for_names() {
 fn only_a_gateway_of_ones_own_network_is_asked() {
     let mut lab = Lab::closed();
     let elsewhere = (lab.router_mac(), ip("10.0.9.1"));
-    let mut frame =
-        packet((a().mac, a().v4), elsewhere, 17, 64, &question(&lab, false, Sum::Zero)[34..]);
+    let mut frame = packet((a().mac, a().v4), elsewhere, 17, 64, &question(&lab, false, Sum::Zero)[34..]);
     assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::NoRoute)));
     let mut other = udp((a().mac, a().v4), (lab.router_mac(), ip("10.0.1.1")), 30);
     assert_eq!(lab.port(A, &mut other), Verdict::Reply(Some(Reason::GatewayClosed)), "port 80");

@@ -88,35 +88,14 @@ fn what_cannot_be_routed_is_answered() {
         let from = (a().mac, (family.of)(a()));
         let to = |v4, v6| (router, (family.pick)(v4, v6));
         let send = |to| udp(from, to, 700);
-        let expired =
-            |ttl| packet(from, (router, (family.of)(c())), 17, ttl, &[0, 0, 0, 0, 0, 8, 0, 0]);
+        let expired = |ttl| packet(from, (router, (family.of)(c())), 17, ttl, &[0, 0, 0, 0, 0, 8, 0, 0]);
         for (name, frame, reason, kind) in [
             ("no hop left", expired(1), Reason::TimeExceeded, family.by((11, 0), (3, 0))),
             ("less than none", expired(0), Reason::TimeExceeded, family.by((11, 0), (3, 0))),
-            (
-                "outside",
-                send(to("192.0.2.77", "2001:db8::77")),
-                Reason::NoRoute,
-                family.by((3, 0), (1, 0)),
-            ),
-            (
-                "nobody",
-                send(to("10.0.2.77", "fd00:2::77")),
-                Reason::HostUnreachable,
-                family.by((3, 1), (1, 3)),
-            ),
-            (
-                "the gateway",
-                send(to("10.0.1.1", "fd00:1::1")),
-                Reason::GatewayClosed,
-                family.by((3, 3), (1, 4)),
-            ),
-            (
-                "its far side",
-                send(to("10.0.2.1", "fd00:2::1")),
-                Reason::GatewayClosed,
-                family.by((3, 3), (1, 4)),
-            ),
+            ("outside", send(to("192.0.2.77", "2001:db8::77")), Reason::NoRoute, family.by((3, 0), (1, 0))),
+            ("nobody", send(to("10.0.2.77", "fd00:2::77")), Reason::HostUnreachable, family.by((3, 1), (1, 3))),
+            ("the gateway", send(to("10.0.1.1", "fd00:1::1")), Reason::GatewayClosed, family.by((3, 3), (1, 4))),
+            ("its far side", send(to("10.0.2.1", "fd00:2::1")), Reason::GatewayClosed, family.by((3, 3), (1, 4))),
         ] {
             for mut lab in [Lab::closed(), Lab::multicast(), Lab::open()] {
                 let mut sent = frame.clone();
@@ -175,16 +154,8 @@ fn some_packets_get_no_answer() {
         let mut late = udp(from, nobody, 24);
         if family.v4() {
             late[View::L3 + 7] = 3;
-            frames.push((
-                "a broadcast",
-                udp(from, (router, ip("10.0.2.255")), 20),
-                Reason::HostUnreachable,
-            ));
-            frames.push((
-                "the broadcast",
-                udp(from, (router, ip("255.255.255.255")), 20),
-                Reason::NoRoute,
-            ));
+            frames.push(("a broadcast", udp(from, (router, ip("10.0.2.255")), 20), Reason::HostUnreachable));
+            frames.push(("the broadcast", udp(from, (router, ip("255.255.255.255")), 20), Reason::NoRoute));
         } else {
             late = fragment(&late, 3, true, 17);
             let error = with_options(&icmp(from, outside, 64, (1, 0), [0; 4], &[0; 40]));
@@ -288,9 +259,8 @@ fn errors_are_limited_for_each_port() {
     for family in FAMILIES {
         let mut lab = Lab::closed();
         let outside = (lab.router_mac(), (family.pick)("192.0.2.77", "2001:db8::77"));
-        let send = |lab: &mut Lab, port, host: Host| {
-            lab.port(port, &mut udp((host.mac, (family.of)(host)), outside, 20))
-        };
+        let send =
+            |lab: &mut Lab, port, host: Host| lab.port(port, &mut udp((host.mac, (family.of)(host)), outside, 20));
         let answered = Verdict::Reply(Some(Reason::NoRoute));
         for _ in 0..50 {
             assert_eq!(send(&mut lab, A, a()), answered);

@@ -34,9 +34,7 @@ fn vtep(ip: IpAddr) -> Target {
 /// The frames with which a container announces an address.
 fn announcements(mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     match ip {
-        IpAddr::V4(_) => {
-            [REQUEST, ANSWER].map(|op| arp(op, (mac, ip), Mac::BROADCAST, ip)).to_vec()
-        }
+        IpAddr::V4(_) => [REQUEST, ANSWER].map(|op| arp(op, (mac, ip), Mac::BROADCAST, ip)).to_vec(),
         IpAddr::V6(_) => vec![advertise((mac, ip), all_nodes())],
     }
 }
@@ -54,10 +52,7 @@ fn a_container_uses_an_allowed_address_and_no_other() {
     let (a, b, c) = (a(), b(), c());
     for ip in floating() {
         let to = if ip.is_ipv4() { b.v4 } else { b.v6 };
-        assert_eq!(
-            lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)),
-            Verdict::To(Target::Port(B))
-        );
+        assert_eq!(lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)), Verdict::To(Target::Port(B)));
         let forged = lab.port(B, &mut udp((b.mac, ip), (a.mac, to), 20));
         // B may send packets of anybody in IPv4, except those of other containers.
         assert_eq!(forged == Verdict::Drop(Reason::GuardIp), ip.is_ipv6());
@@ -67,8 +62,7 @@ fn a_container_uses_an_allowed_address_and_no_other() {
         assert_eq!(verdict, Verdict::Drop(Reason::GuardIp), "{own}");
     }
     // A router cannot claim the addresses that it may send from.
-    let claim =
-        lab.port(B, &mut arp(REQUEST, (b.mac, floating()[0]), Mac::BROADCAST, floating()[0]));
+    let claim = lab.port(B, &mut arp(REQUEST, (b.mac, floating()[0]), Mac::BROADCAST, floating()[0]));
     assert_eq!(claim, Verdict::Drop(Reason::GuardArp));
 }
 
@@ -169,12 +163,7 @@ fn other_hosts_use_shared_addresses_for_their_containers_only() {
         ("nor by its router", member2(), udp((router, v4), to, 20), Reason::SpoofedIp),
         ("another's own", member(), udp((there, b().v4), to, 20), Reason::SpoofedIp),
         ("a foreign VTEP", foreign(), udp((stranger().mac, v4), to, 20), Reason::SpoofedIp),
-        (
-            "a foreign claim",
-            foreign(),
-            arp(REQUEST, (stranger().mac, v4), Mac::BROADCAST, v4),
-            Reason::GuardArp,
-        ),
+        ("a foreign claim", foreign(), arp(REQUEST, (stranger().mac, v4), Mac::BROADCAST, v4), Reason::GuardArp),
     ] {
         assert_eq!(lab.vtep(from, &mut frame.clone()), Verdict::Drop(reason), "{name}");
     }

@@ -18,8 +18,7 @@ fn a_question_over_an_encrypted_network_is_answered() {
     assert_eq!(parse(router, &view, &reply), Some((Kind::Reply, &b"mark"[..])));
     assert_eq!(hand_in(&mut lab, reply), Verdict::Verified);
     // The answers have a rate limit.
-    let verdicts: Vec<Verdict> =
-        (0..200).map(|_| hand_in(&mut lab, frame(router, Kind::Request, b""))).collect();
+    let verdicts: Vec<Verdict> = (0..200).map(|_| hand_in(&mut lab, frame(router, Kind::Request, b""))).collect();
     assert!(verdicts.contains(&Verdict::Drop(Reason::VerifyRate)));
 }
 

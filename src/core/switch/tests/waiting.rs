@@ -10,10 +10,7 @@ fn without_remote() -> Spec {
 
 /// An ARP and an ND request of A for the remote endpoint.
 fn questions() -> [Vec<u8>; 2] {
-    [
-        arp(REQUEST, (a().mac, a().v4), Mac::BROADCAST, remote().v4),
-        solicit((a().mac, a().v6), remote().v6),
-    ]
+    [arp(REQUEST, (a().mac, a().v4), Mac::BROADCAST, remote().v4), solicit((a().mac, a().v6), remote().v6)]
 }
 
 /// The answer of a switch that knows the endpoint.
@@ -89,9 +86,7 @@ fn the_answer_is_for_who_asked_and_nobody_else() {
 #[test]
 fn a_container_that_asks_for_everybody_loses_only_its_own_questions() {
     let mut lab = Lab::new(without_remote());
-    let asks = |host: Host, n| {
-        arp(REQUEST, (host.mac, host.v4), Mac::BROADCAST, ip(&format!("10.0.1.{n}")))
-    };
+    let asks = |host: Host, n| arp(REQUEST, (host.mac, host.v4), Mac::BROADCAST, ip(&format!("10.0.1.{n}")));
     lab.port(B, &mut asks(b(), 100));
     for n in (100..200).chain([199, 199, 199]) {
         lab.port(A, &mut asks(a(), n));

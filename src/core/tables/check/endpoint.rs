@@ -74,8 +74,7 @@ impl Tables {
     }
 
     fn endpoint_name(&self, net: &Network, new: &NewEndpoint, id: &Id) -> Result<String, Refusal> {
-        let namesake =
-            |name: &str| self.endpoints_of(&net.id).find(|e| e.name.eq_ignore_ascii_case(name));
+        let namesake = |name: &str| self.endpoints_of(&net.id).find(|e| e.name.eq_ignore_ascii_case(name));
         if let Some(name) = &new.name {
             self.check_dns_name(net, name, true)?;
             if let Some(other) = namesake(name) {
@@ -93,12 +92,10 @@ impl Tables {
             .skip_while(|c| !c.is_ascii_alphanumeric())
             .take(50)
             .collect();
-        let usable =
-            |name: &str| namesake(name).is_none() && self.check_dns_name(net, name, true).is_ok();
+        let usable = |name: &str| namesake(name).is_none() && self.check_dns_name(net, name, true).is_ok();
         // A pod has an alias with its namespace behind the name.
-        let is_longer = |alias: &&String| {
-            alias.strip_prefix(&fit).is_some_and(|rest| rest.starts_with('.')) && usable(alias)
-        };
+        let is_longer =
+            |alias: &&String| alias.strip_prefix(&fit).is_some_and(|rest| rest.starts_with('.')) && usable(alias);
         Ok(match fit.as_str() {
             "" => id.short().to_owned(),
             fit if usable(fit) => fit.to_owned(),
@@ -111,12 +108,7 @@ impl Tables {
 
     /// Returns the name and the aliases that an endpoint can have. If `name` is taken or invalid,
     /// the endpoint keeps its old name.
-    pub fn free_names(
-        &self,
-        endpoint: &Endpoint,
-        name: &str,
-        aliases: &[String],
-    ) -> (String, Vec<String>) {
+    pub fn free_names(&self, endpoint: &Endpoint, name: &str, aliases: &[String]) -> (String, Vec<String>) {
         let old = endpoint.name.clone();
         let Some(net) = self.network_of(endpoint) else { return (old, Vec::new()) };
         let mut others = self.endpoints_of(&net.id).filter(|e| e.id != endpoint.id);
@@ -201,8 +193,7 @@ impl Tables {
             let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
             Some(Mac::for_ip(IpAddr::from(word.to_be_bytes())))
         });
-        let mut candidates =
-            addresses.first().map(|ip| Mac::for_ip(*ip)).into_iter().chain(from_id);
+        let mut candidates = addresses.first().map(|ip| Mac::for_ip(*ip)).into_iter().chain(from_id);
         let free = candidates.find(|mac| self.mac_holder(net, *mac).is_none());
         free.unwrap_or(Mac([0x02, 0x42, 0, 0, 0, 2]))
     }
@@ -228,14 +219,10 @@ impl Tables {
         let Some(ip) = single(prefix) else { return Ok(()) };
         let reserved = net.pool_of(ip).and_then(|pool| pool.reserved(ip));
         if let Some(what) = reserved {
-            return Err(Refusal::Invalid(format!(
-                "address {ip} is {what}: no container can have it"
-            )));
+            return Err(Refusal::Invalid(format!("address {ip} is {what}: no container can have it")));
         }
         let Some(holder) = self.address_holder(net, ip) else { return Ok(()) };
-        Err(Refusal::Conflict(format!(
-            "address {ip} is {holder}'s own and cannot move: choose another"
-        )))
+        Err(Refusal::Conflict(format!("address {ip} is {holder}'s own and cannot move: choose another")))
     }
 
     /// The endpoint or the service that has an address. A service keeps its address when it leaves the network.

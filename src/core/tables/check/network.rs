@@ -71,8 +71,7 @@ impl Tables {
         let mtu = self.underlay.requested_mtu(&new)?;
         let (id, created) = (Id::of_network(random, new.encrypted()), rfc3339(now));
         let NewNetwork { name, allocator, internal, options, labels, .. } = new;
-        let network =
-            Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels };
+        let network = Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels };
         self.networks.insert(network.id, network.clone());
         Ok(network)
     }
@@ -96,10 +95,7 @@ impl Tables {
 
     fn check_vni(&self, vni: Vni) -> Result<(), Refusal> {
         if vni.get() == 0 {
-            return Err(Refusal::Invalid(format!(
-                "VNI 0 is no network's: choose one from 1 to {}",
-                Vni::MAX
-            )));
+            return Err(Refusal::Invalid(format!("VNI 0 is no network's: choose one from 1 to {}", Vni::MAX)));
         }
         match self.networks.values().find(|n| n.vni == vni) {
             Some(other) => Err(Refusal::Conflict(format!(
@@ -120,8 +116,7 @@ impl Tables {
     ) -> Result<Vec<Pool>, Refusal> {
         check_count(&network.name, network.pools.len() + subnets.len())?;
         let (subnets, gateways) = (subnets.to_vec(), gateways.to_vec());
-        let pools =
-            self.pools(&NewNetwork { subnets, gateways, ..NewNetwork::default() }, host_routes)?;
+        let pools = self.pools(&NewNetwork { subnets, gateways, ..NewNetwork::default() }, host_routes)?;
         // Running containers keep the MTU that they have.
         let mtu = self.underlay.widest_mtu(network);
         let smallest = smallest_mtu(pools.iter().any(|p| p.gateway.is_ipv6()));
@@ -182,10 +177,7 @@ fn check_count(network: &str, subnets: usize) -> Result<(), Refusal> {
 
 fn check_subnet(net: IpNet) -> Result<(), Refusal> {
     if net != net.trunc() {
-        return Err(Refusal::Invalid(format!(
-            "subnet {net} has host bits set: did you mean {}?",
-            net.trunc()
-        )));
+        return Err(Refusal::Invalid(format!("subnet {net} has host bits set: did you mean {}?", net.trunc())));
     }
     if net.max_prefix_len() - net.prefix_len() < 2 {
         return Err(Refusal::Invalid(format!(
@@ -218,18 +210,12 @@ fn place_gateways(pools: &mut [Pool], gateways: &[IpAddr]) -> Result<(), Refusal
             )));
         };
         if placed.iter().any(|g| pool.net.contains(g)) {
-            return Err(Refusal::Invalid(format!(
-                "subnet {} is given two gateways: leave one out",
-                pool.net
-            )));
+            return Err(Refusal::Invalid(format!("subnet {} is given two gateways: leave one out", pool.net)));
         }
         if gateway != pool.gateway
             && let Some(what) = pool.reserved(gateway)
         {
-            return Err(Refusal::Invalid(format!(
-                "gateway {gateway} is {what} ({}): choose another",
-                pool.net
-            )));
+            return Err(Refusal::Invalid(format!("gateway {gateway} is {what} ({}): choose another", pool.net)));
         }
         pool.gateway = gateway;
         placed.push(gateway);

@@ -110,9 +110,7 @@ pub(super) fn places(bind: Option<&Bind>, own: &[OwnAddress]) -> Vec<IpAddr> {
     match bind {
         None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
         Some(Bind::Address(ip)) if ip.is_loopback() || ip.is_unspecified() => vec![*ip],
-        Some(Bind::Address(ip)) => {
-            own.iter().map(|(_, own)| *own).filter(|own| own == ip).collect()
-        }
+        Some(Bind::Address(ip)) => own.iter().map(|(_, own)| *own).filter(|own| own == ip).collect(),
         Some(Bind::Interface(name)) => {
             let on_it = own.iter().filter(|(interface, _)| interface == name);
             on_it.map(|(_, ip)| *ip).filter(|ip| !is_link_local(*ip)).collect()

@@ -87,11 +87,7 @@ impl Tables {
         self.settle(ports, |other| !other.is_elsewhere())
     }
 
-    fn settle(
-        &self,
-        ports: &mut [Published],
-        is_rival: impl Fn(&Owner<'_>) -> bool,
-    ) -> Result<(), Refusal> {
+    fn settle(&self, ports: &mut [Published], is_rival: impl Fn(&Owner<'_>) -> bool) -> Result<(), Refusal> {
         Published::check_count(ports.len())?;
         ports.iter().try_for_each(Published::check)?;
         self.choose_ports(ports)?;

@@ -45,10 +45,7 @@ impl ServiceBody {
             ("weights", self.weights.len(), WEIGHTS),
         ] {
             if count > most {
-                return Err(invalid(format!(
-                    "service {} would have {count} {what}: {most} is the most",
-                    self.name
-                )));
+                return Err(invalid(format!("service {} would have {count} {what}: {most} is the most", self.name)));
             }
         }
         Ok(())
@@ -85,8 +82,7 @@ impl Service {
 
     /// Checks that the service's mode allows its published ports.
     fn check_reachable(&self) -> Result<(), Refusal> {
-        let everywhere =
-            |port: &&Published| port.mode == PublishMode::Ingress && port.protocol.opens_on_hosts();
+        let everywhere = |port: &&Published| port.mode == PublishMode::Ingress && port.protocol.opens_on_hosts();
         match self.published.iter().find(everywhere) {
             Some(port) if self.mode == Mode::Dnsrr => Err(Refusal::Invalid(format!(
                 "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
@@ -107,9 +103,7 @@ impl Health {
         let problem = if port == 0 {
             "port 0 is no port: check one from 1 to 65535".to_owned()
         } else if !path.starts_with('/') || !printable || path.len() > PATH {
-            format!(
-                "{path:?} is no path: begin with \"/\" and use at most {PATH} printable characters"
-            )
+            format!("{path:?} is no path: begin with \"/\" and use at most {PATH} printable characters")
         } else if !(100..=3_600_000).contains(&self.interval_ms) {
             "the interval of a health check is from 100ms to 1h".to_owned()
         } else if !(10..=60_000).contains(&self.timeout_ms) {

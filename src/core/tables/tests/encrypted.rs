@@ -5,10 +5,7 @@ use crate::core::group::Group;
 use crate::core::ledger::Reading;
 
 fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
-    NewNetwork {
-        options: [("encrypted".to_owned(), value.to_owned())].into(),
-        ..named(name, subnets)
-    }
+    NewNetwork { options: [("encrypted".to_owned(), value.to_owned())].into(), ..named(name, subnets) }
 }
 
 /// Tables with the encrypted network `red` and an endpoint on it, here.

@@ -17,9 +17,7 @@ fn own() -> Vec<OwnAddress> {
 
 /// Each opening as `PLACE>TARGET …`, or as the reason why it is closed.
 fn openings(tables: &mut Tables) -> Vec<String> {
-    let shown = |(binding, to): &(Binding, crate::core::plan::Entrance)| {
-        format!("{}>{}", binding.at, to.to)
-    };
+    let shown = |(binding, to): &(Binding, crate::core::plan::Entrance)| format!("{}>{}", binding.at, to.to);
     let openings = tables.openings(&own()).into_iter().map(|opening| match opening.bindings {
         Ok(bindings) => bindings.iter().map(shown).collect::<Vec<_>>().join(" "),
         Err(reason) => reason.to_string(),
@@ -50,8 +48,7 @@ fn a_port_is_open_everywhere_while_a_container_is_ready() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
     assert_eq!(openings(&mut tables), ["no container is ready"]);
-    let there =
-        Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
+    let there = Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080"]);
     join(&mut tables, 10, 2);
@@ -90,8 +87,7 @@ fn a_port_with_mode_host_leads_to_this_hosts_container() {
     let mut tables = web();
     let port = Published { mode: PublishMode::Host, ..Published::tcp(80, 8080) };
     publish(&mut tables, &[port]);
-    let there =
-        Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
+    let there = Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert_eq!(openings(&mut tables), ["no container on this host is ready"]);
     assert!(tables.entrances().is_empty());
@@ -107,10 +103,8 @@ fn a_port_with_mode_host_leads_to_this_hosts_container() {
 #[test]
 fn a_port_is_bound_to_an_address_or_an_interface() {
     let mut tables = web();
-    let ports = ["127.0.0.1", "192.0.2.1", "192.0.2.9", "eth1"].map(|bind| Published {
-        bind: Some(Bind::try_from(bind.to_owned()).unwrap()),
-        ..Published::tcp(80, 8080)
-    });
+    let ports = ["127.0.0.1", "192.0.2.1", "192.0.2.9", "eth1"]
+        .map(|bind| Published { bind: Some(Bind::try_from(bind.to_owned()).unwrap()), ..Published::tcp(80, 8080) });
     let new = NewEndpoint { published: ports.to_vec(), ..at("box", &["10.1.0.10"]) };
     add(&mut tables, 1, 10, new).unwrap();
     tables.bind(&id(10), PortId(1));
@@ -133,8 +127,7 @@ fn containers_find_a_service_without_a_ready_container() {
     let openings = tables.openings(&own());
     assert_eq!(openings[0].bindings, Err(Closed::Idle));
     let called = tables.called(&openings, &own());
-    let called: Vec<String> =
-        called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
+    let called: Vec<String> = called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
     assert_eq!(called, ["0.0.0.0:80>10.1.0.100:8080", "[::]:80>[fd00::100]:8080"]);
 }
 
@@ -147,10 +140,7 @@ fn the_older_of_two_has_a_port() {
         put(&mut tables, Service { published: port.to_vec(), ..service(n, name) }, &[vip]);
         join(&mut tables, n + 10, n);
     }
-    assert_eq!(
-        openings(&mut tables),
-        ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]
-    );
+    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]);
 }
 
 /// The container `n` of another host, which publishes a port.
@@ -186,8 +176,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     // Containers that call another host get that host's container.
     let openings_here = tables.openings(&self::own());
     let called = tables.called(&openings_here, &self::own());
-    let called: Vec<String> =
-        called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
+    let called: Vec<String> = called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
     let expected = [
         "0.0.0.0:80>10.1.0.10:8080",
         "192.0.2.2:80>10.1.0.2:8080",
@@ -205,18 +194,12 @@ fn each_host_leads_a_port_to_its_own_container() {
 #[test]
 fn a_port_of_one_address_and_one_of_all_cannot_be_open_together() {
     let mut tables = web();
-    let bound = |address: &str| Published {
-        bind: Some(Bind::Address(ip(address))),
-        ..Published::tcp(80, 8080)
-    };
+    let bound = |address: &str| Published { bind: Some(Bind::Address(ip(address))), ..Published::tcp(80, 8080) };
     tables.put_endpoint(far(2, &Published::tcp(80, 8080)));
     tables.put_endpoint(far(3, &bound("127.0.0.1")));
     near(&mut tables, 10, &bound("192.0.2.1")).unwrap();
-    let led = [
-        "192.0.2.1:80>10.1.0.10:8080",
-        "on this host, the port leads to endpoint c10",
-        "127.0.0.1:80>10.1.0.3:8080",
-    ];
+    let led =
+        ["192.0.2.1:80>10.1.0.10:8080", "on this host, the port leads to endpoint c10", "127.0.0.1:80>10.1.0.3:8080"];
     assert_eq!(openings(&mut tables), led);
     let udp = Published { protocol: Protocol::Udp, ..Published::tcp(80, 53) };
     near(&mut tables, 11, &udp).unwrap();
@@ -232,17 +215,11 @@ fn containers_that_stop_do_not_move_a_port_to_another_network() {
     let (networks, published) = (vec![id(3), id(1)], vec![Published::tcp(80, 8080)]);
     put(&mut tables, Service { networks, published, ..service(2, "shop") }, &["10.1.0.100"]);
     let stopping = Backing { standing: crate::core::balance::Standing::Draining, ..of_shop() };
-    for (network, n, address, backing) in [
-        (1, 10, "10.1.0.10", &of_shop()),
-        (3, 11, "10.2.0.11", &stopping),
-        (3, 12, "10.2.0.12", &stopping),
-    ] {
+    for (network, n, address, backing) in
+        [(1, 10, "10.1.0.10", &of_shop()), (3, 11, "10.2.0.11", &stopping), (3, 12, "10.2.0.12", &stopping)]
+    {
         let there = remote(network, n, &format!("c{n}"), &[address], "192.0.2.2");
-        tables.put_endpoint(Endpoint {
-            service: Some(backing.clone()),
-            default_route: true,
-            ..there
-        });
+        tables.put_endpoint(Endpoint { service: Some(backing.clone()), default_route: true, ..there });
     }
     assert_eq!(Vec::from_iter(tables.entrances()), [&id(1)]);
 }

@@ -167,10 +167,7 @@ fn virtual_ips_are_taken_also_where_the_service_has_left() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     refused(add(&mut tables, 1, 10, at("c", &["10.1.0.100"])), "taken by service shop");
-    refused(
-        tables.check_unused(tables.network("web").unwrap()),
-        "network web is in use by service shop",
-    );
+    refused(tables.check_unused(tables.network("web").unwrap()), "network web is in use by service shop");
     tables.put_service(Service { networks: Vec::new(), ..service(2, "shop") });
     refused(add(&mut tables, 1, 10, at("c", &["10.1.0.100"])), "taken by service shop");
     tables.check_unused(tables.network("web").unwrap()).unwrap();
@@ -249,8 +246,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     join(&mut tables, 10, 2);
-    let far =
-        Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
+    let far = Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
     tables.put_endpoint(far.clone());
     tables.set_path_mtu(ip("192.0.2.2"), Some(1400));
     let mtu = tables.mtu(tables.network("web").unwrap());
@@ -288,8 +284,7 @@ fn an_endpoint_out_of_reach_keeps_its_name_and_takes_no_new_flows() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     join(&mut tables, 10, 2);
-    let far =
-        Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
+    let far = Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
     tables.put_endpoint(far.clone());
     for (why, standing, tasks) in [
         (None, Standing::Ready, 2),

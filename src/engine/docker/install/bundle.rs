@@ -42,12 +42,7 @@ pub(super) fn archive(digest: &str, directory: &Path) -> anyhow::Result<Vec<u8>>
     Ok(tar.into_inner()?)
 }
 
-fn append(
-    tar: &mut Builder<Vec<u8>>,
-    path: &str,
-    kind: EntryType,
-    content: &[u8],
-) -> anyhow::Result<()> {
+fn append(tar: &mut Builder<Vec<u8>>, path: &str, kind: EntryType, content: &[u8]) -> anyhow::Result<()> {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(0o755);

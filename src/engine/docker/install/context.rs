@@ -23,9 +23,8 @@ pub(super) fn install(socket: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
 pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     // Without Docker's command line there is no context.
     if endpoint().is_ok_and(|endpoint| endpoint.is_some()) {
-        steps.take(&format!("Docker context {NAME} removed"), false, || {
-            succeed(&["context", "rm", "--force", NAME])
-        })?;
+        steps
+            .take(&format!("Docker context {NAME} removed"), false, || succeed(&["context", "rm", "--force", NAME]))?;
     }
     Ok(())
 }
@@ -45,8 +44,5 @@ fn succeed(arguments: &[&str]) -> anyhow::Result<()> {
 }
 
 fn docker(arguments: &[&str]) -> anyhow::Result<Output> {
-    Command::new("docker")
-        .args(arguments)
-        .output()
-        .context("a Docker context needs the command `docker`: install it")
+    Command::new("docker").args(arguments).output().context("a Docker context needs the command `docker`: install it")
 }

@@ -34,13 +34,7 @@ impl Dockerd {
         self.runtime.block_on(self.api.find(path))
     }
 
-    pub(super) fn tell(
-        &self,
-        method: Method,
-        path: &str,
-        kind: &str,
-        body: Vec<u8>,
-    ) -> Result<(), Failure> {
+    pub(super) fn tell(&self, method: Method, path: &str, kind: &str, body: Vec<u8>) -> Result<(), Failure> {
         let answer = self.api.ask(method, path, kind, Bytes::from(body));
         self.runtime.block_on(answer).map(drop)
     }

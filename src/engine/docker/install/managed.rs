@@ -51,11 +51,7 @@ impl Plugin {
 
 /// Creates and enables the plug-in, whose process finds the daemon's socket in `directory`. One of
 /// another program or directory is replaced if no network uses it.
-pub(super) fn install(
-    dockerd: &Dockerd,
-    directory: &Path,
-    steps: &Steps<'_>,
-) -> anyhow::Result<()> {
+pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     let digest = bundle::digest()?;
     let mut plugin = Plugin::find(dockerd)?;
     if let Some(old) = &plugin

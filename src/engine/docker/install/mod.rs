@@ -63,13 +63,11 @@ pub fn install(
         }
         // The daemon will serve Docker when the steps are taken.
         (_, Some(expected)) if steps.dry_run => expected,
-        (Ok(_), _) => bail!(
-            "the daemon of this host does not serve Docker: stop it, and start it with `vxmesh daemon --docker`"
-        ),
+        (Ok(_), _) => {
+            bail!("the daemon of this host does not serve Docker: stop it, and start it with `vxmesh daemon --docker`")
+        }
         (Err(e), _) => {
-            return Err(
-                e.context("Docker needs the daemon: start it with `vxmesh daemon --docker`")
-            );
+            return Err(e.context("Docker needs the daemon: start it with `vxmesh daemon --docker`"));
         }
     };
     let socket = host.socket(&docker)?;
@@ -157,11 +155,7 @@ fn check_ports(status: &api::Status, steps: &Steps<'_>) {
 }
 
 /// Does nothing on a member of that cluster.
-fn join_cluster(
-    daemon: &Client,
-    request: &api::ClusterJoin,
-    steps: &Steps<'_>,
-) -> anyhow::Result<()> {
+fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &Steps<'_>) -> anyhow::Result<()> {
     let token = Token::parse(&request.token)?;
     let id = token.tag().to_string();
     let is_member = match daemon.get::<api::Cluster>(&path(&["cluster"])) {

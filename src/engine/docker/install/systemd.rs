@@ -23,10 +23,7 @@ pub(super) fn is_in_charge() -> bool {
 
 /// Lets the daemon serve Docker, and start before it. Returns the daemon's data directory, and
 /// Docker's socket.
-pub(super) fn install(
-    docker: Option<&str>,
-    steps: &Steps<'_>,
-) -> anyhow::Result<(PathBuf, String)> {
+pub(super) fn install(docker: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<(PathBuf, String)> {
     let exists = Path::new(CONFIG).exists();
     let settings = if exists { Settings::load(Path::new(CONFIG))? } else { Settings::default() };
     let data_dir = settings.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into());

@@ -46,8 +46,7 @@ pub(super) fn too_long(whose: &str, most: usize) -> ApiError {
 
 /// Errors begin with `whose`.
 pub(super) fn parse(bytes: &[u8], whose: &str) -> Result<Value, ApiError> {
-    serde_json::from_slice(bytes)
-        .map_err(|e| ApiError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
+    serde_json::from_slice(bytes).map_err(|e| ApiError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
 }
 
 /// Forgets the length of a body that has been replaced.

@@ -48,8 +48,7 @@ impl Call {
 
 /// `/services` of `/v1.41/services`.
 fn without_version(path: &str) -> &str {
-    let Some((version, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/'))
-    else {
+    let Some((version, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else {
         return path;
     };
     let is_version = version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
@@ -57,10 +56,7 @@ fn without_version(path: &str) -> &str {
 }
 
 /// Answers a client's request with dockerd's help.
-pub(super) async fn answer(
-    client: Arc<Client>,
-    mut request: Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
+pub(super) async fn answer(client: Arc<Client>, mut request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let dockerd = &client.dockerd;
     let call = Call::of(request.method(), request.uri().path());
     match call {
@@ -81,10 +77,7 @@ pub(super) async fn answer(
     }
 }
 
-async fn change_service(
-    dockerd: &Dockerd,
-    request: Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
+async fn change_service(dockerd: &Dockerd, request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let (head, typed) = read(request).await?;
     let mut spec = typed.clone();
     let ports = services::take_ports(&mut spec)?;
@@ -103,11 +96,7 @@ async fn change_service(
 }
 
 /// Changes what dockerd answers.
-async fn show(
-    client: &Client,
-    call: Call,
-    request: Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
+async fn show(client: &Client, call: Call, request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let version = version_of(request.uri().path()).to_owned();
     let answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
     if answer.status() != StatusCode::OK {

@@ -188,8 +188,7 @@ mod tests {
     #[test]
     fn a_list_has_open_ports_and_exposed_ones() {
         let (names, mut shown) = (["80/tcp".to_owned(), "53/udp".to_owned()], Vec::new());
-        let ports =
-            (containers().find)(&["web".to_owned()].into()).remove("web").unwrap_or_default();
+        let ports = (containers().find)(&["web".to_owned()].into()).remove("web").unwrap_or_default();
         add_to_list(&mut shown, &ports, &names);
         let expected = json!([
             {"IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"},

@@ -55,12 +55,7 @@ impl Dockerd {
     }
 
     /// Posts JSON to a path.
-    pub(super) async fn post(
-        &self,
-        version: &str,
-        path: &str,
-        value: &Value,
-    ) -> Result<Value, ApiError> {
+    pub(super) async fn post(&self, version: &str, path: &str, value: &Value) -> Result<Value, ApiError> {
         let head = Request::post(format!("{version}{path}"));
         self.call(head.header(CONTENT_TYPE, "application/json"), body::json(value)).await
     }
@@ -82,9 +77,7 @@ impl Dockerd {
         let socket = self.socket.display();
         let message = match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-                format!(
-                    "dockerd does not answer at {socket}: start it with \"systemctl start docker\""
-                )
+                format!("dockerd does not answer at {socket}: start it with \"systemctl start docker\"")
             }
             _ => format!("vxmesh cannot connect to dockerd at {socket}: {error}"),
         };

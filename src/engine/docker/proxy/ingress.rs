@@ -34,11 +34,7 @@ enum Way {
 
 /// Puts a service on the network, if clients from outside cannot reach the service otherwise.
 /// Returns whether vxmesh can open the service's ports.
-pub(super) async fn join(
-    dockerd: &Dockerd,
-    version: &str,
-    spec: &mut Value,
-) -> Result<bool, ApiError> {
+pub(super) async fn join(dockerd: &Dockerd, version: &str, spec: &mut Value) -> Result<bool, ApiError> {
     let known = dockerd.read(version, "/networks").await?;
     let known = known.as_array().map_or(&[][..], Vec::as_slice);
     match way(spec, known) {
@@ -85,8 +81,7 @@ fn way(spec: &Value, known: &[Value]) -> Way {
         network["Name"] == target || network["Id"].as_str().is_some_and(|id| id.starts_with(target))
     };
     let find = |target: &str| known.iter().find(|network| is(network, target));
-    let networks: Vec<Option<&Value>> =
-        attachments.map(|attachment| find(attachment["Target"].as_str()?)).collect();
+    let networks: Vec<Option<&Value>> = attachments.map(|attachment| find(attachment["Target"].as_str()?)).collect();
     if networks.iter().flatten().any(|n| n["Driver"] == DRIVER && n["Internal"] != true) {
         return Way::Open;
     }
@@ -98,11 +93,7 @@ fn way(spec: &Value, known: &[Value]) -> Way {
 /// Where a specification has its networks. Older clients write them beside the template.
 fn list(spec: &Value) -> &'static str {
     let has = |path| spec.pointer(path).and_then(Value::as_array).is_some_and(|l| !l.is_empty());
-    if has("/Networks") && !has("/TaskTemplate/Networks") {
-        "/Networks"
-    } else {
-        "/TaskTemplate/Networks"
-    }
+    if has("/Networks") && !has("/TaskTemplate/Networks") { "/Networks" } else { "/TaskTemplate/Networks" }
 }
 
 fn add(spec: &mut Value, id: &Value) {

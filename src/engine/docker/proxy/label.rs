@@ -12,9 +12,7 @@ pub fn published(value: &str) -> Option<Vec<Published>> {
 
 /// The label's value for ports that all have a number on the hosts.
 pub(super) fn value(ports: &[Published]) -> String {
-    let one = |port: &Published| {
-        format!("{}:{}/{}", port.published.unwrap_or_default(), port.target, port.protocol)
-    };
+    let one = |port: &Published| format!("{}:{}/{}", port.published.unwrap_or_default(), port.target, port.protocol);
     ports.iter().map(one).collect::<Vec<String>>().join(",")
 }
 

@@ -131,15 +131,11 @@ mod tests {
     #[test]
     fn a_filter_for_overlay_finds_ours_too() {
         let changed = |filters: &str| {
-            let query =
-                query(&Serializer::new(String::new()).append_pair("filters", filters).finish());
+            let query = query(&Serializer::new(String::new()).append_pair("filters", filters).finish());
             form_urlencoded::parse(query.as_bytes()).next().unwrap().1.into_owned()
         };
         for (filters, expected) in [
-            (
-                r#"{"driver":{"overlay":true}}"#,
-                r#"{"driver":{"overlay":true,"vxmesh:swarm":true}}"#,
-            ),
+            (r#"{"driver":{"overlay":true}}"#, r#"{"driver":{"overlay":true,"vxmesh:swarm":true}}"#),
             (r#"{"driver":["overlay"]}"#, r#"{"driver":["overlay","vxmesh:swarm"]}"#),
             (r#"{"driver":{"bridge":true}}"#, r#"{"driver":{"bridge":true}}"#),
             (r#"{"label":["a=b&c"]}"#, r#"{"label":["a=b&c"]}"#),

@@ -13,8 +13,7 @@ pub(super) struct ApiError(pub(super) StatusCode, pub(super) String);
 
 impl ApiError {
     pub(super) fn into_response(self) -> Response<Body> {
-        let mut response =
-            Response::new(body::full(json!({ "message": abridge(&self.1) }).to_string()));
+        let mut response = Response::new(body::full(json!({ "message": abridge(&self.1) }).to_string()));
         *response.status_mut() = self.0;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response

@@ -19,10 +19,7 @@ use super::{Client, early};
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Passes a request and its answer on as they come.
-pub(super) async fn pass_on(
-    client: Arc<Client>,
-    mut request: Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
+pub(super) async fn pass_on(client: Arc<Client>, mut request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let upgraded = upgrade::on(&mut request);
     let mut answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -66,8 +63,7 @@ async fn hung_up(socket: BorrowedFd<'_>) {
     loop {
         // The kernel reports POLLHUP without being asked for it.
         let mut looked = [PollFd::new(socket, PollFlags::empty())];
-        let hung_up =
-            |fd: &PollFd<'_>| fd.revents().is_some_and(|r| r.contains(PollFlags::POLLHUP));
+        let hung_up = |fd: &PollFd<'_>| fd.revents().is_some_and(|r| r.contains(PollFlags::POLLHUP));
         if poll(&mut looked, PollTimeout::ZERO).is_err() || looked.iter().any(hung_up) {
             return;
         }

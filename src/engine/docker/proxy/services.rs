@@ -38,11 +38,7 @@ pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ApiError> {
 
 /// Puts ports into a specification as a label. Ports without a number get a free one. `services`
 /// are all services of the swarm, after [`show`].
-pub(super) fn put_label(
-    spec: &mut Value,
-    mut ports: Vec<Published>,
-    services: &[Value],
-) -> Result<(), ApiError> {
+pub(super) fn put_label(spec: &mut Value, mut ports: Vec<Published>, services: &[Value]) -> Result<(), ApiError> {
     settle(&mut ports, &spec["Name"], services)?;
     set_label(spec, LABEL, label::value(&ports).into());
     Ok(())
@@ -88,10 +84,9 @@ fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(
         let same = |old: &Published| (old.protocol, old.target) == (port.protocol, port.target);
         let before = own.iter().flat_map(|service| ports_of(service)).filter(same);
         let mut numbers = before.map(|old| old.published).chain(CHOSEN.map(Some));
-        port.published =
-            numbers.find(|number| !taken.contains_key(&(port.protocol, *number))).ok_or_else(
-                || conflict("all ports that Docker chooses are published: name one".into()),
-            )?;
+        port.published = numbers
+            .find(|number| !taken.contains_key(&(port.protocol, *number)))
+            .ok_or_else(|| conflict("all ports that Docker chooses are published: name one".into()))?;
         taken.insert((port.protocol, port.published), name);
     }
     Ok(())

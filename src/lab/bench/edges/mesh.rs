@@ -19,11 +19,7 @@ pub(in crate::lab::bench) fn out(underlay: Underlay, custody: &Custody) -> anyho
 
 /// From the outside to the published port of the first host. The container is on the last of
 /// `hosts` hosts.
-pub(in crate::lab::bench) fn published(
-    underlay: Underlay,
-    hosts: usize,
-    custody: &Custody,
-) -> anyhow::Result<Lane> {
+pub(in crate::lab::bench) fn published(underlay: Underlay, hosts: usize, custody: &Custody) -> anyhow::Result<Lane> {
     let client = super::outside(&underlay.sites[0].namespace)?;
     let hosts = mesh::start(&underlay, hosts, &[], Secrecy::Clear, custody)?;
     let port = |protocol| Published::new(Some(super::PORT), super::PORT, protocol);

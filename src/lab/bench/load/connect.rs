@@ -30,12 +30,7 @@ pub(in crate::lab::bench) enum Visit {
 
 /// Connections a second. Each begins with a handshake and ends with a reset, so that its port can
 /// be used again at once.
-pub(in crate::lab::bench) fn rate(
-    from: &Namespace,
-    to: &Counterpart,
-    visit: Visit,
-    time: Duration,
-) -> io::Result<f64> {
+pub(in crate::lab::bench) fn rate(from: &Namespace, to: &Counterpart, visit: Visit, time: Duration) -> io::Result<f64> {
     let server = Server::start(to, visit)?;
     let (stop, made) = (Stop::default(), Arc::new(AtomicU64::new(0)));
     let clients = (0..THREADS).map(|_| {

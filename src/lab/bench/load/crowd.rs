@@ -15,9 +15,7 @@ use super::{Counterpart, PATIENCE};
 const LOST: Duration = Duration::from_millis(250);
 
 /// Connects the two containers of each pair.
-pub(in crate::lab::bench) fn connect(
-    pairs: &[[Counterpart; 2]],
-) -> io::Result<Vec<[UdpSocket; 2]>> {
+pub(in crate::lab::bench) fn connect(pairs: &[[Counterpart; 2]]) -> io::Result<Vec<[UdpSocket; 2]>> {
     let bind = |at: &Counterpart| at.namespace.run_io(|| UdpSocket::bind(at.at()));
     let connect = |[near, far]: &[Counterpart; 2]| {
         let (near, far) = (bind(near)?, bind(far)?);
@@ -32,14 +30,9 @@ pub(in crate::lab::bench) fn connect(
 
 /// Sends requests for this long, and until each pair has its last answer.
 pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> io::Result<Echoes> {
-    let (mut poll, mut events, sockets) =
-        (Poll::new()?, Events::with_capacity(256), pairs.as_flattened());
+    let (mut poll, mut events, sockets) = (Poll::new()?, Events::with_capacity(256), pairs.as_flattened());
     for (n, socket) in sockets.iter().enumerate() {
-        poll.registry().register(
-            &mut SourceFd(&socket.as_raw_fd()),
-            Token(n),
-            Interest::READABLE,
-        )?;
+        poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), Token(n), Interest::READABLE)?;
     }
     let (start, mut latencies) = (Instant::now(), Vec::new());
     let ask = |pair: usize| pairs[pair][0].send(&[1]).map(|_| Some(Instant::now()));
@@ -52,9 +45,7 @@ pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> i
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
             polled => polled?,
         }
-        for pair in
-            (0..pairs.len()).take_while(|_| events.is_empty()).filter(|pair| asked[*pair].is_some())
-        {
+        for pair in (0..pairs.len()).take_while(|_| events.is_empty()).filter(|pair| asked[*pair].is_some()) {
             ask(pair)?;
         }
         for Token(n) in events.iter().map(|event| event.token()) {

@@ -53,11 +53,7 @@ pub(in crate::lab::bench) fn tcp(
 }
 
 /// Over UDP; a request that is lost is not counted.
-pub(in crate::lab::bench) fn udp(
-    from: &Namespace,
-    to: &Counterpart,
-    time: Duration,
-) -> io::Result<Echoes> {
+pub(in crate::lab::bench) fn udp(from: &Namespace, to: &Counterpart, time: Duration) -> io::Result<Echoes> {
     let server = to.namespace.run_io(|| UdpSocket::bind(to.at()))?;
     let client = udp_client(from, to.called_at(server.local_addr()?))?;
     client.set_read_timeout(Some(LOST))?;

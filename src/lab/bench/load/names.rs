@@ -21,11 +21,7 @@ const PACE: Duration = Duration::from_millis(2);
 
 /// Asks for the address of `name`, which the daemon knows, always with some
 /// questions under way; and all the time for names that it must forward.
-pub(in crate::lab::bench) fn rate(
-    from: &Namespace,
-    name: &str,
-    time: Duration,
-) -> io::Result<Echoes> {
+pub(in crate::lab::bench) fn rate(from: &Namespace, name: &str, time: Duration) -> io::Result<Echoes> {
     let stop = Stop::default();
     let stuck = udp_client(from, RESOLVER.into())?;
     let ended = stop.flag();

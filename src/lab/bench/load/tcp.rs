@@ -99,16 +99,12 @@ fn start(
     stop: Arc<AtomicBool>,
     received: Arc<AtomicU64>,
 ) -> io::Result<[JoinHandle<io::Result<()>>; 2]> {
-    let (clients, servers): (Vec<_>, Vec<_>) =
-        connect(from, to, crowd.streams)?.into_iter().unzip();
+    let (clients, servers): (Vec<_>, Vec<_>) = connect(from, to, crowd.streams)?.into_iter().unzip();
     if let Some(window) = crowd.window {
         // The kernel doubles the value (socket(7)).
         clients.iter().try_for_each(|client| setsockopt(client, sockopt::SndBuf, &(window / 2)))?;
     }
-    Ok([
-        thread::spawn(move || send(clients, &stop)),
-        thread::spawn(move || receive(servers, &received)),
-    ])
+    Ok([thread::spawn(move || send(clients, &stop)), thread::spawn(move || receive(servers, &received))])
 }
 
 /// Connections between two namespaces, one after the other: both ends of each.

@@ -63,22 +63,13 @@ pub(in crate::lab::bench) struct Range {
 
 impl Range {
     /// Sockets from one container to some peers.
-    pub(in crate::lab::bench) fn new(
-        from: &Namespace,
-        to: &[Counterpart],
-        shape: Shape,
-    ) -> io::Result<Range> {
+    pub(in crate::lab::bench) fn new(from: &Namespace, to: &[Counterpart], shape: Shape) -> io::Result<Range> {
         let (count, to) = match shape {
             Shape::Mixed(flows) => (flows, to),
             Shape::Even(_) | Shape::Gso(_) | Shape::GsoGro(_) => (1, &to[..to.len().min(1)]),
         };
-        let mut range = Range {
-            flows: Vec::new(),
-            shape,
-            received: Arc::default(),
-            stop: Stop::default(),
-            receivers: Vec::new(),
-        };
+        let mut range =
+            Range { flows: Vec::new(), shape, received: Arc::default(), stop: Stop::default(), receivers: Vec::new() };
         let mut addresses = Vec::new();
         for peer in to {
             let socket = peer.namespace.run_io(|| UdpSocket::bind(peer.at()))?;
@@ -197,14 +188,8 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn batch(
-        &mut self,
-        flow: &UdpSocket,
-        count: u64,
-        size: impl Fn(usize) -> usize,
-    ) -> io::Result<u64> {
-        let slices: Vec<_> =
-            (0..count as usize).map(|i| [IoSlice::new(&self.payload[..size(i)])]).collect();
+    fn batch(&mut self, flow: &UdpSocket, count: u64, size: impl Fn(usize) -> usize) -> io::Result<u64> {
+        let slices: Vec<_> = (0..count as usize).map(|i| [IoSlice::new(&self.payload[..size(i)])]).collect();
         let none = vec![None; slices.len()];
         let fd = flow.as_raw_fd();
         let taken = sendmmsg(fd, &mut self.headers, &slices, none, [], MsgFlags::empty());
@@ -213,12 +198,7 @@ impl<'a> Sender<'a> {
 }
 
 /// Counts received datagrams. If the kernel joins them, `gro_size` is the length of each.
-fn receive(
-    socket: &UdpSocket,
-    gro_size: Option<usize>,
-    received: &AtomicU64,
-    ended: &AtomicBool,
-) -> io::Result<()> {
+fn receive(socket: &UdpSocket, gro_size: Option<usize>, received: &AtomicU64, ended: &AtomicBool) -> io::Result<()> {
     let (slot, slots) = if gro_size.is_some() { (64 << 10, 8) } else { (2048, 64) };
     let mut memory = vec![0; slot * slots];
     let mut headers: MultiHeaders<()> = MultiHeaders::preallocate(slots, None);

@@ -67,13 +67,7 @@ impl Mesh {
     }
 
     pub(super) fn machine(&self, n: usize, generation: u64, entries: Vec<Entry>) -> Machine {
-        let start = Start {
-            identity: identity(n),
-            origin: Origin::Made,
-            node: node(n),
-            generation,
-            entries,
-        };
+        let start = Start { identity: identity(n), origin: Origin::Made, node: node(n), generation, entries };
         let mut session = [n as u8; 16];
         session[0] = generation as u8;
         Machine::new(self.now, start, [self.seed + n as u8; 32], session)

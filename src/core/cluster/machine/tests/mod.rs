@@ -337,8 +337,7 @@ fn strangers_change_nothing_and_are_counted() {
     let mut mesh = Mesh::new(2);
     let mut other = Mesh::seeded(2, 100);
     let before = (mesh.digests(0), mesh.hosts[0].up());
-    let sent: Vec<Vec<u8>> =
-        mesh.sent.iter().filter(|(to, _)| *to == 0).map(|(_, bytes)| bytes.clone()).collect();
+    let sent: Vec<Vec<u8>> = mesh.sent.iter().filter(|(to, _)| *to == 0).map(|(_, bytes)| bytes.clone()).collect();
     let taken = mesh.hosts[0].counters().datagrams;
     let (now, mut tried) = (mesh.now, 0);
     let mut send = |bytes: &[u8]| {
@@ -370,9 +369,7 @@ fn only_who_says_who_it_is_is_admitted() {
     let now = mesh.now;
     // The same `exchange` as in `node`.
     let (exchange, newcomer) = ([0; 32], id(7));
-    let of = |n: usize, name: usize| {
-        identity(n).sign_entry(Key::Node(id(n)), Version(1), Some(Body::Node(node(name))))
-    };
+    let of = |n: usize, name: usize| identity(n).sign_entry(Key::Node(id(n)), Version(1), Some(Body::Node(node(name))));
     let forged = Entry { author: newcomer, key: Key::Node(newcomer), ..of(8, 8) };
     for (entries, part) in [
         (Vec::new(), "nothing of who asks"),

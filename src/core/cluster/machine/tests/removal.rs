@@ -248,8 +248,7 @@ fn a_member_that_stays_away_is_removed_and_may_join_again() {
 fn a_captured_member_removes_nobody() {
     let mut mesh = Mesh::new(3);
     let captured = identity(2);
-    let (latest, voters) =
-        (mesh.hosts[0].replica().decisions().next().unwrap().0, mesh.hosts[0].voters());
+    let (latest, voters) = (mesh.hosts[0].replica().decisions().next().unwrap().0, mesh.hosts[0].voters());
     let number = latest + 1;
     let ballot = Ballot { round: 9, by: id(2), nonce: 0 };
     let removal = |n: usize| Change {

@@ -43,8 +43,7 @@ fn give(mesh: &mut Mesh, host: usize, n: u8, last: u8) {
 
 /// The service's virtual IPs on a network, as a host knows them.
 fn shown(mesh: &Mesh, host: usize, n: u8) -> BTreeSet<IpAddr> {
-    let of_network =
-        mesh.hosts[host].replica().vips().filter(|(_, network, ..)| *network == Id([n; 32]));
+    let of_network = mesh.hosts[host].replica().vips().filter(|(_, network, ..)| *network == Id([n; 32]));
     of_network.flat_map(|(.., vips)| vips.iter().copied()).collect()
 }
 
@@ -206,10 +205,7 @@ fn a_new_leader_of_an_engine_replaces_what_the_last_one_wrote() {
     mesh.run(2000);
     give(&mut mesh, 1, 1, 3);
     mesh.run(2000);
-    assert_eq!(
-        [0, 1, 2].map(|host| shown(&mesh, host, 1)),
-        [(); 3].map(|()| [address(1, 3)].into())
-    );
+    assert_eq!([0, 1, 2].map(|host| shown(&mesh, host, 1)), [(); 3].map(|()| [address(1, 3)].into()));
     // The engine may use the address again when the service has left the network.
     let now = mesh.now;
     write_service(&mut mesh.hosts[2], now, service(&[2]));

@@ -84,8 +84,7 @@ fn what_is_not_exactly_a_packet_is_refused() {
     refuses(&packet(peer(1, 1 << 40), Message::Announce, Vec::new()));
     let target = peer(9, 0);
     refuses(&packet(peer(1, 0), Message::PingReq { target, probe_number: 1 }, Vec::new()));
-    let elsewhere =
-        Header { src: peer(1, 0), src_incarnation: 0, dst: peer(2, 0), message: Message::Announce };
+    let elsewhere = Header { src: peer(1, 0), src_incarnation: 0, dst: peer(2, 0), message: Message::Announce };
     refuses(&Packet { header: elsewhere, news: Vec::new() }.encode());
 }
 
@@ -121,8 +120,7 @@ fn a_million_deaths_of_this_host_leave_its_memory_bounded() {
     let mut host = host();
     for n in 0..20_000 {
         let me = *host.me();
-        let header =
-            Header { src: peer(1, 0), src_incarnation: 0, dst: me, message: Message::TurnUndead };
+        let header = Header { src: peer(1, 0), src_incarnation: 0, dst: me, message: Message::TurnUndead };
         host.datagram(ms(n), &Packet { header, news: Vec::new() }.encode());
         while let Some(output) = host.output() {
             assert!(matches!(output, Output::Datagram { .. }), "{output:?}");

@@ -60,8 +60,7 @@ fn a_host_that_was_cut_off_comes_back_by_itself() {
         let back = sim.until(ms(10_000), Sim::whole);
         assert!(back.is_some(), "seed {seed}");
         // The other hosts had hardly anything to refute.
-        let generations =
-            (0..10).filter(|n| *n != 4).map(|n| sim.host(n).me().generation).sum::<u64>();
+        let generations = (0..10).filter(|n| *n != 4).map(|n| sim.host(n).me().generation).sum::<u64>();
         assert!(generations <= 4, "{generations} new generations");
     }
 }

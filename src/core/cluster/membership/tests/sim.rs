@@ -102,11 +102,7 @@ impl Sim {
     }
 
     /// Runs until a condition holds. Returns how long that took, to 10 ms, or `None` after `limit`.
-    pub(super) fn until(
-        &mut self,
-        limit: Duration,
-        done: impl Fn(&Sim) -> bool,
-    ) -> Option<Duration> {
+    pub(super) fn until(&mut self, limit: Duration, done: impl Fn(&Sim) -> bool) -> Option<Duration> {
         let start = self.now;
         while !done(self) {
             if self.now > start + limit {

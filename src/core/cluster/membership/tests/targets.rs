@@ -83,10 +83,7 @@ fn pairs_heal_too() {
     for seed in 0..8 {
         let mut sim = Sim::settled(2, seed);
         sim.island[0] = 1;
-        assert!(
-            sim.until(ms(30_000), |sim| sim.hosts.iter().flatten().all(|h| h.up().count() == 0))
-                .is_some()
-        );
+        assert!(sim.until(ms(30_000), |sim| sim.hosts.iter().flatten().all(|h| h.up().count() == 0)).is_some());
         sim.run(ms(3_600_000));
         sim.island[0] = 0;
         let healed = sim.until(ms(5_000), Sim::whole);

@@ -6,18 +6,11 @@ use super::*;
 fn long(owner: u8, which: u16, version: u64) -> Entry {
     let Body::Endpoint(body) = endpoint(owner) else { panic!() };
     let body = EndpointBody { aliases: vec!["a".repeat(50); 15], ..body };
-    identity(owner).sign_entry(
-        endpoint_key(owner, which),
-        Version(version),
-        Some(Body::Endpoint(body)),
-    )
+    identity(owner).sign_entry(endpoint_key(owner, which), Version(version), Some(Body::Endpoint(body)))
 }
 
 fn count(replica: &Replica, owner: u8) -> usize {
-    replica
-        .entries()
-        .filter(|e| e.author == id(owner) && matches!(e.key, Key::Endpoint(..)))
-        .count()
+    replica.entries().filter(|e| e.author == id(owner) && matches!(e.key, Key::Endpoint(..))).count()
 }
 
 /// Replicas of hosts 1 to `n`, with room for about a hundred more long entries.
@@ -66,8 +59,7 @@ fn made_up_members_take_no_room_from_others() {
     // Host 2 admits 100 members in a row, each by the one before, and each writes a little.
     for n in 100..200u8 {
         let by = if n == 100 { 2 } else { n - 1 };
-        let admission =
-            identity(by).sign_entry(Key::Member(id(n)), Version(u64::from(n)), Some(admitted(n)));
+        let admission = identity(by).sign_entry(Key::Member(id(n)), Version(u64::from(n)), Some(admitted(n)));
         let mut entries = vec![admission];
         entries.extend((0..3).map(|which| long(n, which, 300)));
         attacked.accept(id(2), entries);
@@ -124,9 +116,7 @@ fn those_who_say_little_pass_first() {
     a.accept(id(3), (0..300).map(longest).collect());
     a.accept(id(4), (0..40).map(|n| long(4, n, 50)).collect());
     let part = b.answer_digests(&digests(a), None);
-    let (Request::Exchange { entries, want }, _) = a.ask_exchange(None, &part).unwrap() else {
-        panic!()
-    };
+    let (Request::Exchange { entries, want }, _) = a.ask_exchange(None, &part).unwrap() else { panic!() };
     b.answer_exchange(id(1), entries, &want);
     assert_eq!(count(b, 4), 40);
 }
@@ -170,8 +160,7 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
     };
     // `measured` is the memory of one entry, estimated from the resident memory of a replica with many such
     // entries. The values are doubled for the tables' copy, which was not measured.
-    for (body, measured) in
-        [(None, 900), (of(0, 0), 2 * 700), (of(2500, 0), 2 * 320_000), (of(1, 15_000), 2 * 15_700)]
+    for (body, measured) in [(None, 900), (of(0, 0), 2 * 700), (of(2500, 0), 2 * 320_000), (of(1, 15_000), 2 * 15_700)]
     {
         let mut replica = cluster(2).remove(0);
         let entry = |n: u8| {
@@ -186,8 +175,7 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
         replica.room.most = replica.room.used + 20 * room::cost(&entry(1));
         replica.accept(id(2), (1..40).map(entry).collect());
         assert_eq!(replica.entries().count(), before + 20);
-        let encoded: usize =
-            replica.entries().map(crate::core::cluster::replica::rumours::encoded_len).sum();
+        let encoded: usize = replica.entries().map(crate::core::cluster::replica::rumours::encoded_len).sum();
         assert!(2 * encoded <= replica.room.used + 2000, "{encoded} bytes on the disk");
     }
 }

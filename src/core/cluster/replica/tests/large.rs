@@ -28,8 +28,7 @@ fn a_network_of_a_hundred_thousand_endpoints_converges() {
     let mut replicas = cluster(8);
     replicas.iter_mut().for_each(|replica| replica.room.most = usize::MAX);
     // Both replicas have the unsigned entries, so these are never sent.
-    let unsigned =
-        Entry { version: Version(9), ..identity(1).sign_entry(Key::Token, Version(0), None) };
+    let unsigned = Entry { version: Version(9), ..identity(1).sign_entry(Key::Token, Version(0), None) };
     for n in 0..100_000u32 {
         let (owner, which) = (1 + (n % 8) as u8, (n / 8) as u16);
         let mut signature = Signature { r: [owner; 32], s: [owner; 32] };

@@ -6,12 +6,7 @@ use super::*;
 pub(super) fn decision(number: u64, voters: &[u8], removed: &[u8]) -> Entry {
     let ids = |all: &[u8]| all.iter().map(|n| id(*n)).collect::<BTreeSet<NodeId>>();
     let ballot = Ballot { round: 1, by: id(1), nonce: 0 };
-    let change = Change {
-        removed: ids(removed),
-        reason: Reason::Command,
-        successor: id(1),
-        voters: ids(voters),
-    };
+    let change = Change { removed: ids(removed), reason: Reason::Command, successor: id(1), voters: ids(voters) };
     let vote = |n: &u8| (id(*n), identity(*n).sign_vote(number, ballot, &change));
     let votes = voters.iter().map(vote).collect();
     let body = Body::Decision(Decision { ballot, change, votes });

@@ -100,8 +100,7 @@ fn digests(replica: &Replica) -> Vec<(Realm, u64)> {
 fn founding(n: u8) -> Body {
     let ballot = Ballot { round: 0, by: id(1), nonce: 0 };
     let voters = (1..=n.min(7)).map(id).collect();
-    let change =
-        Change { removed: BTreeSet::new(), reason: Reason::Command, successor: id(1), voters };
+    let change = Change { removed: BTreeSet::new(), reason: Reason::Command, successor: id(1), voters };
     Body::Decision(Decision { ballot, change, votes: BTreeMap::new() })
 }
 
@@ -206,18 +205,11 @@ fn write(replica: &mut Replica, who: u8, what: u8, value: Option<u8>) {
         0 => (Key::Network(Id([1; 32])), value.map(|v| network(1, &format!("n{v}")))),
         1 => (Key::Token, Some(Body::Secret(Secret([some; 32])))),
         2 => (Key::Secret(some.into()), value.map(|v| Body::Secret(Secret([v; 32])))),
-        3 => (
-            Key::OwnedRanges(id(who), Resource::Pool(Id([1; 32]), 0)),
-            value.map(|v| owned(v.into())),
-        ),
+        3 => (Key::OwnedRanges(id(who), Resource::Pool(Id([1; 32]), 0)), value.map(|v| owned(v.into()))),
         4 => (Key::Member(id(9)), Some(admitted(some))),
-        5 => (
-            Key::Pools,
-            Some(Body::Pools(Pools {
-                pools: vec!["10.0.0.0/8".parse().unwrap()],
-                length: 8 + some % 20,
-            })),
-        ),
+        5 => {
+            (Key::Pools, Some(Body::Pools(Pools { pools: vec!["10.0.0.0/8".parse().unwrap()], length: 8 + some % 20 })))
+        }
         _ => (endpoint_key(who, u16::from(some % 4)), value.map(endpoint)),
     };
     replica.write(key, body);
@@ -327,11 +319,7 @@ fn only_its_owner_writes_what_it_owns() {
         replicas[1].accept(id(3), vec![own, claimed, copied, gone]);
     }
     assert_eq!(replicas[1].entries().count(), before);
-    assert_eq!(
-        refusals(&replicas[1], 3, EntryRefusal::NotTheOwner),
-        5,
-        "a node's own entry has no tombstone"
-    );
+    assert_eq!(refusals(&replicas[1], 3, EntryRefusal::NotTheOwner), 5, "a node's own entry has no tombstone");
     assert_eq!(refusals(&replicas[1], 3, EntryRefusal::Malformed), 1);
     assert_eq!(refusals(&replicas[1], 3, EntryRefusal::Forged), 6);
     assert_eq!(replicas[1].refused().len(), 3, "nobody else is blamed");
@@ -346,11 +334,7 @@ fn versions_from_the_future_do_not_move_the_clock() {
     let mut replicas = cluster(2);
     let clock = replicas[0].clock;
     for version in [clock + LEAP + 1, u64::MAX] {
-        let network = identity(2).sign_entry(
-            Key::Network(Id([1; 32])),
-            Version(version),
-            Some(network(1, "web")),
-        );
+        let network = identity(2).sign_entry(Key::Network(Id([1; 32])), Version(version), Some(network(1, "web")));
         assert_eq!(replicas[0].accept(id(2), vec![network]), 0);
     }
     assert_eq!(replicas[0].clock, clock);
@@ -438,9 +422,8 @@ fn no_member_changes_whether_a_network_is_encrypted() {
 fn two_entries_of_one_version_converge() {
     for order in [[0, 1], [1, 0]] {
         let mut replicas = cluster(3);
-        let two = ["a", "b"].map(|name| {
-            identity(3).sign_entry(Key::Network(Id([1; 32])), Version(40), Some(network(1, name)))
-        });
+        let two = ["a", "b"]
+            .map(|name| identity(3).sign_entry(Key::Network(Id([1; 32])), Version(40), Some(network(1, name))));
         replicas[0].accept(id(3), vec![two[order[0]].clone()]);
         replicas[1].accept(id(3), vec![two[order[1]].clone()]);
         let (a, b) = pair(&mut replicas, 0, 1).unwrap();
@@ -465,8 +448,7 @@ fn a_joiner_may_be_told_of_after_what_it_says() {
     for fourth in [4, 5, 6, 7] {
         let mut replica = Replica::new(identity(2));
         replica.restore(all(&replicas[1]));
-        let chained =
-            identity(3).sign_entry(Key::Member(id(fourth)), Version(30), Some(admitted(fourth)));
+        let chained = identity(3).sign_entry(Key::Member(id(fourth)), Version(30), Some(admitted(fourth)));
         let name = identity(fourth).sign_entry(Key::Node(id(fourth)), Version(31), Some(node("x")));
         let batch = vec![name, chained, own[0].clone(), admission.clone()];
         assert_eq!(replica.accept(id(1), batch), 4);
@@ -510,8 +492,7 @@ fn what_was_deleted_long_ago_does_not_come_back() {
         assert_eq!(all(back), all(other));
     }
     let keys = endpoint_key(1, 0)..=endpoint_key(1, u16::MAX);
-    let live =
-        |r: &Replica| r.entries().filter(|e| keys.contains(&e.key) && e.body.is_some()).count();
+    let live = |r: &Replica| r.entries().filter(|e| keys.contains(&e.key) && e.body.is_some()).count();
     assert_eq!(replicas.iter().map(live).collect::<Vec<_>>(), [1, 1, 1]);
     for replica in &replicas {
         assert!(replica.refused().is_empty(), "{:?}", replica.refused());

@@ -113,9 +113,7 @@ fn the_largest_service_fits_an_entry() {
         retries: u8::MAX,
     });
     large.check().unwrap();
-    let entry = |s: &ServiceBody| {
-        identity(2).sign_entry(KEY, Version(u64::MAX), Some(Body::Service(s.clone())))
-    };
+    let entry = |s: &ServiceBody| identity(2).sign_entry(KEY, Version(u64::MAX), Some(Body::Service(s.clone())));
     assert_eq!(shape(&entry(&large)), Ok(()));
     let len = postcard::to_allocvec(&entry(&large)).unwrap().len();
     assert!((MAX_ENTRY / 2..MAX_ENTRY).contains(&len), "{len}");

@@ -28,8 +28,7 @@ fn open(opener: &mut Opener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>,
 #[test]
 fn once_and_not_again_in_any_order() {
     let (mut sealer, mut opener) = (sealer(), Opener::default());
-    let mut sent: Vec<_> =
-        (0..1_000u32).map(|n| (n, sealer.seal(&ring(), &n.to_be_bytes()).unwrap())).collect();
+    let mut sent: Vec<_> = (0..1_000u32).map(|n| (n, sealer.seal(&ring(), &n.to_be_bytes()).unwrap())).collect();
     sent.sort_by_key(|(n, _)| n.wrapping_mul(2_654_435_761));
     for (n, datagram) in &sent {
         assert_eq!(open(&mut opener, &ring(), datagram).unwrap(), n.to_be_bytes());
@@ -57,8 +56,7 @@ fn a_machine_that_runs_twice_repeats_no_nonce() {
     let mut opener = Opener::default();
     let mut nonces = BTreeSet::new();
     for second in 1..100u64 {
-        for (copy, random) in copies.iter_mut().zip([0x9e37_79b9_7f4a_7c15, 0xc2b2_ae3d_27d4_eb4f])
-        {
+        for (copy, random) in copies.iter_mut().zip([0x9e37_79b9_7f4a_7c15, 0xc2b2_ae3d_27d4_eb4f]) {
             copy.skip(second.wrapping_mul(random));
             for _ in 0..100 {
                 assert!(nonces.insert(copy.seal(&ring(), b"text").unwrap()[5..29].to_vec()));
@@ -100,10 +98,7 @@ fn only_keys_of_the_ring_open_datagrams() {
     };
     let seal = |number| sealer().seal(&with(9..11, number), b"ahead").unwrap();
     assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(9)).unwrap(), b"ahead");
-    assert_eq!(
-        open(&mut Opener::default(), &with(5..10, 7), &seal(10)),
-        Err(DatagramRefusal::UnknownKey)
-    );
+    assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(10)), Err(DatagramRefusal::UnknownKey));
 }
 
 #[test]

@@ -31,12 +31,7 @@ fn entries() -> Vec<Entry> {
     };
     let ballot = Ballot { round: 1, by: id, nonce: 0 };
     let voters = BTreeSet::from([id]);
-    let change = Change {
-        removed: [NodeId([9; 32])].into(),
-        reason: Reason::Command,
-        successor: id,
-        voters,
-    };
+    let change = Change { removed: [NodeId([9; 32])].into(), reason: Reason::Command, successor: id, voters };
     let votes = [(id, me.sign_vote(1, ballot, &change))].into();
     let node = Node {
         name: "a".into(),
@@ -49,10 +44,7 @@ fn entries() -> Vec<Entry> {
         start: 5,
         leaving: false,
         settled: 4,
-        vote: Some(Box::new(Record {
-            accepted: Some((ballot, change.clone())),
-            ..Record::new(5, ballot)
-        })),
+        vote: Some(Box::new(Record { accepted: Some((ballot, change.clone())), ..Record::new(5, ballot) })),
         vouches: [id].into(),
     };
     let endpoint = EndpointBody {

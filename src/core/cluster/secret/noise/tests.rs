@@ -109,8 +109,7 @@ fn messages_out_of_order_are_refused() {
 #[test]
 fn other_seeds_other_bytes() {
     let peer = identity(2).exchange_public();
-    let first =
-        |seed| Handshake::initiate_member(&identity(1), &peer, TAG, &[seed; 32]).write().unwrap();
+    let first = |seed| Handshake::initiate_member(&identity(1), &peer, TAG, &[seed; 32]).write().unwrap();
     assert_eq!(first(1), first(1));
     assert_ne!(first(1)[..32], first(2)[..32]);
 }

@@ -140,8 +140,7 @@ fn noise() {
             assert_eq!(buffer[..length], payload);
             (from, to) = (to, from);
         }
-        let (mut from, mut to) =
-            (from.into_transport_mode().unwrap(), to.into_transport_mode().unwrap());
+        let (mut from, mut to) = (from.into_transport_mode().unwrap(), to.into_transport_mode().unwrap());
         for (payload, expected) in messages {
             let length = from.write_message(&payload, &mut buffer).unwrap();
             assert_eq!(buffer[..length], hex(expected), "{}", vector.pattern);
@@ -157,17 +156,11 @@ fn noise() {
 fn x25519() {
     let alice = "77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a";
     let bob = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
-    assert_eq!(
-        public(alice)[..],
-        hex("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a")
-    );
+    assert_eq!(public(alice)[..], hex("8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a"));
     let mut shared = [0; 56];
     for (own, other) in [(alice, bob), (bob, alice)] {
         X25519::new(key(own)).dh(&public(other), &mut shared).unwrap();
-        assert_eq!(
-            shared[..32],
-            hex("4a5d9d5ba4ce2de1728e3bf480350f25e07e21c947d19e3376f09b3c1e161742")
-        );
+        assert_eq!(shared[..32], hex("4a5d9d5ba4ce2de1728e3bf480350f25e07e21c947d19e3376f09b3c1e161742"));
     }
 }
 

@@ -41,8 +41,7 @@ fn what_is_wrong_with_it() {
 fn the_token_is_found_in_a_text() {
     let text = token(7).reveal();
     let command = format!("run:\n  vxmesh cluster join --token {} 192.0.2.1:7946\n", *text);
-    for text in [format!("\"{}\"", *text), format!("VXMESH_TOKEN={}\r\n", *text), command.repeat(2)]
-    {
+    for text in [format!("\"{}\"", *text), format!("VXMESH_TOKEN={}\r\n", *text), command.repeat(2)] {
         assert_eq!(Token::parse(&text).unwrap().psk(), &[7; 32], "{text}");
     }
     let several = format!("{}\n{}\n", *text, *token(8).reveal());

@@ -92,10 +92,7 @@ fn what_is_sealed_is_opened() {
             assert_eq!(Header::parse(&datagram), Some(header));
             assert_eq!(datagram.len(), HEADROOM + len + TAG);
             assert_eq!(ends.open(&datagram), frame(&clear), "{}, {len} bytes", ends.what);
-            assert_eq!(
-                (ends.sender.sealed(), ends.receiver.opened()),
-                (n as u64 + 1, n as u64 + 1)
-            );
+            assert_eq!((ends.sender.sealed(), ends.receiver.opened()), (n as u64 + 1, n as u64 + 1));
         }
     }
 }

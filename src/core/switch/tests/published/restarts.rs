@@ -24,11 +24,7 @@ fn gateway() -> SocketAddr {
 }
 
 fn packet(protocol: u8, from: SocketAddr, to: SocketAddr, macs: (Mac, Mac), flags: u8) -> Vec<u8> {
-    if protocol == protocol::TCP {
-        segment(from, to, macs, flags)
-    } else {
-        datagram(from, to, macs)
-    }
+    if protocol == protocol::TCP { segment(from, to, macs, flags) } else { datagram(from, to, macs) }
 }
 
 #[test]
@@ -39,8 +35,7 @@ fn programs_of_the_host_go_on() {
             let router = lab.router_mac();
             lab.port(PROGRAMS, &mut packet(protocol, program(), to, (HOST_MAC, router), flag::SYN));
             assert!(restart(&mut lab, Duration::ZERO).1);
-            let mut news =
-                packet(protocol, backend_at(b()), gateway(), (b().mac, router), flag::ACK);
+            let mut news = packet(protocol, backend_at(b()), gateway(), (b().mac, router), flag::ACK);
             assert_eq!(lab.port(B, &mut news), Verdict::To(Target::Port(PROGRAMS)));
             assert_eq!(ends(&news), (to, program()));
         }

@@ -53,19 +53,14 @@ fn the_next_packet_is_answered_before_the_sweep_comes() {
         assert_eq!(send(&mut lab, family, 40_000, DATA).0, Verdict::Drop(Reason::BackendGone));
         assert_reset(&mut lab, family, Some(remote()));
         let verdict = send(&mut lab, family, 40_000, DATA).0;
-        assert_eq!(
-            verdict,
-            Verdict::Reply(Some(Reason::NoFlow)),
-            "and whoever missed it hears again"
-        );
+        assert_eq!(verdict, Verdict::Reply(Some(Reason::NoFlow)), "and whoever missed it hears again");
     }
 }
 
 #[test]
 fn connections_outlive_the_health_of_their_backend() {
     for family in FAMILIES {
-        let standings =
-            [Standing::Unhealthy, Standing::Draining, Standing::Starting, Standing::Silent];
+        let standings = [Standing::Unhealthy, Standing::Draining, Standing::Starting, Standing::Silent];
         for standing in standings {
             let both = Service::of(&[remote()]);
             let mut lab = both.lab();

@@ -68,8 +68,7 @@ fn the_least_loaded_is_chosen() {
 
 #[test]
 fn hosts_agree_by_maglev() {
-    let service =
-        Service { scheduler: Scheduler::Maglev, ..Service::of(&[b(), remote(), remote2()]) };
+    let service = Service { scheduler: Scheduler::Maglev, ..Service::of(&[b(), remote(), remote2()]) };
     let mut lab = service.lab();
     let mut other = Lab { switch: Switch::new(99), ..service.lab() };
     for family in FAMILIES {

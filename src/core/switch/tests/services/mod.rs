@@ -64,8 +64,7 @@ impl Service {
                 standing: *standing,
             };
             let Service { version, scheduler, affinity, .. } = *self;
-            let (ip, backends) =
-                (family.of(service()), self.backends.iter().map(backend).collect());
+            let (ip, backends) = (family.of(service()), self.backends.iter().map(backend).collect());
             Arc::new(Vip::new(VipSpec { ip, version, scheduler, affinity, backends }))
         };
         FAMILIES.map(vip).to_vec()

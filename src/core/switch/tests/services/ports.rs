@@ -15,8 +15,7 @@ struct Places {
 impl Places {
     fn new(family: Family, backend: Host) -> Places {
         let mut vips = Service::of(&[backend]).vips();
-        let backends =
-            vec![Backend { ip: family.of(backend), weight: 1, standing: Standing::Ready }];
+        let backends = vec![Backend { ip: family.of(backend), weight: 1, standing: Standing::Ready }];
         let (scheduler, affinity) = (Scheduler::RoundRobin, None);
         let ip = family.of(host(1, 101));
         vips.push(Arc::new(Vip::new(VipSpec { ip, version: 9, scheduler, affinity, backends })));

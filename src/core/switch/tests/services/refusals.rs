@@ -11,12 +11,9 @@ fn a_segment_of_no_connection_is_reset() {
         let data = Seg { flags: flag::ACK | flag::FIN, ..DATA };
         let no_ack = Seg { flags: flag::FIN, ..DATA };
         let odd = Seg { flags: flag::SYN | flag::FIN, ..DATA };
-        for (seg, flags, sequence, ack) in [
-            (data, RST, 5000, 0),
-            (no_ack, RST_ACK, 0, 1009),
-            (odd, RST_ACK, 0, 1010),
-            (SYN_ACK, RST, 1000, 0),
-        ] {
+        for (seg, flags, sequence, ack) in
+            [(data, RST, 5000, 0), (no_ack, RST_ACK, 0, 1009), (odd, RST_ACK, 0, 1010), (SYN_ACK, RST, 1000, 0)]
+        {
             let (verdict, _) = send(&mut lab, family, 40_000, seg);
             assert_eq!(verdict, Verdict::Reply(Some(Reason::NoFlow)));
             let reply = lab.switch.reply();

@@ -50,10 +50,7 @@ fn a_refused_connection_tries_all_backends() {
                     let backend = receiver(&frame);
                     assert!(!tried.contains(&backend.mac), "{scheduler:?}, {affinity:?}");
                     assert_eq!(next.target, home(backend));
-                    assert_eq!(
-                        addressed(&frame),
-                        (client(family), (backend.mac, family.of(backend)))
-                    );
+                    assert_eq!(addressed(&frame), (client(family), (backend.mac, family.of(backend))));
                     let want = Read { ports: (PORT, 80), flags: SYN.flags, sequence: 999, ack: 0 };
                     assert_eq!(read(&frame), want);
                     assert_eq!(frame[View::parse(&frame).unwrap().l4 + 20..], options);

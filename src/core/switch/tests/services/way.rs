@@ -58,8 +58,7 @@ fn a_super_frame_is_translated_whole() {
         connect(&mut lab, family, 40_000, remote());
         let payload: &'static [u8] = Box::leak(vec![7; 60_000].into());
         let seg = Seg { payload, ..DATA };
-        let (mut frame, _) =
-            summed(tcp(client(family), vip(&lab, family), (40_000, 80), seg), Sum::Partial);
+        let (mut frame, _) = summed(tcp(client(family), vip(&lab, family), (40_000, 80), seg), Sum::Partial);
         let offload = Offload::super_frame(Kind::Tcp, 1380, &View::parse(&frame).unwrap());
         assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::To(home(remote())));
         assert_eq!(addressed(&frame).1, (remote().mac, family.of(remote())));
@@ -107,8 +106,7 @@ fn the_router_answers_for_a_virtual_ip() {
         let reply = lab.reply();
         assert_eq!((reply.view.src, reply.view.source), vip);
         assert_eq!(reply.body, b"payload");
-        let mut reply =
-            icmp(from, vip, 64, (if family == Family::V4 { 0 } else { 129 }, 0), [0; 4], &[]);
+        let mut reply = icmp(from, vip, 64, (if family == Family::V4 { 0 } else { 129 }, 0), [0; 4], &[]);
         assert_eq!(lab.port(A, &mut reply), Verdict::Drop(Reason::GatewayClosed));
     }
 }
@@ -125,10 +123,7 @@ fn a_ping_in_fragments_is_answered() {
         assert_eq!(lab.port(A, &mut first), Verdict::Consumed);
         assert_eq!(lab.port(A, &mut second), Verdict::Reply(None));
         let answer = lab.reply();
-        assert_eq!(
-            (answer.kind, answer.rest, answer.body),
-            ((reply, 0), [1, 2, 0, 3], payload.clone())
-        );
+        assert_eq!((answer.kind, answer.rest, answer.body), ((reply, 0), [1, 2, 0, 3], payload.clone()));
         assert_eq!((answer.view.src, answer.view.source), vip);
         assert_eq!(lab.port(A, &mut second), Verdict::Drop(Reason::LostFragment));
     }

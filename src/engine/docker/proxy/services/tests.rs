@@ -91,8 +91,7 @@ fn an_update_that_adds_or_removes_a_port_begins_with_what_was_shown() {
 #[test]
 fn missing_numbers_are_the_first_free_ones() {
     let others = [shown(sent(spec("db", &[port(30000, 1, "tcp")]), &[]).unwrap())];
-    let ports =
-        [port(0, 80, "tcp"), port(30001, 81, "tcp"), port(0, 82, "tcp"), port(0, 53, "udp")];
+    let ports = [port(0, 80, "tcp"), port(30001, 81, "tcp"), port(0, 82, "tcp"), port(0, 53, "udp")];
     let label = label_of(&ports, &others);
     assert_eq!(label, "30002:80/tcp,30001:81/tcp,30003:82/tcp,30000:53/udp");
 }
