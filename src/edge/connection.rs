@@ -7,10 +7,10 @@ use mio::event::Event;
 use rustix::io::{Errno, Result};
 use rustix::net::{Shutdown, shutdown, sockopt};
 
-use super::handover::ago;
+use super::handover_socket::ago;
 use super::keepalive::Pulse;
 use super::relay::{End, Tools, Way};
-use super::tcp::reset_at_close;
+use super::socket::reset_at_close;
 use crate::core::edge::Flow;
 use crate::core::edge::handover::{self, Stage};
 use crate::core::edge::message::Origin;

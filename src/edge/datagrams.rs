@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use super::handover::{Line, ago};
+use super::handover_socket::{Line, ago};
 use super::inbox::{Arrival, groups};
 use super::outbox::{Way, send};
 use super::ports::Ports;

@@ -20,7 +20,6 @@ use rustix::net::{SocketType, bind, listen, sockopt};
 
 use super::process::{Identity, drop_privileges};
 use super::socket;
-use super::tcp::prepare;
 use crate::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, PORT};
 
 /// Sockets that change threads at once: a thread wakes up once for each batch.
@@ -46,7 +45,7 @@ impl Inside {
     fn new(address: IpAddr, sockets: Sockets, user: Identity) -> io::Result<Inside> {
         let [listener, datagrams] = sockets;
         // The listener may come from an earlier version, with other options.
-        prepare(&listener)?;
+        socket::prepare_tcp(&listener)?;
         let (batches, callers) = mpsc::sync_channel(1);
         let maker = thread::Builder::new().name("edge-sockets".into());
         maker.spawn(move || {
@@ -164,7 +163,7 @@ fn bound(address: IpAddr, port: u16, kind: SocketType) -> io::Result<OwnedFd> {
         sockopt::set_socket_reuseaddr(&socket, true)?;
         // Without SO_REUSEPORT, Linux 6.18 compares a new socket with every socket of the port.
         sockopt::set_socket_reuseport(&socket, true)?;
-        prepare(&socket)?;
+        socket::prepare_tcp(&socket)?;
     }
     bind(&socket, &SocketAddr::new(address, port))?;
     Ok(socket)

@@ -9,12 +9,12 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::acceptfrom_with;
 
-use super::handover::Line;
+use super::handover_socket::Line;
 use super::inside::Inside;
 use super::shared::{Shared, Source};
 use super::shortages::Shortages;
 use super::socket;
-use super::tcp::{Client, Tcp, prepare};
+use super::tcp::{Client, Tcp};
 use crate::core::edge::handover::Item;
 use crate::core::edge::message::Report;
 use crate::core::map::{Map, map};
@@ -59,7 +59,7 @@ impl Listeners {
         let Some(at) = socket::address(&socket) else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
-        let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| prepare(&socket));
+        let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| socket::prepare_tcp(&socket));
         let watched = shared.watch(&socket, Source::Listener(number));
         if let Err(e) = ready.map_err(Into::into).and(watched) {
             return tracing::warn!("cannot accept connections at {at}: {e}");
@@ -145,7 +145,7 @@ impl Listener {
             }
         };
         if self.early {
-            prepare(&socket).ok()?;
+            socket::prepare_tcp(&socket).ok()?;
         }
         let peer = SocketAddr::try_from(peer?).ok()?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());

@@ -14,9 +14,11 @@
 //! | `filter` | the system calls that are allowed |
 //! | `inside` | the edge's namespace, and sockets made there in advance |
 //! | `link` | the daemon's connection |
+//! | `privileged` | what is opened before the privileges are dropped |
+//! | `state` | the state of the process |
 //! | `run` | the loop: events and time |
 //! | `orders` | the daemon's orders |
-//! | `handover` | the change from one edge process to the next |
+//! | `handover`, `handover_socket` | the change from one edge process to the next |
 //! | `shared` | state that TCP, UDP and ping use together |
 //! | `socket` | calls that several kinds of sockets need |
 //! | `numbers` | numbers of flows from outside |
@@ -42,6 +44,7 @@ mod echo;
 mod failure;
 mod filter;
 mod handover;
+mod handover_socket;
 mod inbox;
 mod inside;
 mod keepalive;
@@ -53,6 +56,7 @@ mod outbox;
 mod ping;
 mod pipes;
 mod ports;
+mod privileged;
 mod process;
 mod relay;
 mod returned;
@@ -61,30 +65,30 @@ mod shared;
 mod shares;
 mod shortages;
 mod socket;
+mod state;
 mod tcp;
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Instant;
 
 use datagrams::Datagrams;
-use handover::Line;
+use handover_socket::Line;
 use inbox::Inbox;
-use inside::Inside;
 use link::Link;
 use listeners::Listeners;
 use mio::Poll;
 use numbers::Numbers;
 use ping::Pings;
 use pipes::Pipes;
+use privileged::Place;
 use process::Identity;
 use relay::Tools;
-use run::Edge;
 use shared::Shared;
 use shares::Shares;
 use shortages::Shortages;
+use state::Edge;
 use tcp::Tcp;
 
 /// Descriptors that no flow may take: the process's own, listeners, the daemon.
@@ -109,16 +113,6 @@ pub struct Settings<'a> {
     pub old: Option<OwnedFd>,
 }
 
-/// What needs privileges.
-struct Place {
-    /// The socket at which daemons connect.
-    daemons: OwnedFd,
-    namespace: File,
-    inside: Vec<Inside>,
-    /// The number of the next flow from outside, if the old process has named it.
-    next: Option<u32>,
-}
-
 /// Runs the edge process until the daemon stops it, or until nobody needs it.
 pub fn run(settings: Settings<'_>) -> io::Result<()> {
     // The daemon starts /proc/self/exe, after which the kernel would name the process.
@@ -131,7 +125,7 @@ pub fn run(settings: Settings<'_>) -> io::Result<()> {
     let poll = Poll::new()?;
     let mut old = settings.old.map(Line::new).transpose()?;
     let place = match &mut old {
-        Some(line) => line.take_place(user)?,
+        Some(line) => Place::take_over(line, user)?,
         None => Place::open(settings.socket, user)?,
     };
     let Place { daemons, namespace, inside, next } = place;
@@ -169,12 +163,4 @@ pub fn run(settings: Settings<'_>) -> io::Result<()> {
         tracing::info!("this edge process has taken over from the old one");
     }
     edge.run()
-}
-
-impl Place {
-    fn open(socket: &Path, user: Identity) -> io::Result<Place> {
-        let daemons = Link::open(socket)?;
-        let (namespace, inside) = inside::open(user)?;
-        Ok(Place { daemons, namespace, inside, next: None })
-    }
 }

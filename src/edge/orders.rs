@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 
 use super::ping::Request;
-use super::run::Edge;
+use super::state::Edge;
 use crate::core::edge::Flow;
 use crate::core::edge::message::{Order, Report};
 

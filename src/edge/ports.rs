@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::SocketType;
 
-use super::handover::Line;
+use super::handover_socket::Line;
 use super::shared::{Shared, Source};
 use super::shares::User;
 use super::socket::{self, address};

@@ -4,16 +4,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use mio::Events;
 use mio::event::Event;
-use mio::{Events, Poll};
 
-use super::datagrams::Datagrams;
 use super::inbox::{BATCH, Inbox};
-use super::inside::Inside;
-use super::listeners::Listeners;
-use super::ping::Pings;
 use super::shared::{Shared, Source};
-use super::tcp::Tcp;
+use super::state::Edge;
 use crate::core::edge::message::{Full, Report};
 
 /// How often time limits are looked at.
@@ -26,25 +22,6 @@ const IDLE: Duration = Duration::from_secs(2);
 const LISTENING: Duration = Duration::from_secs(60);
 /// Batches of datagrams that a socket may pass on before the next socket has its turn.
 const TURN: usize = 4;
-
-/// Everything that the process has.
-#[derive(Debug)]
-pub(super) struct Edge {
-    pub(super) poll: Poll,
-    pub(super) inside: Vec<Inside>,
-    pub(super) tcp: Tcp,
-    pub(super) listeners: Listeners,
-    pub(super) datagrams: Datagrams,
-    pub(super) inbox: Inbox,
-    pub(super) pings: Pings,
-    pub(super) shared: Shared,
-    /// Whether the daemon has said stop.
-    pub(super) stopped: bool,
-    /// A socket to the new process, which takes over.
-    pub(super) next: Option<OwnedFd>,
-    /// Sockets that had more datagrams than one turn allows.
-    pub(super) full: Vec<Source>,
-}
 
 impl Edge {
     /// Works until the daemon says stop, or nobody needs the process any more.

@@ -4,11 +4,12 @@ use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::time::Duration;
 
 use rustix::io::{Result, retry_on_intr};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketFlags, SocketType, getsockname, recvmsg, sendmsg, socket_with,
+    SendFlags, SocketFlags, SocketType, getsockname, recvmsg, sendmsg, socket_with, sockopt,
 };
 
 use crate::core::edge::handover::DESCRIPTORS;
@@ -50,4 +51,19 @@ pub(super) fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Vec
         _ => None,
     });
     Ok((length, descriptors.flatten().collect()))
+}
+
+/// Options of all sockets. Accepted ones have them from their listener.
+pub(super) fn prepare_tcp(socket: &OwnedFd) -> Result<()> {
+    sockopt::set_tcp_nodelay(socket, true)?;
+    // Urgent bytes keep their place among the others.
+    sockopt::set_socket_oobinline(socket, true)?;
+    // If the process dies, both peers get a reset. An ordinary end could pass for the end of a file.
+    reset_at_close(socket, true)
+}
+
+/// Chooses whether the peer gets a reset or an ordinary end when a socket is closed.
+pub(super) fn reset_at_close(socket: &OwnedFd, reset: bool) -> Result<()> {
+    // Closing a socket that lingers for no time resets its connection.
+    sockopt::set_socket_linger(socket, reset.then_some(Duration::ZERO))
 }

@@ -3,15 +3,15 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mio::event::Event;
 use rustix::io::Errno;
-use rustix::net::{SocketAddrAny, SocketType, acceptfrom_with, connect, sockopt};
+use rustix::net::{SocketAddrAny, SocketType, acceptfrom_with, connect};
 
 use super::connection::{Connection, Outcome};
 use super::failure::of_errno;
-use super::handover::Line;
+use super::handover_socket::Line;
 use super::inside::Inside;
 use super::relay::{End, Tools};
 use super::shared::{Shared, Source};
@@ -264,24 +264,9 @@ impl Tcp {
 /// A socket outside that has begun to connect.
 fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
     let socket = socket::open(to.is_ipv6(), SocketType::STREAM)?;
-    prepare(&socket)?;
+    socket::prepare_tcp(&socket)?;
     match connect(&socket, &to) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(e) => Err(e),
     }
-}
-
-/// Options of all sockets. Accepted ones have them from their listener.
-pub(super) fn prepare(socket: &OwnedFd) -> rustix::io::Result<()> {
-    sockopt::set_tcp_nodelay(socket, true)?;
-    // Urgent bytes keep their place among the others.
-    sockopt::set_socket_oobinline(socket, true)?;
-    // If the process dies, both peers get a reset. An ordinary end could pass for the end of a file.
-    reset_at_close(socket, true)
-}
-
-/// Chooses whether the peer gets a reset or an ordinary end when a socket is closed.
-pub(super) fn reset_at_close(socket: &OwnedFd, reset: bool) -> rustix::io::Result<()> {
-    // Closing a socket that lingers for no time resets its connection.
-    sockopt::set_socket_linger(socket, reset.then_some(Duration::ZERO))
 }

@@ -1,0 +1,79 @@
+//! The SOCK_SEQPACKET socket over which an old edge process passes its state and descriptors to a new one.
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
+
+use super::socket;
+use crate::core::edge::handover::{Item, TAKEN};
+use crate::core::edge::message::{decode, encode};
+
+/// How long each process waits for the other. The connections stand still meanwhile.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Bytes of the longest item.
+const LONGEST: usize = 64 << 10;
+
+/// The connection between two edge processes.
+#[derive(Debug)]
+pub(super) struct Line {
+    socket: OwnedFd,
+    buffer: Vec<u8>,
+}
+
+impl Line {
+    pub(super) fn new(socket: OwnedFd) -> io::Result<Line> {
+        for direction in [Timeout::Recv, Timeout::Send] {
+            set_socket_timeout(&socket, direction, Some(PATIENCE))?;
+        }
+        Ok(Line { socket, buffer: vec![0; LONGEST] })
+    }
+
+    /// Sends an item with its descriptors.
+    pub(super) fn give(&self, item: &Item, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+        let mut message = Vec::new();
+        encode(item, &mut message);
+        Ok(socket::send(&self.socket, &message, descriptors)?)
+    }
+
+    /// The next item with its descriptors.
+    pub(super) fn take(&mut self) -> io::Result<(Item, Vec<OwnedFd>)> {
+        let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
+        let item = decode(&self.buffer[..length]).next();
+        Ok((item.ok_or_else(wrong)?, descriptors))
+    }
+
+    /// Sends [`READY`](crate::core::edge::handover::READY) or [`TAKEN`].
+    pub(super) fn say(&self, word: &[u8]) -> io::Result<()> {
+        send(&self.socket, word, SendFlags::NOSIGNAL)?;
+        Ok(())
+    }
+
+    pub(super) fn hear(&mut self, word: &[u8]) -> io::Result<()> {
+        let (heard, _) = recv(&self.socket, &mut self.buffer[..], RecvFlags::empty())?;
+        match &self.buffer[..heard] == word {
+            true => Ok(()),
+            false => Err(io::Error::other("the new edge process has ended")),
+        }
+    }
+
+    /// Waits for [`TAKEN`].
+    pub(super) fn wait_taken(&mut self) -> io::Result<()> {
+        self.hear(TAKEN).or_else(|_| {
+            // After this call, the new process cannot send. Its answer may have arrived just before.
+            shutdown(&self.socket, Shutdown::Both)?;
+            self.hear(TAKEN)
+        })
+    }
+}
+
+pub(super) fn wrong() -> io::Error {
+    io::Error::other("the old edge process gives something that this one cannot read")
+}
+
+/// The time `age` ago.
+pub(super) fn ago(now: Instant, age: Duration) -> Instant {
+    now.checked_sub(age).unwrap_or(now)
+}
