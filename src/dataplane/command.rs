@@ -57,6 +57,8 @@ pub(super) enum Command {
     Add(PortId, Tap),
     /// Give the TAP back, if there is one.
     Remove(PortId, channel::Sender<Option<Tap>>),
+    /// Report and reset the counters of a VM's packet socket.
+    VmStats(PortId, channel::Sender<Option<(u64, u64)>>),
     /// Make sessions with these hosts.
     SetPeers(Arc<PendingPeers>),
     /// Receive with this socket, and send with the others.

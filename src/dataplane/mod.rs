@@ -551,6 +551,12 @@ impl Dataplane {
         self.doors.iter().filter_map(|door| door.counters.backlogged.take()).collect()
     }
 
+    /// Frames of a VM that its packet socket has queued and dropped since the last call. Waits for the worker.
+    pub(crate) fn take_vm_stats(&self, id: PortId) -> Option<(u64, u64)> {
+        let group = *self.ports().get(&id)?;
+        self.ask(group, |tell| Command::VmStats(id, tell)).wait_unless(|| self.shared.is_stalled(group))?
+    }
+
     /// A TAP at which a frame was dropped for this reason since the last call.
     pub(crate) fn take_dropping_port(&self, reason: Reason) -> Option<PortId> {
         // Takes from every group, so that none names an old port later.

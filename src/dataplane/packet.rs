@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
@@ -50,6 +50,18 @@ impl Interface {
         }
         self.socket.peek(&mut [MaybeUninit::uninit(); vnet::LEN])?;
         (&self.socket).read(slot)
+    }
+
+    /// Frames that the socket has queued and dropped since the last call: reading PACKET_STATISTICS resets it.
+    pub(super) fn take_stats(&self) -> Option<(u64, u64)> {
+        let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
+        let (fd, mut len) = (self.socket.as_raw_fd(), size_of_val(&stats) as libc::socklen_t);
+        // SAFETY: the kernel writes at most `len` bytes to `stats`, which is that long.
+        let result = unsafe {
+            libc::getsockopt(fd, libc::SOL_PACKET, libc::PACKET_STATISTICS, (&raw mut stats).cast(), &raw mut len)
+        };
+        // `tp_packets` includes the drops.
+        (result == 0).then(|| (stats.tp_packets.wrapping_sub(stats.tp_drops).into(), stats.tp_drops.into()))
     }
 
     /// Takes the next frame, and keeps its fragments for the next reads. Returns `false` if the frame cannot be cut.

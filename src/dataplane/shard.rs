@@ -220,6 +220,7 @@ impl Shard {
         match command {
             Command::Add(id, tap) => self.add(id, tap),
             Command::Remove(id, asker) => answer(&asker, self.remove(id)),
+            Command::VmStats(id, asker) => answer(&asker, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
             Command::SetPeers(pending) => {
                 if let Some((seal, config)) = forwarder.seal().zip(pending.take()) {
                     seal.configure(now, *config);

@@ -142,6 +142,12 @@ impl Tap {
         self.budget.as_ref().is_some_and(|budget| budget.is_empty_after(frames, bytes))
     }
 
+    /// See [`packet::Interface::take_stats`]. `None` unless this is a VM's TAP.
+    pub(super) fn take_vm_stats(&self) -> Option<(u64, u64)> {
+        let Device::Machine(end) = &self.device else { return None };
+        end.take_stats()
+    }
+
     /// Sets whether the device outlives its descriptors.
     pub fn persist(&self, yes: bool) -> io::Result<()> {
         if self.kind == TapKind::Machine {

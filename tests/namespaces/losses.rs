@@ -1,6 +1,7 @@
 //! Limits and errors that cost containers traffic are problems for as long as they do.
 
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -11,10 +12,12 @@ use nix::unistd::Pid;
 use crate::common::cluster::container;
 use crate::common::dns;
 use crate::common::fabric::Fabric;
+use crate::common::frames::{IPV4, UDP, ethernet, ipv4, udp};
 use crate::common::host::Host;
 use crate::common::problems::{wait_named, wait_over};
 use crate::common::root;
 use crate::edges::OUTSIDE;
+use crate::machines_old::open_tap;
 
 /// Repeats `lose` until the host names a problem of this kind, and waits until the problem is over.
 fn is_named(host: &Host, kind: &str, words: &str, mut lose: impl FnMut() + Send) {
@@ -111,6 +114,39 @@ fn a_container_that_overflows_its_tap_is_named() {
     let words = format!("frames that container {} sends are dropped", client.name());
     is_named(&host, "overload", &words, || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
+    });
+}
+
+#[test]
+fn a_vm_that_overflows_its_packet_socket_is_named() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    host.ok("attach red --tap vm0");
+    let (vm, server, mut tap) = (host.endpoint("vm0"), container(&host, "red", ""), host.ns.enter(open_tap));
+    let _sink = server.ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap());
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (vm.addresses[0].addr(), server.ip) else { panic!("no IPv4") };
+    let frame = ethernet(server.endpoint.mac.0, vm.mac.0, IPV4, &ipv4(from, to, UDP, &udp(9, 9, &[0; 1300])));
+    let with_virtio_header = [&[0; 10], &frame[..]].concat();
+    is_named(&host, "overload", "frames that VM vm0 sends are dropped", || {
+        // The socket's buffer has 16 MiB.
+        kill(host.pid(), Signal::SIGSTOP).unwrap();
+        (0..15_000).for_each(|_| tap.write_all(&with_virtio_header).unwrap());
+        kill(host.pid(), Signal::SIGCONT).unwrap();
+    });
+}
+
+#[test]
+fn a_vm_that_does_not_read_its_tap_is_named() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    host.ok("attach red --tap vm0");
+    let (vm, client, _tap) = (host.endpoint("vm0"), container(&host, "red", ""), host.ns.enter(open_tap));
+    let socket = client.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    is_named(&host, "endpoint", "frames for container vm0 are dropped", || {
+        // Datagrams of growing length are not coalesced, so each takes a place in the TAP's queue.
+        (1..200).for_each(|length| drop(socket.send_to(&[0; 200][..length], (vm.addresses[0].addr(), 9))));
     });
 }
 

@@ -85,7 +85,7 @@ impl Sample<'_> {
                 "IP fragments of {who} to a service or the outside are dropped, because their first fragment is missing or long gone: send datagrams that fit the MTU"
             )),
             TapRefused => ("endpoint", Repeated, format!(
-                "frames for {who} are dropped, because its interface takes none: set the interface up, or detach the container"
+                "frames for {who} are dropped, because its interface takes none: set the interface up, or detach the container; for a VM, see whether it is paused or lacks CPU time"
             )),
             NoEdge => ("outside", Repeated, "packets to the outside are dropped, because the edge process has not started yet: see the log".to_owned()),
             NoSession => ("encryption", Repeated, "frames of encrypted networks are dropped, because there is no session with another host: `vxmesh status --all` names the host and the reason".to_owned()),
@@ -150,10 +150,10 @@ impl Sample<'_> {
     }
 }
 
-/// The loss of a container whose TAP has dropped and passed so many frames.
-pub(super) fn of_tap_queue(container: &str, lost: u64, passed: u64) -> Option<Loss> {
-    let what = cannot_keep_up(&format!("that container {container} sends"));
-    let fault = Fault::of("overload", container, what);
+/// The loss of an endpoint whose queue has dropped and passed so many frames. `noun` is "container" or "VM".
+pub(super) fn of_tap_queue(noun: &str, endpoint: &str, lost: u64, passed: u64) -> Option<Loss> {
+    let what = cannot_keep_up(&format!("that {noun} {endpoint} sends"));
+    let fault = Fault::of("overload", endpoint, what);
     is_overload(lost, passed).then_some(Loss { fault, threshold: Repeated })
 }
 

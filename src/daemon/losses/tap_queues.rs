@@ -1,7 +1,7 @@
-//! Frames that the kernel drops in a container's TAP, because the container sends faster than its worker reads.
+//! Frames that the kernel drops in a container's TAP or a VM's packet socket, because the worker reads too slowly.
 //!
-//! Only the container's namespace has that counter. A queue can overflow only if a batch has left frames in it, so the
-//! workers name such TAPs, and an idle host enters no namespace.
+//! Only the container's namespace, or the socket, has that counter. A queue can overflow only if a batch has left
+//! frames in it, so the workers name such TAPs, and an idle host enters no namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,17 +35,21 @@ pub(super) async fn run(shared: Arc<Shared>) {
         for port in shared.dataplane.take_backlogged_ports() {
             let attached = shared.lock().attached_at(port);
             let Some((endpoint, attachment, _)) = attached else { continue };
+            let (id, name) = (endpoint.id, endpoint.name.clone());
             if attachment.kind == TapKind::Machine {
+                let shared = shared.clone();
+                if let Ok(Some((passed, lost))) = blocking(move || Ok(shared.dataplane.take_vm_stats(port))).await {
+                    losses.extend(of_tap_queue("VM", &name, lost, passed));
+                }
                 continue;
             }
-            let (id, name) = (endpoint.id, endpoint.name.clone());
             // The container may have ended meanwhile.
             let Ok(Some(now)) = blocking(move || tx_stats::read(&attachment, &endpoint)).await else {
                 continue;
             };
             if let Some((before, _)) = readings.insert(id, (now, 0)) {
                 let lost = now.dropped.saturating_sub(before.dropped);
-                losses.extend(of_tap_queue(&name, lost, now.packets.saturating_sub(before.packets)));
+                losses.extend(of_tap_queue("container", &name, lost, now.packets.saturating_sub(before.packets)));
             }
         }
         shared.lock().problems.tap_queue_losses = history.add(losses);
