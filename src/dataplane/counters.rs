@@ -197,6 +197,10 @@ counters! {
     outside_short_of_raw_socket,
     /// Seconds in which a receive buffer of the edge process lost many datagrams.
     outside_short_of_buffer,
+    /// Seconds in which the edge process lost many datagrams to a full send buffer or qdisc.
+    outside_short_of_send_buffer,
+    /// Seconds in which the host's firewall dropped datagrams of the edge process.
+    outside_firewalled,
 }
 
 impl Counters {
@@ -222,6 +226,8 @@ impl Counters {
             Shortage::Ports => &self.outside_short_of_ports,
             Shortage::Memory => &self.outside_short_of_memory,
             Shortage::ReceiveBuffer => &self.outside_short_of_buffer,
+            Shortage::SendBuffer => &self.outside_short_of_send_buffer,
+            Shortage::Firewall => &self.outside_firewalled,
             Shortage::RawSocket => &self.outside_short_of_raw_socket,
         }
     }

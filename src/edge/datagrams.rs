@@ -8,15 +8,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
+
+use super::failure::of_errno;
 use super::handover_socket::{Line, ago};
 use super::inbox::{Arrival, groups};
-use super::outbox::{Way, send};
+use super::outbox::{SendResult, Way, send};
 use super::ports::Ports;
 use super::returned::next_error;
 use super::shared::Shared;
 use super::shares::{Counted, Shares, Side, User};
+use super::socket::address;
 use crate::core::edge::handover::{self, Item, Owner};
-use crate::core::edge::message::{Container, Origin, Placement, Report};
+use crate::core::edge::message::{Container, Origin, Placement, Report, Shortage};
 use crate::core::edge::{Flow, PORT};
 use crate::core::map::{Map, map};
 
@@ -107,16 +111,34 @@ impl Datagrams {
     }
 
     /// Sends out what containers have sent.
-    pub(super) fn send_out(&mut self, arrivals: &[Arrival<'_>], now: Instant) {
+    pub(super) fn send_out(&mut self, arrivals: &[Arrival<'_>], shared: &mut Shared) {
         for group in groups(arrivals) {
-            let flow = Flow::at(group[0].from.ip());
-            let Some(remote) = flow.and_then(|flow| self.flows.get_mut(&flow)) else { continue };
+            let Some(flow) = Flow::at(group[0].from.ip()) else { continue };
+            let Some(remote) = self.flows.get_mut(&flow) else { continue };
             let Some(port) = self.ports.get(remote.port) else { continue };
-            remote.last = now;
+            remote.last = shared.now;
             // Traceroute sets the hop limit of a question, never of an answer.
             let counts = matches!(remote.origin, Origin::Container { .. });
             let hop_limit = group[0].hop_limit.filter(|_| counts);
-            send(&port.socket, group, Way { hop_limit, ..remote.way }, self.joined);
+            let SendResult { sent, lost, error } =
+                send(&port.socket, group, Way { hop_limit, ..remote.way }, self.joined);
+            shared.shortages.note_sent(sent);
+            match error.map(|error| Errno::from_raw_os_error(error as i32)) {
+                // A container's socket gets its port with the first send, which fails with EAGAIN if none is free.
+                Some(Errno::AGAIN) if address(&port.socket).is_some_and(|at| at.port() == 0) => {
+                    shared.shortages.note(Shortage::Ports);
+                }
+                Some(Errno::AGAIN | Errno::NOBUFS | Errno::NOMEM) => shared.shortages.note_unsent(lost),
+                // Netfilter has dropped the datagram.
+                Some(Errno::PERM) => shared.shortages.note(Shortage::Firewall),
+                // The host has no route. That is normal for IPv6, and the container gets the ICMP error of a router.
+                Some(error @ (Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS)) => {
+                    let from = remote.way.to.ip().to_canonical();
+                    shared.link.tell(&Report::Error { flow, from, failure: of_errno(error) });
+                }
+                // EMSGSIZE also reaches the error queue, with the path MTU.
+                _ => {}
+            }
         }
     }
 

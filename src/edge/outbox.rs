@@ -18,25 +18,53 @@ pub(super) struct Way {
     pub(super) hop_limit: Option<u8>,
 }
 
-/// Sends a group of datagrams, as one message if `joined`. Datagrams that the kernel refuses are
-/// lost.
-pub(super) fn send(socket: &OwnedFd, group: &[Arrival<'_>], way: Way, joined: bool) {
-    let Some(first) = group.first() else { return };
-    let pieces: Vec<_> = group.iter().map(|arrival| IoSlice::new(arrival.bytes)).collect();
-    if joined || first.bytes.len() == first.size && group.len() == 1 {
-        match send_once(socket, &pieces, first.size, way) {
-            Ok(()) | Err(Errno::EAGAIN | Errno::ENOBUFS) => return,
-            // The error may be an earlier datagram's, or the interface takes no joined ones.
-            Err(_) => {}
+/// What became of the datagrams of one [`send`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct SendResult {
+    pub(super) sent: usize,
+    pub(super) lost: usize,
+    /// Why the last lost datagram was refused.
+    pub(super) error: Option<Errno>,
+}
+
+impl SendResult {
+    fn count(&mut self, datagrams: usize, result: Result<(), Errno>) {
+        match result {
+            Ok(()) => self.sent += datagrams,
+            Err(error) => (self.lost, self.error) = (self.lost + datagrams, Some(error)),
         }
     }
-    for arrival in group {
-        let empty = arrival.bytes.is_empty().then_some(arrival.bytes);
-        for datagram in arrival.bytes.chunks(arrival.size.max(1)).chain(empty) {
-            // Errors of the network come by the error queue.
-            let _ = send_once(socket, &[IoSlice::new(datagram)], datagram.len(), way);
+}
+
+/// Sends a group of datagrams, with UDP_SEGMENT if `joined`. Never waits: what the kernel refuses is lost.
+pub(super) fn send(socket: &OwnedFd, group: &[Arrival<'_>], way: Way, joined: bool) -> SendResult {
+    let mut outcome = SendResult::default();
+    let Some(first) = group.first() else { return outcome };
+    let is_final = |result: Result<(), Errno>| matches!(result, Ok(()) | Err(Errno::EAGAIN | Errno::ENOBUFS));
+    let count = group.iter().flat_map(datagrams).count();
+    if joined && count > 1 {
+        let pieces: Vec<_> = group.iter().map(|arrival| IoSlice::new(arrival.bytes)).collect();
+        let result = send_once(socket, &pieces, first.size, way);
+        // Any other error may be an earlier datagram's, or mean that the route does not support GSO.
+        if is_final(result) {
+            outcome.count(count, result);
+            return outcome;
         }
     }
+    for datagram in group.iter().flat_map(datagrams) {
+        let attempt = || send_once(socket, &[IoSlice::new(datagram)], datagram.len(), way);
+        // With IP_RECVERR, an ICMP error about an earlier datagram fails the next send, once. An error that repeats
+        // is this host's own.
+        let result = attempt();
+        outcome.count(1, if is_final(result) { result } else { attempt() });
+    }
+    outcome
+}
+
+/// Splits a UDP_GRO message. An empty datagram is one too.
+fn datagrams<'a>(arrival: &Arrival<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let empty = arrival.bytes.is_empty().then_some(arrival.bytes);
+    arrival.bytes.chunks(arrival.size.max(1)).chain(empty)
 }
 
 fn send_once(socket: &OwnedFd, pieces: &[IoSlice<'_>], size: usize, way: Way) -> Result<(), Errno> {
@@ -102,12 +130,14 @@ mod tests {
         closed.connect(to).unwrap();
         setsockopt(&sender, sockopt::Ipv4RecvErr, &true).unwrap();
         receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        for bytes in [&b"full"[..], b""] {
+        for (bytes, joined) in [(&b"full"[..], true), (b"", true), (b"full", false)] {
             sender.send_to(b"refused", nobody).unwrap();
             let arrival = Arrival { from, bytes, size: bytes.len(), hop_limit: None, called: None };
             let way = Way { to, source: None, hop_limit: None };
-            send(&sender.try_clone().unwrap().into(), &[arrival], way, true);
-            assert_eq!(receiver.recv(&mut [0; 8]).unwrap(), bytes.len());
+            let group = &[arrival; 2][..if joined { 1 } else { 2 }];
+            let result = send(&sender.try_clone().unwrap().into(), group, way, joined);
+            assert_eq!(result, SendResult { sent: group.len(), lost: 0, error: None });
+            group.iter().for_each(|_| assert_eq!(receiver.recv(&mut [0; 8]).unwrap(), bytes.len()));
         }
     }
 }

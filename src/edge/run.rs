@@ -132,7 +132,7 @@ impl Edge {
             if !arrivals.iter().all(|arrival| self.datagrams.knows(arrival)) {
                 self.obey();
             }
-            self.datagrams.send_out(&arrivals, self.shared.now);
+            self.datagrams.send_out(&arrivals, &mut self.shared);
         }
         Some(arrivals.len())
     }

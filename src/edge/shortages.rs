@@ -13,6 +13,9 @@ pub(super) struct Shortages {
     found: Vec<Shortage>,
     /// UDP sockets that have ever dropped a message and were read lately, by their tokens.
     overflows: BTreeMap<Token, Overflow>,
+    /// Datagrams to the outside in this second: those that left, and those that met a full send buffer or qdisc.
+    sent: u64,
+    unsent: u64,
 }
 
 #[derive(Debug)]
@@ -50,7 +53,18 @@ impl Shortages {
         }
     }
 
+    pub(super) fn note_sent(&mut self, datagrams: usize) {
+        self.sent += datagrams as u64;
+    }
+
+    pub(super) fn note_unsent(&mut self, datagrams: usize) {
+        self.unsent += datagrams as u64;
+    }
+
     pub(super) fn take(&mut self) -> Vec<Shortage> {
+        if is_overload(std::mem::take(&mut self.unsent), std::mem::take(&mut self.sent)) {
+            self.note(Shortage::SendBuffer);
+        }
         self.overflows.retain(|_, overflow| overflow.received > 0);
         let mut overflows = false;
         for Overflow { drops, received } in self.overflows.values_mut() {

@@ -1,12 +1,13 @@
 //! Limits and errors that cost containers traffic are problems for as long as they do.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::Pid;
 
 use crate::common::cluster::container;
@@ -14,8 +15,9 @@ use crate::common::dns;
 use crate::common::fabric::Fabric;
 use crate::common::frames::{IPV4, UDP, ethernet, ipv4, udp};
 use crate::common::host::Host;
+use crate::common::lab::UNDERLAY;
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::root;
+use crate::common::{root, tool, wait_until};
 use crate::edges::OUTSIDE;
 use crate::machines_old::open_tap;
 
@@ -164,5 +166,59 @@ fn a_published_udp_port_that_overflows_is_named() {
     let buffer = socket2::SockRef::from(&socket).recv_buffer_size().unwrap();
     is_named(&host, "outside", "receive buffer overflows", || {
         burst_while_stopped(edge, buffer / 1000, &socket, SocketAddr::new(host.vtep, 9));
+    });
+}
+
+/// A container's socket that is connected to a UDP sink outside, and all that must stay for it.
+fn udp_to_outside(fabric: &Fabric, host: &Host) -> (UdpSocket, impl Sized + use<>) {
+    let (client, outside) = (container(host, "red", ""), fabric.plug(OUTSIDE));
+    let sink = outside.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap());
+    let socket = client.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    socket.connect((Fabric::vtep(OUTSIDE), 9)).unwrap();
+    (socket, (sink, client, outside))
+}
+
+#[test]
+fn udp_that_the_hosts_link_does_not_take_is_named() {
+    need!(root().and_then(|()| tool("tc")));
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let (socket, _kept) = udp_to_outside(&fabric, &host);
+    host.ns.run(&format!("tc qdisc add dev {UNDERLAY} root tbf rate 100kbit burst 4000 limit 4000"));
+    is_named(&host, "outside", "link does not take it", || (0..50).for_each(|n| drop(socket.send(&vec![0; 1000 + n]))));
+}
+
+#[test]
+fn udp_that_the_hosts_firewall_drops_is_named() {
+    need!(root().and_then(|()| tool("nft")));
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let (socket, _kept) = udp_to_outside(&fabric, &host);
+    host.ns.run("nft add table inet t { chain out { type filter hook output priority 0 ; udp dport 9 drop ; } ; }");
+    is_named(&host, "outside", "dropped by this host's firewall", || drop(socket.send(b"x")));
+}
+
+#[test]
+fn udp_without_a_free_source_port_is_named() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let (socket, _kept) = udp_to_outside(&fabric, &host);
+    host.ns.enter(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000").unwrap());
+    let _only_port = host.ns.enter(|| UdpSocket::bind("0.0.0.0:20000").unwrap());
+    is_named(&host, "outside", "no free source port", || drop(socket.send(b"x")));
+}
+
+#[test]
+fn udp_without_a_route_on_the_host_gets_an_icmp_error() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let (socket, _kept) = udp_to_outside(&fabric, &host);
+    // Without IP_RECVERR, Linux hides "host unreachable" from UDP sockets.
+    setsockopt(&socket, sockopt::Ipv4RecvErr, &true).unwrap();
+    host.ns.ip(&format!("route add unreachable {}", Fabric::vtep(OUTSIDE)));
+    wait_until("the container hears of it", || {
+        socket.send(b"x").is_err_and(|e| e.kind() == ErrorKind::HostUnreachable)
     });
 }

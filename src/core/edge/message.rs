@@ -218,6 +218,10 @@ pub enum Shortage {
     RawSocket,
     /// Room in the receive buffer of a UDP socket.
     ReceiveBuffer,
+    /// Room in the send buffer of a UDP socket, or in the qdisc behind it.
+    SendBuffer,
+    /// Netfilter's permission to send a datagram (EPERM).
+    Firewall,
 }
 
 /// A limit of the edge that was reached.

@@ -133,6 +133,8 @@ impl Sample<'_> {
             ("outside_short_of_files", Once, "new connections with the outside fail, because the edge process cannot open more files: raise LimitNOFILE of the unit, or fs.file-max"),
             ("outside_short_of_memory", Once, "new connections with the outside fail, because the kernel has no memory for their sockets: free memory, or raise net.ipv4.tcp_mem and fs.epoll.max_user_watches"),
             ("outside_short_of_buffer", Repeated, "UDP to or from the outside is dropped, because the edge process's receive buffer overflows: see whether vxmesh-edge lacks CPU time, or raise net.core.rmem_default for bursts"),
+            ("outside_short_of_send_buffer", Repeated, "UDP to the outside is dropped, because this host's link does not take it fast enough: `vxmesh top` shows who sends most; raise net.core.wmem_default for bursts"),
+            ("outside_firewalled", Repeated, "UDP to the outside is dropped by this host's firewall: check its output rules, and whether net.netfilter.nf_conntrack_max is reached"),
             ("outside_short_of_raw_socket", Once, "pings to the outside are dropped, because the edge process has no raw socket: give the daemon CAP_NET_RAW"),
         ].into_iter().filter_map(|(counter, threshold, what)| self.when(counter, "outside", threshold, what.to_owned()))
     }

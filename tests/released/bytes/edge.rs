@@ -46,6 +46,8 @@ pub(super) fn samples() -> Vec<Sample> {
         Memory: Shortage::Memory,
         RawSocket: Shortage::RawSocket,
         ReceiveBuffer: Shortage::ReceiveBuffer,
+        SendBuffer: Shortage::SendBuffer,
+        Firewall: Shortage::Firewall,
     }));
     all.extend(each!(Sharer { Container: Sharer::Container(v4(9)), Listener: Sharer::Listener(3) }));
     let placed = Some(placement);
