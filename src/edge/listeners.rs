@@ -54,21 +54,21 @@ impl Listeners {
     }
 
     /// Takes over a socket that is bound and listens.
-    pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &Shared) {
+    pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &mut Shared) {
         self.close(number, shared);
         let Some(at) = socket::address(&socket) else {
             return tracing::warn!("listener {number} is no socket of TCP");
         };
         let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| socket::prepare_tcp(&socket));
-        let watched = shared.watch(&socket, Source::Listener(number));
-        if let Err(e) = ready.map_err(Into::into).and(watched) {
+        if let Err(e) = ready {
             return tracing::warn!("cannot accept connections at {at}: {e}");
         }
+        shared.watch_published(&socket, Source::Listener(number));
         self.ready.insert(number);
         self.all.insert(number, Listener { socket, at, v6, ready: true, starved: false, early: true });
     }
 
-    pub(super) fn close(&mut self, number: u32, shared: &Shared) {
+    pub(super) fn close(&mut self, number: u32, shared: &mut Shared) {
         if let Some(listener) = self.all.remove(&number) {
             shared.unwatch(&listener.socket);
         }
@@ -159,5 +159,53 @@ impl Listener {
             return Some(self.at.ip());
         }
         Some(socket::address(socket)?.ip().to_canonical())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsRawFd;
+    use std::time::{Duration, Instant};
+
+    use mio::unix::SourceFd;
+    use mio::{Events, Poll};
+
+    use super::*;
+    use crate::core::edge::message::Shortage;
+    use crate::edge::link::Link;
+    use crate::edge::numbers::Numbers;
+    use crate::edge::shares::Shares;
+
+    #[test]
+    fn a_published_port_that_epoll_refuses_is_reported_until_a_retry_succeeds() {
+        let (mut poll, null) = (Poll::new().unwrap(), || File::open("/dev/null").unwrap());
+        let mut shared = Shared {
+            registry: poll.registry().try_clone().unwrap(),
+            link: Link::new(null().into(), null()),
+            numbers: Numbers::new(1, None),
+            shares: Shares::new(16, 1),
+            shortages: Shortages::default(),
+            unwatched: Vec::new(),
+            now: Instant::now(),
+        };
+        let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (at, fd) = (socket.local_addr().unwrap(), socket.as_raw_fd());
+        // EEXIST stands in for ENOSPC, whose limit is that of the whole host.
+        shared.watch(&socket, Source::Daemons).unwrap();
+        let mut listeners = Listeners::new(1);
+        listeners.open(7, socket.into(), false, &mut shared);
+        assert_eq!(shared.shortages.take(), [Shortage::Memory]);
+        let _client = TcpStream::connect(at).unwrap();
+        shared.retry_unwatched();
+        assert_eq!(shared.shortages.take(), [Shortage::Memory]);
+
+        poll.registry().deregister(&mut SourceFd(&fd)).unwrap();
+        shared.retry_unwatched();
+        assert_eq!(shared.shortages.take(), []);
+        let mut events = Events::with_capacity(1);
+        poll.poll(&mut events, Some(Duration::from_secs(20))).unwrap();
+        assert_eq!(events.iter().next().map(|event| Source::of(event.token())), Some(Source::Listener(7)));
     }
 }

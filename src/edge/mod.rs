@@ -142,6 +142,7 @@ pub fn run(settings: Settings<'_>) -> io::Result<()> {
         numbers: Numbers::new(seed, next),
         shares: Shares::new(flows, seed),
         shortages: Shortages::default(),
+        unwatched: Vec::new(),
         now: Instant::now(),
     };
     let tcp = Tcp::new(Tools::new(Pipes::new(pipes)), seed);

@@ -63,7 +63,7 @@ impl Ports {
     }
 
     /// Takes over a socket that is bound to a published port.
-    pub(super) fn listen(&mut self, listener: u32, socket: OwnedFd, v6: bool, shared: &Shared) {
+    pub(super) fn listen(&mut self, listener: u32, socket: OwnedFd, v6: bool, shared: &mut Shared) {
         let Some(at) = address(&socket) else {
             return tracing::warn!("listener {listener} is no socket of UDP");
         };
@@ -72,13 +72,16 @@ impl Ports {
     }
 
     /// Gives a new socket its options and its number. `outside_v6` is the socket's own family.
-    fn open(&mut self, port: Port, outside_v6: bool, shared: &Shared) -> Option<u32> {
+    fn open(&mut self, port: Port, outside_v6: bool, shared: &mut Shared) -> Option<u32> {
         let number = self.next;
-        let ready = prepare(&port.socket, outside_v6, matches!(port.owner, Owner::Listener(_)));
-        let watched = shared.watch(&port.socket, Source::Port(number));
-        if let Err(e) = ready.map_err(Into::into).and(watched) {
-            tracing::warn!("cannot relay datagrams: {e}");
+        let is_published = matches!(port.owner, Owner::Listener(_));
+        if let Err(e) = prepare(&port.socket, outside_v6, is_published) {
+            tracing::warn!("cannot set the options of a UDP socket: {e}");
             return None;
+        }
+        match is_published {
+            true => shared.watch_published(&port.socket, Source::Port(number)),
+            false => shared.watch(&port.socket, Source::Port(number)).ok()?,
         }
         self.next = self.next.wrapping_add(1);
         self.insert(number, port);
@@ -121,7 +124,7 @@ impl Ports {
     }
 
     /// Closes a published port, which no flow uses any more.
-    pub(super) fn close(&mut self, number: u32, shared: &Shared) {
+    pub(super) fn close(&mut self, number: u32, shared: &mut Shared) {
         if let Some(port) = self.ports.remove(&number) {
             if let Owner::Listener(listener) = port.owner {
                 self.listeners.remove(&listener);

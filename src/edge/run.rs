@@ -1,7 +1,7 @@
 //! The loop of the edge process.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use mio::Events;
@@ -63,8 +63,8 @@ impl Edge {
         Ok(())
     }
 
-    fn watch(&self) -> io::Result<()> {
-        self.shared.watch(&self.shared.link.listener, Source::Daemons)?;
+    fn watch(&mut self) -> io::Result<()> {
+        self.shared.watch(&self.shared.link.listener.as_raw_fd(), Source::Daemons)?;
         for (family, inside) in self.inside.iter().enumerate() {
             self.shared.watch(&inside.listener, Source::Arrivals(family))?;
             self.shared.watch(&inside.datagrams, Source::Datagrams(family))?;
@@ -142,6 +142,7 @@ impl Edge {
         self.datagrams.sweep(&mut self.shared);
         self.pings.sweep(&mut self.shared);
         self.listeners.retry();
+        self.shared.retry_unwatched();
         self.tell_full();
         for shortage in self.shared.shortages.take() {
             self.shared.link.tell_alone(&Report::Shortage(shortage));

@@ -1,7 +1,7 @@
 //! State that TCP, UDP and ping use together: events, reports, numbers, shares, time.
 
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Instant;
 
 use mio::unix::SourceFd;
@@ -12,6 +12,7 @@ use super::numbers::Numbers;
 use super::shares::Shares;
 use super::shortages::Shortages;
 use crate::core::edge::Flow;
+use crate::core::edge::message::Shortage;
 
 /// The socket that an event belongs to. As a token: the kind above, a number below.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,19 +77,38 @@ pub(super) struct Shared {
     pub(super) numbers: Numbers,
     pub(super) shares: Shares,
     pub(super) shortages: Shortages,
+    /// Sockets of published ports that epoll has refused. [`Shared::unwatch`] removes one before it is closed.
+    pub(super) unwatched: Vec<(RawFd, Source)>,
     /// The time when the loop last woke up.
     pub(super) now: Instant,
 }
 
 impl Shared {
-    /// Watches a descriptor, edge-triggered. Closing it ends that.
-    pub(super) fn watch(&self, descriptor: &impl AsRawFd, source: Source) -> io::Result<()> {
+    /// Registers a descriptor with epoll, edge-triggered, until it is closed. The daemon hears of a failure, which is
+    /// ENOMEM, or ENOSPC for fs.epoll.max_user_watches.
+    pub(super) fn watch(&mut self, descriptor: &impl AsRawFd, source: Source) -> io::Result<()> {
         let all = Interest::READABLE | Interest::WRITABLE | Interest::PRIORITY;
-        self.registry.register(&mut SourceFd(&descriptor.as_raw_fd()), source.token(), all)
+        let registered = self.registry.register(&mut SourceFd(&descriptor.as_raw_fd()), source.token(), all);
+        registered.inspect_err(|_| self.shortages.note(Shortage::Memory))
+    }
+
+    /// As [`Shared::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing it
+    /// would leave the port closed for good.
+    pub(super) fn watch_published(&mut self, socket: &impl AsRawFd, source: Source) {
+        if self.watch(socket, source).is_err() {
+            self.unwatched.push((socket.as_raw_fd(), source));
+        }
+    }
+
+    pub(super) fn retry_unwatched(&mut self) {
+        for (socket, source) in std::mem::take(&mut self.unwatched) {
+            self.watch_published(&socket, source);
+        }
     }
 
     /// Ends the watch of a published port. The daemon may still hold the socket, so that closing it here is not enough.
-    pub(super) fn unwatch(&self, socket: &impl AsRawFd) {
+    pub(super) fn unwatch(&mut self, socket: &impl AsRawFd) {
+        self.unwatched.retain(|(waiting, _)| *waiting != socket.as_raw_fd());
         let _ = self.registry.deregister(&mut SourceFd(&socket.as_raw_fd()));
     }
 

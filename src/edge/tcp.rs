@@ -96,7 +96,6 @@ impl Tcp {
         let awaiting = connection.filter(|connection| connection.stage == Stage::Awaiting);
         let Some((flow, connection)) = flow.zip(awaiting) else { return };
         if shared.watch(&socket, Source::Inner(flow)).is_err() {
-            shared.shortages.note(Shortage::Memory);
             return self.end(flow, shared);
         }
         shared.shares.opened(User::of(&connection.origin));
@@ -127,10 +126,7 @@ impl Tcp {
         self.connections.insert(flow, connection);
         match watched {
             Ok(()) => self.calls.push((flow, v6)),
-            Err(_) => {
-                shared.shortages.note(Shortage::Memory);
-                self.end(flow, shared);
-            }
+            Err(_) => self.end(flow, shared),
         }
     }
 
