@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
+use crate::common::problems::{wait_named, wait_over};
 use crate::common::{SOON, holds_within, root, wait_until};
 use crate::edges::{Lab, Mirror, OUTSIDE, PORT, call_in, see, talk};
 
@@ -98,6 +99,26 @@ fn one_edge_process_is_left_whatever_dies() {
         assert!(healed, "{what}: {:?}", problems());
         assert_eq!(host.ns.processes().len(), 2, "{what}");
     }
+}
+
+#[test]
+fn an_edge_process_that_hangs_without_traffic_is_named() {
+    need!(root());
+    let lab = Lab::<1>::new();
+    lab.network("");
+    let (host, _container) = (&lab.hosts[0], lab.container(0, ""));
+    wait_until("there is one edge process", || edge_of(host).is_some());
+    let (edge, words) = (edge_of(host).unwrap().as_raw(), "the edge process does not respond");
+    // Unlike SIGSTOP, a tracer does not put the process into state T. The process goes on when this thread ends.
+    let trace = || {
+        for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+            // SAFETY: these requests take no pointers.
+            assert_eq!(unsafe { libc::ptrace(request, edge, 0usize, 0usize) }, 0);
+        }
+        wait_named(host, words);
+    };
+    std::thread::scope(|scope| scope.spawn(trace).join().unwrap());
+    wait_over(host, words);
 }
 
 #[test]

@@ -21,8 +21,8 @@ use crate::host::socket_file;
 /// How long an edge process may take to end.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Whether the process at the other end of a connection has ended.
-pub(super) fn has_ended(line: &Socket) -> bool {
+/// Whether the other end of a socket or pipe is closed.
+pub(super) fn has_ended(line: &impl AsFd) -> bool {
     is_closed(line, PollTimeout::ZERO)
 }
 
@@ -31,7 +31,7 @@ pub(super) fn wait_end(line: &Socket) {
     is_closed(line, PollTimeout::try_from(PATIENCE).unwrap_or(PollTimeout::MAX));
 }
 
-fn is_closed(line: &Socket, patience: PollTimeout) -> bool {
+fn is_closed(line: &impl AsFd, patience: PollTimeout) -> bool {
     // The kernel always tells of a closed connection.
     let mut lines = [PollFd::new(line.as_fd(), PollFlags::empty())];
     poll(&mut lines, patience).is_ok_and(|closed| closed > 0)

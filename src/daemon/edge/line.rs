@@ -2,7 +2,7 @@
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::io::Errno;
@@ -14,22 +14,25 @@ use crate::core::edge::message::{self, Order};
 /// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a
 /// change of ports is tried again every second.
 pub(super) fn order(line: &Socket, order: &Order, socket: Option<&Socket>) -> bool {
-    let mut message = Vec::new();
-    message::encode(order, &mut message);
-    let fds: Vec<_> = socket.iter().map(AsFd::as_fd).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    if !fds.is_empty() {
-        ancillary.push(SendAncillaryMessage::ScmRights(&fds));
-    }
     loop {
-        let sent = sendmsg(line, &[IoSlice::new(&message)], &mut ancillary, SendFlags::NOSIGNAL);
-        match sent {
-            // The edge takes hundreds of orders at once, and thousands in some moments.
+        match try_order(line, order, socket.map(AsFd::as_fd)) {
+            // The socket buffer holds hundreds of orders, and a range of ports can bring thousands.
             Err(Errno::AGAIN) if socket.is_some() && becomes_writable(line) => {}
             sent => return sent.is_ok(),
         }
     }
+}
+
+/// One `sendmsg`, with the descriptor as SCM_RIGHTS.
+pub(super) fn try_order(line: &Socket, order: &Order, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
+    let mut message = Vec::new();
+    message::encode(order, &mut message);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    if descriptor.is_some() {
+        ancillary.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
+    }
+    sendmsg(line, &[IoSlice::new(&message)], &mut ancillary, SendFlags::NOSIGNAL).map(drop)
 }
 
 /// Waits until the edge has read some orders. `false` if that takes too long.

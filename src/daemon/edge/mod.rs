@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use self::host::HostPort;
+use self::liveness::{EdgeLiveness, hang_problem};
 use self::ports::{ClosedPorts, Running};
 use self::process::{Process, Program};
 use super::state::{Shared, locked};
@@ -31,6 +32,7 @@ mod full;
 mod hidden;
 mod host;
 mod line;
+mod liveness;
 mod ports;
 mod process;
 
@@ -109,10 +111,13 @@ impl Edge {
             }
             None => failed.clear(),
         }
+        let stopped = running.as_mut().and_then(|Running { line, liveness, program, .. }| {
+            let hangs = liveness.check(line, Instant::now());
+            ending::stopped(program.pid).or_else(|| hangs.then(|| hang_problem(program.pid)))
+        });
         let host = host.iter().filter(|_| running.is_some()).flat_map(host_problems);
         let failures = ports::problems(failed);
         let conflicts = ports::conflicts(&openings);
-        let stopped = running.as_ref().and_then(|running| ending::stopped(running.program.pid));
         let problems = problem.iter().cloned().chain(stopped).chain(full::recent(full));
         let problems = problems.chain(failures).chain(error);
         let problems = problems.chain(conflicts).chain(host);
@@ -269,7 +274,8 @@ impl Edge {
         let link = line.try_clone().and_then(|line| Link::new(line, before));
         let link = link.map_err(failed("no line to the edge"))?;
         self.shared.dataplane.add_port(PortId::EDGE, Group::COMMON, made.tap);
-        Ok(Running { line, link: Some(link), program, bindings, next, lingering: BTreeMap::new() })
+        let liveness = EdgeLiveness::default();
+        Ok(Running { line, link: Some(link), program, liveness, bindings, next, lingering: BTreeMap::new() })
     }
 
     /// Opens the TAP in the edge's namespace, and makes the interface first if there is none.

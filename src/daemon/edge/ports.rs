@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::exit;
 use super::line::order;
+use super::liveness::EdgeLiveness;
 use super::process::Program;
 use crate::api::ClosedPort;
 use crate::core::edge::message::Order;
@@ -38,6 +39,7 @@ pub(super) struct Running {
     /// The worker's end of the connection, until the data plane knows where published ports lead.
     pub(super) link: Option<Link>,
     pub(super) program: Program,
+    pub(super) liveness: EdgeLiveness,
     /// Open ports, each with the number of its listener.
     pub(super) bindings: BTreeMap<Binding, u32>,
     /// The number of the next listener.
