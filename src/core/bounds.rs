@@ -14,6 +14,8 @@ pub const MAX_FLOWS: usize = 1 << 20;
 pub const MAX_RETURN_PATHS: usize = 65_536;
 /// Learned MACs, and as many addresses, of one network and foreign VTEP.
 pub const MAX_FDB_ENTRIES: usize = 4096;
+/// Addresses of `attach --allow-address` whose present holder a host remembers, for each network.
+pub const MAX_SHARED_ADDRESSES: usize = 4096;
 /// The share of its packets that a queue may lose. TCP finds the speed of a path by losing packets, but far fewer.
 pub const CONGESTION_PERCENT: u64 = 5;
 

@@ -1,7 +1,7 @@
 //! Limits and errors that cost containers traffic are problems for as long as they do.
 
 use std::io::{ErrorKind, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -13,10 +13,11 @@ use nix::unistd::Pid;
 use crate::common::cluster::container;
 use crate::common::dns;
 use crate::common::fabric::Fabric;
-use crate::common::frames::{IPV4, UDP, ethernet, ipv4, udp};
+use crate::common::frames::{ARP, IPV4, UDP, arp_reply, ethernet, ipv4, udp};
 use crate::common::host::Host;
 use crate::common::lab::UNDERLAY;
 use crate::common::problems::{wait_named, wait_over};
+use crate::common::raw::PacketSocket;
 use crate::common::{root, tool, wait_until};
 use crate::edges::OUTSIDE;
 use crate::machines_old::open_tap;
@@ -220,5 +221,21 @@ fn udp_without_a_route_on_the_host_gets_an_icmp_error() {
     host.ns.ip(&format!("route add unreachable {}", Fabric::vtep(OUTSIDE)));
     wait_until("the container hears of it", || {
         socket.send(b"x").is_err_and(|e| e.kind() == ErrorKind::HostUnreachable)
+    });
+}
+
+#[test]
+fn too_many_shared_addresses_are_named() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let [one, two] = [(); 2].map(|()| container(&host, "red", "--allow-address 172.16.0.0/16"));
+    let (socket, [from, to]) = (PacketSocket::open(&one.ns, "eth0"), [&one, &two].map(|c| c.endpoint.mac.0));
+    let IpAddr::V4(to_ip) = two.ip else { panic!("no IPv4") };
+    let mut claims = (0xac10_0001..).map(|ip| ethernet(to, from, ARP, &arp_reply(from, Ipv4Addr::from(ip), to, to_ip)));
+    // First fill the table in portions that fit the TAP's queue.
+    let mut portions = [512; 8].into_iter().chain(std::iter::repeat(4));
+    is_named(&host, "limit", "the holders of 4096", || {
+        claims.by_ref().take(portions.next().unwrap()).for_each(|claim| socket.send(&claim));
     });
 }

@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
 
 use super::target::{Neighbor, Target};
+use crate::core::bounds::MAX_SHARED_ADDRESSES;
 use crate::core::map::{self, Map};
-
-/// Remembered addresses of one network.
-const MOST: usize = 4096;
 
 /// The containers that may use further addresses of a network.
 #[derive(Debug)]
@@ -90,7 +89,7 @@ impl Allowed {
 
     /// The container that has an address: the last one to announce the address, or the only candidate.
     pub(super) fn holder(&self, ip: IpAddr) -> Option<&Neighbor> {
-        let heard = self.holders.0.load().get(&ip).copied();
+        let heard = self.holders.by_address.load().get(&ip).copied();
         let find = |by: Neighbor| self.candidates(ip).find_map(|n| Some(&n[n.binary_search(&by).ok()?]));
         heard.and_then(find).or_else(|| match self.candidates(ip).next() {
             Some([only]) => Some(only),
@@ -100,34 +99,92 @@ impl Allowed {
 
     /// Notes that a container has an address.
     pub(super) fn note(&self, ip: IpAddr, by: Neighbor) {
-        if self.holders.0.load().get(&ip) == Some(&by) {
+        if self.holders.by_address.load().get(&ip) == Some(&by) {
             return;
         }
-        self.holders.0.rcu(|known| {
+        self.holders.by_address.rcu(|known| {
             let mut holders = BTreeMap::clone(known);
-            holders.retain(|ip, by| self.may_have(*ip, by));
-            if holders.len() < MOST || make_room(&mut holders, by.target) {
-                holders.insert(ip, by);
+            holders.insert(ip, by);
+            if holders.len() > MAX_SHARED_ADDRESSES {
+                holders.retain(|ip, by| self.may_have(*ip, by));
+            }
+            if holders.len() > MAX_SHARED_ADDRESSES {
+                holders.remove(&ip);
+                let (lost, holder) = make_room(&mut holders, by.target).unwrap_or((ip, by));
+                if lost != ip {
+                    holders.insert(ip, by);
+                }
+                // The only candidate for an address needs no entry.
+                if self.candidates(lost).next() != Some(&[holder]) {
+                    self.holders.overflows.fetch_add(1, Relaxed);
+                }
             }
             holders
         });
     }
+
+    pub(super) fn overflows(&self) -> u64 {
+        self.holders.overflows.load(Relaxed)
+    }
 }
 
-/// Removes an address of the place that has most. Returns `false` if that is the place of the newcomer.
-fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> bool {
+/// Removes an address of the place that has most. `None` if that is the place of the newcomer.
+fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> Option<(IpAddr, Neighbor)> {
     let mut held: BTreeMap<Target, (usize, IpAddr)> = BTreeMap::new();
     for (ip, by) in holders.iter() {
         let (count, last) = held.entry(by.target).or_insert((0, *ip));
         (*count, *last) = (*count + 1, *ip);
     }
-    let Some((most, (_, ip))) = held.into_iter().max_by_key(|(_, (count, _))| *count) else {
-        return true;
-    };
-    most != newcomer && holders.remove(&ip).is_some()
+    let (most, (_, ip)) = held.into_iter().max_by_key(|(_, (count, _))| *count)?;
+    if most == newcomer { None } else { holders.remove_entry(&ip) }
 }
 
 /// The container that has each address, as far as several may have it. Only workers write. The
 /// plans of one network share it.
 #[derive(Debug, Default)]
-pub struct Holders(ArcSwap<BTreeMap<IpAddr, Neighbor>>);
+pub struct Holders {
+    by_address: ArcSwap<BTreeMap<IpAddr, Neighbor>>,
+    /// How often an address became unreachable by routed traffic, because the table was full.
+    overflows: AtomicU64,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::core::plan::PortId;
+    use crate::wire::mac::Mac;
+
+    fn container(n: u8) -> Neighbor {
+        Neighbor { mac: Mac([2, 0, 0, 0, 0, n]), target: Target::Port(PortId(n.into())) }
+    }
+
+    fn ip(n: usize) -> IpAddr {
+        Ipv4Addr::from_bits(0xac10_0000 + n as u32).into()
+    }
+
+    /// The first container has all addresses that fit.
+    fn full(candidates: &[Neighbor]) -> Allowed {
+        let known: BTreeMap<_, _> = (0..MAX_SHARED_ADDRESSES).map(|n| (ip(n), candidates[0])).collect();
+        let holders = Holders { by_address: ArcSwap::from_pointee(known), ..Holders::default() };
+        let prefix = "172.16.0.0/16".parse().unwrap();
+        Allowed::new(1, candidates.iter().map(|by| (prefix, *by)).collect(), Arc::new(holders))
+    }
+
+    #[test]
+    fn a_full_table_counts_the_addresses_that_it_loses() {
+        let (one, two, new) = (container(1), container(2), ip(MAX_SHARED_ADDRESSES));
+        let allowed = full(&[one, two]);
+        allowed.note(new, one);
+        assert_eq!((allowed.holder(new), allowed.overflows()), (None, 1), "refused");
+        allowed.note(new, two);
+        assert_eq!((allowed.holder(new), allowed.overflows()), (Some(&two), 2), "another one is evicted");
+        allowed.note(new, one);
+        assert_eq!((allowed.holder(new), allowed.overflows()), (Some(&one), 2), "a move needs no room");
+
+        let router = full(&[one]);
+        router.note(new, one);
+        assert_eq!((router.holder(new), router.overflows()), (Some(&one), 0));
+    }
+}

@@ -160,6 +160,11 @@ impl Plan {
         self.networks.get(&vni).map(|n| &**n)
     }
 
+    /// How often the holder of a shared address was forgotten or not noted for lack of room, in all networks.
+    pub(crate) fn holder_overflows(&self) -> u64 {
+        self.networks.values().map(|network| network.allowed.overflows()).sum()
+    }
+
     /// A TAP and the network that it is on.
     pub fn port(&self, id: PortId) -> Option<(&Network, &Port)> {
         let (network, index) = self.ports.get(id.0 as usize)?.as_ref()?;

@@ -6,7 +6,7 @@ use super::history::Loss;
 use super::history::Threshold::{self, Once, Repeated};
 use crate::core::bounds::{
     CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
-    NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
+    MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
 use crate::core::drops::Reason;
 use crate::core::names::forward::{MOST_IN_FLIGHT, MOST_OF_ONE};
@@ -14,6 +14,8 @@ use crate::daemon::state::Fault;
 
 /// The name of the replica's counter among the others.
 pub(super) const ENTRIES_WITHOUT_ROOM: &str = "entries_without_room";
+/// The same for `Plan::holder_overflows`.
+pub(super) const HOLDER_OVERFLOWS: &str = "holder_overflows";
 
 /// Two readings of all counters, a second apart.
 pub(super) struct Sample<'a> {
@@ -119,6 +121,9 @@ impl Sample<'_> {
             self.when("fdb_refused", "limit", Once, format!(
                 "some machines behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses of one VTEP are learned at most: split its network"
             )),
+            self.when(HOLDER_OVERFLOWS, "limit", Once, format!(
+                "some addresses of --allow-address are out of reach from other subnets and the outside, because the holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network: let fewer addresses move between containers, or split the network"
+            )),
             self.when(ENTRIES_WITHOUT_ROOM, "limit", Once, "some networks, services or containers of other hosts are unknown here, because the cluster's tables are full: remove unused ones; `vxmesh status --all` shows whose are refused".to_owned()),
             self.when("socket_overflow", "overload", Repeated, cannot_keep_up("from other hosts"))
                 .filter(|_| self.is_overloaded("socket_overflow", "udp_receives")),
@@ -172,7 +177,7 @@ mod tests {
 
     /// The faults of a sample in which these counters have risen.
     fn faults(risen: &[(&'static str, u64)]) -> Vec<Fault> {
-        let names = TRAFFIC.iter().map(|(name, _)| *name).chain([ENTRIES_WITHOUT_ROOM]);
+        let names = TRAFFIC.iter().map(|(name, _)| *name).chain([ENTRIES_WITHOUT_ROOM, HOLDER_OVERFLOWS]);
         let names = names.chain(Reason::ALL.iter().map(|reason| reason.name()));
         let names = names.chain(["names_over_limit", "names_upstream_replies", "names_upstream_silent"]);
         let before: BTreeMap<_, _> = names.map(|name| (name, 7)).collect();

@@ -44,6 +44,7 @@ fn counters(shared: &Shared) -> BTreeMap<&'static str, u64> {
     let mut all: BTreeMap<_, _> = snapshot.traffic().iter().copied().collect();
     all.extend(Reason::ALL.iter().map(|reason| (reason.name(), snapshot.drops(*reason))));
     all.extend(shared.dns.counters());
+    all.insert(causes::HOLDER_OVERFLOWS, shared.plan.load().holder_overflows());
     let state = shared.lock();
     let refused = state.host.machine.replica().refused().iter();
     let without_room = refused.filter(|((_, why), _)| *why == EntryRefusal::TooMuch);
