@@ -1,10 +1,12 @@
 //! Gives each container routes to the other subnets of its network.
 //!
 //! The default route does not do: an internal network has none, and that of a container on several networks leads to
-//! only one of them. `network update` adds subnets while containers run, so every sweep compares.
+//! only one of them. `network update` adds subnets while containers run, so every sweep compares. The kernel
+//! deletes the routes when the container sets its link down, so sweeps also add them again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
@@ -13,6 +15,9 @@ use super::state::{Fault, Shared, locked};
 use crate::core::node::Sandbox;
 use crate::core::tables::Id;
 use crate::host::interface;
+
+/// Endpoints whose routes one sweep adds again. Each costs a thread in the container's namespace.
+const REFRESH_BATCH: usize = 32;
 
 /// Subnets, each with the gateway that leads there.
 type Routes = Vec<(IpNet, IpAddr)>;
@@ -23,11 +28,26 @@ pub(super) struct SubnetRoutes {
     shared: Arc<Shared>,
     /// By endpoint; `None` if the last attempt has failed. Held while routes are added, so lock it before the state.
     added: Mutex<BTreeMap<Id, Option<Routes>>>,
+    /// The endpoint after which the next refresh goes on.
+    refresh_cursor: Mutex<Option<Id>>,
 }
 
 impl SubnetRoutes {
     pub(super) fn new(shared: Arc<Shared>) -> SubnetRoutes {
-        SubnetRoutes { shared, added: Mutex::default() }
+        SubnetRoutes { shared, added: Mutex::default(), refresh_cursor: Mutex::default() }
+    }
+
+    /// As [`SubnetRoutes::sync`], and restores the routes of the next endpoints in turn.
+    pub(super) fn refresh(&self) {
+        {
+            let (mut added, mut cursor) = (locked(&self.added), locked(&self.refresh_cursor));
+            let rest = added.range((cursor.map_or(Unbounded, Excluded), Unbounded));
+            let batch: Vec<Id> =
+                rest.filter(|(_, routes)| routes.is_some()).map(|(id, _)| *id).take(REFRESH_BATCH).collect();
+            *cursor = batch.get(REFRESH_BATCH - 1).copied();
+            added.retain(|id, _| !batch.contains(id));
+        }
+        self.sync();
     }
 
     /// Adds the missing routes. Blocks, in the containers' namespaces.
@@ -40,10 +60,10 @@ impl SubnetRoutes {
             if added.get(&id).is_some_and(|added| added.as_ref() == Some(&routes)) {
                 continue;
             }
-            let Some((endpoint, attachment, mtu)) = self.shared.lock().attached(&id) else {
+            let Some((endpoint, attachment, _)) = self.shared.lock().attached(&id) else {
                 continue;
             };
-            match interface::add_routes(&attachment, &endpoint, mtu, &routes) {
+            match interface::add_routes(&attachment, &endpoint, &routes) {
                 Ok(true) => _ = added.insert(id, Some(routes)),
                 Ok(false) => {}
                 // The first attempt can come before an engine has given the interface its addresses.

@@ -23,7 +23,7 @@ impl Control {
         }
         self.open_interfaces();
         self.attach_returned();
-        self.subnet_routes.sync();
+        self.subnet_routes.refresh();
         self.names.serve();
         self.edge.tend();
         self.check_unheard();

@@ -99,13 +99,17 @@ pub(crate) fn set_mtu(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) ->
 pub(crate) fn add_routes(
     attachment: &Attachment,
     endpoint: &Endpoint,
-    mtu: u16,
     routes: &[(IpNet, IpAddr)],
 ) -> Result<bool, Error> {
-    let add = |netlink: &Netlink, link: &Link| {
-        routes.iter().try_for_each(|(to, gateway)| netlink.add_route_via(link, *to, *gateway))
-    };
-    Ok(at_interface(attachment, endpoint, mtu, add)?.is_some())
+    // Not by `at_interface`: this is repeated, and must leave the MTU as the container has set it.
+    let Some(namespace) = netns::of(attachment)? else { return Ok(false) };
+    namespace.run(|| {
+        let netlink = Netlink::open()?;
+        let Some(link) = own_link(&netlink, attachment, endpoint)? else { return Ok(false) };
+        // One family may have lost its address, and the other must still get its routes.
+        let added: Vec<_> = routes.iter().map(|(to, gateway)| netlink.add_route_via(&link, *to, *gateway)).collect();
+        added.into_iter().collect::<Result<(), _>>().map(|()| true)
+    })
 }
 
 /// Sets the queue length of a TAP that an earlier daemon has made. That daemon may have had a limit in bytes which this

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::common::lab::{Family, Pair};
+use crate::common::lab::{Family, Pair, one_host};
 use crate::common::netns::Netns;
-use crate::common::{dns, wait_until};
+use crate::common::{dns, root, wait_until};
 
 #[test]
 fn a_network_gets_a_subnet_while_containers_run() {
@@ -67,4 +67,20 @@ fn containers_reach_other_subnets_without_the_default_route() {
             new.ping(here.addr());
         }
     }
+}
+
+#[test]
+fn routes_to_other_subnets_return_after_the_link_was_down() {
+    need!(root());
+    let host = one_host();
+    host.ok("network create red --internal --subnet 10.1.0.0/24 --subnet 10.2.0.0/24");
+    let (client, server) = (Netns::new("client"), Netns::new("server"));
+    host.attach("red", &client, "--ip 10.1.0.9");
+    host.attach("red", &server, "--ip 10.2.0.9");
+    client.ping(Ipv4Addr::new(10, 2, 0, 9));
+    client.ip("link set eth0 down mtu 1300");
+    client.ip("link set eth0 up");
+    wait_until("the route is back", || client.ip("route").contains("10.2.0.0/24 via 10.1.0.1"));
+    client.ping(Ipv4Addr::new(10, 2, 0, 9));
+    assert!(client.ip("link show eth0").contains("mtu 1300"), "the container's own MTU stays");
 }
