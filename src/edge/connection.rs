@@ -1,4 +1,4 @@
-//! One TCP connection: a socket outside, a socket inside, and what is between them.
+//! One proxied TCP connection: the outer socket, the inner socket, and the state machine between them.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -15,10 +15,9 @@ use crate::core::edge::Flow;
 use crate::core::edge::handover::{self, Stage};
 use crate::core::edge::message::Origin;
 
-/// The container's connection must have arrived so long after the one outside is there.
+/// How long the container may take to complete its handshake, after the server outside has accepted.
 const ARRIVAL: Duration = Duration::from_secs(30);
 
-/// The result of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// Wait for the next event.
@@ -29,7 +28,7 @@ pub(super) enum Outcome {
     Reached,
     /// The server outside cannot be reached.
     Unreachable(Errno),
-    /// Everything has been said on both sides.
+    /// Both sides have sent their FIN, and all data is relayed.
     Over,
     /// One side has been reset: reset the other.
     Reset,
@@ -53,7 +52,7 @@ impl Connection {
         Connection { origin, stage, outer, inner, ways: Default::default(), since: now, pulse: Pulse::new(now) }
     }
 
-    /// The container's connection has arrived.
+    /// Takes the accepted inner socket of an egress connection.
     pub(super) fn arrived(&mut self, inner: End) {
         self.inner = Some(inner);
         self.stage = Stage::Open;
@@ -64,7 +63,7 @@ impl Connection {
         self.stage == Stage::Awaiting && now.saturating_duration_since(self.since) > ARRIVAL
     }
 
-    /// Keeps the connection alive outside as often as the container does it.
+    /// Mirrors the container's TCP keepalives on the outer socket.
     pub(super) fn keep_alive(&mut self, now: Instant) {
         if let Some(inner) = self.inner.as_ref().filter(|_| self.stage == Stage::Open) {
             self.pulse.follow(&inner.socket, &self.outer.socket, now);
@@ -95,7 +94,7 @@ impl Connection {
                 self.stage = Stage::Open;
                 self.run(tools)
             }
-            // Data that arrived before the reset goes on first.
+            // Data that arrived before the RST is relayed first.
             Stage::Open if failed => {
                 while self.run(tools) == Outcome::Again {}
                 Outcome::Reset
@@ -106,7 +105,7 @@ impl Connection {
         }
     }
 
-    /// Moves what there is to move, both ways.
+    /// Relays in both directions, and passes on a half-close.
     pub(super) fn run(&mut self, tools: &mut Tools) -> Outcome {
         self.try_run(tools).unwrap_or(Outcome::Reset)
     }
@@ -145,7 +144,7 @@ impl Connection {
         tools: &mut Tools,
     ) -> Option<Connection> {
         let handover::Connection { origin, stage, age, inner, ways, .. } = given;
-        // What the sockets are ready for comes as their first event.
+        // epoll reports a socket's present readiness when it is registered.
         let mut end = || {
             let socket = descriptors.next()?;
             // Version 0.1 has not set this. The call fails only for a socket that is closed already.
@@ -161,11 +160,11 @@ impl Connection {
         Some(Connection { origin, stage, outer, inner, ways, since, pulse })
     }
 
-    /// Closes both sockets. With `reset` both peers learn that the connection was broken.
+    /// Closes both sockets: with an RST if `reset`, otherwise with a FIN.
     pub(super) fn close(mut self, reset: bool, tools: &mut Tools) {
         self.ways.iter_mut().for_each(|way| way.close(&mut tools.pipes));
         let inner = self.inner.as_ref().map(|end| &end.socket);
-        // All sockets are set to reset from their beginning.
+        // All sockets begin with SO_LINGER 0.
         for socket in inner.into_iter().chain([&self.outer.socket]).filter(|_| !reset) {
             // This fails only for a socket that is closed already.
             let _ = reset_at_close(socket, false);

@@ -1,7 +1,7 @@
-//! UDP flows between containers and the outside.
+//! The UDP proxy: flows between containers and the outside.
 //!
-//! A container's port has one socket outside for all it talks to, so that it always looks the
-//! same from there. A published port has one socket for all clients.
+//! A container's port has one outer socket for all its peers, so all of them see the same source port
+//! (endpoint-independent mapping, RFC 4787). A published port has one socket for all clients.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,25 +24,23 @@ use crate::core::edge::message::{Container, Origin, Placement, Report, Shortage}
 use crate::core::edge::{Flow, PORT};
 use crate::core::map::{Map, map};
 
-/// A flow is over when nothing has passed for so long.
+/// The idle timeout of a flow.
 const IDLE: Duration = Duration::from_secs(300);
-/// The same for a question to a DNS server that has been answered.
+/// The same for a DNS query that has been answered.
 const ANSWERED: Duration = Duration::from_secs(10);
-/// Flows that are given to the new process with one message.
+/// Flows in one message of a handover.
 const GIVEN: usize = 256;
-/// The port of TFTP servers.
 const TFTP: u16 = 69;
 
-/// All flows of datagrams.
 #[derive(Debug)]
 pub(super) struct Datagrams {
     flows: Map<Flow, Remote>,
-    /// The flow of a socket, a peer, and the address that the peer calls.
+    /// Flows by outer socket, peer, and the local address that the peer sends to.
     peers: Map<(u32, SocketAddr, Option<IpAddr>), Flow>,
-    /// The flows take no descriptors, so their limit is another one than that of connections.
+    /// UDP flows take no descriptors, so they have another quota than TCP connections.
     pub(super) shares: Shares,
     pub(super) ports: Ports,
-    /// Whether several datagrams may leave as one message.
+    /// Whether to send with UDP GSO (UDP_SEGMENT).
     pub(super) joined: bool,
 }
 
@@ -63,7 +61,7 @@ impl Datagrams {
         Datagrams { flows: map(seed), peers: map(seed), shares, ports, joined }
     }
 
-    /// Begins a flow from a container's port to a host outside.
+    /// Starts an egress flow.
     pub(super) fn relay(&mut self, flow: Flow, from: Container, to: SocketAddr, shared: &mut Shared) {
         let port = self.ports.of_container(from, to.is_ipv6(), shared);
         let Some(port) = port else { return shared.link.tell(&Report::Ended { flow }) };
@@ -73,7 +71,7 @@ impl Datagrams {
 
     fn add(&mut self, flow: Flow, origin: Origin, port: u32, way: Way, shared: &mut Shared) {
         let user = User::of(&origin);
-        // Held first: making room must not close the socket.
+        // Held first: an eviction must not close the socket.
         self.ports.hold(port);
         if let Err(who) = self.shares.add(user) {
             self.make_room(user.side(), who, shared);
@@ -85,13 +83,13 @@ impl Datagrams {
         }
         self.shares.opened(user);
         let remote = Remote { origin, port, way, last: shared.now, answered: false };
-        // If two flows have the same ends, the newer one gets the answers.
+        // If two flows have the same 5-tuple, the newer one gets the replies.
         self.peers.insert((port, way.to, way.source), flow);
         self.flows.insert(flow, remote);
     }
 
-    /// Ends a sixteenth of the flows that count in somebody's share, beginning with the longest idle.
-    /// If these are few, all flows of this side count.
+    /// Evicts a sixteenth of the flows that are charged to `who`, the longest idle first. If these are few, all flows
+    /// of this side are candidates.
     fn make_room(&mut self, side: Side, who: Counted, shared: &mut Shared) {
         let flows = self.flows.iter();
         let flows = flows.map(|(flow, remote)| (remote.last, *flow, User::of(&remote.origin)));
@@ -117,7 +115,7 @@ impl Datagrams {
             let Some(remote) = self.flows.get_mut(&flow) else { continue };
             let Some(port) = self.ports.get(remote.port) else { continue };
             remote.last = shared.now;
-            // Traceroute sets the hop limit of a question, never of an answer.
+            // Traceroute sets the TTL of a request, never of a reply.
             let counts = matches!(remote.origin, Origin::Container { .. });
             let hop_limit = group[0].hop_limit.filter(|_| counts);
             let SendResult { sent, lost, error } =
@@ -181,7 +179,8 @@ impl Datagrams {
         Some(flow)
     }
 
-    /// Begins a flow for a TFTP server that a container has asked. Such a server answers from a new port (RFC 1350).
+    /// Starts a flow for a TFTP server to which a container has sent a request. Such a server replies from a new port
+    /// (RFC 1350).
     fn tftp_transfer(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<Flow> {
         let to = arrival.from;
         let request = self.peers.get(&(port, SocketAddr::new(to.ip(), TFTP), None))?;
@@ -195,7 +194,7 @@ impl Datagrams {
         Some(flow)
     }
 
-    /// Reports the errors that have come back to a socket.
+    /// Reports the ICMP errors in a socket's error queue.
     pub(super) fn report_errors(&self, port: u32, shared: &mut Shared) {
         let Some(socket) = self.ports.get(port).map(|port| &port.socket) else { return };
         while let Ok(returned) = next_error(socket) {
@@ -247,7 +246,7 @@ impl Datagrams {
         idle.into_iter().for_each(|flow| self.end(flow, shared));
     }
 
-    /// Keeps where the daemon took a flow from outside.
+    /// Stores the backend that the daemon has chosen for an ingress flow, for the next daemon.
     pub(super) fn place(&mut self, flow: Flow, at: Placement) {
         let remote = self.flows.get_mut(&flow);
         if let Some(Origin::Client { placed, .. }) = remote.map(|remote| &mut remote.origin) {
@@ -255,7 +254,6 @@ impl Datagrams {
         }
     }
 
-    /// Tells a new daemon of all published ports and flows.
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         self.ports.tell_known(shared);
         for (flow, remote) in &self.flows {

@@ -1,4 +1,4 @@
-//! ICMP messages: echo requests, and what comes back for them.
+//! Builds ICMP echo requests, and parses echo replies and ICMP errors.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,7 @@ use crate::core::edge::message::Failure;
 
 const HEADER: usize = 8;
 
-/// An answer to an echo request, or an error about it.
+/// An echo reply, or an ICMP error about an echo request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Heard<'a> {
     Answer { identifier: u16, sequence: u16, payload: &'a [u8] },
@@ -36,7 +36,7 @@ pub(super) fn parse(v6: bool, received: &[u8]) -> Option<Heard<'_>> {
         let (identifier, sequence) = (word(message, 4)?, word(message, 6)?);
         return Some(Heard::Answer { identifier, sequence, payload: &message[HEADER..] });
     }
-    // Over IPv4 the MTU is the second half of the word.
+    // ICMPv4 has the MTU in the lower 16 bits of the word (RFC 1191), and ICMPv6 in all 32.
     let mtu = u32::from(word(message, 6)?) | if v6 { u32::from(word(message, 4)?) << 16 } else { 0 };
     let failure = failure::of_icmp(v6, kind, code, mtu)?;
     let (to, request) = quoted(v6, &message[HEADER..])?;
@@ -44,7 +44,7 @@ pub(super) fn parse(v6: bool, received: &[u8]) -> Option<Heard<'_>> {
     (request[0] == if v6 { 128 } else { 8 }).then_some(Heard::Error { identifier, to, failure })
 }
 
-/// Reads the packet inside an error: its destination, and its ICMP message.
+/// Parses the packet that an ICMP error quotes: its destination, and its ICMP message.
 fn quoted(v6: bool, packet: &[u8]) -> Option<(IpAddr, &[u8])> {
     if v6 {
         let to: [u8; 16] = packet.get(24..40)?.try_into().ok()?;

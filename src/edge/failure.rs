@@ -1,10 +1,10 @@
-//! Why something outside cannot be reached: from the kernel's words to the protocol's.
+//! Maps errno values and ICMP errors to the protocol's [`Failure`].
 
 use rustix::io::Errno;
 
 use crate::core::edge::message::Failure;
 
-/// Translates an error of `connect`.
+/// Translates an errno of connect(2) or sendmsg(2).
 pub(super) fn of_errno(error: Errno) -> Failure {
     match error {
         Errno::CONNREFUSED | Errno::CONNRESET => Failure::Refused,
@@ -15,8 +15,8 @@ pub(super) fn of_errno(error: Errno) -> Failure {
     }
 }
 
-/// Translates an ICMP error. `mtu` comes with errors about the length of a packet. `None` for
-/// other kinds of messages.
+/// Translates the type and code of an ICMP (RFC 792) or ICMPv6 (RFC 4443) error. `mtu` comes with "fragmentation
+/// needed" and "packet too big". `None` for other messages.
 pub(super) fn of_icmp(v6: bool, kind: u8, code: u8, mtu: u32) -> Option<Failure> {
     let too_big = Failure::TooBig(mtu.min(u32::from(u16::MAX)) as u16);
     Some(match (v6, kind, code) {

@@ -1,4 +1,4 @@
-//! The system calls that the edge process may make.
+//! The seccomp filter: an allowlist of the system calls that the edge process may make.
 
 use std::env::consts::ARCH;
 
@@ -71,7 +71,7 @@ fn program() -> Result<BpfProgram, Error> {
     };
     let family = |family| SeccompRule::new(vec![compare(0, SeccompCmpOp::Eq, family)?]);
     let sockets = vec![family(libc::AF_INET)?, family(libc::AF_INET6)?];
-    // With its own IP headers a raw ICMP socket could send any packet in anybody's name.
+    // With IP_HDRINCL, a raw ICMP socket could send any packet from any source address.
     let headers = [libc::IP_HDRINCL, libc::IPV6_HDRINCL];
     let headers = headers.map(|option| compare(2, SeccompCmpOp::Ne, option));
     let options = SeccompRule::new(headers.into_iter().collect::<Result<_, _>>()?)?;

@@ -1,7 +1,7 @@
-//! The old edge process gives everything to a new one: see [`crate::core::edge::handover`].
+//! Handover at an upgrade: the old edge process passes all sockets and flows to a new one. The format is in
+//! [`crate::core::edge::handover`].
 //!
-//! The old process sends copies of its descriptors. If the new process fails, the old process can
-//! therefore continue.
+//! SCM_RIGHTS duplicates descriptors, so the old process can continue if the new one fails.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

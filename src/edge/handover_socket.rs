@@ -11,12 +11,11 @@ use super::socket;
 use crate::core::edge::handover::{Item, TAKEN};
 use crate::core::edge::message::{decode, encode};
 
-/// How long each process waits for the other. The connections stand still meanwhile.
+/// SO_RCVTIMEO and SO_SNDTIMEO. The connections stand still while one process waits for the other.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Bytes of the longest item.
 const LONGEST: usize = 64 << 10;
 
-/// The connection between two edge processes.
 #[derive(Debug)]
 pub(super) struct Line {
     socket: OwnedFd,
@@ -31,14 +30,12 @@ impl Line {
         Ok(Line { socket, buffer: vec![0; LONGEST] })
     }
 
-    /// Sends an item with its descriptors.
     pub(super) fn give(&self, item: &Item, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut message = Vec::new();
         encode(item, &mut message);
         Ok(socket::send(&self.socket, &message, descriptors)?)
     }
 
-    /// The next item with its descriptors.
     pub(super) fn take(&mut self) -> io::Result<(Item, Vec<OwnedFd>)> {
         let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
         let item = decode(&self.buffer[..length]).next();
@@ -70,7 +67,7 @@ impl Line {
 }
 
 pub(super) fn wrong() -> io::Error {
-    io::Error::other("the old edge process gives something that this one cannot read")
+    io::Error::other("cannot decode the handover of the old edge process")
 }
 
 /// The time `age` ago.

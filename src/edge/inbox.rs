@@ -1,4 +1,4 @@
-//! Datagrams that have arrived, many at a time: `recvmmsg` with UDP_GRO.
+//! Receives UDP datagrams in batches: `recvmmsg` with UDP_GRO.
 
 use std::io::IoSliceMut;
 use std::net::{IpAddr, SocketAddr};
@@ -12,12 +12,12 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, Soc
 pub(super) const BATCH: usize = 32;
 /// No UDP payload is longer.
 const SLOT: usize = 1 << 16;
-/// The kernel makes no more datagrams of one message.
+/// The most segments of one UDP_SEGMENT send that every kernel takes (UDP_MAX_SEGMENTS).
 const SEGMENTS: usize = 64;
-/// The longest payload that goes into one packet, with an IPv4 header.
+/// The longest UDP payload of an IPv4 packet.
 const LONGEST: usize = 65_507;
 
-/// Memory for what arrives.
+/// The buffers of one `recvmmsg`.
 #[derive(Debug, Default)]
 pub(super) struct Inbox(Vec<u8>);
 
@@ -38,8 +38,8 @@ impl Inbox {
         Inbox(vec![0; SLOT * BATCH])
     }
 
-    /// Takes what has arrived. Less than [`BATCH`] messages mean that there are no more. The number says how
-    /// many messages the socket has dropped in all, if it has SO_RXQ_OVFL.
+    /// Receives a batch. Fewer than [`BATCH`] messages mean that the queue is empty. The number is the socket's total
+    /// of dropped messages, if it has SO_RXQ_OVFL.
     pub(super) fn receive(&mut self, socket: &OwnedFd) -> Result<(Vec<Arrival<'_>>, u32), Errno> {
         // The kernel changes the headers, so each call needs fresh ones.
         let space = cmsg_space!(i32, i32, u32, libc::in6_pktinfo);
@@ -55,7 +55,7 @@ impl Inbox {
     }
 }
 
-/// What the headers of a message say. The bytes are missing, because the message still borrows them.
+/// Parses a message's address and control messages. `bytes` stays empty, because the message still borrows them.
 fn head(message: &RecvMsg<'_, '_, SockaddrStorage>, drops: &mut u32) -> Option<Arrival<'static>> {
     let from = address(message.address.as_ref()?)?;
     let mut head = Arrival { from, bytes: &[], size: message.bytes, hop_limit: None, called: None };
@@ -84,8 +84,8 @@ pub(super) fn address(name: &SockaddrStorage) -> Option<SocketAddr> {
     v4.or_else(|| name.as_sockaddr_in6().map(|name| SocketAddr::V6((*name).into())))
 }
 
-/// Splits arrivals into groups that can each leave as one message. The datagrams of a group have
-/// the same sender and size; the last may be shorter.
+/// Splits arrivals into groups that can each be one UDP_SEGMENT send. The datagrams of a group have the same sender and
+/// size; the last may be shorter.
 pub(super) fn groups<'a>(mut arrivals: &'a [Arrival<'a>]) -> impl Iterator<Item = &'a [Arrival<'a>]> {
     std::iter::from_fn(move || {
         let (group, rest) = arrivals.split_at_checked(group_length(arrivals))?;

@@ -1,8 +1,7 @@
 //! The edge's own network namespace, and the sockets in it.
 //!
-//! A socket belongs to the namespace that its maker's thread lives in. Threads in the
-//! namespace therefore make sockets in advance, and the thread that moves the bytes takes
-//! them ready-made, without a system call.
+//! A socket belongs to the network namespace of the thread that created it. Threads in the namespace therefore create
+//! sockets in advance, and the relaying thread takes them without a system call.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,26 +21,26 @@ use super::process::{Identity, drop_privileges};
 use super::socket;
 use crate::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, PORT};
 
-/// Sockets that change threads at once: a thread wakes up once for each batch.
+/// Sockets that are passed between threads at once: the supplying thread wakes up once for each batch.
 const BATCH: usize = 32;
-/// The receive buffer for datagrams, in bytes.
+/// SO_RCVBUF of the UDP socket, in bytes.
 const BUFFER: usize = 4 << 20;
-/// Descriptors that wait here at most, in both families.
+/// The most spare sockets, of both families: for each, a batch in stock, one in the channel, and one being made.
 pub(super) const SPARE: usize = 2 * 3 * BATCH;
 
 /// One address family's sockets in the edge's namespace.
 #[derive(Debug)]
 pub(super) struct Inside {
-    /// Takes the connections that containers begin.
+    /// Accepts the containers' egress connections.
     pub(super) listener: OwnedFd,
-    /// Takes and sends all datagrams.
+    /// Receives and sends all UDP of containers.
     pub(super) datagrams: OwnedFd,
     callers: Receiver<Vec<OwnedFd>>,
     stock: Vec<OwnedFd>,
 }
 
 impl Inside {
-    /// Starts a thread that makes more sockets. It lives in the caller's namespace.
+    /// Starts the thread that supplies sockets. It inherits the caller's namespace.
     fn new(address: IpAddr, sockets: Sockets, user: Identity) -> io::Result<Inside> {
         let [listener, datagrams] = sockets;
         // The listener may come from an earlier version, with other options.
@@ -68,7 +67,7 @@ impl Inside {
 /// The listener and the datagram socket of one address family.
 type Sockets = [OwnedFd; 2];
 
-/// Makes the namespace. Returns a descriptor of it, and the sockets for IPv4 and IPv6.
+/// Creates the namespace. Returns a descriptor of it, and the sockets for IPv4 and IPv6.
 pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
     let make = || {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -111,13 +110,12 @@ fn open_by(
     opened.recv().map_err(io::Error::other)?
 }
 
-/// Gives all connections from this namespace the same TCP timestamps. A container may still remember
-/// an ended connection with a client's address and port when the client uses the port again. It takes
-/// the new connection at once if the timestamps go on, and with random ones the client often waits for
-/// a second.
+/// Turns off the random offset of TCP timestamps (`tcp_timestamps=2`). A container may still have a connection in
+/// TIME_WAIT when the client reuses its port. It accepts the new SYN at once if the timestamps go on; with random ones,
+/// the client often waits for a second.
 fn share_clock() {
     if let Err(e) = fs::write("/proc/sys/net/ipv4/tcp_timestamps", "2") {
-        tracing::info!("clients that soon use a port again may wait: tcp_timestamps: {e}");
+        tracing::info!("cannot set net.ipv4.tcp_timestamps, so clients that reuse a port may wait: {e}");
     }
 }
 
@@ -130,9 +128,9 @@ fn sockets(address: IpAddr) -> io::Result<Sockets> {
         IpAddr::V6(_) => setsockopt(&datagrams, Ipv6RecvHopLimit, &true)?,
     }
     setsockopt(&datagrams, RxqOvfl, &1)?;
-    // Kernels before 5.0 cannot join datagrams.
+    // UDP_GRO came with Linux 5.0.
     let _ = setsockopt(&datagrams, UdpGroSegment, &true);
-    // All containers share this socket: give them room for a burst, also above the host's limit.
+    // All containers share this socket, so it needs room for bursts. SO_RCVBUFFORCE exceeds net.core.rmem_max.
     if set_socket_recv_buffer_size_force(&datagrams, BUFFER).is_err() {
         set_socket_recv_buffer_size(&datagrams, BUFFER)?;
     }
@@ -154,10 +152,10 @@ fn supply(address: IpAddr, batches: &SyncSender<Vec<OwnedFd>>) {
     }
 }
 
-/// A socket at the edge's address, which the daemon gives to an interface later.
+/// A socket bound to the edge's address. That needs IP_FREEBIND, because the daemon configures the interface later.
 fn bound(address: IpAddr, port: u16, kind: SocketType) -> io::Result<OwnedFd> {
     let socket = socket::open(address.is_ipv6(), kind)?;
-    // Counts for IPv6 too. IPV6_FREEBIND came with Linux 4.15.
+    // Applies to IPv6 too. IPV6_FREEBIND came with Linux 4.15.
     sockopt::set_ip_freebind(&socket, true)?;
     if kind == SocketType::STREAM {
         sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -1,8 +1,8 @@
-//! Signs of life on silent connections.
+//! Mirrors a container's TCP keepalives on the outer socket.
 //!
-//! Firewalls and the NATs of clouds forget a silent connection after some minutes. Programs therefore
-//! let their kernel send keepalives, but those of a container end at the edge's socket. The socket
-//! outside therefore sends keepalives too: every two minutes, or as often as the container.
+//! Firewalls and the NAT gateways of clouds forget an idle connection after some minutes. Applications therefore enable
+//! TCP keepalives, but those of a container end at the edge's inner socket. So the outer socket sends keepalives too:
+//! every two minutes, or as often as the container.
 
 use std::mem::offset_of;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,14 +12,13 @@ use rustix::net::sockopt;
 
 /// No common NAT forgets a TCP connection within four minutes.
 const EVERY: Duration = Duration::from_secs(120);
-/// How long a peer may be silent, if the number of keepalives allows it: as by Linux's default.
+/// How long a peer may be silent, if TCP_KEEPCNT allows it. This is Linux's default: 7200 s and 9 probes of 75 s.
 const PATIENCE: Duration = Duration::from_secs(7875);
-/// Linux sends no more keepalives than this without an answer.
+/// The largest TCP_KEEPCNT that Linux takes (MAX_TCP_KEEPCNT).
 const MOST: u32 = 127;
-/// The first and the longest time in which a container's keepalives are counted.
+/// The first and the longest window in which a container's keepalives are counted.
 const WINDOWS: [Duration; 2] = [Duration::from_secs(1), EVERY];
 
-/// Lets the kernel send keepalives.
 fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
     let count = (PATIENCE.as_secs() / every.as_secs().max(1)).clamp(1, MOST.into());
     sockopt::set_socket_keepalive(socket, true)?;
@@ -28,12 +27,12 @@ fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepcnt(socket, count as u32)
 }
 
-/// Finds out how often a container keeps a connection alive: segments without data arrive regularly.
+/// Estimates a container's keepalive interval, from segments that arrive while no data does.
 #[derive(Debug)]
 pub(super) struct Pulse {
     /// Whether data may have passed since the last look.
     busy: bool,
-    /// The segments from the container, at the last look.
+    /// `tcpi_segs_in` of the inner socket, at the last look.
     segments: u32,
     /// Whether some had arrived then.
     heard: bool,
@@ -58,14 +57,14 @@ impl Pulse {
         self.busy = true;
     }
 
-    /// Lets the socket outside follow the container's.
+    /// Samples the inner socket if that is due, and adjusts the outer socket's keepalive interval.
     pub(super) fn follow(&mut self, inner: &OwnedFd, outer: &OwnedFd, now: Instant) {
         if now < self.next {
             return;
         }
         if !std::mem::replace(&mut self.begun, true) {
-            // A container that vanishes without a word is noticed after two hours. Both calls fail only for a socket that
-            // is closed already.
+            // A container that vanishes without an RST is noticed after two hours. Both calls fail only for a socket
+            // that is closed already.
             let _ = sockopt::set_socket_keepalive(inner, true);
             let _ = keep_alive(outer, EVERY);
         }
@@ -76,8 +75,7 @@ impl Pulse {
         self.next = now + self.window;
     }
 
-    /// Takes the number of segments from the container. Returns how often the connection must be kept
-    /// alive from now on, if that is news.
+    /// Takes the container's segment count. Returns the new keepalive interval, if it changes.
     fn count(&mut self, segments: u32) -> Option<Duration> {
         let arrived = segments.wrapping_sub(std::mem::replace(&mut self.segments, segments));
         let [first, longest] = WINDOWS;
@@ -85,7 +83,7 @@ impl Pulse {
             (self.window, self.heard) = (first, false);
             return None;
         }
-        // A single segment may be a late acknowledgement.
+        // A single segment may be a delayed ACK.
         let again = std::mem::replace(&mut self.heard, arrived > 0);
         if arrived == 0 {
             self.window = (2 * self.window).min(longest);
@@ -100,7 +98,7 @@ impl Pulse {
     }
 }
 
-/// The number of segments that have arrived at a socket. `None` before Linux 4.2.
+/// `tcpi_segs_in` of TCP_INFO. `None` before Linux 4.2.
 fn segments(socket: &OwnedFd) -> Option<u32> {
     // SAFETY: tcp_info is integers, for which 0 is a value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };

@@ -17,8 +17,8 @@ use rustix::net::{
 use super::socket::{self, FLAGS};
 use crate::core::edge::message::{MAX, Order, Report, decode, encode};
 
-/// Reports that a daemon has not read, in messages. Above this the connection is closed: the
-/// next one begins with all that is known.
+/// The most queued messages for a daemon that does not read. Above this, the connection is closed: the next one begins
+/// with a full report.
 const UNREAD: usize = 1024;
 
 /// The listening socket, and the daemon that is connected.
@@ -27,7 +27,7 @@ pub(super) struct Link {
     pub(super) listener: OwnedFd,
     pub(super) daemon: Option<OwnedFd>,
     pub(super) namespace: File,
-    /// The message that the next report joins.
+    /// The message to which the next report is appended.
     message: Vec<u8>,
     /// Whether a report in it cannot wait for others.
     urgent: bool,
@@ -42,7 +42,7 @@ impl Link {
         let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
         let address = SocketAddrUnix::new(path)?;
         let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
-        // The kernel also refuses connections to other kinds of files.
+        // connect(2) also gives ECONNREFUSED for a file that is no socket.
         let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && connect(&probe, &address) == Err(Errno::CONNREFUSED) {
             fs::remove_file(path)?;
@@ -80,7 +80,7 @@ impl Link {
         true
     }
 
-    /// Forgets the daemon, and what it has not read.
+    /// Closes the daemon's connection, and discards the queued reports.
     pub(super) fn hang_up(&mut self) {
         self.daemon = None;
         self.message.clear();
@@ -92,7 +92,7 @@ impl Link {
         if self.daemon.is_none() {
             return;
         }
-        // The end of a flow changes nothing for anybody: a connection is one wake-up less.
+        // Nobody waits for the end of a flow. Deferring it saves the daemon one wake-up for each connection.
         self.urgent |= !matches!(report, Report::Ended { .. });
         let before = self.message.len();
         encode(report, &mut self.message);
@@ -114,7 +114,7 @@ impl Link {
         self.unsent.extend(messages.filter(|message| !message.is_empty()));
     }
 
-    /// Whether the daemon has not read what was sent before.
+    /// Whether messages wait for room in the socket.
     pub(super) fn is_stuck(&self) -> bool {
         !self.unsent.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Published ports: sockets that the daemon has opened, and their clients.
+//! TCP listeners of published ports. The daemon binds them, and this process accepts their clients.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,17 +26,17 @@ const TURN: usize = 64;
 struct Listener {
     socket: OwnedFd,
     at: SocketAddr,
-    /// Whether clients are led to an IPv6 address.
+    /// Whether the container's side uses IPv6.
     v6: bool,
-    /// Whether a client may wait to be accepted.
+    /// Whether the accept queue may have a client.
     ready: bool,
-    /// Whether the kernel lacked something to accept with, such as a descriptor.
+    /// Whether accept(2) has failed for lack of a resource, as with EMFILE.
     starved: bool,
-    /// Whether clients may wait that came before the listener had its options.
+    /// Whether the accept queue may have clients from before the listener got its options, which they have not
+    /// inherited.
     early: bool,
 }
 
-/// All listeners, by their numbers.
 #[derive(Debug)]
 pub(super) struct Listeners {
     all: Map<u32, Listener>,
@@ -57,7 +57,7 @@ impl Listeners {
     pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &mut Shared) {
         self.close(number, shared);
         let Some(at) = socket::address(&socket) else {
-            return tracing::warn!("listener {number} is no socket of TCP");
+            return tracing::warn!("listener {number} is not an IP socket");
         };
         let ready = rustix::fs::fcntl_setfl(&socket, OFlags::NONBLOCK).and_then(|()| socket::prepare_tcp(&socket));
         if let Err(e) = ready {
@@ -74,7 +74,7 @@ impl Listeners {
         }
     }
 
-    /// Handles a client that connects.
+    /// Marks a listener as readable.
     pub(super) fn event(&mut self, number: u32) {
         if let Some(listener) = self.all.get_mut(&number) {
             listener.ready = true;
@@ -82,7 +82,7 @@ impl Listeners {
         }
     }
 
-    /// Lets listeners try again that could not accept. The kernel says nothing when it can.
+    /// Retries the listeners that could not accept. No event tells when descriptors are free again.
     pub(super) fn retry(&mut self) {
         for (number, listener) in self.all.iter_mut().filter(|(_, listener)| listener.starved) {
             (listener.ready, listener.starved) = (true, false);
@@ -90,8 +90,8 @@ impl Listeners {
         }
     }
 
-    /// Accepts the clients that wait, while there is room and a daemon that knows their
-    /// containers. Returns whether more can be accepted at once.
+    /// Accepts clients while the quota allows it, and a daemon is there to choose their backends. Returns whether more
+    /// can be accepted at once.
     pub(super) fn accept(&mut self, tcp: &mut Tcp, inside: &mut [Inside], shared: &mut Shared) -> bool {
         if shared.link.daemon.is_none() {
             return false;
@@ -99,7 +99,7 @@ impl Listeners {
         for number in std::mem::take(&mut self.ready) {
             let Some(listener) = self.all.get_mut(&number) else { continue };
             for _ in 0..TURN {
-                // Without room clients wait in the kernel's queue.
+                // Over the quota, clients wait in the accept queue.
                 if !listener.ready || !shared.shares.takes_client(number) {
                     break;
                 }
@@ -116,7 +116,6 @@ impl Listeners {
         self.ready.iter().any(|number| shared.shares.takes_client(*number))
     }
 
-    /// Tells a new daemon of all listeners.
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         for (listener, Listener { at, .. }) in &self.all {
             let report = Report::Listening { listener: *listener, udp: false, at: *at };
@@ -153,7 +152,7 @@ impl Listener {
         Some(Client { socket, address, called, listener: number, v6: self.v6 })
     }
 
-    /// The address that a client has called.
+    /// The local address to which a client has connected.
     fn called(&self, socket: &OwnedFd) -> Option<IpAddr> {
         if !self.at.ip().is_unspecified() {
             return Some(self.at.ip());

@@ -1,8 +1,9 @@
-//! The edge process: ends connections between containers and the outside in sockets, and moves
-//! their bytes. See [`crate::core::edge`].
+//! The edge process: an unprivileged TCP, UDP and ICMP echo proxy for egress and published ports. It terminates
+//! connections between containers and the outside in ordinary sockets, and relays their bytes. [`crate::core::edge`]
+//! has the protocol between it and the daemon.
 //!
-//! The process has threads in two network namespaces. One thread in the host's does all the
-//! work. The others live in the edge's own namespace, and only make sockets there.
+//! The process has threads in two network namespaces. One thread in the host's does all the work. The others live in
+//! the edge's own namespace, and only create sockets there.
 //!
 //! ```text
 //!   outside <-> socket in the host's namespace <-> relay <-> socket in the edge's <-> TAP
@@ -11,32 +12,32 @@
 //! | file | what is in it |
 //! | --- | --- |
 //! | `process` | privileges and limits |
-//! | `filter` | the system calls that are allowed |
+//! | `filter` | the seccomp filter |
 //! | `inside` | the edge's namespace, and sockets made there in advance |
 //! | `link` | the daemon's connection |
 //! | `privileged` | what is opened before the privileges are dropped |
 //! | `state` | the state of the process |
-//! | `run` | the loop: events and time |
+//! | `run` | the epoll loop |
 //! | `orders` | the daemon's orders |
 //! | `handover`, `handover_socket` | the change from one edge process to the next |
 //! | `shared` | state that TCP, UDP and ping use together |
-//! | `socket` | calls that several kinds of sockets need |
-//! | `numbers` | numbers of flows from outside |
-//! | `shares` | how many flows each may have |
+//! | `socket` | socket helpers |
+//! | `numbers` | ids of ingress flows |
+//! | `shares` | flow quotas |
 //! | `shortages` | what the kernel has refused, for `status` |
-//! | `tcp` | TCP connections: how they begin and end |
-//! | `listeners` | published ports |
+//! | `tcp` | TCP connections: setup and teardown |
+//! | `listeners` | published TCP ports |
 //! | `connection` | one TCP connection |
-//! | `keepalive` | signs of life on silent connections |
+//! | `keepalive` | TCP keepalives |
 //! | `relay` | bytes from one socket to another |
 //! | `pipes` | pipes for `splice` |
 //! | `datagrams` | UDP flows |
-//! | `ports` | their sockets outside |
-//! | `inbox`, `outbox` | many datagrams with one system call |
-//! | `returned` | errors that come back for datagrams |
+//! | `ports` | their outer sockets |
+//! | `inbox`, `outbox` | batches with UDP GRO and GSO |
+//! | `returned` | ICMP errors from a socket's error queue |
 //! | `ping` | echo requests |
 //! | `echo` | ICMP messages |
-//! | `failure` | why something cannot be reached |
+//! | `failure` | errno values and ICMP errors as `Failure` |
 
 mod connection;
 mod datagrams;
@@ -91,31 +92,31 @@ use shortages::Shortages;
 use state::Edge;
 use tcp::Tcp;
 
-/// Descriptors that no flow may take: the process's own, listeners, the daemon.
+/// File descriptors that no flow may take: the process's own, listeners, the daemon's connection.
 const RESERVED: usize = 256;
-/// Bytes of the host's memory for each connection that may be open. A silent one takes a quarter.
+/// Bytes of the host's memory that are budgeted for each TCP connection. An idle one takes a quarter.
 const CONNECTION: usize = 64 << 10;
-/// The same for a flow of datagrams, which takes less than a kilobyte.
+/// The same for a UDP flow, which takes less than a kilobyte.
 const DATAGRAMS: usize = 16 << 10;
-/// Half of the numbers for flows from outside: numbers rest for a while after their flow.
+/// Half of the ingress flow ids: an id is quarantined for a while after its flow.
 const MOST_DATAGRAMS: usize = 1 << 20;
 
-/// How the edge process runs.
+/// The options of `vxmesh edge`.
 #[derive(Debug)]
 pub struct Settings<'a> {
-    /// Where a daemon connects.
+    /// The path of the unix socket to which a daemon connects.
     pub socket: &'a Path,
     /// The user that the process becomes. `None`: one that no other process has.
     pub user: Option<&'a str>,
-    /// Whether the kernel may segment datagrams (UDP_SEGMENT).
+    /// Whether to send with UDP GSO (UDP_SEGMENT).
     pub udp_gso: bool,
     /// A connection to the old edge process, which hands over.
     pub old: Option<OwnedFd>,
 }
 
-/// Runs the edge process until the daemon stops it, or until nobody needs it.
+/// Runs the edge process until the daemon stops it, or until it has been without a daemon and flows for a while.
 pub fn run(settings: Settings<'_>) -> io::Result<()> {
-    // The daemon starts /proc/self/exe, after which the kernel would name the process.
+    // The daemon executes /proc/self/exe, so the process would be named "exe".
     rustix::thread::set_name(c"vxmesh-edge")?;
     let user = Identity::of(settings.user).map_err(io::Error::other)?;
     let memory = process::memory();

@@ -1,17 +1,17 @@
-//! Numbers for the flows that begin outside.
+//! Allocates the ids of ingress flows.
 
 use std::time::{Duration, Instant};
 
 use crate::core::edge::{FLOWS, Flow, INCOMING};
 use crate::core::map::{Map, map};
 
-/// Numbers that rest together. The time at which a flow ended is kept for each block only.
+/// Ids that are quarantined together. The time at which a flow ended is kept for each block only.
 const BLOCK: u32 = 1 << 14;
 const BLOCKS: usize = ((FLOWS - INCOMING) / BLOCK) as usize;
-/// Packets of an ended flow may still be under way for so long.
+/// The quarantine: packets of an ended flow may still be in flight for so long.
 const REST: Duration = Duration::from_secs(60);
 
-/// Hands out numbers in turn, and none that was in use during the last minute.
+/// Allocates ids round-robin, and none that was in use during the last minute.
 #[derive(Debug)]
 pub(super) struct Numbers {
     next: u32,
@@ -20,13 +20,13 @@ pub(super) struct Numbers {
 }
 
 impl Numbers {
-    /// `next` is the number at which another process has stopped.
+    /// `next` is the id at which the previous process has stopped.
     pub(super) fn new(seed: u64, next: Option<u32>) -> Numbers {
         let next = next.map_or(INCOMING, |next| next.clamp(INCOMING, FLOWS - 1));
         Numbers { next, used: map(seed), ended: [None; BLOCKS] }
     }
 
-    /// A free number. `None` if all numbers are in use or rest.
+    /// A free id. `None` if all are in use or quarantined.
     pub(super) fn choose(&mut self, now: Instant) -> Option<Flow> {
         let mut tries = FLOWS - INCOMING;
         while tries > 0 {
@@ -46,12 +46,12 @@ impl Numbers {
         None
     }
 
-    /// The number that would be tried next.
+    /// The id that would be tried next.
     pub(super) fn next(&self) -> u32 {
         self.next
     }
 
-    /// Remembers that a flow is in use.
+    /// Marks the id of an inherited flow as used.
     pub(super) fn take(&mut self, flow: Flow) {
         if (INCOMING..FLOWS).contains(&flow.0) {
             self.used.insert(flow, ());
@@ -65,13 +65,13 @@ impl Numbers {
         }
     }
 
-    /// Remembers that a flow has ended. Numbers that the daemon chose are not counted.
+    /// Frees an id into quarantine. Egress ids, which the daemon allocates, are ignored.
     pub(super) fn ended(&mut self, flow: Flow, now: Instant) {
         if self.used.remove(&flow).is_none() {
             return;
         }
         self.ended[block(flow.0)] = Some(now);
-        // The number would come soon if its block has its turn now: leave the block.
+        // The id would be reused soon if its block is the current one: skip the rest of the block.
         if block(flow.0) == block(self.next) && flow.0 >= self.next {
             self.advance(BLOCK - self.next % BLOCK);
         }

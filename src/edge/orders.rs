@@ -1,4 +1,4 @@
-//! The daemon: a greeting with all that is known, then its orders.
+//! Serves the daemon: reports all listeners and flows when it connects, then executes its orders.
 
 use std::os::fd::OwnedFd;
 
@@ -8,7 +8,7 @@ use crate::core::edge::Flow;
 use crate::core::edge::message::{Order, Report};
 
 impl Edge {
-    /// Tells a new daemon all that it may not know.
+    /// Accepts a new daemon, and reports all listeners and flows to it.
     pub(super) fn greet(&mut self) {
         let shared = &mut self.shared;
         if !shared.link.accept() {
@@ -18,7 +18,7 @@ impl Edge {
         if let Some(daemon) = &shared.link.daemon
             && let Err(e) = shared.watch_orders(daemon)
         {
-            tracing::warn!("cannot listen to the daemon: {e}");
+            tracing::warn!("cannot register the daemon's connection with epoll: {e}");
             return shared.link.hang_up();
         }
         let flows = self.datagrams.shares.most().try_into().unwrap_or(u32::MAX);
@@ -29,7 +29,7 @@ impl Edge {
         shared.link.tell(&Report::Complete);
     }
 
-    /// Follows the orders that have arrived.
+    /// Executes the orders that have arrived.
     pub(super) fn obey(&mut self) {
         while let Some((orders, mut socket)) = self.shared.link.read() {
             orders.into_iter().for_each(|order| self.follow(order, &mut socket));
@@ -77,7 +77,7 @@ impl Edge {
         }
     }
 
-    /// Closes an old flow whose number the daemon uses again.
+    /// Closes an old flow whose id the daemon reuses.
     fn forget(&mut self, flow: Flow) {
         self.tcp.remove(flow, true, &mut self.shared);
         self.datagrams.remove(flow, &mut self.shared);

@@ -1,4 +1,4 @@
-//! Datagrams that leave, many at a time: `sendmsg` with UDP_SEGMENT.
+//! Sends UDP datagrams in batches: `sendmsg` with UDP GSO (UDP_SEGMENT).
 
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
@@ -9,11 +9,10 @@ use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 
 use super::inbox::Arrival;
 
-/// Where datagrams go, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Way {
     pub(super) to: SocketAddr,
-    /// Leave from this address.
+    /// The source address (IP_PKTINFO).
     pub(super) source: Option<IpAddr>,
     pub(super) hop_limit: Option<u8>,
 }
@@ -84,7 +83,7 @@ fn send_once(socket: &OwnedFd, pieces: &[IoSlice<'_>], size: usize, way: Way) ->
     sendmsg(socket.as_raw_fd(), pieces, &controls, flags, Some(&to)).map(drop)
 }
 
-/// The address that a datagram leaves from, as the kernel wants it.
+/// A source address, as the control message IP_PKTINFO or IPV6_PKTINFO.
 enum Source {
     V4(libc::in_pktinfo),
     V6(libc::in6_pktinfo),

@@ -1,4 +1,4 @@
-//! ICMP echo requests of containers, and the answers.
+//! Proxies containers' pings (ICMP echo) through raw sockets.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,16 +13,14 @@ use crate::core::edge::Flow;
 use crate::core::edge::message::{Report, Shortage};
 use crate::core::map::{Map, map};
 
-/// A flow is over when it has asked nothing for so long.
+/// The idle timeout of a flow.
 const IDLE: Duration = Duration::from_secs(30);
-/// Flows in all.
 const MOST: usize = 1024;
 
-/// Raw ICMP sockets, and whose requests are under way.
+/// Raw ICMP sockets, and the mapping between flows and ICMP identifiers.
 #[derive(Debug)]
 pub(super) struct Pings {
-    /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are if the process
-    /// was started without the privilege.
+    /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are without CAP_NET_RAW.
     pub(super) sockets: Vec<Socket>,
     flows: Map<Flow, Pinger>,
     identifiers: Map<u16, Flow>,
@@ -37,7 +35,6 @@ struct Pinger {
     last: Instant,
 }
 
-/// An echo request.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) to: IpAddr,
@@ -46,7 +43,7 @@ pub(super) struct Request {
     pub(super) payload: Vec<u8>,
 }
 
-/// Opens the sockets. Only a privileged process may.
+/// Opens the raw sockets, which needs CAP_NET_RAW.
 pub(super) fn open() -> Vec<Socket> {
     let open = |v6| {
         let warn = |e: &io::Error| tracing::warn!("no raw ICMP socket, so no ping: {e}");
@@ -65,17 +62,17 @@ fn socket(v6: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// A program for the kernel that lets answers and errors in, and nothing else.
+/// A classic BPF socket filter that accepts only echo replies and ICMP errors.
 fn filter(v6: bool) -> Vec<SockFilter> {
     let kinds: &[u32] = if v6 { &[129, 1, 2, 3] } else { &[0, 3, 11] };
     let mut program = match v6 {
-        // The first byte is the kind.
+        // ldb [0]: an ICMPv6 socket gets no IP header, so the first byte is the type.
         true => vec![SockFilter::new(0x30, 0, 0, 0)],
-        // The kind is behind the IP header, whose length the first byte has.
+        // ldxb 4*([0]&0xf); ldb [x]: the type follows the IPv4 header.
         false => vec![SockFilter::new(0xb1, 0, 0, 0), SockFilter::new(0x50, 0, 0, 0)],
     };
     for (i, kind) in kinds.iter().enumerate() {
-        // If equal, jump over the other comparisons and the refusal.
+        // jeq: if equal, jump over the other comparisons and the `ret 0`.
         program.push(SockFilter::new(0x15, (kinds.len() - i) as u8, 0, *kind));
     }
     program.extend([0, u32::MAX].map(|length| SockFilter::new(0x06, 0, 0, length)));
@@ -87,7 +84,6 @@ impl Pings {
         Pings { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16 }
     }
 
-    /// Sends an echo request.
     pub(super) fn ask(&mut self, flow: Flow, request: &Request, shared: &mut Shared) {
         let v6 = request.to.is_ipv6();
         let identifier = self.identifier(flow, request.to, shared.now);
@@ -117,7 +113,7 @@ impl Pings {
             return Some(pinger.identifier);
         }
         if self.flows.len() >= MOST {
-            // One container may ask many hosts. The longest silent flow makes room for others.
+            // One container may ping many hosts. The longest idle flow is evicted.
             let oldest = self.flows.iter().min_by_key(|(_, pinger)| pinger.last);
             let oldest = oldest.map(|(flow, _)| *flow)?;
             self.remove(oldest);
@@ -176,7 +172,7 @@ impl Pings {
         pinger.is_some_and(|pinger| self.identifiers.remove(&pinger.identifier).is_some())
     }
 
-    /// Ends the flows that ask nothing any more.
+    /// Ends the flows that have been idle for too long.
     pub(super) fn sweep(&mut self, shared: &mut Shared) {
         let idle = |pinger: &Pinger| shared.now.saturating_duration_since(pinger.last) > IDLE;
         let idle = self.flows.iter().filter(|(_, pinger)| idle(pinger));

@@ -1,16 +1,15 @@
-//! Pipes that `splice` moves bytes through. A connection has one only while bytes are in it.
+//! A pool of pipes for splice(2). A connection has one only while bytes are in it.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 
-/// Bytes that a pipe takes.
+/// F_SETPIPE_SZ, in bytes.
 pub(super) const SIZE: usize = 256 << 10;
 /// Empty pipes that are kept.
 const SPARE: usize = 32;
 
-/// Both ends of a pipe.
 #[derive(Debug)]
 pub(super) struct Pipe {
     pub(super) read: OwnedFd,
@@ -57,7 +56,7 @@ impl Pipes {
 
 fn open() -> io::Result<Pipe> {
     let (read, write) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC)?;
-    // A user may have so many large pipes only; smaller ones do as well.
+    // Fails above fs.pipe-user-pages-soft. A pipe of the default size works too.
     let _ = fcntl_setpipe_size(&write, SIZE);
     Ok(Pipe { read, write })
 }

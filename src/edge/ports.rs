@@ -1,4 +1,4 @@
-//! UDP sockets outside: one for each port of a container, and one for each published port.
+//! The outer UDP sockets: one for each source port of a container, and one for each published port.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,7 +15,7 @@ use crate::core::edge::handover::{Item, Owner};
 use crate::core::edge::message::{Container, Report};
 use crate::core::map::{Map, map};
 
-/// All sockets, by numbers that are given in turn.
+/// All outer UDP sockets, by sequential numbers.
 #[derive(Debug)]
 pub(super) struct Ports {
     ports: Map<u32, Port>,
@@ -44,8 +44,8 @@ impl Ports {
         self.ports.get(&number)
     }
 
-    /// The socket of a container's port, made if there is none. `None` if the container has too
-    /// many.
+    /// The socket of a container's port, opened if there is none. `None` if the container is over its quota, or the
+    /// kernel refuses.
     pub(super) fn of_container(&mut self, from: Container, v6: bool, shared: &mut Shared) -> Option<u32> {
         if let Some(number) = self.containers.get(&from) {
             return Some(*number);
@@ -65,7 +65,7 @@ impl Ports {
     /// Takes over a socket that is bound to a published port.
     pub(super) fn listen(&mut self, listener: u32, socket: OwnedFd, v6: bool, shared: &mut Shared) {
         let Some(at) = address(&socket) else {
-            return tracing::warn!("listener {listener} is no socket of UDP");
+            return tracing::warn!("listener {listener} is not an IP socket");
         };
         let port = Port { socket, owner: Owner::Listener(listener), v6, flows: 0 };
         self.open(port, at.is_ipv6(), shared);
@@ -105,14 +105,14 @@ impl Ports {
         !self.listeners.is_empty()
     }
 
-    /// One more flow uses a socket.
+    /// Increments a socket's reference count.
     pub(super) fn hold(&mut self, number: u32) {
         if let Some(port) = self.ports.get_mut(&number) {
             port.flows += 1;
         }
     }
 
-    /// One flow less uses a socket. The last one closes a container's.
+    /// Decrements a socket's reference count. A container's socket is closed at 0.
     pub(super) fn release(&mut self, number: u32, shared: &mut Shared) {
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.flows -= 1;
@@ -159,7 +159,6 @@ impl Ports {
         Some(())
     }
 
-    /// Tells a new daemon of all published ports.
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         for port in self.ports.values() {
             if let (Owner::Listener(listener), Some(at)) = (port.owner, address(&port.socket)) {
@@ -169,8 +168,8 @@ impl Ports {
     }
 }
 
-/// Sets a socket's options: datagrams of one sender arrive joined, and errors of the network are
-/// kept. A published port must know which of the host's addresses was called.
+/// Enables UDP_GRO, the error queue (IP_RECVERR) and the drop counter (SO_RXQ_OVFL). A published port also needs
+/// IP_PKTINFO, to reply from the address that the client has sent to.
 fn prepare(socket: &OwnedFd, v6: bool, published: bool) -> Result<(), Errno> {
     if v6 {
         setsockopt(socket, sockopt::Ipv6RecvErr, &true)?;
@@ -180,7 +179,7 @@ fn prepare(socket: &OwnedFd, v6: bool, published: bool) -> Result<(), Errno> {
         setsockopt(socket, sockopt::Ipv4PacketInfo, &published)?;
     }
     setsockopt(socket, sockopt::RxqOvfl, &1)?;
-    // Kernels before 5.0 cannot join datagrams.
+    // UDP_GRO came with Linux 5.0.
     let _ = setsockopt(socket, sockopt::UdpGroSegment, &true);
     Ok(())
 }

@@ -11,13 +11,12 @@ use super::link::Link;
 use super::process::Identity;
 use crate::core::edge::handover::{Item, READY};
 
-/// What needs privileges.
 pub(super) struct Place {
     /// The socket at which daemons connect.
     pub(super) daemons: OwnedFd,
     pub(super) namespace: File,
     pub(super) inside: Vec<Inside>,
-    /// The number of the next flow from outside, if the old process has named it.
+    /// The next ingress flow id, if the old process has passed it.
     pub(super) next: Option<u32>,
 }
 
@@ -28,7 +27,7 @@ impl Place {
         Ok(Place { daemons, namespace, inside, next: None })
     }
 
-    /// Takes what needs privileges from the old process.
+    /// Inherits the sockets and the namespace of the old process.
     pub(super) fn take_over(line: &mut Line, user: Identity) -> io::Result<Place> {
         line.say(READY)?;
         let (item, descriptors) = line.take()?;

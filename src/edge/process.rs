@@ -1,4 +1,5 @@
-//! Privileges: what the process gives up before it listens to anybody.
+//! Drops privileges (user, groups, capabilities, seccomp) before the process handles any traffic, and reads its
+//! resource limits.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,10 +12,10 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use super::filter;
 
-/// The user that the package makes for the process.
+/// The system user that the package creates.
 const OWN: &str = "vxmesh-edge";
-/// The ids from 65520 on are given to nobody, neither by distributions nor by systemd. 65534 is the
-/// user `nobody`, as whom other services may run.
+/// Neither distributions nor systemd allocate the ids from 65520 on. 65534 is the user `nobody`, as whom other services
+/// may run.
 const HIGHEST: u32 = 65533;
 
 /// The user that the process becomes.
@@ -25,8 +26,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Looks up a user by name. The default is a user of the process's own, because processes of one
-    /// user can end each other.
+    /// Looks up a user by name. The default is a dedicated user, because processes of one user can kill each other.
     pub(super) fn of(name: Option<&str>) -> Result<Identity, String> {
         let Some(name) = name else { return Ok(Identity::own()) };
         let user = User::from_name(name).map_err(|e| format!("user {name:?}: {e}"))?;
@@ -38,9 +38,9 @@ impl Identity {
         Identity { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }
     }
 
-    /// The package's user, or ids that nobody has.
+    /// The package's user, or an unused uid and gid.
     fn own() -> Identity {
-        // Without a file there are no users. glibc would load modules, which a static program cannot.
+        // A missing file has no users. getpwnam(3) would load NSS modules, which a static binary cannot.
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let [users, groups] = ["/etc/passwd", "/etc/group"].map(read);
         let line = users.lines().find(|line| line.split(':').next() == Some(OWN));
@@ -61,8 +61,8 @@ fn id(line: &str, field: usize) -> Option<u32> {
     line.split(':').nth(field)?.parse().ok()
 }
 
-/// The highest id that exists in this user namespace and belongs to nobody. `map` is
-/// /proc/self/uid_map, and `names` is /etc/passwd; or the same for groups.
+/// The highest unused id that is mapped in this user namespace. `map` is /proc/self/uid_map, and `names` is
+/// /etc/passwd; or the same for groups.
 fn free(map: &str, names: &str) -> Option<u32> {
     let ranges = map.lines().filter_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());
@@ -83,11 +83,11 @@ pub(super) fn memory() -> usize {
     kilobytes.unwrap_or(1 << 20).saturating_mul(1024)
 }
 
-/// Raises the limit of open descriptors as far as the kernel lets us, and returns it.
+/// Raises RLIMIT_NOFILE as far as the kernel allows, and returns it.
 pub(super) fn raise_descriptors() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let wanted = Some(1 << 20);
-    // Only a privileged process may go beyond its hard limit.
+    // Raising the hard limit needs CAP_SYS_RESOURCE.
     if setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: wanted }).is_err() {
         let raised = Rlimit { current: limit.maximum, ..limit };
         report("raise the limit of open files", setrlimit(Resource::Nofile, raised));
@@ -95,21 +95,20 @@ pub(super) fn raise_descriptors() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
 }
 
-/// Makes the calling thread an ordinary user's, without capabilities, and leaves it only
-/// the system calls that the edge needs. Every thread must call it: the kernel keeps all
-/// of this for each thread.
+/// Changes the calling thread's user, drops its capabilities, and installs the seccomp filter. Every thread must call
+/// it: the kernel keeps all of this for each thread.
 pub(super) fn drop_privileges(user: Identity) {
     let Identity { uid, gid } = user;
     report("leave its groups", thread::set_thread_groups(&[]));
     report("change its group", thread::set_thread_res_gid(gid, gid, gid));
     report("change its user", thread::set_thread_res_uid(uid, uid, uid));
-    // Other processes of the same user could read the memory.
-    report("close its memory to others", set_dumpable(false));
+    // Other processes of the same user could otherwise ptrace this one.
+    report("clear its dumpable flag", set_dumpable(false));
     let none = CapabilitySet::empty();
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
     report("give up its capabilities", thread::set_capabilities(None, none));
-    report("forbid new privileges", thread::set_no_new_privs(true));
-    report("restrict its system calls", filter::apply());
+    report("set no_new_privs", thread::set_no_new_privs(true));
+    report("install its seccomp filter", filter::apply());
     let left = thread::capabilities(None).map(|sets| sets.permitted);
     if left.is_ok_and(|left| !left.is_empty()) {
         tracing::error!("the edge process still has capabilities: start it as root");

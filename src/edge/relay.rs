@@ -1,8 +1,7 @@
-//! Bytes from one TCP socket to another.
+//! Relays bytes from one TCP socket to another, with backpressure.
 //!
-//! A little is read and written, which takes two system calls. Where there is more, `splice`
-//! moves it through a pipe without copying it. Nothing is read while the other side does not
-//! take what was read before, so that the sender has to wait.
+//! Small amounts are copied by recv(2) and send(2). Bulk data goes through a pipe by splice(2), without a copy. Nothing
+//! is read until the other socket has taken what was read before, so the sender's window closes.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -16,9 +15,9 @@ use crate::core::edge::handover;
 
 /// Bytes that one read takes. A full read means that more bytes wait.
 const LITTLE: usize = 16 << 10;
-/// Turns after which other connections have theirs.
+/// Reads after which other connections have their turn.
 const TURNS: usize = 16;
-/// The `ioctl` that asks whether a socket's next byte is urgent.
+/// The ioctl behind sockatmark(3): whether a socket's next byte is urgent.
 pub(super) const SIOCATMARK: libc::c_int = 0x8905;
 
 /// One end of a connection. The flags follow edge-triggered events: one is cleared only when
@@ -28,9 +27,9 @@ pub(super) struct End {
     pub(super) socket: OwnedFd,
     pub(super) readable: bool,
     pub(super) writable: bool,
-    /// The peer has said that it sends nothing more.
+    /// The peer has sent its FIN (EPOLLRDHUP).
     pub(super) finished: bool,
-    /// An urgent byte may wait. A read stops before such a byte, although there is more.
+    /// An urgent byte may wait (EPOLLPRI). A read stops before such a byte, although there is more.
     pub(super) urgent: bool,
     /// The socket may have been read after the kernel made its next event. That event can miss an urgent byte.
     pub(super) is_ahead: bool,
@@ -42,11 +41,10 @@ impl End {
         End { socket, readable: false, writable: connected, finished: false, urgent: false, is_ahead: false }
     }
 
-    /// Notes what an event says.
     pub(super) fn note(&mut self, event: &Event) {
         self.readable |= event.is_readable() || event.is_read_closed();
         self.writable |= event.is_writable();
-        // A reset looks like an end too.
+        // An RST sets EPOLLRDHUP too, together with EPOLLERR.
         self.finished |= event.is_read_closed() && !event.is_error();
         self.urgent |= std::mem::take(&mut self.is_ahead) || event.is_priority();
     }
@@ -57,9 +55,9 @@ impl End {
 pub(super) struct Way {
     /// Read, and not written yet.
     rest: Rest,
-    /// Whether more was there than is read at once.
+    /// Whether the last read filled the buffer, so that the next one uses `splice`.
     much: bool,
-    /// Whether all has been read.
+    /// Whether EOF has been read.
     over: bool,
 }
 
@@ -112,7 +110,7 @@ impl Way {
         }
     }
 
-    /// Describes the way for the new process, and adds its descriptors.
+    /// Describes this direction for the new process, and adds its descriptors.
     pub(super) fn give<'a>(&'a self, descriptors: &mut Vec<BorrowedFd<'a>>) -> handover::Way {
         let rest = match &self.rest {
             Rest::None => handover::Rest::Bytes(Vec::new()),
@@ -125,7 +123,7 @@ impl Way {
         handover::Way { over: self.over, rest }
     }
 
-    /// Takes a way from the old process. `None` if a descriptor is missing.
+    /// Takes a direction from the old process. `None` if a descriptor is missing.
     pub(super) fn take(
         handover::Way { over, rest }: handover::Way,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
@@ -239,7 +237,6 @@ fn pass_urgent(from: &mut End, to: &mut End) -> Result<bool> {
     Ok(false)
 }
 
-/// Whether the next byte of a socket is urgent.
 fn is_at_mark(socket: &OwnedFd) -> bool {
     let mut at_mark: libc::c_int = 0;
     // SAFETY: the kernel writes one integer to `at_mark`.

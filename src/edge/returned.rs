@@ -1,4 +1,4 @@
-//! Errors that come back for datagrams, by the error queue of a socket (IP_RECVERR).
+//! Reads ICMP errors about UDP datagrams from a socket's error queue (IP_RECVERR, MSG_ERRQUEUE).
 
 use std::io::IoSliceMut;
 use std::net::{IpAddr, SocketAddr};
@@ -12,19 +12,18 @@ use super::failure;
 use super::inbox::address;
 use crate::core::edge::message::Failure;
 
-/// An error that came back for a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Returned {
     /// Where the datagram was sent.
     pub(super) to: SocketAddr,
-    /// The address that it left from, where the socket asks for that.
+    /// Its source address, if the socket has IP_PKTINFO.
     pub(super) source: Option<IpAddr>,
     /// The sender of the error.
     pub(super) from: IpAddr,
     pub(super) failure: Failure,
 }
 
-/// Takes the next error from a socket's queue. `Ok(None)` is one that says nothing to a container.
+/// Takes the next error from a socket's queue. `Ok(None)` is one that is not passed on to containers.
 pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
     let mut space = cmsg_space!(libc::sock_extended_err, libc::sockaddr_in6, libc::in6_pktinfo);
     let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
@@ -53,7 +52,7 @@ pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
             _ => {}
         }
     }
-    // This host's own errors name nobody.
+    // A local error (SO_EE_ORIGIN_LOCAL) has no offender's address.
     let from = from.filter(|ip| !ip.is_unspecified()).unwrap_or(to.ip());
     Ok(failure.map(|failure| Returned { to, source, from, failure }))
 }

@@ -1,4 +1,4 @@
-//! The loop of the edge process.
+//! The epoll loop of the edge process.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,19 +12,19 @@ use super::shared::{Shared, Source};
 use super::state::Edge;
 use crate::core::edge::message::{Full, Report};
 
-/// How often time limits are looked at.
+/// How often timeouts are checked.
 const SWEEP: Duration = Duration::from_secs(1);
-/// How long a report waits for a daemon that does not read.
+/// The pause before reports are sent again to a daemon whose socket is full.
 const RETRY: Duration = Duration::from_millis(10);
 /// The process ends when it has had no daemon and no flow for so long.
 const IDLE: Duration = Duration::from_secs(2);
 /// The same with published ports: their clients can wait for the next daemon.
 const LISTENING: Duration = Duration::from_secs(60);
-/// Batches of datagrams that a socket may pass on before the next socket has its turn.
+/// Batches of datagrams that one socket may relay before the next socket has its turn.
 const TURN: usize = 4;
 
 impl Edge {
-    /// Works until the daemon says stop, or nobody needs the process any more.
+    /// Runs until [`Order::Stop`](crate::core::edge::message::Order::Stop), a handover, or the idle timeout.
     pub(super) fn run(mut self) -> io::Result<()> {
         self.watch()?;
         let mut events = Events::with_capacity(1024);
@@ -93,7 +93,8 @@ impl Edge {
         }
     }
 
-    /// Does what was left over. Returns whether there is still more.
+    /// Continues the work that was cut short for fairness: edge-triggered epoll does not report it again. Returns
+    /// whether there is still more.
     fn go_on(&mut self) -> bool {
         self.tcp.go_on(&mut self.shared);
         for source in std::mem::take(&mut self.full) {
@@ -104,7 +105,7 @@ impl Edge {
         clients || self.tcp.is_busy() || !self.full.is_empty()
     }
 
-    /// Passes on the datagrams that wait at a socket.
+    /// Relays the datagrams that wait at a socket.
     fn pass(&mut self, source: Source) {
         // The orders that arrive meanwhile need the rest of `self`.
         let mut inbox = std::mem::take(&mut self.inbox);
@@ -115,7 +116,7 @@ impl Edge {
         self.inbox = inbox;
     }
 
-    /// Passes on one batch, and returns its length. `None` if there was nothing.
+    /// Relays one batch, and returns its length. `None` if there was nothing.
     fn pass_batch(&mut self, source: Source, inbox: &mut Inbox) -> Option<usize> {
         let socket = match source {
             Source::Datagrams(family) => &self.inside.get(family)?.datagrams,
@@ -128,7 +129,7 @@ impl Edge {
             let inside: Vec<&OwnedFd> = self.inside.iter().map(|i| &i.datagrams).collect();
             self.datagrams.send_in(number, &arrivals, &inside, &mut self.shared);
         } else {
-            // A datagram can be faster than the order that explains it.
+            // A datagram comes by the TAP, and can overtake its `Order::Relay`.
             if !arrivals.iter().all(|arrival| self.datagrams.knows(arrival)) {
                 self.obey();
             }
@@ -152,7 +153,7 @@ impl Edge {
         }
     }
 
-    /// Tells the daemon who has used up the room for flows, if somebody was refused.
+    /// Tells the daemon who has the most flows, if a quota has refused one.
     fn tell_full(&mut self) {
         let Shared { shares, link, .. } = &mut self.shared;
         for (shares, udp) in [(shares, false), (&mut self.datagrams.shares, true)] {

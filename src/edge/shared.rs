@@ -1,4 +1,4 @@
-//! State that TCP, UDP and ping use together: events, reports, numbers, shares, time.
+//! State that TCP, UDP and ping share: epoll, the daemon's connection, flow ids, quotas, and the time.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -14,7 +14,7 @@ use super::shortages::Shortages;
 use crate::core::edge::Flow;
 use crate::core::edge::message::Shortage;
 
-/// The socket that an event belongs to. As a token: the kind above, a number below.
+/// The socket that an epoll event belongs to. Its token has the kind in the upper 32 bits, and a number in the lower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     /// A daemon connects.
@@ -69,7 +69,6 @@ impl Source {
     }
 }
 
-/// State that TCP, UDP and ping use together.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) registry: Registry,
@@ -106,13 +105,14 @@ impl Shared {
         }
     }
 
-    /// Ends the watch of a published port. The daemon may still hold the socket, so that closing it here is not enough.
+    /// Removes a published port from epoll. Closing is not enough: the registration lasts while the daemon has a
+    /// duplicate of the descriptor (epoll(7)).
     pub(super) fn unwatch(&mut self, socket: &impl AsRawFd) {
         self.unwatched.retain(|(waiting, _)| *waiting != socket.as_raw_fd());
         let _ = self.registry.deregister(&mut SourceFd(&socket.as_raw_fd()));
     }
 
-    /// Watches for orders only: a daemon that reads a report would wake this process each time.
+    /// Registers without EPOLLOUT, which would wake this process each time that the daemon reads a report.
     pub(super) fn watch_orders(&self, daemon: &impl AsRawFd) -> io::Result<()> {
         let descriptor = daemon.as_raw_fd();
         let token = Source::Daemon.token();

@@ -1,12 +1,11 @@
-//! How many flows there may be: in all, in each direction, and of one container, published port or
-//! client.
+//! Flow quotas: in total, for egress and for ingress, and for each container, published port and client.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::core::edge::message::{Origin, Sharer};
 use crate::core::map::{Map, map};
 
-/// A user may have this many times as many flows as there are free places.
+/// One user may have this many times as many flows as there are free slots, so some always remain for others.
 const GREED: usize = 3;
 
 /// Counts the flows of containers, published ports, and clients outside.
@@ -16,7 +15,7 @@ pub(super) struct Shares {
     /// Flows of all containers, and of all clients.
     count: [usize; 2],
     of: Map<Counted, Share>,
-    /// Whether a container or a client was refused since the last look.
+    /// Whether a container or a client was refused since the last [`Shares::greediest`].
     refused: [bool; 2],
 }
 
@@ -37,12 +36,12 @@ pub(super) enum User {
     Client(IpAddr, u32),
 }
 
-/// Someone in whose share a flow counts.
+/// The quota that a flow is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Counted {
     /// A container or a published port.
     Here(Sharer),
-    /// A client outside. One with IPv6 has a whole /64 of addresses.
+    /// A client outside. An IPv6 client is a whole /64.
     Client(IpAddr),
 }
 
@@ -67,7 +66,7 @@ impl User {
         }
     }
 
-    /// All in whose shares the flow counts.
+    /// All quotas that the flow is charged to.
     pub(super) fn counted(self) -> impl Iterator<Item = Counted> {
         let (here, client) = match self {
             User::Container(ip) => (Sharer::Container(ip), None),
@@ -83,7 +82,6 @@ impl Shares {
         Shares { most, count: [0; 2], of: map(seed), refused: [false; 2] }
     }
 
-    /// The most flows in all.
     pub(super) fn most(&self) -> usize {
         self.most
     }
@@ -105,12 +103,12 @@ impl Shares {
     fn takes(&self, side: Side, who: Counted) -> bool {
         let (room, share) = (self.room(side), self.of.get(&who));
         let (flows, half_open) = share.map_or((0, 0), |share| (share.flows, share.half_open));
-        // Many clients connect at once. A container that does so looks for open ports.
+        // Many clients may connect at once. A container with many half-open connections is scanning ports.
         let hurries = side == Side::Container && half_open >= self.most / 16;
         room > 0 && (flows == 0 || flows < GREED * room && !hurries)
     }
 
-    /// Counts a new flow, which is half-open. An error names who has too many flows.
+    /// Counts a new flow, which is half-open. An error names the quota that is used up.
     pub(super) fn add(&mut self, user: User) -> Result<(), Counted> {
         let side = user.side();
         if let Some(who) = user.counted().find(|who| !self.takes(side, *who)) {
@@ -140,7 +138,7 @@ impl Shares {
         }
     }
 
-    /// A flow is over, which was half-open until now or not.
+    /// Releases a flow, which was half-open until now or not.
     pub(super) fn remove(&mut self, user: User, half_open: bool) {
         for who in user.counted() {
             let Some(share) = self.of.get_mut(&who) else { continue };
@@ -153,7 +151,6 @@ impl Shares {
         self.count[user.side() as usize] -= 1;
     }
 
-    /// Whether there is no flow at all.
     pub(super) fn is_empty(&self) -> bool {
         self.count == [0; 2]
     }

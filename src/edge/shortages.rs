@@ -32,7 +32,7 @@ impl Shortages {
         }
     }
 
-    /// Notes the error of `socket`, `connect`, `accept` or `epoll_ctl`, if this host is its cause.
+    /// Notes the errno of `socket`, `connect`, `accept` or `epoll_ctl`, if this host is its cause.
     pub(super) fn note_error(&mut self, error: Errno) {
         match error {
             Errno::MFILE | Errno::NFILE => self.note(Shortage::Files),

@@ -1,4 +1,4 @@
-//! Calls that several kinds of sockets need.
+//! Socket helpers: creation, TCP options, and passing descriptors (SCM_RIGHTS).
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,13 +17,12 @@ use crate::core::edge::handover::DESCRIPTORS;
 /// The flags of new and of accepted sockets.
 pub(super) const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
-/// A new socket for IPv4 or IPv6.
 pub(super) fn open(v6: bool, kind: SocketType) -> Result<OwnedFd> {
     let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
     socket_with(family, kind, FLAGS, None)
 }
 
-/// A socket's own address. `None` if that is no IP address.
+/// getsockname(2). `None` if that is no IP address.
 pub(super) fn address(socket: &OwnedFd) -> Option<SocketAddr> {
     getsockname(socket).ok()?.try_into().ok()
 }
@@ -53,17 +52,17 @@ pub(super) fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Vec
     Ok((length, descriptors.flatten().collect()))
 }
 
-/// Options of all sockets. Accepted ones have them from their listener.
+/// Sets the options of all TCP sockets. Accepted ones inherit them from their listener.
 pub(super) fn prepare_tcp(socket: &OwnedFd) -> Result<()> {
     sockopt::set_tcp_nodelay(socket, true)?;
-    // Urgent bytes keep their place among the others.
+    // Urgent data stays in the stream, where the relay finds it by SIOCATMARK.
     sockopt::set_socket_oobinline(socket, true)?;
-    // If the process dies, both peers get a reset. An ordinary end could pass for the end of a file.
+    // If the process dies, both peers get an RST. A FIN could pass for the end of a file.
     reset_at_close(socket, true)
 }
 
-/// Chooses whether the peer gets a reset or an ordinary end when a socket is closed.
+/// Chooses whether close(2) sends an RST or a FIN.
 pub(super) fn reset_at_close(socket: &OwnedFd, reset: bool) -> Result<()> {
-    // Closing a socket that lingers for no time resets its connection.
+    // SO_LINGER with a timeout of 0 makes close(2) send an RST.
     sockopt::set_socket_linger(socket, reset.then_some(Duration::ZERO))
 }

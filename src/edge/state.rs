@@ -22,7 +22,7 @@ pub(super) struct Edge {
     pub(super) inbox: Inbox,
     pub(super) pings: Pings,
     pub(super) shared: Shared,
-    /// Whether the daemon has said stop.
+    /// Set by `Order::Stop`.
     pub(super) stopped: bool,
     /// A socket to the new process, which takes over.
     pub(super) next: Option<OwnedFd>,

@@ -1,4 +1,4 @@
-//! TCP connections between containers and the outside: how they begin and end.
+//! The TCP proxy: sets up and tears down egress and ingress connections.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -22,11 +22,10 @@ use crate::core::edge::message::{Container, Failure, Origin, Placement, Report, 
 use crate::core::edge::{Flow, PORT};
 use crate::core::map::{Map, map};
 
-/// All connections.
 #[derive(Debug)]
 pub(super) struct Tcp {
     connections: Map<Flow, Connection>,
-    /// Clients whose container has not been called yet, and whether they have IPv6.
+    /// Ingress flows whose inner socket has not begun to connect yet, and whether it uses IPv6.
     calls: Vec<(Flow, bool)>,
     /// Connections that have more to do than one turn allows.
     busy: Vec<Flow>,
@@ -39,7 +38,7 @@ pub(super) struct Client {
     pub(super) socket: OwnedFd,
     pub(super) address: SocketAddr,
     pub(super) called: IpAddr,
-    /// Whether the client is led to an IPv6 address.
+    /// Whether the container's side uses IPv6.
     pub(super) v6: bool,
     pub(super) listener: u32,
 }
@@ -49,10 +48,10 @@ impl Tcp {
         Tcp { connections: map(seed), calls: Vec::new(), busy: Vec::new(), tools }
     }
 
-    /// Begins to connect to a server outside.
+    /// Starts a non-blocking connect to a server outside.
     pub(super) fn connect(&mut self, flow: Flow, from: Container, to: SocketAddr, shared: &mut Shared) {
         let origin = Origin::Container { from, to, udp: false };
-        // Without room the container hears nothing, and tries again later.
+        // Over the quota, the container gets no answer, and retransmits its SYN.
         if shared.shares.add(User::of(&origin)).is_err() {
             return shared.link.tell(&Report::Failed { flow, failure: Failure::Silence });
         }
@@ -74,7 +73,7 @@ impl Tcp {
         }
     }
 
-    /// Takes the connections that have arrived from containers.
+    /// Accepts the inner side of egress connections.
     pub(super) fn arrive(&mut self, listener: &OwnedFd, shared: &mut Shared) {
         loop {
             match acceptfrom_with(listener, socket::FLAGS) {
@@ -102,14 +101,14 @@ impl Tcp {
         connection.arrived(End::new(socket, true));
     }
 
-    /// Takes a client. The connection to its container begins with [`Tcp::call`].
+    /// Sets up an ingress connection. [`Tcp::call`] connects to its container.
     pub(super) fn take(&mut self, client: Client, inside: &mut Inside, shared: &mut Shared) {
         let Client { socket, address, called, listener, v6 } = client;
         let origin = Origin::Client { client: address, listener, placed: None, udp: false };
         if shared.shares.add(User::of(&origin)).is_err() {
             return;
         }
-        // The number comes last, because it stays in use until its flow ends.
+        // The flow id comes last, because it stays in use until its flow ends.
         let caller = inside.caller();
         if caller.is_none() {
             shared.shortages.note(Shortage::Files);
@@ -130,8 +129,8 @@ impl Tcp {
         }
     }
 
-    /// Connects the clients that were taken to the addresses of their flows. The daemon must have
-    /// the reports before the first packet arrives, or the packet is lost.
+    /// Connects the inner sockets of new ingress flows. The daemon must have the reports before the SYN arrives, or the
+    /// switch drops it.
     pub(super) fn call(&mut self, shared: &mut Shared) {
         if !self.calls.is_empty() {
             shared.link.flush(true);
@@ -168,7 +167,6 @@ impl Tcp {
         }
     }
 
-    /// Whether [`Tcp::go_on`] has something to do.
     pub(super) fn is_busy(&self) -> bool {
         !self.busy.is_empty()
     }
@@ -206,7 +204,7 @@ impl Tcp {
         true
     }
 
-    /// Ends connections whose container has not arrived in time, and keeps the others alive.
+    /// Resets connections whose container has not connected in time, and updates the others' keepalives.
     pub(super) fn sweep(&mut self, shared: &mut Shared) {
         self.connections.values_mut().for_each(|connection| connection.keep_alive(shared.now));
         let late = self.connections.iter().filter(|(_, connection)| connection.is_late(shared.now));
@@ -214,7 +212,7 @@ impl Tcp {
         late.into_iter().for_each(|flow| self.end(flow, shared));
     }
 
-    /// Keeps where the daemon took a flow from outside.
+    /// Stores the backend that the daemon has chosen for an ingress flow, for the next daemon.
     pub(super) fn place(&mut self, flow: Flow, at: Placement) {
         let connection = self.connections.get_mut(&flow);
         if let Some(Origin::Client { placed, .. }) = connection.map(|c| &mut c.origin) {
@@ -249,7 +247,6 @@ impl Tcp {
         Some(())
     }
 
-    /// Tells a new daemon of all connections.
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         for (flow, connection) in &self.connections {
             shared.link.tell(&Report::Known { flow: *flow, origin: connection.origin });
@@ -257,7 +254,7 @@ impl Tcp {
     }
 }
 
-/// A socket outside that has begun to connect.
+/// A non-blocking socket whose connect is in progress.
 fn begin(to: SocketAddr) -> rustix::io::Result<OwnedFd> {
     let socket = socket::open(to.is_ipv6(), SocketType::STREAM)?;
     socket::prepare_tcp(&socket)?;
