@@ -1,4 +1,4 @@
-//! Finds and ends edge processes, so that there is only one.
+//! Finds edge processes in /proc and kills stale ones, so that there is only one.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -32,12 +32,12 @@ pub(super) fn wait_end(line: &Socket) {
 }
 
 fn is_closed(line: &impl AsFd, patience: PollTimeout) -> bool {
-    // The kernel always tells of a closed connection.
+    // poll(2) reports POLLHUP even if no events are requested.
     let mut lines = [PollFd::new(line.as_fd(), PollFlags::empty())];
     poll(&mut lines, patience).is_ok_and(|closed| closed > 0)
 }
 
-/// Ends the process that listens at `path`, by a signal if it does not obey.
+/// Stops the process that listens at `path`, with SIGKILL if it ignores the order.
 pub(super) fn end(path: &Path, line: &Socket) -> Result<(), Error> {
     order(line, &Order::Stop, None);
     wait_end(line);
@@ -74,7 +74,7 @@ fn find(path: &Path) -> Result<Vec<Pid>, Error> {
     let here = netns::of_processes().into_iter().flatten().filter(|(id, _)| *id == own);
     let pids = here.filter_map(|(_, file)| {
         let process = file.ancestors().nth(2)?;
-        // A process that has ended has no command line.
+        // A zombie has an empty command line.
         let line = fs::read(process.join("cmdline")).ok()?;
         let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         let is_edge = words.get(1) == Some(&b"edge".as_slice());
@@ -92,14 +92,15 @@ pub(super) fn is_running(path: &Path) -> Result<bool, Error> {
 
 fn is_stopped(pid: Pid) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The name before the state is in parentheses, and may contain some.
+    // The field `comm` before the state is in parentheses, and may contain some (proc(5)).
     stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('T'))
 }
 
-/// Says that somebody has stopped the process by a signal.
+/// The problem that the process is stopped by a signal such as SIGSTOP.
 pub(super) fn stopped(pid: Option<i32>) -> Option<String> {
     let pid = pid.filter(|pid| is_stopped(Pid::from_raw(*pid)))?;
     Some(format!(
-        "connections between containers and the outside stand still, because the edge process is stopped: \"kill -CONT {pid}\" lets it go on"
+        "connections between containers and the outside stand still, because the edge process is stopped: \"kill \
+         -CONT {pid}\" lets it go on"
     ))
 }

@@ -1,4 +1,4 @@
-//! Tells the data plane how containers reach the outside, and where published ports lead.
+//! Publishes the egress rules and the targets of published ports to the data plane.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,8 +17,7 @@ pub(super) const MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 1]);
 /// The port of other hosts' metrics if this host serves none, as in the documentation.
 const METRICS_PORT: u16 = 9105;
 
-/// The largest IPv4 packets from outside that reach containers on all hosts, and the largest IPv6
-/// packets.
+/// The MTUs for IPv4 and for IPv6 with which packets from outside reach containers on all hosts.
 pub(super) fn outside_mtus(shared: &Shared) -> [u16; 2] {
     let underlay = shared.lock().host.tables.underlay();
     [false, true].map(|ipv6| underlay.largest_mtu(true, ipv6))
@@ -30,7 +29,7 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
     Setup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
 }
 
-/// Opens the exit. `host` is the port of the host's interface, `entrances` are by listener.
+/// Enables egress and ingress. `host` is the port of `vxmesh0`, `entrances` are by listener.
 pub(super) fn open(
     shared: &Shared,
     host: Option<PortId>,
@@ -49,7 +48,7 @@ pub(super) fn open(
     }
 }
 
-/// Closes the exit, if it is open.
+/// Disables egress and ingress.
 pub(super) fn close(shared: &Shared) {
     let mut state = shared.lock();
     if state.host.tables.set_exit(None) {

@@ -1,4 +1,4 @@
-//! Says who uses up the connections with the outside.
+//! Problems about the edge's flow quotas, which name the container or published port that uses them up.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ pub(super) fn recent(full: &mut BTreeMap<String, Instant>) -> Vec<String> {
 /// A container that has begun too many connections.
 pub(super) fn of_container(name: &str) -> String {
     format!(
-        "container {name} has too many connections with the outside, so its new ones are dropped: see what it connects to"
+        "container {name} has too many connections with the outside, so its new ones are dropped: see what it \
+         connects to"
     )
 }
 
@@ -25,10 +26,12 @@ pub(super) fn of_container(name: &str) -> String {
 pub(super) fn of_process(by: &str, Full { udp, most, .. }: &Full) -> String {
     match udp {
         true => format!(
-            "{by} has most of the {most} UDP flows with the outside that this host's memory allows, so the longest silent ones end early"
+            "{by} has most of the {most} UDP flows with the outside that this host's memory allows, so the longest \
+             silent ones end early"
         ),
         false => format!(
-            "{by} has most of the {most} connections with the outside that this host allows, so new ones are refused: more memory or open files (LimitNOFILE) allow more"
+            "{by} has most of the {most} connections with the outside that this host allows, so new ones are refused: \
+             more memory or open files (LimitNOFILE) allow more"
         ),
     }
 }

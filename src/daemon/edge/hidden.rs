@@ -1,4 +1,4 @@
-//! Finds the machines that a route to a network's subnet would hide from this host.
+//! Finds the hosts, gateways and resolvers that a route to a network's subnet would shadow.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The host's own interface, by which its programs reach containers.
+//! The TAP `vxmesh0` and its routes, by which the host's programs reach containers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ pub(super) struct HostPort {
 }
 
 impl HostPort {
-    /// Makes the interface, or takes up the one that a daemon before this one has made.
+    /// Creates the interface, or reopens the one of an earlier daemon.
     pub(super) fn open(shared: &Shared) -> Result<HostPort, Error> {
         let made = shared.own.run(|| {
             let netlink = Netlink::open()?;
@@ -52,7 +52,7 @@ impl HostPort {
     /// Returns whether the interface is as it was made. Removes it if a network manager has deleted it, set it down,
     /// given it another MAC, or taken an address away.
     pub(super) fn keep(shared: &Shared) -> bool {
-        // If netlink fails, nothing is known.
+        // If netlink fails, assume that the interface is intact.
         let keep = shared.own.run(is_whole).unwrap_or(true);
         if !keep {
             tracing::warn!("another program has deleted or changed interface {IFNAME}: it is made anew");
@@ -95,7 +95,7 @@ impl HostPort {
     }
 }
 
-/// Whether the interface is as it was made.
+/// Whether the interface is up, and has its MAC and its addresses.
 fn is_whole() -> Result<bool, Error> {
     let netlink = Netlink::open()?;
     let Some(link) = netlink.link(IFNAME)? else { return Ok(false) };
@@ -113,6 +113,7 @@ fn is_free(net: IpNet, link: &Link, routes: &[Route]) -> bool {
     is_private(net) && !others.any(|route| overlaps(route.destination))
 }
 
+/// RFC 1918, the shared address space 100.64.0.0/10 (RFC 6598), or unique local addresses (RFC 4193).
 fn is_private(net: IpNet) -> bool {
     match net {
         IpNet::V4(net) => {

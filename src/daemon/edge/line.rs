@@ -11,8 +11,8 @@ use socket2::Socket;
 
 use crate::core::edge::message::{self, Order};
 
-/// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a
-/// change of ports is tried again every second.
+/// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a change of ports is
+/// retried every second.
 pub(super) fn order(line: &Socket, order: &Order, socket: Option<&Socket>) -> bool {
     loop {
         match try_order(line, order, socket.map(AsFd::as_fd)) {

@@ -1,4 +1,4 @@
-//! Runs the edge process while a network here needs an exit.
+//! Supervises the edge process, the proxy for egress and published ports, while a network on this host needs it.
 //!
 //! The process outlives the daemon, and with it the connections. The next daemon finds it by its
 //! socket.
@@ -49,11 +49,10 @@ pub(super) struct Edge {
     findings: Mutex<Findings>,
 }
 
-/// The edge process as the daemon knows it.
 #[derive(Debug, Default)]
 struct Tended {
     running: Option<Running>,
-    /// The host's own interface, or the error of the last try to make it. `None` before the first.
+    /// `vxmesh0`, or the error of the last attempt to create it. `None` before the first.
     host: Option<Result<HostPort, String>>,
     /// Why there is no process, although a network needs it.
     problem: Option<String>,
@@ -68,7 +67,7 @@ struct Tended {
 struct Findings {
     problems: Vec<String>,
     closed: ClosedPorts,
-    /// The edge process's program, if it is not the daemon's own.
+    /// The edge process's binary, if it is not the daemon's own.
     old: Option<Program>,
 }
 
@@ -77,8 +76,8 @@ impl Edge {
         Edge { shared, tended: Mutex::default(), findings: Mutex::default() }
     }
 
-    /// Starts or stops the edge, opens and closes ports, and gives the data plane new rules, as
-    /// needed.
+    /// Reconciles: starts or stops the edge process, opens and closes published ports, and updates the data plane's
+    /// egress rules.
     pub(super) fn tend(&self) {
         let mut edge = locked(&self.tended);
         let wanted = self.shared.lock().host.tables.wants_exit();
@@ -86,7 +85,7 @@ impl Edge {
             true => self.tend_process(&mut edge),
             false => self.stop_edge(&mut edge),
         }
-        // Without a list of the host's addresses, containers cannot be kept from them.
+        // The egress deny list needs the host's addresses, so egress is closed without them.
         let addresses = ports::own_addresses(&self.shared);
         let own = addresses.as_deref().unwrap_or_default();
         // Under one lock: a host that came back in between would be in neither list.
@@ -138,7 +137,7 @@ impl Edge {
         locked(&self.findings).closed.get(owner).cloned().unwrap_or_default()
     }
 
-    /// Says that the edge process is of another version, and what a renewal would cost.
+    /// The problem that the edge process is of another version, with what a restart of it would cost.
     pub(super) fn old_process(&self) -> Option<api::Problem> {
         let program = locked(&self.findings).old.clone()?;
         let open = self.open_connections();
@@ -147,18 +146,18 @@ impl Edge {
         let harm = no_gso.map(|why| format!(", which may still use UDP_SEGMENT ({why})"));
         let harm = harm.unwrap_or_default();
         let what = format!(
-            "the edge process still runs vxmesh {program}{harm}: it is renewed when its {open} connections between containers and the outside have ended; \"kill {pid}\" ends them and renews it at once"
+            "the edge process still runs vxmesh {program}{harm}: it is renewed when its {open} connections between \
+             containers and the outside have ended; \"kill {pid}\" ends them and renews it at once"
         );
         Some(api::Problem { what, kind: "outside".to_owned(), ..api::Problem::default() })
     }
 
-    /// The number of connections between containers and the outside.
     fn open_connections(&self) -> u64 {
         self.shared.dataplane.counters().get("outside_open")
     }
 
-    /// Starts an edge process if there is none, or if the one there has ended or can be renewed.
-    /// Meanwhile the data plane goes on with its rules, so containers only repeat a packet.
+    /// Starts an edge process if there is none, or if the present one has ended or can be replaced. Meanwhile the data
+    /// plane keeps its rules, so containers only retransmit a packet.
     fn tend_process(&self, edge: &mut Tended) {
         if let Some(running) = &edge.running {
             let has_ended = ending::has_ended(&running.line);
@@ -190,7 +189,7 @@ impl Edge {
         }
     }
 
-    /// Lets the host's programs reach containers. Returns the port of their interface.
+    /// Keeps `vxmesh0` and its routes, by which the host's programs reach containers. Returns its port.
     fn tend_host(&self, host: &mut Option<Result<HostPort, String>>) -> Option<PortId> {
         let open = || HostPort::open(&self.shared).map_err(|e| e.to_string());
         let kept = host.take().and_then(Result::ok).filter(|_| HostPort::keep(&self.shared));
@@ -207,7 +206,8 @@ impl Edge {
         let Some((endpoint, ..)) = self.shared.lock().attached_at(port) else { return };
         let why = match reason {
             Reason::GuardIp | Reason::GuardArp | Reason::GuardNd => {
-                let why = "a container uses an address that is not its own, and its packets are dropped: see attach --allow-address";
+                let why = "a container uses an address that is not its own, and its packets are dropped: see attach \
+                           --allow-address";
                 return tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
             Reason::EdgeFull => return self.note_full(full::of_container(&endpoint.name)),
@@ -216,7 +216,7 @@ impl Edge {
         tracing::info!(endpoint = endpoint.name, destination = %address, "{why}");
     }
 
-    /// Handles a limit of the edge process that was reached.
+    /// Makes a problem of a quota of the edge process that was reached.
     pub(super) fn limit_reached(&self, full: &Full) {
         self.note_full(full::of_process(&self.name_of(full.by), full));
     }
@@ -259,7 +259,6 @@ impl Edge {
         }
     }
 
-    /// Where the edge process listens.
     fn edge_socket(&self) -> PathBuf {
         self.shared.options.data_dir.join("edge.sock")
     }
@@ -272,13 +271,13 @@ impl Edge {
         let bindings: BTreeMap<Binding, u32> = before.iter().filter_map(binding).collect();
         let next = bindings.values().max().map_or(0, |last| last + 1);
         let link = line.try_clone().and_then(|line| Link::new(line, before));
-        let link = link.map_err(failed("no line to the edge"))?;
+        let link = link.map_err(failed("cannot set up the connection to the edge process"))?;
         self.shared.dataplane.add_port(PortId::EDGE, Group::COMMON, made.tap);
         let liveness = EdgeLiveness::default();
         Ok(Running { line, link: Some(link), program, liveness, bindings, next, lingering: BTreeMap::new() })
     }
 
-    /// Opens the TAP in the edge's namespace, and makes the interface first if there is none.
+    /// Opens the TAP in the edge's namespace, and creates the interface first if there is none.
     fn make_edge_interface(&self) -> Result<Made, Error> {
         let netlink = Netlink::open()?;
         if netlink.link(IFNAME)?.is_some() {
@@ -296,7 +295,7 @@ impl Edge {
                 netlink.add_unpaced_route(&link, FLOWS_V6.into(), mtu)?;
             }
         }
-        made.tap.persist(true).map_err(failed("cannot keep the edge's TAP"))?;
+        made.tap.persist(true).map_err(failed("cannot make the edge's TAP persistent"))?;
         Ok(made)
     }
 }

@@ -1,4 +1,4 @@
-//! Opens and closes the published ports of this host as the tables say.
+//! Binds and closes this host's published ports as the tables say, and passes their sockets to the edge process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::host::netlink::{Netlink, has_ipv6};
 
 /// The most sockets that the daemon holds until the edge has them.
 const BATCH: usize = 256;
-/// For so many closed ports, the program that has the port is named. The search takes time.
+/// For so many ports that cannot be bound, the process that holds the port is named. The search takes time.
 const NAMED: usize = 8;
 
 /// How long a UDP port stays open while its containers are out of reach. The balancer keeps their flows for as long.
@@ -102,7 +102,7 @@ impl Running {
         }
     }
 
-    /// Opens new ports. The edge does not have them yet.
+    /// Binds new ports. The edge does not have them yet.
     fn open(&mut self, new: &[Binding], failed: &mut BTreeMap<Binding, String>) -> Vec<Opened> {
         let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
         for binding in new {
@@ -126,7 +126,7 @@ impl Running {
         opened
     }
 
-    /// Gives new ports to the edge.
+    /// Passes the sockets of new ports to the edge.
     fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<Binding, Entrance>) {
         for (binding, listener, socket) in opened {
             let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
@@ -188,7 +188,7 @@ pub(super) fn problems(failed: &BTreeMap<Binding, String>) -> Vec<String> {
     ranges.into_iter().map(sentence).collect()
 }
 
-/// Sentences about ports that two parts of a split cluster have both published.
+/// Sentences about ports that both sides of a network partition have published.
 pub(super) fn conflicts(openings: &[Opening]) -> Vec<String> {
     let mut taken: BTreeMap<String, Vec<Published>> = BTreeMap::new();
     for opening in openings {

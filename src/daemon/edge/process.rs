@@ -1,4 +1,4 @@
-//! Starts the edge process, finds the one that runs already, and renews it after an upgrade.
+//! Starts the edge process, connects to one that runs already, and replaces it after an upgrade.
 
 use std::fmt;
 use std::fs;
@@ -29,14 +29,13 @@ use crate::host::socket_file;
 /// How long an edge process may take until it listens, and for each answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The program that an edge process runs.
+/// The binary that an edge process runs.
 #[derive(Clone, Debug)]
 pub(super) struct Program {
     /// `None` for version 0.1, which does not say it.
     pub(super) version: Option<String>,
-    /// The process's id.
     pub(super) pid: Option<i32>,
-    /// Whether the daemon runs the same program.
+    /// Whether the daemon runs the same binary.
     pub(super) is_own: bool,
 }
 
@@ -67,7 +66,7 @@ pub(super) struct Process {
 pub(super) fn open(path: &Path, log: LogFormat) -> Result<Process, Error> {
     let process = match connect(path).map(Process::greet) {
         Ok(Ok(process)) => process.renewed(path, log)?,
-        // On a busy machine an answer can take longer. A process that is stopped never answers.
+        // On a busy host an answer can take longer. A process that is stopped never answers.
         Ok(Err(e)) if is_running(path)? => return Err(e),
         _ => start(path, log)?,
     };
@@ -88,7 +87,7 @@ fn start(path: &Path, log: LogFormat) -> Result<Process, Error> {
 }
 
 impl Process {
-    /// Hears what a process says to a new daemon.
+    /// Reads the greeting, and the report of all listeners and flows.
     fn greet(line: Socket) -> Result<Process, Error> {
         let (namespace, program) = hear_hello(&line)?;
         let before = hear_before(&line)?;
@@ -98,7 +97,7 @@ impl Process {
     /// Tells the process whether it may use UDP_SEGMENT. An earlier version is left as it is.
     pub(super) fn set_udp_gso(&self, enabled: bool) -> Result<(), Error> {
         if self.program.knows_udp_gso() && !order(&self.line, &Order::UdpGso { enabled }, None) {
-            return Err(Error::Failed("the edge process takes no orders".to_owned()));
+            return Err(Error::Failed("cannot send an order to the edge process".to_owned()));
         }
         Ok(())
     }
@@ -118,7 +117,6 @@ impl Process {
         self.before.iter().any(|report| matches!(report, Report::Known { .. }))
     }
 
-    /// Ends the process, and waits for that.
     fn stop(self) {
         tracing::info!("the edge process of version {} ends, and a new one starts", self.program);
         // Published ports must be free before the connection to the process closes.
@@ -138,7 +136,7 @@ impl Process {
             return Ok(self);
         }
         let pair = Socket::pair(Domain::UNIX, Type::SEQPACKET, None);
-        let (given, taken) = pair.map_err(failed("no socket for the edge process"))?;
+        let (given, taken) = pair.map_err(failed("cannot create a socket pair for the handover"))?;
         let pid = spawn(path, log, Some(taken.into()))?;
         if is_ready(&given) && order(&self.line, &Order::HandOver, Some(&given)) {
             drop(given);
@@ -154,16 +152,16 @@ impl Process {
 
 fn connect(path: &Path) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-    // The kernel then tells the process's id with the first message.
+    // With SO_PASSCRED, the first message carries the process's pid.
     socket.set_passcred(true)?;
     socket.set_read_timeout(Some(PATIENCE))?;
-    // A process that stands still lets only some callers in.
+    // connect(2) blocks when the backlog of a hung process is full. SO_SNDTIMEO bounds that.
     socket.set_write_timeout(Some(PATIENCE))?;
     socket.connect(&SockAddr::unix(path)?)?;
     Ok(socket)
 }
 
-/// Connects when a process listens. `pid`: the process that has just been started.
+/// Retries until a process listens. `pid`: the process that has just been started.
 fn connect_patiently(path: &Path, pid: Pid) -> Result<Socket, Error> {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -178,8 +176,8 @@ fn connect_patiently(path: &Path, pid: Pid) -> Result<Socket, Error> {
     }
 }
 
-/// Starts an edge process outside the daemon's process group, so that it can stay. `old` is a socket
-/// to the process that hands over.
+/// Starts an edge process in a process group of its own, so that signals to the daemon's group spare it. `old` is a
+/// socket to the process that hands over.
 fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("vxmesh").args(["edge", "--socket"]).arg(path).args(["--log-format", log.name()]);
@@ -190,13 +188,13 @@ fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error
     let child = command.stdout(Stdio::null()).process_group(0).spawn();
     let mut child = child.map_err(failed("cannot start the edge process"))?;
     let pid = Pid::from_raw(child.id().cast_signed());
-    // The kernel keeps a process that has ended until its parent has asked for its status.
+    // Reaps the child, which would otherwise stay as a zombie.
     let waiter = thread::Builder::new().name("edge-end".into()).spawn(move || child.wait());
-    waiter.map_err(failed("no thread for the edge process"))?;
+    waiter.map_err(failed("cannot start a thread to reap the edge process"))?;
     Ok(pid)
 }
 
-/// Waits until the new process is ready. The old process reads the same message later.
+/// Waits until the new process is ready. Only peeks, because the old process reads the same message later.
 fn is_ready(given: &Socket) -> bool {
     let heard = given.set_read_timeout(Some(PATIENCE)).and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
     heard.is_ok_and(|length| length > 0)
@@ -206,8 +204,8 @@ fn is_ready(given: &Socket) -> bool {
 fn hear_before(line: &Socket) -> Result<Vec<Report>, Error> {
     let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX]);
     while !reports.contains(&Report::Complete) {
-        let len =
-            io::Read::read(&mut &*line, &mut buffer).map_err(failed("the edge process does not say what it has"))?;
+        let len = io::Read::read(&mut &*line, &mut buffer)
+            .map_err(failed("cannot read the edge process's listeners and flows"))?;
         if len == 0 {
             return Err(Error::Failed("the edge process has ended".to_owned()));
         }
@@ -216,7 +214,7 @@ fn hear_before(line: &Socket) -> Result<Vec<Report>, Error> {
     Ok(reports)
 }
 
-/// The first message, which has the edge's namespace with it.
+/// Reads the first message, which carries a descriptor of the edge's namespace.
 fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
     let mut buffer = [0; 64];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
@@ -235,7 +233,7 @@ fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
     }
     let mut reports = message::decode::<Report>(&buffer[..len]);
     let (Some(Report::Hello), Some(fd)) = (reports.next(), namespace) else {
-        return Err(Error::Failed("the edge process does not greet as one of vxmesh".to_owned()));
+        return Err(Error::Failed("the edge process's first message is not a greeting of vxmesh".to_owned()));
     };
     let version = reports.find_map(|report| match report {
         Report::Program { version } => Some(version),
@@ -246,8 +244,8 @@ fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
     Ok((namespace, Program { version, pid, is_own }))
 }
 
-/// Whether a process runs the same program file as the daemon. Two packages of one version can have
-/// different files.
+/// Whether a process runs the same binary as the daemon, by inode. Two packages of one version can have different
+/// binaries.
 fn is_own(pid: Option<i32>, version: Option<&str>) -> bool {
     let file = |process: &str| {
         let file = fs::metadata(format!("/proc/{process}/exe")).ok()?;
@@ -255,7 +253,7 @@ fn is_own(pid: Option<i32>, version: Option<&str>) -> bool {
     };
     match (pid.and_then(|pid| file(&pid.to_string())), file("self")) {
         (Some(theirs), Some(own)) => theirs == own,
-        // The daemon may lack the privilege to look.
+        // The process is not dumpable, so its /proc/PID/exe needs CAP_SYS_PTRACE, which the daemon may lack.
         _ => version == Some(env!("CARGO_PKG_VERSION")),
     }
 }
