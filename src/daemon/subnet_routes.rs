@@ -71,7 +71,8 @@ impl SubnetRoutes {
                 Err(e) => {
                     let name = &endpoint.name;
                     let what = format!(
-                        "endpoint {name} may not reach the other subnets of its network: {e}; see whether its interface is up and has its addresses"
+                        "endpoint {name} may not reach the other subnets of its network: {e}; see whether its \
+                         interface is up and has its addresses"
                     );
                     faults.push(Fault::of("endpoint", name, what));
                 }

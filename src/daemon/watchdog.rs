@@ -1,4 +1,4 @@
-//! The watchdog: names workers that stand still, and lets systemd restart the daemon for them (`WatchdogSec`).
+//! The watchdog: reports stalled workers, and lets systemd restart the daemon for them (`WatchdogSec`, sd_notify).
 //!
 //! Both tasks run on the runtime's thread and never wait for the disk. The keep-alives therefore also end if that
 //! thread hangs, or the state's lock is never released, and they go on while the disk hangs.
@@ -12,8 +12,8 @@ use super::state::Shared;
 use super::{Control, manager};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many checks with a stalled worker, systemd is asked to restart the daemon at once. `WatchdogSec` can
-/// then be long, so that a pause of the whole machine does not trip it. systemd before 243 waits for `WatchdogSec`.
+/// After this many checks with a stalled worker, systemd is asked to restart the daemon at once. `WatchdogSec` can then
+/// be long, so that a pause of the whole host does not trip it. systemd before 243 waits for `WatchdogSec`.
 const CHECKS_BEFORE_RESTART: u32 = 10;
 
 /// Watches the workers until the runtime ends.

@@ -36,7 +36,7 @@ impl Sample<'_> {
         self.now.get(name).copied().unwrap_or(0)
     }
 
-    /// The kernel's counters begin anew when the sockets move to another address.
+    /// The kernel's counters restart at 0 when the sockets are bound to another address.
     fn rise(&self, name: &str) -> u64 {
         self.value(name).saturating_sub(self.before.get(name).copied().unwrap_or(0))
     }
@@ -52,15 +52,14 @@ impl Sample<'_> {
         let is_overloaded = |passed| self.is_overloaded(reason.name(), passed);
         let (kind, threshold, what) = match reason {
             // Broken, forged or forbidden frames, and those of strangers.
-            Malformed | EtherType | BadOffload | GuardMac | GuardIp | GuardArp | GuardNd
-            | GuardRa | Multicast | GatewayClosed | Egress | PortZero | VipTransport
-            | StrayError | VxlanTruncated | VxlanFlags | UnknownVni | Stranger | OwnAddress
-            | InnerMalformed | SpoofedMac | SpoofedIp | ClearOnEncrypted | SealedOnPlain
-            | SealedMalformed | SealedLane | SealedForged | SealedReplay | HandshakeForged
+            Malformed | EtherType | BadOffload | GuardMac | GuardIp | GuardArp | GuardNd | GuardRa | Multicast
+            | GatewayClosed | Egress | PortZero | VipTransport | StrayError | VxlanTruncated | VxlanFlags
+            | UnknownVni | Stranger | OwnAddress | InnerMalformed | SpoofedMac | SpoofedIp | ClearOnEncrypted
+            | SealedOnPlain | SealedMalformed | SealedLane | SealedForged | SealedReplay | HandshakeForged
             | HandshakeStranger | HandshakeReplay | HostForwarded => return None,
-            // Nobody is there, or no longer.
-            NoEndpoint | UnknownNeighbour | UnknownUnicast | NoRoute | HostUnreachable | NoFlow
-            | BackendGone | NotHere => return None,
+            // The destination does not exist, or no longer.
+            NoEndpoint | UnknownNeighbour | UnknownUnicast | NoRoute | HostUnreachable | NoFlow | BackendGone
+            | NotHere => return None,
             // Signals that the sender acts on, and frames of no container.
             TimeExceeded | TooBig | Congestion | PortInUse | VerifyRate => return None,
             // Named with their service, container or network by `service::view`, `edge::full` and `seal::view`.
@@ -68,34 +67,91 @@ impl Sample<'_> {
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.
             SealedUnknownKey | SealedExpired | HandshakeFlood | HandshakeCipher => return None,
 
-            MulticastRate => ("limit", Once, format!(
-                "broadcast and multicast of {who} are dropped above {CONTAINER_BROADCAST_RATE} frames a second, or {NETWORK_BROADCAST_RATE} for its whole network: send fewer, or use unicast"
-            )),
-            QuestionRate => ("dns", Once, format!(
-                "DNS queries of {who} to its gateway are dropped above {GATEWAY_QUERY_RATE} a second: let it cache the answers"
-            )),
-            FlowRate => ("limit", Once, format!(
-                "new connections of {who} to services are dropped above {NEW_FLOW_RATE} a second: let it reuse its connections"
-            )),
-            FlowTableFull => ("limit", Once, format!(
-                "new connections of {who} to services are dropped, because this host tracks {MAX_FLOWS} at most: `vxmesh top` shows who has so many"
-            )),
-            FlowClash => ("limit", Repeated, format!(
-                "new connections of {who} are dropped, because no source port is free for their backend: reuse connections, or add backends"
-            )),
-            LostFragment => ("limit", Repeated, format!(
-                "IP fragments of {who} to a service or the outside are dropped, because their first fragment is missing or long gone: send datagrams that fit the MTU"
-            )),
-            TapRefused => ("endpoint", Repeated, format!(
-                "frames for {who} are dropped, because its interface takes none: set the interface up, or detach the container; for a VM, see whether it is paused or lacks CPU time"
-            )),
-            NoEdge => ("outside", Repeated, "packets to the outside are dropped, because the edge process has not started yet: see the log".to_owned()),
-            NoSession => ("encryption", Repeated, "frames of encrypted networks are dropped, because there is no session with another host: `vxmesh status --all` names the host and the reason".to_owned()),
-            UnderlayUnreachable => ("underlay", Repeated, "the kernel refuses to send datagrams to another host: check this host's link, routes and outgoing firewall; `vxmesh ping HOST` tests a path".to_owned()),
+            MulticastRate => (
+                "limit",
+                Once,
+                format!(
+                    "broadcast and multicast of {who} are dropped above {CONTAINER_BROADCAST_RATE} frames a second, or \
+                 {NETWORK_BROADCAST_RATE} for its whole network: send fewer, or use unicast"
+                ),
+            ),
+            QuestionRate => (
+                "dns",
+                Once,
+                format!(
+                    "DNS queries of {who} to its gateway are dropped above {GATEWAY_QUERY_RATE} a second: let it cache \
+                 the answers"
+                ),
+            ),
+            FlowRate => (
+                "limit",
+                Once,
+                format!(
+                    "new connections of {who} to services are dropped above {NEW_FLOW_RATE} a second: let it reuse its \
+                 connections"
+                ),
+            ),
+            FlowTableFull => (
+                "limit",
+                Once,
+                format!(
+                    "new connections of {who} to services are dropped, because this host tracks {MAX_FLOWS} at most: \
+                 `vxmesh top` shows who has so many"
+                ),
+            ),
+            FlowClash => (
+                "limit",
+                Repeated,
+                format!(
+                    "new connections of {who} are dropped, because no source port is free for their backend: reuse \
+                 connections, or add backends"
+                ),
+            ),
+            LostFragment => (
+                "limit",
+                Repeated,
+                format!(
+                    "IP fragments of {who} to a service or the outside are dropped, because their first fragment is \
+                 missing or long gone: send datagrams that fit the MTU"
+                ),
+            ),
+            TapRefused => (
+                "endpoint",
+                Repeated,
+                format!(
+                    "frames for {who} are dropped, because its interface takes none: set the interface up, or detach the \
+                 container; for a VM, see whether it is paused or lacks CPU time"
+                ),
+            ),
+            NoEdge => (
+                "outside",
+                Repeated,
+                "packets to the outside are dropped, because the edge process has not started yet: see the log"
+                    .to_owned(),
+            ),
+            NoSession => (
+                "encryption",
+                Repeated,
+                "frames of encrypted networks are dropped, because there is no session with another host: `vxmesh \
+                 status --all` names the host and the reason"
+                    .to_owned(),
+            ),
+            UnderlayUnreachable => (
+                "underlay",
+                Repeated,
+                "the kernel refuses to send datagrams to another host: check this host's link, routes and outgoing \
+                 firewall; `vxmesh ping HOST` tests a path"
+                    .to_owned(),
+            ),
 
-            UnderlayFull if is_overloaded("udp_datagrams_out") => ("overload", Repeated, format!(
-                "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped, because the underlay's link is full: `vxmesh top` shows who sends most"
-            )),
+            UnderlayFull if is_overloaded("udp_datagrams_out") => (
+                "overload",
+                Repeated,
+                format!(
+                    "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped, because the underlay's link is \
+                 full: `vxmesh top` shows who sends most"
+                ),
+            ),
             Overload if is_overloaded("udp_datagrams_in") => ("overload", Repeated, cannot_keep_up("from other hosts")),
             WorkerBusy if is_overloaded("handed_frames") => ("overload", Repeated, cannot_keep_up("between workers")),
             UnderlayFull | Overload | WorkerBusy => return None,
@@ -113,18 +169,27 @@ impl Sample<'_> {
         let is_conntrack_full = self.value("flows_active") >= MAX_FLOWS as u64 / 2;
         [
             self.when("flows_evicted", "limit", Once, format!(
-                "old connections to services are forgotten, because this host tracks {MAX_FLOWS} at most: `vxmesh top` shows who has so many"
+                "old connections to services are forgotten, because this host tracks {MAX_FLOWS} at most: `vxmesh \
+                 top` shows who has so many"
             )).filter(|_| is_conntrack_full),
             self.when("flows_without_return_path", "limit", Once, format!(
-                "new connections from this host's programs, or through other hosts' published ports, are refused, because {MAX_RETURN_PATHS} are open or have ended within a minute: reuse connections, or publish with mode=host"
+                "new connections from this host's programs, or through other hosts' published ports, are refused, \
+                 because {MAX_RETURN_PATHS} are open or have ended within a minute: reuse connections, or publish with \
+                 mode=host"
             )),
             self.when("fdb_refused", "limit", Once, format!(
-                "some machines behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses of one VTEP are learned at most: split its network"
+                "some hosts behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses of \
+                 one VTEP are learned at most: split its network"
             )),
             self.when(HOLDER_OVERFLOWS, "limit", Once, format!(
-                "some addresses of --allow-address are out of reach from other subnets and the outside, because the holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network: let fewer addresses move between containers, or split the network"
+                "some addresses of --allow-address are out of reach from other subnets and the outside, because the \
+                 holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network: let fewer addresses move \
+                 between containers, or split the network"
             )),
-            self.when(ENTRIES_WITHOUT_ROOM, "limit", Once, "some networks, services or containers of other hosts are unknown here, because the cluster's tables are full: remove unused ones; `vxmesh status --all` shows whose are refused".to_owned()),
+            self.when(ENTRIES_WITHOUT_ROOM, "limit", Once,
+                "some networks, services or containers of other hosts are unknown here, because the cluster's tables \
+                 are full: remove unused ones; `vxmesh status --all` shows whose are refused"
+            .to_owned()),
             self.when("socket_overflow", "overload", Repeated, cannot_keep_up("from other hosts"))
                 .filter(|_| self.is_overloaded("socket_overflow", "udp_receives")),
         ].into_iter().flatten()
@@ -132,28 +197,97 @@ impl Sample<'_> {
 
     fn of_edge(&self) -> impl Iterator<Item = Loss> {
         [
-            ("outside_in_refused", Repeated, "clients of published ports are refused, because no source port is free for their address: let them reuse connections"),
-            ("outside_orders_lost", Once, "new connections to the outside are dropped, because the edge process does not keep up: see whether vxmesh-edge lacks CPU time, and `vxmesh top` for who opens so many"),
-            ("outside_short_of_ports", Once, "new connections to the outside fail, because this host has no free source port or address: widen net.ipv4.ip_local_port_range, or reuse connections"),
-            ("outside_short_of_files", Once, "new connections with the outside fail, because the edge process cannot open more files: raise LimitNOFILE of the unit, or fs.file-max"),
-            ("outside_short_of_memory", Once, "new connections with the outside fail, because the kernel has no memory for their sockets: free memory, or raise net.ipv4.tcp_mem and fs.epoll.max_user_watches"),
-            ("outside_short_of_buffer", Repeated, "UDP to or from the outside is dropped, because the edge process's receive buffer overflows: see whether vxmesh-edge lacks CPU time, or raise net.core.rmem_default for bursts"),
-            ("outside_short_of_send_buffer", Repeated, "UDP to the outside is dropped, because this host's link does not take it fast enough: `vxmesh top` shows who sends most; raise net.core.wmem_default for bursts"),
-            ("outside_firewalled", Repeated, "UDP to the outside is dropped by this host's firewall: check its output rules, and whether net.netfilter.nf_conntrack_max is reached"),
-            ("outside_short_of_raw_socket", Once, "pings to the outside are dropped, because the edge process has no raw socket: give the daemon CAP_NET_RAW"),
-        ].into_iter().filter_map(|(counter, threshold, what)| self.when(counter, "outside", threshold, what.to_owned()))
+            (
+                "outside_in_refused",
+                Repeated,
+                "clients of published ports are refused, because no source port is free for their address: let them \
+                 reuse connections",
+            ),
+            (
+                "outside_orders_lost",
+                Once,
+                "new connections to the outside are dropped, because the edge process does not keep up: see whether \
+                 vxmesh-edge lacks CPU time, and `vxmesh top` for who opens so many",
+            ),
+            (
+                "outside_short_of_ports",
+                Once,
+                "new connections to the outside fail, because this host has no free source port or address: widen \
+                 net.ipv4.ip_local_port_range, or reuse connections",
+            ),
+            (
+                "outside_short_of_files",
+                Once,
+                "new connections with the outside fail, because the edge process cannot open more files: raise \
+                 LimitNOFILE of the unit, or fs.file-max",
+            ),
+            (
+                "outside_short_of_memory",
+                Once,
+                "new connections with the outside fail, because the kernel has no memory for their sockets: free \
+                 memory, or raise net.ipv4.tcp_mem and fs.epoll.max_user_watches",
+            ),
+            (
+                "outside_short_of_buffer",
+                Repeated,
+                "UDP to or from the outside is dropped, because the edge process's receive buffer overflows: see \
+                 whether vxmesh-edge lacks CPU time, or raise net.core.rmem_default for bursts",
+            ),
+            (
+                "outside_short_of_send_buffer",
+                Repeated,
+                "UDP to the outside is dropped, because this host's link does not take it fast enough: `vxmesh top` \
+                 shows who sends most; raise net.core.wmem_default for bursts",
+            ),
+            (
+                "outside_firewalled",
+                Repeated,
+                "UDP to the outside is dropped by this host's firewall: check its output rules, and whether \
+                 net.netfilter.nf_conntrack_max is reached",
+            ),
+            (
+                "outside_short_of_raw_socket",
+                Once,
+                "pings to the outside are dropped, because the edge process has no raw socket: give the daemon \
+                 CAP_NET_RAW",
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(counter, threshold, what)| self.when(counter, "outside", threshold, what.to_owned()))
     }
 
     fn of_dns(&self) -> impl Iterator<Item = Loss> {
         [
-            self.when("names_over_limit", "dns", Once, format!(
-                "DNS queries for outside names fail, because {MOST_OF_ONE} of one container or {MOST_IN_FLIGHT} of all already wait for an answer: give the daemon a faster resolver with --dns"
-            )),
-            self.when("names_queue_overflow", "dns", Once, "DNS queries to gateways are dropped, because the daemon does not keep up: let the clients cache the answers".to_owned()),
+            self.when(
+                "names_over_limit",
+                "dns",
+                Once,
+                format!(
+                    "DNS queries for outside names fail, because {MOST_OF_ONE} of one container or {MOST_IN_FLIGHT} of \
+                 all already wait for an answer: give the daemon a faster resolver with --dns"
+                ),
+            ),
+            self.when(
+                "names_queue_overflow",
+                "dns",
+                Once,
+                "DNS queries to gateways are dropped, because the daemon does not keep up: let the clients cache the \
+                 answers"
+                    .to_owned(),
+            ),
             // While other queries are answered, the fault is that of some domain's servers.
-            self.when("names_upstream_silent", "dns", Repeated, "containers cannot resolve outside names, because no upstream resolver answers: check this host's /etc/resolv.conf, or give the daemon --dns".to_owned())
-                .filter(|_| self.rise("names_upstream_replies") == 0),
-        ].into_iter().flatten()
+            self.when(
+                "names_upstream_silent",
+                "dns",
+                Repeated,
+                "containers cannot resolve outside names, because no upstream resolver answers: check this host's \
+                 /etc/resolv.conf, or give the daemon --dns"
+                    .to_owned(),
+            )
+            .filter(|_| self.rise("names_upstream_replies") == 0),
+        ]
+        .into_iter()
+        .flatten()
     }
 }
 
@@ -166,7 +300,8 @@ pub(super) fn of_tap_queue(noun: &str, endpoint: &str, lost: u64, passed: u64) -
 
 fn cannot_keep_up(which: &str) -> String {
     format!(
-        "over {CONGESTION_PERCENT} % of the frames {which} are dropped, because this host cannot keep up: give the daemon more CPU time or --workers; `vxmesh top` shows who sends most"
+        "over {CONGESTION_PERCENT} % of the frames {which} are dropped, because this host cannot keep up: give the \
+         daemon more CPU time or --workers; `vxmesh top` shows who sends most"
     )
 }
 

@@ -1,8 +1,8 @@
 //! Turns counters of lost traffic into problems of `status`.
 //!
 //! Once a second, [`causes`] says which counters have risen in a way that hurts, and [`history`] for how long each
-//! cause is a problem. A new limit needs a drop reason or a counter, and an entry in `causes`. [`tap_queues`]
-//! reads the one counter that lies in the containers.
+//! cause is a problem. A new limit needs a drop reason or a counter, and an entry in `causes`. [`tap_queues`] reads the
+//! kernel's counters of single containers and VMs.
 
 mod causes;
 mod history;

@@ -15,7 +15,7 @@ use crate::daemon::watchdog::every;
 use crate::host::error::blocking;
 use crate::host::tx_stats::{self, TxStats};
 
-/// A worker names one TAP of a group at a time, so a reading is kept for some samples.
+/// A worker names one TAP of a shard at a time, so a reading is kept for some samples.
 const MAX_AGE: u32 = 8;
 
 /// The latest counters of each endpoint, and their age in samples.
