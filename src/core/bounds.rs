@@ -10,7 +10,7 @@ pub const GATEWAY_QUERY_RATE: u32 = 5000;
 pub const NEW_FLOW_RATE: u32 = 20_000;
 /// Conntrack entries of one host.
 pub const MAX_FLOWS: usize = 1 << 20;
-/// Connections that enter at other hosts, and as many of this host's own programs.
+/// Return paths of connections that enter at other hosts, and as many of this host's own programs.
 pub const MAX_RETURN_PATHS: usize = 65_536;
 /// Learned MACs, and as many addresses, of one network and foreign VTEP.
 pub const MAX_FDB_ENTRIES: usize = 4096;

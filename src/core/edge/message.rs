@@ -56,11 +56,11 @@ pub enum Order {
     },
     /// End a flow in any phase.
     End {
-        /// A number of either side's choice.
+        /// An id that either side has allocated.
         flow: Flow,
     },
-    /// Take connections or datagrams from the socket that comes with this message, which has
-    /// no other order in it.
+    /// Accept connections or datagrams on the socket that comes with this message (SCM_RIGHTS), which has no other
+    /// order in it.
     Listen {
         /// Chosen by the daemon.
         listener: u32,
@@ -69,13 +69,13 @@ pub enum Order {
         /// Whether the destination has IPv6. Clients of both families may come.
         v6: bool,
     },
-    /// Close a listener. TCP connections go on; flows of datagrams end, since they use the
-    /// listener's socket.
+    /// Close a listener. TCP connections go on; UDP flows end, since they use the listener's socket. An unknown
+    /// listener is ignored, which the daemon's liveness probe relies on.
     Unlisten {
-        /// As it was given.
+        /// As in [`Order::Listen`].
         listener: u32,
     },
-    /// Where the daemon took a flow from outside. The edge keeps this for the next daemon.
+    /// The backend that the daemon has chosen for an ingress flow. The edge keeps this for the next daemon.
     Placed {
         /// Chosen by the edge.
         flow: Flow,
@@ -105,14 +105,14 @@ pub struct Container {
     pub at: SocketAddr,
 }
 
-/// Where a flow from outside was taken.
+/// The NAT mapping of an ingress flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The client as the container sees it.
     pub client: SocketAddr,
-    /// The virtual IP or container that the client called.
+    /// The virtual IP or container that the published port leads to.
     pub service: Container,
-    /// The container that answers.
+    /// The backend's address.
     pub backend: IpAddr,
 }
 
@@ -138,11 +138,11 @@ pub enum Report {
     Incoming {
         /// Chosen by the edge.
         flow: Flow,
-        /// The listener that the client has called.
+        /// The listener to which the client has connected.
         listener: u32,
         /// The client's address.
         client: SocketAddr,
-        /// The address that the client called.
+        /// The host's address to which the client has connected.
         called: IpAddr,
     },
     /// An ICMP error about a datagram of [`Order::Relay`] or an echo request.
@@ -154,7 +154,7 @@ pub enum Report {
         /// The meaning of the error.
         failure: Failure,
     },
-    /// An answer to [`Order::Ping`].
+    /// An echo reply to [`Order::Ping`].
     Echoed {
         /// The flow.
         flow: Flow,
@@ -165,20 +165,21 @@ pub enum Report {
     },
     /// The flow is over on both sides. The last packets may still be under way.
     Ended {
-        /// A number of either side's choice.
+        /// An id that either side has allocated.
         flow: Flow,
     },
     /// A listener that the edge had before this daemon connected. Listeners and flows of before
     /// come after [`Report::Hello`], and [`Report::Complete`] comes after them.
     Listening {
-        /// As it was given.
+        /// As in [`Order::Listen`].
         listener: u32,
         /// Whether the socket is a UDP one.
         udp: bool,
         /// The address of the listener.
         at: SocketAddr,
     },
-    /// A flow that the edge had before this daemon connected, or that a TFTP server begins as its answer to a container.
+    /// A flow that the edge had before this daemon connected, or that a TFTP server starts with its reply to a
+    /// container.
     Known {
         /// The flow.
         flow: Flow,
@@ -187,7 +188,7 @@ pub enum Report {
     },
     /// All earlier listeners and flows have been reported.
     Complete,
-    /// The edge's program. Version 0.1 does not send this report.
+    /// The edge's version. Version 0.1 does not send this report.
     Program {
         /// As `vxmesh --version` prints it.
         version: String,
@@ -212,7 +213,7 @@ pub enum Shortage {
     Files,
     /// A source port or address.
     Ports,
-    /// Memory for a socket, or a place in epoll.
+    /// Memory for a socket, or an epoll watch (fs.epoll.max_user_watches).
     Memory,
     /// The socket for pings.
     RawSocket,
@@ -224,18 +225,18 @@ pub enum Shortage {
     Firewall,
 }
 
-/// A limit of the edge that was reached.
+/// A flow quota of the edge that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Full {
     /// The one who has the most flows.
     pub by: Sharer,
     /// How many there may be in all.
     pub most: u32,
-    /// Whether it concerns flows of datagrams. The longest silent ones then end early.
+    /// Whether it concerns UDP flows. The longest idle ones are then evicted.
     pub udp: bool,
 }
 
-/// Someone who must leave room for others' flows.
+/// The owner of a flow quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Sharer {
     /// The container with this address.
@@ -260,7 +261,7 @@ pub enum Origin {
     Client {
         /// The client's address.
         client: SocketAddr,
-        /// The listener that the client has called.
+        /// The listener to which the client has connected.
         listener: u32,
         /// As [`Order::Placed`] said. `None` if the client called while no daemon was there.
         placed: Option<Placement>,
@@ -280,17 +281,17 @@ pub enum Failure {
     NoHost,
     /// A firewall said no (administratively prohibited).
     Prohibited,
-    /// The datagram is longer than this path takes.
+    /// The datagram exceeds this path MTU.
     TooBig(u16),
-    /// The hop limit was used up.
+    /// The TTL or hop limit has expired.
     HopLimit,
-    /// Nothing has answered.
+    /// A timeout, or no answer that could be passed on.
     Silence,
 }
 
 /// Appends a value to a message.
 pub fn encode<T: Serialize>(value: &T, message: &mut Vec<u8>) {
-    // An error means a type that postcard cannot write, and these are none.
+    // postcard can serialize all of these types.
     if let Ok(bytes) = postcard::to_stdvec(value) {
         message.extend(bytes);
     }
