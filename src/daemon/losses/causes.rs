@@ -71,24 +71,24 @@ impl Sample<'_> {
                 "limit",
                 Once,
                 format!(
-                    "broadcast and multicast of {who} are dropped above {CONTAINER_BROADCAST_RATE} frames a second, or \
-                 {NETWORK_BROADCAST_RATE} for its whole network: send fewer, or use unicast"
+                    "broadcast and multicast of {who} are dropped above {CONTAINER_BROADCAST_RATE} frames a second, \
+                     or {NETWORK_BROADCAST_RATE} for its whole network: send fewer, or use unicast"
                 ),
             ),
             QuestionRate => (
                 "dns",
                 Once,
                 format!(
-                    "DNS queries of {who} to its gateway are dropped above {GATEWAY_QUERY_RATE} a second: let it cache \
-                 the answers"
+                    "DNS queries of {who} to its gateway are dropped above {GATEWAY_QUERY_RATE} a second: let it \
+                     cache the answers"
                 ),
             ),
             FlowRate => (
                 "limit",
                 Once,
                 format!(
-                    "new connections of {who} to services are dropped above {NEW_FLOW_RATE} a second: let it reuse its \
-                 connections"
+                    "new connections of {who} to services are dropped above {NEW_FLOW_RATE} a second: let it reuse \
+                     its connections"
                 ),
             ),
             FlowTableFull => (
@@ -96,7 +96,7 @@ impl Sample<'_> {
                 Once,
                 format!(
                     "new connections of {who} to services are dropped, because this host tracks {MAX_FLOWS} at most: \
-                 `vxmesh top` shows who has so many"
+                     `vxmesh top` shows who has so many"
                 ),
             ),
             FlowClash => (
@@ -104,7 +104,7 @@ impl Sample<'_> {
                 Repeated,
                 format!(
                     "new connections of {who} are dropped, because no source port is free for their backend: reuse \
-                 connections, or add backends"
+                     connections, or add backends"
                 ),
             ),
             LostFragment => (
@@ -112,15 +112,15 @@ impl Sample<'_> {
                 Repeated,
                 format!(
                     "IP fragments of {who} to a service or the outside are dropped, because their first fragment is \
-                 missing or long gone: send datagrams that fit the MTU"
+                     missing or long gone: send datagrams that fit the MTU"
                 ),
             ),
             TapRefused => (
                 "endpoint",
                 Repeated,
                 format!(
-                    "frames for {who} are dropped, because its interface takes none: set the interface up, or detach the \
-                 container; for a VM, see whether it is paused or lacks CPU time"
+                    "frames for {who} are dropped, because its interface takes none: set the interface up, or detach \
+                     the container; for a VM, see whether it is paused or lacks CPU time"
                 ),
             ),
             NoEdge => (
@@ -148,8 +148,8 @@ impl Sample<'_> {
                 "overload",
                 Repeated,
                 format!(
-                    "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped, because the underlay's link is \
-                 full: `vxmesh top` shows who sends most"
+                    "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped, because the underlay's \
+                     link is full: `vxmesh top` shows who sends most"
                 ),
             ),
             Overload if is_overloaded("udp_datagrams_in") => ("overload", Repeated, cannot_keep_up("from other hosts")),
@@ -186,10 +186,10 @@ impl Sample<'_> {
                  holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network: let fewer addresses move \
                  between containers, or split the network"
             )),
-            self.when(ENTRIES_WITHOUT_ROOM, "limit", Once,
+            self.when(ENTRIES_WITHOUT_ROOM, "limit", Once, String::from(
                 "some networks, services or containers of other hosts are unknown here, because the cluster's tables \
                  are full: remove unused ones; `vxmesh status --all` shows whose are refused"
-            .to_owned()),
+            )),
             self.when("socket_overflow", "overload", Repeated, cannot_keep_up("from other hosts"))
                 .filter(|_| self.is_overloaded("socket_overflow", "udp_receives")),
         ].into_iter().flatten()
@@ -263,8 +263,8 @@ impl Sample<'_> {
                 "dns",
                 Once,
                 format!(
-                    "DNS queries for outside names fail, because {MOST_OF_ONE} of one container or {MOST_IN_FLIGHT} of \
-                 all already wait for an answer: give the daemon a faster resolver with --dns"
+                    "DNS queries for outside names fail, because {MOST_OF_ONE} of one container or {MOST_IN_FLIGHT} \
+                     of all already wait for an answer: give the daemon a faster resolver with --dns"
                 ),
             ),
             self.when(
