@@ -37,6 +37,7 @@ pub mod balance;
 pub mod bounds;
 pub mod cluster;
 pub mod connections;
+pub mod conntrack;
 pub mod drops;
 pub mod edge;
 pub mod envelope;

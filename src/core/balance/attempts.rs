@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use foldhash::fast::FixedState;
 
-use super::flow::{Flow, Tuple};
+use super::flow::Flow;
 use crate::core::Now;
+use crate::core::conntrack::Tuple;
 use crate::core::map::{self, Map};
 use crate::wire::vxlan::Vni;
 

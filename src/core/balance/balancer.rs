@@ -5,15 +5,16 @@ use std::net::{IpAddr, SocketAddr};
 use super::affinity::Affinity;
 use super::attempts::{Attempts, Refusers};
 use super::choose::Service;
-use super::conntrack::{Conntrack, FlowCount, Sender, Stats};
-use super::flow::{Flow, Opening, Phase, Tuple};
+use super::conntrack::{Conntrack, FlowCount, Stats};
+use super::flow::{Flow, Opening};
 use super::fragments::{Fragments, Key};
-use super::packet::{Packet, Segment};
+use super::packet::Packet;
 use super::refused;
 use super::slab::FlowId;
 use super::sweep::{FlowFate, Sweep};
 use crate::core::Now;
 use crate::core::bounds;
+use crate::core::conntrack::{Segment, Sender, Tuple};
 use crate::core::drops::Reason;
 use crate::core::limit::{Limiter, Rate};
 use crate::core::map::{self, Map};
@@ -190,7 +191,7 @@ impl Balancer {
         let opens = segment.is_some_and(Segment::opens);
         let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
         let Some(flow) = self.flows.get(id) else { return Ok(None) };
-        if sender == Sender::Backend {
+        if sender == Sender::Server {
             let ends = flow.to_client();
             self.flows.see(id, sender, segment, now);
             return Ok(Some(Route::Back(ends)));
@@ -229,8 +230,8 @@ impl Balancer {
             self.expire(id);
             return None;
         }
-        if sender == Sender::Client && opens && flow.phase == Phase::Closed {
-            match flow.lingers() {
+        if sender == Sender::Client && opens && flow.state.is_closed() {
+            match flow.state.is_time_wait() {
                 true => self.flows.retire(id),
                 false => drop(self.flows.remove(id)),
             }
@@ -254,11 +255,11 @@ impl Balancer {
             Packet::Short | Packet::Other => return None,
         };
         let (id, sender) = self.live_flow(&context.tuple(ports), false, now)?;
-        let ends = self.flows.get(id).filter(|_| sender == Sender::Backend)?.to_client();
+        let ends = self.flows.get(id).filter(|_| sender == Sender::Server)?.to_client();
         if segment.is_some_and(|segment| !segment.syn() && self.yield_port(context, id, segment)) {
             return None;
         }
-        self.flows.see(id, Sender::Backend, segment, now);
+        self.flows.see(id, Sender::Server, segment, now);
         if let Some(piece) = piece {
             self.fragments.note(addresses.1, context.key(piece), Treatment::In(ends), now);
         }
@@ -288,7 +289,7 @@ impl Balancer {
     pub fn is_taken(&self, vni: Vni, protocol: u8, ends: Ends, now: Now) -> bool {
         let found = self.flows.find(&Tuple::between(vni, protocol, ends));
         let flow = found.and_then(|(id, _)| self.flows.get(id));
-        flow.is_some_and(|flow| flow.phase != Phase::Closed && !flow.is_expired(now) && flow.is_tcp())
+        flow.is_some_and(|flow| !flow.state.is_closed() && !flow.is_expired(now) && flow.is_tcp())
     }
 
     /// Forgets the flow to which a container's packets between these ends belong.
@@ -312,7 +313,7 @@ impl Balancer {
         let flow = self.flows.get(id)?;
         let (source, destination) = match sender {
             Sender::Client => flow.to_backend(),
-            Sender::Backend => flow.to_client(),
+            Sender::Server => flow.to_client(),
         };
         Some((destination, source))
     }

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::balancer::{Balancer, Called, Context, Route};
-use super::conntrack::{Full, Sender};
+use super::conntrack::Full;
 use super::flow::{Flow, Opening};
-use super::packet::Segment;
 use crate::core::Now;
+use crate::core::conntrack::{Segment, Sender};
 use crate::core::drops::Reason;
 use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};

@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-use super::flow::{Flow, Phase, Tuple};
+use super::flow::Flow;
 use super::load::{HostLoads, Loads};
-use super::packet::Segment;
 use super::slab::{FlowId, Slab};
 use crate::core::Now;
+use crate::core::conntrack::{Phase, Segment, Sender, Tuple};
 use crate::core::group::Group;
 use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
@@ -33,13 +33,6 @@ const HALF_OPEN: usize = 16_384;
 
 /// Flows that are compared to find the least valuable one.
 const SAMPLE: usize = 48;
-
-/// The sender of a packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sender {
-    Client,
-    Backend,
-}
 
 /// Counters of flows through services since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -125,7 +118,7 @@ impl Conntrack {
         let hash = self.hasher.hash_one(tuple);
         let shard = &self.index[shard_of(hash)];
         let entry = *shard.find(hash, |entry| tuple_of(&self.flows, *entry) == Some(*tuple))?;
-        Some((entry >> 1, if entry & 1 == 0 { Sender::Client } else { Sender::Backend }))
+        Some((entry >> 1, if entry & 1 == 0 { Sender::Client } else { Sender::Server }))
     }
 
     pub(super) fn get(&self, id: FlowId) -> Option<&Flow> {
@@ -150,12 +143,12 @@ impl Conntrack {
     /// Takes note of a packet of a flow.
     pub(super) fn see(&mut self, id: FlowId, sender: Sender, segment: Option<&Segment>, now: Now) {
         let Some(flow) = self.flows.get_mut(id) else { return };
-        let closed = flow.phase == Phase::Closed;
+        let closed = flow.state.is_closed();
         match sender {
             Sender::Client => flow.sent_by_client(segment, now),
-            Sender::Backend => flow.sent_by_backend(segment, now),
+            Sender::Server => flow.sent_by_backend(segment, now),
         }
-        if !closed && flow.phase == Phase::Closed {
+        if !closed && flow.state.is_closed() {
             let load = flow.load();
             self.leave(load);
         }
@@ -163,10 +156,10 @@ impl Conntrack {
 
     /// Marks a flow as closed by both sides.
     pub(super) fn close(&mut self, id: FlowId) {
-        let Some(flow) = self.flows.get_mut(id).filter(|flow| flow.phase != Phase::Closed) else {
+        let Some(flow) = self.flows.get_mut(id).filter(|flow| !flow.state.is_closed()) else {
             return;
         };
-        flow.phase = Phase::Closed;
+        flow.state.close();
         let load = flow.load();
         self.leave(load);
     }
@@ -197,10 +190,10 @@ impl Conntrack {
         let (forward, reply) = (flow.forward(), flow.reply());
         self.stats.made += u64::from(flow.has_service());
         self.stats.active += u64::from(flow.has_service());
-        if let Some(key) = flow.load().filter(|_| flow.phase != Phase::Closed) {
+        if let Some(key) = flow.load().filter(|_| !flow.state.is_closed()) {
             self.loads.add(key);
         }
-        let half_open = flow.is_half_open();
+        let half_open = flow.state.is_half_open();
         let id = self.flows.insert(flow);
         self.of_host.total.fetch_add(1, Relaxed);
         self.enter(&forward, id << 1);
@@ -229,7 +222,7 @@ impl Conntrack {
         self.strike(&reply, id << 1 | 1);
         let flow = self.flows.remove(id)?;
         self.of_host.total.fetch_sub(1, Relaxed);
-        if flow.phase != Phase::Closed {
+        if !flow.state.is_closed() {
             self.leave(flow.load());
         }
         self.stats.active -= u64::from(flow.has_service());
@@ -291,7 +284,7 @@ impl Conntrack {
             return;
         }
         let Some((id, number)) = holder.fresh.pop_front() else { return };
-        let same = |flow: &Flow| flow.number == number && flow.is_half_open();
+        let same = |flow: &Flow| flow.number == number && flow.state.is_half_open();
         if self.flows.get(id).is_some_and(same) {
             self.evict(id, now);
         }
@@ -299,7 +292,7 @@ impl Conntrack {
 
     fn evict(&mut self, id: FlowId, now: Now) {
         let Some(flow) = self.remove(id) else { return };
-        let over = flow.phase == Phase::Closed || flow.is_expired(now);
+        let over = flow.state.is_closed() || flow.is_expired(now);
         let count = if over { &mut self.stats.expired } else { &mut self.stats.evicted };
         *count += u64::from(flow.has_service());
     }
@@ -314,10 +307,10 @@ impl Conntrack {
             let holder = port.and_then(|port| self.holders.get(port.0 as usize));
             holder.is_some_and(|holder| holder.flows > share)
         };
-        let rank = |flow: &Flow| match flow.phase {
+        let rank = |flow: &Flow| match flow.state.phase() {
             _ if flow.is_expired(now) => 0,
             Phase::Closed => 0,
-            _ if greedy(flow.port()) && flow.is_half_open() => 1,
+            _ if greedy(flow.port()) && flow.state.is_half_open() => 1,
             Phase::Opening | Phase::Answered => 2,
             _ if greedy(flow.port()) => 3,
             Phase::Open => 4,

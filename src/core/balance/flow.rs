@@ -4,98 +4,24 @@
 //! address and port. The client's port is another one for the backend if the backend already has a
 //! connection with the client's own.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::packet::Segment;
 use crate::core::Now;
+use crate::core::conntrack::{Address, Phase, Segment, Sender, TcpState, Timeouts, Tuple};
 use crate::core::plan::{Neighbor, PortId};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// Timeout of an established TCP connection: two hours and four minutes (RFC 5382, REQ-5).
-/// Keepalives every two hours keep the connection alive.
-const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
-/// Timeout of a TCP connection that is opening or closing (RFC 5382, REQ-5).
-const TRANSITORY: Duration = Duration::from_secs(4 * 60);
-/// How long an ended TCP connection is known. The side that has closed first remembers the connection
-/// for one minute (Linux, FreeBSD) or two (Windows), and may refuse another one with the same ports.
-const ENDED: Duration = Duration::from_secs(2 * 60);
-/// Timeout of UDP (RFC 4787, REQ-5), and of SCTP, whose heartbeats come every half minute.
-const DATAGRAMS: Duration = Duration::from_secs(5 * 60);
 /// A flow of datagrams counts as unanswered again after this many seconds without an answer.
 /// QUIC connections end after half a minute of silence too, as a rule.
 const CONVERSATION: u32 = 30;
 
 /// Acknowledgement numbers this close to a SYN may belong to its connection.
 const NEAR_SYN: u32 = 1 << 20;
-
-/// An address in 16 bytes. IPv4 addresses are stored as IPv6 multicast addresses, which no flow
-/// has.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Address(u128);
-
-const V4: u128 = 0xff << 120;
-
-impl From<IpAddr> for Address {
-    fn from(ip: IpAddr) -> Address {
-        match ip {
-            IpAddr::V4(ip) => Address(V4 | u128::from(ip.to_bits())),
-            IpAddr::V6(ip) => Address(ip.to_bits()),
-        }
-    }
-}
-
-impl From<Address> for IpAddr {
-    fn from(Address(bits): Address) -> IpAddr {
-        match u32::try_from(bits ^ V4) {
-            Ok(bits) => Ipv4Addr::from_bits(bits).into(),
-            Err(_) => Ipv6Addr::from_bits(bits).into(),
-        }
-    }
-}
-
-/// Identifies the packets of one direction of a flow.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Tuple {
-    source: Address,
-    destination: Address,
-    /// Network, protocol, source and destination port.
-    rest: u64,
-}
-
-impl Tuple {
-    pub(super) fn new(vni: Vni, protocol: u8, (source, destination): (IpAddr, IpAddr), ports: (u16, u16)) -> Tuple {
-        Tuple::of(vni, protocol, (source.into(), destination.into()), ports)
-    }
-
-    /// The packets from one end to the other.
-    pub(super) fn between(vni: Vni, protocol: u8, (from, to): (SocketAddr, SocketAddr)) -> Tuple {
-        Tuple::new(vni, protocol, (from.ip(), to.ip()), (from.port(), to.port()))
-    }
-
-    fn of(vni: Vni, protocol: u8, (source, destination): (Address, Address), ports: (u16, u16)) -> Tuple {
-        let rest =
-            u64::from(vni.get()) << 40 | u64::from(protocol) << 32 | u64::from(ports.0) << 16 | u64::from(ports.1);
-        Tuple { source, destination, rest }
-    }
-}
-
-/// The phase of a flow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Phase {
-    /// The backend has not answered.
-    Opening,
-    /// The backend has answered a SYN.
-    Answered,
-    /// Both sides have sent packets.
-    Open,
-    /// Both sides have sent FIN, or one side RST.
-    Closed,
-}
 
 /// A flow. There may be a million flows, so every byte counts.
 #[derive(Clone)]
@@ -129,15 +55,12 @@ pub(super) struct Flow {
     /// The backend's last acknowledgement number.
     backend_ack: u32,
     pub(super) protocol: u8,
-    pub(super) phase: Phase,
+    /// Without a handshake, the backend's first reply establishes the flow.
+    pub(super) state: TcpState,
     marks: u8,
 }
 
-/// The client has sent FIN.
-const CLIENT_FIN: u8 = 1;
-/// The backend has sent FIN.
-const BACKEND_FIN: u8 = 2;
-const BOTH_FINS: u8 = CLIENT_FIN | BACKEND_FIN;
+// The bits of `marks`. Saved flows contain them, with the state's FINs in the two lowest bits.
 /// The client is its own backend.
 const HAIRPIN: u8 = 4;
 /// The client is outside, and came through this host. The edge process knows whether the client is
@@ -213,7 +136,7 @@ impl Flow {
             client_ack: 0,
             backend_ack: 0,
             protocol: opening.protocol,
-            phase: Phase::Opening,
+            state: TcpState::SYN_SENT,
             marks: 0,
         }
     }
@@ -277,7 +200,7 @@ impl Flow {
 
     /// The client's SYN, if the backend has not answered it.
     pub(super) fn syn(&self) -> Option<Segment> {
-        let unanswered = self.is_tcp() && self.phase == Phase::Opening;
+        let unanswered = self.is_tcp() && self.state.is_opening();
         unanswered.then(|| Segment::opening(self.client_next.wrapping_sub(1)))
     }
 
@@ -285,8 +208,8 @@ impl Flow {
     /// ports: a challenge ACK (RFC 5961 section 4).
     #[inline]
     pub(super) fn is_challenged_by(&self, segment: &Segment) -> bool {
-        // A flow that was saved during its handshake stays `Opening`, but its client sends ACKs.
-        let only_syns = self.phase == Phase::Opening && self.client_ack == 0;
+        // A flow that was saved during its handshake stays in SYN_SENT, but its client sends ACKs.
+        let only_syns = self.state.is_opening() && self.client_ack == 0;
         let distance = segment.acknowledged.wrapping_sub(self.client_next) as i32;
         only_syns && segment.ack() && !segment.rst() && distance.unsigned_abs() > NEAR_SYN
     }
@@ -312,11 +235,6 @@ impl Flow {
     /// The backend whose load the flow is part of. `None` if no service has chosen the backend.
     pub(super) fn load(&self) -> Option<(Vni, IpAddr)> {
         self.has_service().then(|| (self.vni, self.backend()))
-    }
-
-    /// Whether the backend's kernel may still remember the connection after its end.
-    pub(super) fn lingers(&self) -> bool {
-        self.phase == Phase::Closed && self.marks & BOTH_FINS == BOTH_FINS
     }
 
     /// Whether the client is its own backend.
@@ -351,15 +269,10 @@ impl Flow {
         matches!(self.protocol, protocol::TCP | protocol::SCTP)
     }
 
-    /// Whether the handshake is incomplete.
-    pub(super) fn is_half_open(&self) -> bool {
-        matches!(self.phase, Phase::Opening | Phase::Answered)
-    }
-
     /// Whether the backend has answered. Without a connection only recent answers count.
     pub(super) fn is_answered(&self, now: Now) -> bool {
         let recent = seconds(now).saturating_sub(self.heard) <= CONVERSATION;
-        self.phase != Phase::Opening && (recent || self.has_connection())
+        !self.state.is_opening() && (recent || self.has_connection())
     }
 
     /// Seconds since the last packet.
@@ -368,13 +281,7 @@ impl Flow {
     }
 
     pub(super) fn is_expired(&self, now: Now) -> bool {
-        let patience = match (self.is_tcp(), self.phase) {
-            (true, Phase::Open) => ESTABLISHED,
-            (true, Phase::Closed) => ENDED,
-            (true, _) => TRANSITORY,
-            (false, _) => DATAGRAMS,
-        };
-        u64::from(self.age(now)) > patience.as_secs()
+        u64::from(self.age(now)) > Timeouts::BALANCER.of(self.is_tcp(), self.state).as_secs()
     }
 
     /// Sequence and acknowledgement number of a reset that the client accepts.
@@ -385,9 +292,9 @@ impl Flow {
     /// Sequence and acknowledgement number of a reset that the backend accepts. A backend that
     /// never answered expects the client's next sequence number.
     pub(super) fn numbers_to_backend(&self) -> (u32, u32) {
-        match self.phase {
-            Phase::Opening => (self.client_next, 0),
-            _ => (self.backend_ack, self.client_ack),
+        match self.state.is_opening() {
+            true => (self.client_next, 0),
+            false => (self.backend_ack, self.client_ack),
         }
     }
 
@@ -395,16 +302,13 @@ impl Flow {
     pub(super) fn sent_by_client(&mut self, segment: Option<&Segment>, now: Now) {
         self.seen = seconds(now);
         let Some(segment) = segment else { return };
-        if self.phase == Phase::Opening || later(segment.end(), self.client_next) {
+        if self.state.is_opening() || later(segment.end(), self.client_next) {
             self.client_next = segment.end();
         }
-        if segment.ack() && (self.is_half_open() || later(segment.acknowledged, self.client_ack)) {
+        if segment.ack() && (self.state.is_half_open() || later(segment.acknowledged, self.client_ack)) {
             self.client_ack = segment.acknowledged;
         }
-        if self.phase == Phase::Answered && segment.ack() && !segment.syn() {
-            self.phase = Phase::Open;
-        }
-        self.note_end(segment, CLIENT_FIN);
+        self.state.see(Sender::Client, segment);
     }
 
     /// Takes note of a packet from the backend.
@@ -412,25 +316,15 @@ impl Flow {
         self.seen = seconds(now);
         self.heard = self.seen;
         let Some(segment) = segment else {
-            if self.phase == Phase::Opening {
-                self.phase = Phase::Open;
+            if self.state.is_opening() {
+                self.state.establish();
             }
             return;
         };
         if segment.ack() {
             self.backend_ack = segment.acknowledged;
         }
-        if self.phase == Phase::Opening && segment.syn() && segment.ack() {
-            self.phase = Phase::Answered;
-        }
-        self.note_end(segment, BACKEND_FIN);
-    }
-
-    fn note_end(&mut self, segment: &Segment, fin: u8) {
-        self.marks |= if segment.fin() { fin } else { 0 };
-        if segment.rst() || self.marks & BOTH_FINS == BOTH_FINS {
-            self.phase = Phase::Closed;
-        }
+        self.state.see(Sender::Server, segment);
     }
 
     /// The flow for the next daemon. `edge` is the TAP of clients outside.
@@ -443,8 +337,8 @@ impl Flow {
             backend: self.backend(),
             protocol: self.protocol,
             ports: self.ports,
-            phase: self.phase,
-            marks: self.marks | if outside { OUTSIDE } else { 0 },
+            phase: self.state.phase(),
+            marks: self.marks | self.state.fins() | if outside { OUTSIDE } else { 0 },
             sequence: (self.client_next, self.client_ack, self.backend_ack),
             age: self.age(now),
         };
@@ -454,7 +348,7 @@ impl Flow {
     /// The flow of a client outside, with the backend that the edge process has named.
     pub(super) fn of_edge(opening: &Opening, backend: IpAddr, now: Now) -> Flow {
         let flow = Flow::new(opening, SocketAddr::new(backend, opening.ports.1), 0, now);
-        Flow { phase: Phase::Answered, marks: OUTSIDE, ..flow }
+        Flow { state: TcpState::SYN_RECV, marks: OUTSIDE, ..flow }
     }
 
     /// Restores a flow, `elapsed` after it was saved. `None` if the flow has expired. `now` starts
@@ -473,9 +367,10 @@ impl Flow {
             ports: saved.ports,
         };
         let (client_next, client_ack, backend_ack) = saved.sequence;
-        let (phase, marks, inner) = (saved.phase, saved.marks, *inner);
+        let state = TcpState::restore(saved.phase, saved.marks);
+        let (marks, inner) = (saved.marks & !TcpState::FIN_MASK, *inner);
         let flow = Flow::new(&opening, SocketAddr::new(saved.backend, inner.1), 0, Now::ZERO);
-        let mut flow = Flow { phase, marks, inner, client_next, client_ack, backend_ack, ..flow };
+        let mut flow = Flow { state, marks, inner, client_next, client_ack, backend_ack, ..flow };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
         if flow.is_expired(age) {
             return None;

@@ -55,9 +55,10 @@ mod tests;
 pub use balancer::{Balancer, Called, Context, Ends, Route};
 pub use conntrack::{FlowCount, Stats};
 pub use fragments::{Fragments, Key};
-pub use packet::{Packet, Segment};
+pub use packet::Packet;
 pub use refused::{Moved, Refused};
 pub use saved::{SaveScope, deal_saved, join_saved};
 pub use sweep::Notice;
 
+pub use super::conntrack::Segment;
 pub use super::plan::{Backend, Scheduler, Standing, Vip, VipSpec};

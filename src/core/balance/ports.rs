@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use super::balancer::{Balancer, Context, Ends};
-use super::conntrack::Sender;
-use super::flow::{Flow, Opening, Phase};
-use super::packet::{Packet, Segment};
+use super::flow::{Flow, Opening};
+use super::packet::Packet;
 use super::slab::FlowId;
 use crate::core::Now;
+use crate::core::conntrack::{Segment, Sender};
 use crate::core::plan::schedule::mix;
 use crate::core::plan::{PortId, Target};
 use crate::wire::frame::protocol;
@@ -52,7 +52,7 @@ impl Balancer {
     fn pick_up(&mut self, opening: &Opening, now: Now) -> Option<FlowId> {
         let server = SocketAddr::new(opening.called, opening.ports.1);
         let mut flow = Flow::new(opening, server, 0, now).of_kind(false, None);
-        flow.phase = Phase::Open;
+        flow.state.establish();
         if !self.is_free(&flow, now) || !self.pickups.take(opening.port?, now, 1) {
             return None;
         }
@@ -126,9 +126,9 @@ impl Balancer {
         // A client's kernel may use a port again for the same address and port at once, because its
         // sequence numbers and timestamps go on. Both differ for another address.
         let yields = |other: &Flow| {
-            let ended = other.phase == Phase::Closed;
+            let ended = other.state.is_closed();
             let again = other.forward() == flow.forward();
-            other.is_expired(now) || ended && (again || !other.lingers())
+            other.is_expired(now) || ended && (again || !other.state.is_time_wait())
         };
         let free = |tuple| {
             let other = self.flows.find(&tuple).and_then(|(id, _)| self.flows.get(id));

@@ -8,11 +8,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::balancer::{Balancer, Called, Context, Ends, Route};
 use super::choose::NewFlow;
-use super::conntrack::Sender;
-use super::flow::{Flow, Tuple};
+use super::flow::Flow;
 use super::packet::Packet;
 use super::sweep::{Notice, service};
 use crate::core::Now;
+use crate::core::conntrack::{Sender, Tuple};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::core::limit::Rate;
 use crate::core::plan::{Network, Target, Vip};
@@ -102,7 +102,7 @@ impl Balancer {
         let (id, sender) = self.live_flow(&tuple, false, now)?;
         let flow = self.flows.get(id).filter(|flow| refused.concerns(flow))?;
         let vip = network.versioned_vip(service(network, flow)?.ip)?;
-        if sender != Sender::Backend || !self.retries.take(flow.port(), now, 1) {
+        if sender != Sender::Server || !self.retries.take(flow.port(), now, 1) {
             return None;
         }
         let made = self.flows.stats.made;

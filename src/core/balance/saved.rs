@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::balancer::{Balancer, Ends};
-use super::conntrack::Sender;
-use super::flow::{Flow, Opening, Saved, SavedWithPorts, Tuple};
+use super::flow::{Flow, Opening, Saved, SavedWithPorts};
 use crate::core::Now;
+use crate::core::conntrack::{Sender, Tuple};
 use crate::core::group::{ByGroup, Group};
 use crate::core::map;
 use crate::core::plan::PortId;

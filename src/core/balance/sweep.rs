@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::balancer::{Balancer, Ends};
-use super::flow::{Flow, Phase};
+use super::flow::Flow;
 use super::reset;
 use super::slab::FlowId;
 use crate::core::Now;
@@ -100,12 +100,12 @@ impl Balancer {
         }
         let vip = network.and_then(|network| service(network, flow));
         let backend = vip.filter(|_| there).and_then(|vip| vip.backend(flow.backend()));
-        let unanswered = flow.phase == Phase::Opening;
+        let unanswered = flow.state.is_opening();
         match (vip, backend) {
             (Some(vip), Some(backend)) => fate_with_backend(flow, vip, backend, now, again),
             _ if flow.version == 0 && self.grace.is_some_and(|end| now < end) => FlowFate::Wait,
             (Some(vip), None) if unanswered && !vip.is_down() => FlowFate::Forget,
-            _ if flow.has_service() && flow.is_tcp() && flow.phase != Phase::Closed => FlowFate::Reset,
+            _ if flow.has_service() && flow.is_tcp() && !flow.state.is_closed() => FlowFate::Reset,
             _ => FlowFate::Forget,
         }
     }
@@ -214,7 +214,7 @@ impl Balancer {
             return;
         }
         if flow.load().is_some_and(|backend| self.sweep.resetting.contains(&backend)) {
-            match network.filter(|_| flow.is_tcp() && flow.phase != Phase::Closed) {
+            match network.filter(|_| flow.is_tcp() && !flow.state.is_closed()) {
                 Some(network) => self.reset_flow(network, id),
                 None => drop(self.flows.remove(id)),
             }
@@ -284,7 +284,7 @@ pub(super) fn service<'a>(network: &'a Network, flow: &Flow) -> Option<&'a Arc<V
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.
 fn fate_with_backend(flow: &Flow, vip: &Vip, backend: &Backend, now: Now, again: bool) -> FlowFate {
     let connected = flow.has_connection();
-    let unanswered = flow.phase == Phase::Opening && !backend.is_usable();
+    let unanswered = flow.state.is_opening() && !backend.is_usable();
     match backend.standing {
         Standing::Unhealthy if !connected => FlowFate::Forget,
         Standing::Silent if !flow.is_tcp() && !flow.is_answered(now) => FlowFate::Forget,

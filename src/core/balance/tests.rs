@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::conntrack::{Conntrack, Full, Sender};
+use super::conntrack::{Conntrack, Full};
 use super::flow::{Flow, Opening};
-use super::packet::Segment;
 use crate::core::Now;
+use crate::core::conntrack::{Segment, Sender};
 use crate::core::plan::PortId;
 use crate::wire::vxlan::Vni;
 
@@ -31,7 +31,7 @@ fn flow(port: u32, protocol: u8, n: u32) -> Flow {
 
 fn opened(flows: &mut Conntrack, port: u32, n: u32) -> Option<u32> {
     let id = flows.insert(flow(port, 17, n), NOW).ok()?;
-    flows.see(id, Sender::Backend, None, NOW);
+    flows.see(id, Sender::Server, None, NOW);
     Some(id)
 }
 
@@ -58,7 +58,7 @@ fn a_million_idle_flows_fit_into_200_mb() {
     assert!((100_000_000..170_000_000).contains(&bytes), "{bytes}");
     for n in 0..1 << 20 {
         let (id, sender) = flows.find(&flow(n >> 14, 17, n).reply()).unwrap();
-        assert_eq!(sender, Sender::Backend);
+        assert_eq!(sender, Sender::Server);
         flows.remove(id).unwrap();
     }
     assert!(flows.bytes() < 1_000_000, "{} bytes are left", flows.bytes());

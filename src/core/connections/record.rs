@@ -6,18 +6,11 @@ use std::time::Duration;
 use super::key::{Key, Sign, Way};
 use super::report::{Connection, Outcome, Owner, Share, Stage};
 use crate::core::Now;
+use crate::core::conntrack::{Sender, TcpState, Timeouts};
 use crate::core::drops::Reason;
 use crate::core::traffic::{Traffic, Volume};
 use crate::wire::frame::protocol;
 
-/// The timeout of an open TCP connection, as for virtual IPs.
-const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
-/// The timeout of a half-closed TCP connection.
-const HALF_CLOSED: Duration = Duration::from_secs(2 * 60);
-/// The timeout for datagrams and handshakes. Linux repeats a SYN after 1 to 16 seconds at first.
-const QUIET: Duration = Duration::from_secs(30);
-/// How long a closed or refused connection waits for its last packets.
-const LINGER: Duration = Duration::from_millis(500);
 /// After this time, a connection counts as lasting, and a SYN as unanswered.
 const LASTING: Duration = Duration::from_secs(2);
 /// Linux gives clients their ports from here on.
@@ -25,19 +18,12 @@ const EPHEMERAL: u16 = 32768;
 
 /// The container is the client.
 const OUTGOING: u8 = 1;
-/// The client has sent a SYN, and the server has not accepted it.
-const OPENING: u8 = 2;
-/// The container has sent FIN.
-const OWN_FIN: u8 = 4;
-/// The other end has sent FIN.
-const PEER_FIN: u8 = 8;
 /// A link has counted the connection.
-const COUNTED: u8 = 16;
+const COUNTED: u8 = 2;
 /// A report has named the connection as open.
-const ANNOUNCED: u8 = 32;
+const ANNOUNCED: u8 = 4;
 /// A packet has passed since.
-const WENT_ON: u8 = 64;
-const BOTH_FINS: u8 = OWN_FIN | PEER_FIN;
+const WENT_ON: u8 = 8;
 
 /// A time in eight bytes: seconds, and 30 bits of nanoseconds.
 #[derive(Clone, Copy)]
@@ -70,8 +56,11 @@ pub(super) struct Record {
     fault: Outcome,
     /// The number of the client's packets at that time.
     fault_at: u32,
+    state: TcpState,
     marks: u8,
 }
+
+const _: () = assert!(size_of::<Record>() <= 136);
 
 impl Record {
     /// The record for a connection's first packet, which [`Record::see`] must count.
@@ -96,7 +85,8 @@ impl Record {
             backend: Ipv6Addr::UNSPECIFIED,
             fault: Outcome::Forwarded,
             fault_at: 0,
-            marks: outgoing | if sign == Sign::Syn { OPENING } else { 0 },
+            state: if sign == Sign::Syn { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
+            marks: outgoing,
         }
     }
 
@@ -113,7 +103,7 @@ impl Record {
     pub(super) fn see(&mut self, way: Way, sign: Sign, volume: Volume, now: Now) {
         let of_server = way != self.way_of_client();
         // An ICMP error does not end an open TCP connection.
-        let is_heeded = of_server && (self.has(OPENING) || !self.is_tcp());
+        let is_heeded = of_server && (!self.state.is_answered() || !self.is_tcp());
         match sign {
             Sign::PortClosed | Sign::Unreachable if !is_heeded => return,
             Sign::PortClosed => return self.note_fault(Outcome::Refused),
@@ -121,13 +111,13 @@ impl Record {
             _ => self.add(way, volume, now),
         }
         match sign {
-            Sign::Accept if of_server => self.marks &= !OPENING,
-            Sign::Fin => self.marks |= if way == Way::Sent { OWN_FIN } else { PEER_FIN },
+            Sign::Accept if of_server => self.state.establish(),
+            Sign::Fin => self.state.see_fin(if of_server { Sender::Server } else { Sender::Client }),
             Sign::Reset if is_heeded => {
                 self.note_fault(Outcome::Refused);
-                self.marks |= BOTH_FINS;
+                self.state.close();
             }
-            Sign::Reset => self.marks |= BOTH_FINS,
+            Sign::Reset => self.state.close(),
             _ => {}
         }
     }
@@ -162,7 +152,7 @@ impl Record {
 
     /// Whether both sides have sent FIN, or one side RST.
     pub(super) fn is_closed(&self) -> bool {
-        self.has(BOTH_FINS)
+        self.state.is_closed()
     }
 
     fn way_of_client(&self) -> Way {
@@ -184,25 +174,22 @@ impl Record {
     /// `None` while a handshake may still succeed.
     fn outcome(&self, now: Now) -> Option<Outcome> {
         let is_late = self.is_closed() || now >= self.began.time() + LASTING;
-        match self.has(OPENING) {
-            true => self.present_fault().or(is_late.then_some(Outcome::Unanswered)),
-            false => self.present_fault().or(Some(Outcome::Forwarded)),
+        match self.state.is_answered() {
+            true => self.present_fault().or(Some(Outcome::Forwarded)),
+            false => self.present_fault().or(is_late.then_some(Outcome::Unanswered)),
         }
     }
 
     /// No more packets will come, so a handshake cannot succeed.
     pub(super) fn give_up(&mut self) {
-        self.marks |= BOTH_FINS;
+        self.state.close();
     }
 
     /// Whether the record can go.
     pub(super) fn is_over(&self, now: Now) -> bool {
-        let timeout = match self.is_tcp() {
-            _ if self.is_closed() => LINGER,
-            _ if self.present_fault().is_some() => LASTING,
-            true if self.marks & BOTH_FINS != 0 => HALF_CLOSED,
-            true if !self.has(OPENING) => ESTABLISHED,
-            _ => QUIET,
+        let timeout = match self.present_fault() {
+            Some(_) if !self.is_closed() => LASTING,
+            _ => Timeouts::ACCOUNTING.of(self.is_tcp(), self.state),
         };
         now >= self.last.time() + timeout
     }

@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use super::{Flow, INCOMING};
 use crate::core::Now;
+pub use crate::core::conntrack::Ends;
+use crate::core::conntrack::NAT_CLOSED_TIMEOUT;
 use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
@@ -14,36 +15,9 @@ use crate::wire::vxlan::Vni;
 /// The most flows that containers may have begun, until the edge process says how many it can hold.
 /// Version 0.1 does not say it.
 const MOST: usize = 8192;
-/// How long an ended flow is still translated: last packets may be sent again.
-const AFTERLIFE: Duration = Duration::from_secs(60);
 
 /// Ports that are tried for a client whose own is taken.
 pub(super) const TRIES: usize = 64;
-
-/// Both ends of a flow, as the container's packets name them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Ends {
-    /// The container's network.
-    pub vni: Vni,
-    /// TCP, UDP or ICMP.
-    pub protocol: u8,
-    /// The container, or the virtual IP that a client called.
-    pub inside: SocketAddr,
-    /// The other end.
-    pub outside: SocketAddr,
-}
-
-impl Ends {
-    /// Whether these are the ends of TCP or UDP, and not of a ping.
-    pub fn is_connection(&self) -> bool {
-        matches!(self.protocol, protocol::TCP | protocol::UDP)
-    }
-
-    /// The outside end, as a key in the tables of clients.
-    pub(super) fn client(&self) -> Client {
-        (self.vni, self.protocol, self.outside)
-    }
-}
 
 /// The phase of a flow.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +84,10 @@ impl Flow {
 
 /// A client's network, protocol and address.
 pub(super) type Client = (Vni, u8, SocketAddr);
+
+pub(super) fn client_of(ends: &Ends) -> Client {
+    (ends.vni, ends.protocol, ends.outside)
+}
 
 #[derive(Debug)]
 struct Entry {
@@ -212,7 +190,7 @@ impl Flows {
 
     /// Whether a client outside has a live flow, to whatever container.
     pub fn has_client(&self, ends: &Ends) -> bool {
-        self.clients.contains_key(&ends.client())
+        self.clients.contains_key(&client_of(ends))
     }
 
     /// Both ends and the phase of a flow.
@@ -282,7 +260,7 @@ impl Flows {
         *self.live.entry((ends.vni, ends.inside.ip(), begun)).or_default() += 1;
         match begun {
             Begun::Here => self.begun_here += 1,
-            Begun::Outside => *self.clients.entry(ends.client()).or_default() += 1,
+            Begun::Outside => *self.clients.entry(client_of(&ends)).or_default() += 1,
         }
     }
 
@@ -386,13 +364,13 @@ impl Flows {
         count_down(&mut self.live, &(ends.vni, ends.inside.ip(), begun));
         match begun {
             Begun::Here => self.begun_here -= 1,
-            Begun::Outside => count_down(&mut self.clients, &ends.client()),
+            Begun::Outside => count_down(&mut self.clients, &client_of(ends)),
         }
     }
 
     fn forget_old(&mut self, now: Now) {
         while let Some((ended, flow)) = self.ended.front().copied()
-            && (ended + AFTERLIFE <= now || self.ended.len() > self.most)
+            && (ended + NAT_CLOSED_TIMEOUT <= now || self.ended.len() > self.most)
         {
             self.ended.pop_front();
             // The number may have been given to another flow.
@@ -469,14 +447,14 @@ mod tests {
         assert_eq!(flows.find(&ends(1, 1)), Some(first));
         assert!(flows.live.is_empty());
         let second = flows.open(ends(1, 2), Phase::Open).unwrap();
-        flows.end(second, AFTERLIFE);
+        flows.end(second, NAT_CLOSED_TIMEOUT);
         assert_eq!(flows.find(&ends(1, 1)), None);
         assert_eq!(flows.find(&ends(1, 2)), Some(second));
         // The container uses the port again.
         let third = flows.open(ends(1, 2), Phase::Open).unwrap();
         assert_eq!((flows.get(second), flows.find(&ends(1, 2))), (None, Some(third)));
         // Only the flow that ended is forgotten.
-        flows.end(third, AFTERLIFE * 3);
+        flows.end(third, NAT_CLOSED_TIMEOUT * 3);
         assert_eq!(flows.entries.len(), 1);
     }
 

@@ -9,15 +9,12 @@
 use std::time::Duration;
 
 use super::Flow;
-use super::flows::Ends;
 use crate::core::Now;
-use crate::core::balance::Segment;
+use crate::core::conntrack::{Ends, INGRESS_SYN_TIMEOUT, Segment};
 use crate::core::map::{self, Map};
 
 /// All calls that are remembered at a time.
 const MOST: usize = 8192;
-/// How long a call is remembered.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Old calls are looked for this often at most.
 const PURGE: Duration = Duration::from_secs(1);
 /// A SYN may be repeated while the answer is on its way. Then the next segment of the container may
@@ -51,7 +48,7 @@ impl Handshakes {
     pub fn call(&mut self, ends: Ends, syn: &Segment, flow: Option<Flow>, now: Now) {
         if now >= self.purged + PURGE {
             self.purged = now;
-            self.calls.retain(|_, call| call.at + PATIENCE > now);
+            self.calls.retain(|_, call| call.at + INGRESS_SYN_TIMEOUT > now);
         }
         if self.calls.len() < MOST {
             self.calls.insert(ends, Call { at: now, syn: Some(syn.sequence), flow });

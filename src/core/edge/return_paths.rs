@@ -11,20 +11,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::flows::{Client, Ends, TRIES};
+use super::flows::{Client, TRIES, client_of};
 use crate::core::Now;
-use crate::core::balance::Segment;
 use crate::core::bounds;
+use crate::core::conntrack::{Ends, Phase, Segment, Sender, TcpState, Timeouts};
 use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
 /// All connections at a time.
 const MOST: usize = bounds::MAX_RETURN_PATHS;
-/// How long a silent one is remembered: as in the table of services' flows.
-const ESTABLISHED: Duration = Duration::from_secs(2 * 3600 + 4 * 60);
-const DATAGRAMS: Duration = Duration::from_secs(5 * 60);
-const CLOSED: Duration = Duration::from_secs(60);
 /// Old connections are looked for this often at most.
 const PURGE: Duration = Duration::from_secs(1);
 
@@ -32,11 +28,18 @@ const PURGE: Duration = Duration::from_secs(1);
 struct Path<V> {
     by: V,
     seen: Now,
-    /// One FIN of each side, or a reset.
-    ends: u8,
+    state: TcpState,
     /// Whether its beginning was seen. One that only seems to go on may be over: its last packet
     /// came after a restart.
     begun: bool,
+}
+
+impl<V> Path<V> {
+    fn see(&mut self, sender: Sender, segment: Option<&Segment>) {
+        if let Some(segment) = segment {
+            self.state.see(sender, segment);
+        }
+    }
 }
 
 /// A path as it is saved for the next daemon. The format is frozen.
@@ -70,10 +73,6 @@ pub struct ReturnPaths<V> {
     /// How often the table had no room for a connection.
     pub(crate) refused: u64,
 }
-
-const CLIENT: u8 = 1;
-const CONTAINER: u8 = 2;
-const BOTH: u8 = CLIENT | CONTAINER;
 
 impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     /// An empty table. `seed` keys the look-ups.
@@ -128,7 +127,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         }
         let port = *self.moved.get(&(*ends, by))?;
         let path = self.paths.get(&at_port(ends, port)).filter(|path| path.by == by)?;
-        (!opens || path.ends != BOTH).then_some(port)
+        (!opens || !path.state.is_closed()).then_some(port)
     }
 
     /// Whether a client's connection is known.
@@ -139,9 +138,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
 
     /// Whether a connection of this client is not over.
     pub fn has_client(&self, ends: &Ends, now: Now) -> bool {
-        let ends = self.clients.get(&ends.client());
+        let ends = self.clients.get(&client_of(ends));
         let found = ends.and_then(|ends| Some((ends, self.paths.get(ends)?)));
-        found.is_some_and(|(ends, path)| path.ends != BOTH && !is_over(ends, path, now))
+        found.is_some_and(|(ends, path)| !path.state.is_closed() && !is_over(ends, path, now))
     }
 
     /// Takes note of a client's packet and its path. `false` if the answers would be taken for
@@ -150,11 +149,14 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         let opens = segment.is_none_or(Segment::opens);
         match self.paths.get_mut(&ends) {
             Some(path) if path.by == by => {
-                let is_reused = opens && (path.ends != 0 || is_over(&ends, path, now));
+                let is_reused = opens && (path.state.is_closing() || is_over(&ends, path, now));
                 self.opened += u64::from(is_reused && ends.is_connection());
                 path.seen = now;
                 path.begun |= opens;
-                path.ends = if opens { 0 } else { path.ends | marks(segment, CLIENT) };
+                match opens {
+                    true => path.state = TcpState::ESTABLISHED,
+                    false => path.see(Sender::Client, segment),
+                }
                 return true;
             }
             // A client may use its port again at once, and for another host.
@@ -165,9 +167,10 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         let room = self.paths.len() < MOST || self.paths.contains_key(&ends);
         self.refused += u64::from(!room);
         if room {
-            let path = Path { by, seen: now, ends: marks(segment, CLIENT), begun: opens };
+            let mut path = Path { by, seen: now, state: TcpState::ESTABLISHED, begun: opens };
+            path.see(Sender::Client, segment);
             self.paths.insert(ends, path);
-            self.clients.insert(ends.client(), ends);
+            self.clients.insert(client_of(&ends), ends);
             self.opened += u64::from(ends.is_connection());
         }
         room
@@ -204,7 +207,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     pub fn back(&mut self, ends: &Ends, segment: Option<&Segment>, now: Now) -> Option<V> {
         let path = self.paths.get_mut(ends)?;
         path.seen = path.seen.max(now);
-        path.ends |= marks(segment, CONTAINER);
+        path.see(Sender::Server, segment);
         Some(path.by)
     }
 }
@@ -215,10 +218,10 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
         let live = self
             .paths
             .iter()
-            .filter(move |(ends, path)| ends.is_connection() && path.ends != BOTH && !is_over(ends, path, now));
+            .filter(move |(ends, path)| ends.is_connection() && !path.state.is_closed() && !is_over(ends, path, now));
         live.map(move |(&Ends { vni, protocol, inside, outside }, path)| {
             let age = now.saturating_sub(path.seen).as_secs() as u32;
-            let (by, fins, begun) = (path.by.into(), path.ends, path.begun);
+            let (by, fins, begun) = (path.by.into(), path.state.fins(), path.begun);
             SavedPath { vni, protocol, inside, outside, by, fins, begun, age }
         })
     }
@@ -229,7 +232,7 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
         let SavedPath { vni, protocol, inside, outside, fins, begun, .. } = *saved;
         let ends = Ends { vni, protocol, inside, outside };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
-        let path = Path { by: by(saved.by), seen: Now::ZERO, ends: fins & BOTH, begun };
+        let path = Path { by: by(saved.by), seen: Now::ZERO, state: TcpState::restore(Phase::Open, fins), begun };
         if is_over(&ends, &path, age) || self.paths.len() >= MOST {
             return false;
         }
@@ -237,7 +240,7 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
             self.moved.insert((at_port(&ends, saved.by.port()), path.by), outside.port());
         }
         self.paths.insert(ends, Path { seen: now.saturating_sub(age), ..path });
-        self.clients.insert(ends.client(), ends);
+        self.clients.insert(client_of(&ends), ends);
         true
     }
 }
@@ -247,26 +250,13 @@ fn at_port(ends: &Ends, port: u16) -> Ends {
     Ends { outside: SocketAddr::new(ends.outside.ip(), port), ..*ends }
 }
 
-fn marks(segment: Option<&Segment>, side: u8) -> u8 {
-    match segment {
-        Some(segment) if segment.rst() => BOTH,
-        Some(segment) if segment.fin() => side,
-        _ => 0,
-    }
-}
-
 /// Whether a new connection may replace this one.
 fn yields<V>(ends: &Ends, path: &Path<V>, opens: bool, now: Now) -> bool {
-    opens && (path.ends == BOTH || !path.begun || !ends.is_connection()) || is_over(ends, path, now)
+    opens && (path.state.is_closed() || !path.begun || !ends.is_connection()) || is_over(ends, path, now)
 }
 
 fn is_over<V>(ends: &Ends, path: &Path<V>, now: Now) -> bool {
-    let patience = match ends.protocol {
-        protocol::TCP if path.ends == BOTH => CLOSED,
-        protocol::TCP => ESTABLISHED,
-        _ => DATAGRAMS,
-    };
-    now.saturating_sub(path.seen) > patience
+    now.saturating_sub(path.seen) > Timeouts::RETURN_PATHS.of(ends.protocol == protocol::TCP, path.state)
 }
 
 #[cfg(test)]
@@ -309,7 +299,7 @@ mod tests {
         let mut paths = ReturnPaths::new(1);
         assert!(paths.note(ends(1), HOST, Some(&segment(flag::SYN)), Now::ZERO));
         assert!(paths.note(ends(1), HOST, Some(&segment(flag::FIN | flag::ACK)), Now::ZERO));
-        let later = CLOSED + Duration::from_secs(1);
+        let later = Timeouts::RETURN_PATHS.closed + Duration::from_secs(1);
         assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), later), "half closed");
         paths.back(&ends(1), Some(&segment(flag::FIN | flag::ACK)), Now::ZERO);
         assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::ACK)), Now::ZERO));
@@ -349,7 +339,7 @@ mod tests {
             (0..100_000).filter(|client| paths.note(ends(*client), HOST, Some(&segment(flag::RST)), Now::ZERO));
         assert_eq!(opened.count(), MOST);
         assert_eq!(paths.refused, 100_000 - MOST as u64);
-        assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), CLOSED * 2));
+        assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), Timeouts::RETURN_PATHS.closed * 2));
         assert_eq!(paths.paths.len(), 1);
     }
 }

@@ -88,8 +88,8 @@ use std::net::IpAddr;
 
 use super::Now;
 use super::balance::{FlowCount, Moved, Notice, Refused};
+use super::conntrack::Ends;
 use super::drops::Reason;
-use super::edge::flows::Ends;
 use super::edge::message::Report;
 use super::group::Group;
 use super::plan::{Plan, PortId, Target};

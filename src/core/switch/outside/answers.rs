@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::packet::{Echo, Outgoing, completed, ends_from, to_edge};
 use super::state::{Outside, Translator};
 use crate::core::balance::{self, Notice, Packet};
-use crate::core::edge::flows::Ends;
+use crate::core::conntrack::Ends;
 use crate::core::edge::message::Order;
 use crate::core::edge::{Flow, HOST_MAC};
 use crate::core::plan::Target;

@@ -2,10 +2,10 @@
 
 use super::packet::{container, ends_to, for_edge};
 use super::state::Translator;
-use crate::core::balance::{Packet, Segment};
+use crate::core::balance::Packet;
+use crate::core::conntrack::{Ends, Segment};
 use crate::core::drops::Reason;
 use crate::core::edge::Flow;
-use crate::core::edge::flows::Ends;
 use crate::core::edge::message::{Order, Placement};
 use crate::core::plan::{PortId, Target};
 use crate::core::switch::arrival::{Arrival, Verdict};

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::state::Outside;
-use crate::core::balance::{Packet, Segment};
-use crate::core::edge::flows::Ends;
+use crate::core::balance::Packet;
+use crate::core::conntrack::{Ends, Segment};
 use crate::core::edge::message::Container;
 use crate::core::edge::{self, Flow};
 use crate::core::plan::Exit;

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 
 use super::packet::{Echo, ends_to};
 use super::state::{Outside, Translator};
-use crate::core::balance::Segment;
+use crate::core::conntrack::{Ends, Segment};
 use crate::core::drops::Reason;
-use crate::core::edge::flows::Ends;
 use crate::core::plan::Target;
 use crate::core::switch::arrival::{Arrival, Verdict};
 use crate::wire::partial::looks_partial;

@@ -1,0 +1,36 @@
+//! Connection tracking (conntrack): the flow key, the TCP state machine and the timeouts that all flow tables share.
+//!
+//! This module has no table of its own. Each table belongs to the code that decides with it:
+//!
+//! | table | tracks | key | state | timeouts |
+//! | --- | --- | --- | --- | --- |
+//! | `balance::conntrack` | DNAT to a service's backends | `Tuple` | `TcpState` | `Timeouts::BALANCER` |
+//! | `edge::flows` | egress and ingress NAT | [`Ends`] | the edge's socket | `NAT_CLOSED_TIMEOUT` |
+//! | `edge::return_paths` | where a client's replies go | [`Ends`] | `TcpState` | `Timeouts::RETURN_PATHS` |
+//! | `edge::handshakes` | unanswered ingress SYNs | [`Ends`] | the SYN's number | `INGRESS_SYN_TIMEOUT` |
+//! | `connections` | counters for `top` and `flows` | its own | `TcpState` | `Timeouts::ACCOUNTING` |
+//!
+//! # Where the tables differ
+//!
+//! * **Keys.** [`Ends`] is the same for both directions of a flow. The balancer rewrites addresses and ports, so it
+//!   indexes each direction by a `Tuple`, as Linux does with its original and reply tuples. `connections` sees every
+//!   packet of every container: its key keeps the bytes in wire order, and needs no VNI, since each container has
+//!   its own table.
+//! * **The handshake.** Only the balancer follows all three steps, because it evicts half-open flows first and moves
+//!   refused ones to another backend. `connections` counts a plain ACK without looking at the state, so there the
+//!   SYN-ACK establishes a connection. A return path starts as established: any packet of the client creates it.
+//! * **The end.** `edge::flows` reads no FIN and has no idle timeout. The edge process terminates the connection in
+//!   a socket, and reports when that is closed.
+//! * **Timeouts.** A NAT entry that expires early breaks its connection, so the balancer keeps the minimums of
+//!   RFC 5382 and the recommendation of RFC 4787. No packet depends on a record of `connections`, and users should
+//!   see the end of a connection soon, so its other timeouts are short.
+
+mod key;
+mod tcp;
+mod timeouts;
+
+pub use key::Ends;
+pub(crate) use key::{Address, Tuple};
+pub use tcp::Segment;
+pub(crate) use tcp::{Phase, Sender, TcpState};
+pub(crate) use timeouts::{INGRESS_SYN_TIMEOUT, NAT_CLOSED_TIMEOUT, Timeouts};
