@@ -2,25 +2,18 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::balancer::{Balancer, Called, Context, Route};
+use super::balancer::Balancer;
 use super::conntrack::Full;
+use super::context::{Called, Context, Route};
 use super::flow::{Flow, Opening};
 use crate::core::Now;
 use crate::core::conntrack::{Segment, Sender};
 use crate::core::drops::Reason;
 use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};
-use crate::wire::vxlan::Vni;
 
 /// Most backends that are tried for a new flow.
 const TRIES: usize = 256;
-
-/// State of a virtual IP that has had flows.
-pub(super) struct Service {
-    pub(super) version: u64,
-    /// Position of the next backend in the scheduler's table.
-    pub(super) turn: u64,
-}
 
 /// A flow that needs a backend.
 pub(super) struct NewFlow<'a> {
@@ -114,12 +107,6 @@ impl Balancer {
         let room = self.find_room(&mut flow, !*clash, now);
         *clash = !room;
         room.then_some((flow, neighbor))
-    }
-
-    /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.
-    pub(super) fn heed(&mut self, key: (Vni, IpAddr), version: u64) -> &mut Service {
-        let seed = mix(self.seed ^ u64::from(key.0.get()));
-        self.services.entry(key).or_insert(Service { version, turn: stir(seed, key.1) })
     }
 
     /// The start of the search: a preferred backend, if there is one, and the position in the

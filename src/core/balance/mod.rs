@@ -8,7 +8,9 @@
 //! | flow | one flow: its addresses, phase and timeouts |
 //! | conntrack, slab | all flows, with an index by both directions and limits |
 //! | fragments, affinity | remembers choices for later fragments, and for later flows of a client |
-//! | balancer | finds the flow of a packet, and its backend |
+//! | context | the arguments and results of the calls |
+//! | balancer | the state of all parts |
+//! | dnat | finds the flow of a packet, and its new addresses |
 //! | choose | chooses the backend of a new flow |
 //! | load | counts the flows to each backend, also those of other groups |
 //! | ports | gives each connection of a client a port of its own at the backend |
@@ -37,6 +39,8 @@ mod attempts;
 mod balancer;
 mod choose;
 mod conntrack;
+mod context;
+mod dnat;
 mod flow;
 mod fragments;
 mod load;
@@ -52,13 +56,13 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use balancer::{Balancer, Called, Context, Ends, Route};
+pub use balancer::Balancer;
 pub use conntrack::{FlowCount, Stats};
+pub use context::{Called, Context, Ends, Notice, Route};
 pub use fragments::{Fragments, Key};
 pub use packet::Packet;
 pub use refused::{Moved, Refused};
 pub use saved::{SaveScope, deal_saved, join_saved};
-pub use sweep::Notice;
 
 pub use super::conntrack::Segment;
 pub use super::plan::{Backend, Scheduler, Standing, Vip, VipSpec};

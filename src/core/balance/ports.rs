@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use super::balancer::{Balancer, Context, Ends};
+use super::balancer::Balancer;
+use super::context::{Context, Ends};
 use super::flow::{Flow, Opening};
 use super::packet::Packet;
 use super::slab::FlowId;

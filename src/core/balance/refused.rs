@@ -6,15 +6,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::balancer::{Balancer, Called, Context, Ends, Route};
+use super::balancer::Balancer;
 use super::choose::NewFlow;
+use super::context::{Called, Context, Ends, Notice, Route};
 use super::flow::Flow;
 use super::packet::Packet;
-use super::sweep::{Notice, service};
+use super::sweep::service;
 use crate::core::Now;
 use crate::core::conntrack::{Sender, Tuple};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::limit::Rate;
 use crate::core::plan::{Network, Target, Vip};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::mss;
@@ -23,9 +23,6 @@ use crate::wire::vnet::Kind;
 
 /// Most backends that are tried for one SYN or datagram.
 const TRIES: usize = 64;
-/// Most flows of one container that go on to another backend. Beyond that rate, clients hear of the
-/// refusal.
-pub(super) const RATE: Rate = Rate::per_second(5000, 1000);
 
 /// A backend's message that nobody listens at a port: a TCP reset, or an ICMP error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Writes TCP resets in the name of the other end of a connection.
 
-use super::balancer::Ends;
+use super::context::Ends;
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;

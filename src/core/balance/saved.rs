@@ -9,7 +9,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::balancer::{Balancer, Ends};
+use super::balancer::Balancer;
+use super::context::Ends;
 use super::flow::{Flow, Opening, Saved, SavedWithPorts};
 use crate::core::Now;
 use crate::core::conntrack::{Sender, Tuple};

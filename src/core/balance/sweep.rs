@@ -1,12 +1,12 @@
 //! Work on flows that no packet triggers. A sweep removes expired flows. A review checks all flows
 //! after a change of backends. Both handle some flows at a time.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::balancer::{Balancer, Ends};
+use super::balancer::{Balancer, Review};
+use super::context::{Ends, Notice};
 use super::flow::Flow;
 use super::reset;
 use super::slab::FlowId;
@@ -41,37 +41,6 @@ pub(super) enum FlowFate {
     Forget,
     /// The flow is removed, and both ends get a TCP reset.
     Reset,
-}
-
-/// The progress of the sweep and of the review.
-#[derive(Default)]
-pub(super) struct Sweep {
-    hand: FlowId,
-    next: Now,
-    review: Option<Review>,
-    /// Backends whose flows must be reset.
-    resetting: BTreeSet<(Vni, IpAddr)>,
-    /// Backends that will soon be detached.
-    draining: BTreeSet<(Vni, IpAddr)>,
-    out: Vec<Notice>,
-}
-
-struct Review {
-    at: FlowId,
-    next: Now,
-    /// The plan has changed since the review began: another review must follow.
-    again: bool,
-}
-
-/// A frame that the switch sends on its own, not as the answer to a frame.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    /// The network.
-    pub vni: Vni,
-    /// The receiver.
-    pub target: Target,
-    /// The frame, with all checksums.
-    pub frame: Vec<u8>,
 }
 
 impl Balancer {

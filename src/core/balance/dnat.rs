@@ -1,0 +1,162 @@
+//! DNAT for services: finds the flow of each packet, and the addresses that the switch must write into it.
+
+use std::net::SocketAddr;
+
+use super::balancer::{Balancer, Treatment};
+use super::context::{Called, Context, Ends, Route};
+use super::packet::Packet;
+use super::sweep::FlowFate;
+use crate::core::conntrack::{Segment, Sender, Tuple};
+use crate::core::drops::Reason;
+use crate::core::plan::PortId;
+use crate::wire::frame::Piece;
+use crate::wire::quote::Quote;
+use crate::wire::vxlan::Vni;
+
+impl Balancer {
+    /// Finds the next hop of a packet that the container at `port` sends to a service, or to a host's
+    /// published port.
+    ///
+    /// # Errors
+    /// Why the packet is dropped.
+    pub fn outbound(
+        &mut self,
+        context: Context,
+        called: Called,
+        port: PortId,
+        packet: &Packet,
+    ) -> Result<Route, Reason> {
+        let (ports, segment, piece) = match packet {
+            Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
+            Packet::Later(piece) => return self.later_out(context, *piece),
+            Packet::Short => return Err(Reason::Malformed),
+            Packet::Other => return Err(Reason::VipTransport),
+        };
+        if ports.0 == 0 || ports.1 == 0 {
+            return Err(Reason::PortZero);
+        }
+        let tuple = context.tuple(ports);
+        let version = called.service.map_or(0, |(version, _)| version);
+        let mut route = self.known(context, version, port, &tuple, segment)?;
+        let opens = segment.is_some_and(Segment::opens);
+        let behind = called.behind.filter(|_| route.is_none() && !opens);
+        if behind.is_some_and(|to| self.recall(context, to, ports)) {
+            route = self.known(context, version, port, &tuple, segment)?;
+        }
+        let route = match route {
+            Some(route) => route,
+            None => self.open(context, called, port, ports, segment)?,
+        };
+        if let Some(piece) = piece {
+            let treatment = Treatment::Out(route);
+            self.fragments.note(context.addresses.0, context.key(piece), treatment, context.now);
+        }
+        Ok(route)
+    }
+
+    /// The next hop of a packet of a known flow. `None` if the packet must start a new flow.
+    fn known(
+        &mut self,
+        context: Context,
+        version: u64,
+        port: PortId,
+        tuple: &Tuple,
+        segment: Option<&Segment>,
+    ) -> Result<Option<Route>, Reason> {
+        let Context { network, now, .. } = context;
+        let opens = segment.is_some_and(Segment::opens);
+        let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
+        let Some(flow) = self.flows.get(id) else { return Ok(None) };
+        if sender == Sender::Server {
+            let ends = flow.to_client();
+            self.flows.see(id, sender, segment, now);
+            return Ok(Some(Route::Back(ends)));
+        }
+        let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
+        let mut neighbor = flow.neighbor;
+        let checked = flow.version == version && flow.has_service() && flow.port().is_some();
+        if !checked || neighbor.is_none() {
+            neighbor = network.neighbor(ends.1.ip()).copied();
+            match self.fate(Some(network), flow, now, opens) {
+                FlowFate::Keep(version) => {
+                    self.flows.confirm(id, version, neighbor, Some(port));
+                }
+                FlowFate::Wait => return Err(Reason::BackendGone),
+                FlowFate::Forget => {
+                    self.flows.remove(id);
+                    return Ok(None);
+                }
+                FlowFate::Reset => {
+                    self.reset_flow(network, id);
+                    return Err(Reason::BackendGone);
+                }
+            }
+        }
+        let Some(neighbor) = neighbor else { return Err(Reason::BackendGone) };
+        self.flows.see(id, sender, segment, now);
+        Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
+    }
+
+    /// If a packet is a backend's reply to a container of this host, or to a client outside that came
+    /// through this host: the ends that the client knows.
+    pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<Ends> {
+        let Context { now, addresses, .. } = context;
+        let (ports, segment, piece) = match packet {
+            Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
+            Packet::Later(piece) => {
+                return match self.fragments.find(addresses.1, &context.key(*piece), now)? {
+                    Treatment::In(ends) => Some(ends),
+                    Treatment::Out(..) => None,
+                };
+            }
+            Packet::Short | Packet::Other => return None,
+        };
+        let (id, sender) = self.live_flow(&context.tuple(ports), false, now)?;
+        let ends = self.flows.get(id).filter(|_| sender == Sender::Server)?.to_client();
+        if segment.is_some_and(|segment| !segment.syn() && self.yield_port(context, id, segment)) {
+            return None;
+        }
+        self.flows.see(id, Sender::Server, segment, now);
+        if let Some(piece) = piece {
+            self.fragments.note(addresses.1, context.key(piece), Treatment::In(ends), now);
+        }
+        Some(ends)
+    }
+
+    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, Reason> {
+        let client = context.addresses.0;
+        match self.fragments.find(client, &context.key(piece), context.now) {
+            Some(Treatment::Out(route)) => Ok(route),
+            Some(Treatment::In(_)) | None => Err(Reason::LostFragment),
+        }
+    }
+
+    /// Corrects a flow that version 0.1 has saved. The client has called a host, and the saved flow
+    /// has the virtual IP behind the host's port. Returns whether there was one.
+    fn recall(&mut self, context: Context, to: SocketAddr, ports: (u16, u16)) -> bool {
+        let Context { network, now, addresses: (client, called), protocol } = context;
+        let tuple = Tuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
+        let saved = self.flows.find(&tuple).and_then(|(id, _)| Some((id, self.flows.get(id)?)));
+        let unheard = saved.filter(|(_, flow)| flow.port().is_none() && flow.called() == to.ip());
+        let flow = unheard.map(|(id, _)| id).and_then(|id| self.flows.remove(id));
+        flow.is_some_and(|flow| self.flows.insert(flow.by_host(called, ports.1), now).is_ok())
+    }
+
+    /// A container's ICMP error quotes a packet as the container got it. Returns the ends that the
+    /// packet had when it was sent. `None` if the packet belongs to no flow.
+    pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<Ends> {
+        let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
+        let flow = self.flows.get(id)?;
+        let (source, destination) = match sender {
+            Sender::Client => flow.to_backend(),
+            Sender::Server => flow.to_client(),
+        };
+        Some((destination, source))
+    }
+}
+
+/// The addresses and ports of an answer to the quoted packet.
+fn answer_to(vni: Vni, quote: &Quote) -> Tuple {
+    let (source, destination) = quote.ports;
+    Tuple::new(vni, quote.protocol, (quote.destination, quote.source), (destination, source))
+}
