@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
@@ -154,7 +153,6 @@ impl Lasting {
         }
         let open = async |(way, class, first, servers): (Way, Class, Speaker, Vec<Party>)| {
             let works = prober.works(&way, &servers).await?;
-            let works = works.filter(|(_, end)| !may_be_rebound(&way, end));
             let (opened, spoken) = (SystemTime::now(), Instant::now());
             Ok(works.map(|(client, end)| Connection {
                 way,
@@ -180,14 +178,6 @@ impl Lasting {
     pub(crate) fn len(&self) -> usize {
         self.connections.len()
     }
-}
-
-/// Whether a container's datagrams to another host's port have left by egress, because its own host had not heard of
-/// the port yet. Later ones may go straight to the server, which then sees a new client, as after a NAT's rebinding.
-fn may_be_rebound(way: &Way, end: &ServerEnd) -> bool {
-    let calls_host = matches!((way.from, way.to), (Party::Container(_), Target::Port { .. }));
-    let is_from_host = matches!(end.peer.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[1] == 99);
-    way.protocol == Protocol::Udp && calls_host && is_from_host
 }
 
 /// Whether `kill -9` may end a connection that is younger than the last save. Direct connections have no state in the

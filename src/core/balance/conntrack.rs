@@ -18,7 +18,7 @@ use super::flow::Flow;
 use super::load::{HostLoads, Loads};
 use super::slab::{FlowId, Slab};
 use crate::core::Now;
-use crate::core::conntrack::{Phase, Segment, Sender, Tuple};
+use crate::core::conntrack::{Phase, Segment, Sender, SharedFlowKeys, Tuple};
 use crate::core::group::Group;
 use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
@@ -63,11 +63,14 @@ struct Holder {
     fresh: VecDeque<(FlowId, u32)>,
 }
 
-/// The number of flows of all groups. The limit is the host's, but each group can always have a sixteenth of it.
+/// What the shards of a host share about their flows.
 #[derive(Clone, Debug, Default)]
 pub struct FlowCount {
+    /// The limit is the host's, but each shard can always have a sixteenth of it.
     total: Arc<AtomicUsize>,
     pub(super) by_backend: HostLoads,
+    /// The live UDP flows of egress NAT. Only the common shard writes them.
+    pub(crate) udp_egress: SharedFlowKeys,
 }
 
 pub(super) struct Conntrack {

@@ -26,11 +26,13 @@
 //!   see the end of a connection soon, so its other timeouts are short.
 
 mod key;
+mod shared;
 mod tcp;
 mod timeouts;
 
 pub use key::Ends;
 pub(crate) use key::{Address, Tuple};
+pub(crate) use shared::SharedFlowKeys;
 pub use tcp::Segment;
 pub(crate) use tcp::{Phase, Sender, TcpState};
 pub(crate) use timeouts::{INGRESS_SYN_TIMEOUT, NAT_CLOSED_TIMEOUT, Timeouts};

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::{Flow, INCOMING};
 use crate::core::Now;
 pub use crate::core::conntrack::Ends;
-use crate::core::conntrack::NAT_CLOSED_TIMEOUT;
+use crate::core::conntrack::{NAT_CLOSED_TIMEOUT, SharedFlowKeys};
 use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
@@ -117,6 +117,8 @@ pub struct Flows {
     lost: usize,
     next: u32,
     stats: Stats,
+    /// `None` with one worker.
+    udp_egress: Option<SharedFlowKeys>,
 }
 
 impl Flows {
@@ -133,7 +135,23 @@ impl Flows {
             lost: 0,
             next: 0,
             stats: Stats::default(),
+            udp_egress: None,
         }
+    }
+
+    /// Shares the keys of live UDP egress flows with other shards' tables. Call this before the first flow.
+    pub(crate) fn share_udp_egress(&mut self, keys: SharedFlowKeys) {
+        self.udp_egress = Some(keys);
+    }
+
+    /// Whether any shard's table has a live UDP egress flow with this key. Takes a lock.
+    pub(crate) fn is_shared_udp_egress(&self, ends: &Ends) -> bool {
+        self.udp_egress.as_ref().is_some_and(|keys| keys.contains(ends))
+    }
+
+    /// The shared set, if a flow of this kind belongs in it.
+    fn shared_keys(&self, flow: Flow, ends: &Ends) -> Option<&SharedFlowKeys> {
+        self.udp_egress.as_ref().filter(|_| ends.protocol == protocol::UDP && flow.begun() == Begun::Here)
     }
 
     /// The edge process has ended. Returns the TCP connections that are lost. All other flows are
@@ -255,6 +273,9 @@ impl Flows {
         }
         self.entries.insert(flow, Entry { ends, phase, sequence: 0 });
         self.by_ends.insert(ends, flow);
+        if let Some(keys) = self.shared_keys(flow, &ends) {
+            keys.insert(ends);
+        }
         self.stats.open += u64::from(ends.is_connection());
         let begun = flow.begun();
         *self.live.entry((ends.vni, ends.inside.ip(), begun)).or_default() += 1;
@@ -359,6 +380,9 @@ impl Flows {
     }
 
     fn leave(&mut self, flow: Flow, ends: &Ends) {
+        if let Some(keys) = self.shared_keys(flow, ends) {
+            keys.remove(ends);
+        }
         self.stats.open -= u64::from(ends.is_connection());
         let begun = flow.begun();
         count_down(&mut self.live, &(ends.vni, ends.inside.ip(), begun));

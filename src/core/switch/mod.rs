@@ -128,6 +128,7 @@ impl Switch {
         // With one seed, all groups would begin with the same backend.
         let mut switch = Switch::new(seed ^ group.index() as u64);
         switch.inside.group = group;
+        switch.outside.share(&flows.udp_egress, seed);
         switch.inside.balancer.share_limit(flows);
         switch.inside.learned.lessons = Some(Vec::new());
         switch

@@ -3,6 +3,7 @@
 use super::packet::{Echo, Outgoing, completed, container, ends_from};
 use super::state::{GRACE, Translator};
 use crate::core::balance::{Called, Packet};
+use crate::core::conntrack::Ends;
 use crate::core::drops::Reason;
 use crate::core::edge::flows::Phase;
 use crate::core::edge::message::{self, Order};
@@ -61,9 +62,7 @@ impl Translator<'_> {
         let same_family = |to: &Entrance| to.to.is_ipv4() == ends.outside.is_ipv4();
         // Answers from the same network go straight to the client, so the client's group keeps such flows.
         let is_ours = |to: &Entrance| to.vni == network.vni || !self.inside.defers();
-        // A connection that began before this host had heard of the port, or of the other host's address,
-        // has left by egress, and stays there.
-        let is_direct = |_: &Entrance| !self.outside.flows.is_live(&ends);
+        let is_direct = |_: &Entrance| !self.stays_in_egress(&ends);
         if let Some(entrance) = binding.filter(same_family).filter(is_ours).filter(is_direct) {
             let verdict = self.call_host(arrival, frame, entrance);
             let may_be_egress = self.inside.defers() && verdict.reason() == Some(Reason::NoFlow);
@@ -95,6 +94,22 @@ impl Translator<'_> {
                 None => self.open(packet, frame),
             },
         }
+    }
+
+    /// Whether a flow to a published port has an egress NAT entry: it began before this host had heard of the port,
+    /// or of the other host's address. On the direct path, its server would see another client.
+    ///
+    /// Only the common shard has these entries. For TCP, another shard answers `false`: its balancer refuses a
+    /// segment in mid-stream, and the caller then defers. But any datagram can open a flow, so for UDP the shard asks
+    /// the shared set first. Established direct flows never reach that lock.
+    fn stays_in_egress(&self, ends: &Ends) -> bool {
+        let Ends { vni, protocol, inside, outside } = *ends;
+        if !self.inside.defers() {
+            return self.outside.flows.is_live(ends);
+        }
+        protocol == protocol::UDP
+            && self.inside.balancer.backend_of(vni, protocol, (inside, outside)).is_none()
+            && self.outside.flows.is_shared_udp_egress(ends)
     }
 
     /// Whether a container's segment may belong to a client's connection that is older than this

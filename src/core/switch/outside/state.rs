@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::core::Now;
 use crate::core::balance::Fragments;
+use crate::core::conntrack::SharedFlowKeys;
 use crate::core::edge::Flow;
 use crate::core::edge::flows::{Flows, Stats};
 use crate::core::edge::handshakes::Handshakes;
@@ -71,6 +72,12 @@ impl Outside {
             host: None,
             nodes: Vec::new(),
         }
+    }
+
+    /// Makes this the state of one among several shards, which all get the same `udp_egress`.
+    pub(crate) fn share(&mut self, udp_egress: &SharedFlowKeys, seed: u64) {
+        udp_egress.seed(seed);
+        self.flows.share_udp_egress(udp_egress.clone());
     }
 
     /// Takes note of a new plan, and ends outside connections of containers that are gone. Otherwise

@@ -195,6 +195,55 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
 }
 
 #[test]
+fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
+    let shared = FlowCount::default();
+    let shard = |group| Lab { switch: Switch::of_group(3, group, shared.clone()), ..lab() };
+    let (mut common, mut own) = (shard(Group::COMMON), shard(Group::of(a().mac)));
+    let send = |lab: &mut Lab, port| {
+        let mut frame = lab.sent(false, Packet { ports: (port, 53), ..Packet::udp(b"query") }, Sum::Complete);
+        lab.port(A, &mut frame)
+    };
+    assert_eq!(send(&mut own, 40_000), Verdict::Common);
+    assert_eq!(send(&mut common, 40_000), Verdict::To(Target::Port(EDGE)));
+    let [Order::Relay { flow, from, to }] = common.orders()[..] else { panic!("no order") };
+
+    let mut exit = Arc::into_inner(exit().unwrap()).unwrap();
+    let backend = SocketAddr::new(remote().v4, 5353);
+    exit.bindings.insert((to, protocol::UDP), Entrance { vni: vni(VNI), to: backend, udp: true });
+    let (exit, ports) = (Arc::new(exit), Arc::new([(protocol::UDP, backend.port())].into()));
+    let published = || {
+        plan(Spec {
+            exit: Some(exit.clone()),
+            published: [(backend.ip(), Arc::clone(&ports))].into_iter().collect(),
+            ..spec()
+        })
+    };
+    (common.plan, own.plan) = (published(), published());
+    assert_eq!(send(&mut own, 40_000), Verdict::Common);
+    assert_eq!(send(&mut common, 40_000), Verdict::To(Target::Port(EDGE)));
+
+    // A new flow goes directly, in the container's own shard, which also translates the replies.
+    let direct = Verdict::To(Target::Vtep(member()));
+    assert_eq!([send(&mut own, 40_001), send(&mut own, 40_001)], [direct; 2]);
+    let client = SocketAddr::new(a().v4, 40_001);
+    let mut reply = udp((remote().mac, backend.ip()), (a().mac, client.ip()), 20);
+    let view = View::parse(&reply).unwrap();
+    translate(&mut reply, &view, false, Side::Source, backend);
+    translate(&mut reply, &view, false, Side::Destination, client);
+    assert_eq!(own.vtep(member(), &mut reply), Verdict::To(Target::Port(A)));
+    assert_eq!(ends(&reply), (to, client));
+
+    // The next daemon knows the flow only from the edge process.
+    let shared = FlowCount::default();
+    let restarted = |group| Lab { switch: Switch::of_group(4, group, shared.clone()), plan: published(), ..lab() };
+    let (mut common, mut own) = (restarted(Group::COMMON), restarted(Group::of(a().mac)));
+    common.hear(Report::Known { flow, origin: Origin::Container { from, to, udp: true } });
+    assert_eq!(send(&mut own, 40_000), Verdict::Common);
+    common.hear(Report::Ended { flow });
+    assert_eq!(send(&mut own, 40_000), direct);
+}
+
+#[test]
 fn a_container_that_gives_up_ends_the_attempt() {
     let mut lab = lab();
     let flow = lab.connect(false);
