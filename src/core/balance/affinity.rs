@@ -1,4 +1,4 @@
-//! Remembers the backend of each client, for services with client affinity.
+//! Session affinity (sticky sessions): the backend of each client of a service.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use crate::core::Now;
 use crate::core::map::{self, Map};
 use crate::wire::vxlan::Vni;
 
-/// Most pairs of client and service that are remembered.
+/// The maximum number of pairs of client and service that are remembered.
 const LIMIT: usize = 65_536;
-/// A full table is searched for expired entries no more often than this.
+/// The minimum time between two searches of a full table for expired entries.
 const SWEEP: Duration = Duration::from_secs(1);
 
 /// Network, virtual IP and client.

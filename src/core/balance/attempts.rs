@@ -1,4 +1,4 @@
-//! State for refused flows: the first packet, the refusing backends, and backends to avoid for a while.
+//! State for retrying a refused flow: its first packet, the backends that have refused it, and a backoff for those.
 
 use std::hash::BuildHasher;
 use std::net::{IpAddr, SocketAddr};
@@ -14,13 +14,12 @@ use crate::wire::vxlan::Vni;
 
 /// Flows whose first packet is remembered. At the highest rate of one container, they last for 50 ms.
 const MOST: usize = 1024;
-/// The longest TCP header.
 const HEADER: usize = 60;
 const UDP_HEADER: usize = 8;
-/// For how long new flows avoid a backend that has refused one. Kernels send a client no more than one
-/// ICMP error a second, so further datagrams would be lost without a word.
+/// How long new flows avoid a backend that has refused one. Kernels send a client no more than one ICMP error a second,
+/// so further datagrams would be lost silently.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Most ports of backends that are avoided at a time.
+/// The maximum number of backend ports in backoff.
 const AVOIDED: usize = 4096;
 
 /// A new flow, until a backend accepts the flow.
@@ -32,7 +31,6 @@ pub(super) struct Attempt {
     pub(super) refused: Vec<IpAddr>,
 }
 
-/// The flow's first packet.
 #[derive(Clone, Copy)]
 enum First {
     /// A TCP header, and its length.
@@ -43,7 +41,7 @@ enum First {
     Unknown,
 }
 
-/// The latest attempts. A new one replaces the oldest.
+/// A ring of the latest attempts.
 pub(super) struct Attempts {
     hasher: FixedState,
     ring: Vec<Attempt>,
@@ -55,7 +53,7 @@ impl Attempts {
         Attempts { hasher: FixedState::with_seed(seed), ring: Vec::new(), next: 0 }
     }
 
-    /// Takes note of a flow's first packet, of which `message` is the transport's part.
+    /// Records a flow's first packet. `message` begins with the transport header.
     pub(super) fn begin(&mut self, flow: Tuple, at: Now, message: &[u8], tcp: bool) {
         let first = match tcp {
             true => {
@@ -92,8 +90,7 @@ impl Attempts {
         found.map_or(unknown, |a| Attempt { at: now, refused: std::mem::take(&mut a.refused), ..*a })
     }
 
-    /// The transport's part of the flow's first packet. `quoted`: the datagram in a backend's ICMP
-    /// error.
+    /// The flow's first packet from its transport header on. `quoted`: the datagram in a backend's ICMP error.
     pub(super) fn first<'a>(&self, attempt: &'a Attempt, quoted: Option<&'a [u8]>) -> Option<&'a [u8]> {
         match &attempt.first {
             First::Syn(header, len) => Some(&header[..usize::from(*len)]),
@@ -103,7 +100,7 @@ impl Attempts {
     }
 }
 
-/// Ports of backends that have refused a flow, and for how long new flows avoid them.
+/// The end of the backoff for each backend port that has refused a flow.
 pub(super) struct Refusers(Map<(Vni, u8, SocketAddr), Now>);
 
 impl Refusers {
@@ -125,7 +122,6 @@ impl Refusers {
         self.0.get(&port).copied().filter(|until| now < *until)
     }
 
-    /// Forgets the ports that are not avoided any more.
     pub(super) fn purge(&mut self, now: Now) {
         self.0.retain(|_, until| now < *until);
     }

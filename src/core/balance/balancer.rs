@@ -1,4 +1,4 @@
-//! The balancer's state, and the look-ups that all its parts need.
+//! The balancer's state, and the lookups that all its parts need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,22 +19,20 @@ use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Network, PortId};
 use crate::wire::vxlan::Vni;
 
-/// Most flows of one host.
 const FLOWS: usize = bounds::MAX_FLOWS;
 
-/// Most new flows of one container. A busy proxy opens some thousand flows a second. A flood of
-/// SYNs would keep the workers of both hosts from other packets.
+/// The rate limit for a container's new flows. A busy proxy opens some thousand flows a second. A SYN flood would keep
+/// the workers of both hosts from other packets.
 const OPENINGS: Rate = Rate::per_second(bounds::NEW_FLOW_RATE, 10_000);
 
-/// Most connections of one container that are picked up in mid-stream. The others wait for their next
+/// The rate limit for a container's connections that are picked up in mid-stream. The others wait for their next
 /// segment.
 const PICKUPS: Rate = Rate::per_second(1000, 10_000);
 
-/// Most flows of one container that go on to another backend. Beyond that rate, clients hear of the
-/// refusal.
+/// The rate limit for a container's flows that are retried at another backend. Beyond it, the client gets the refusal.
 const RETRIES: Rate = Rate::per_second(5000, 1000);
 
-/// The decision for a packet's first fragment.
+/// The translation of a first fragment, which the later ones get too.
 #[derive(Clone, Copy)]
 pub(super) enum Treatment {
     Out(Route),
@@ -68,7 +66,7 @@ pub(super) struct Review {
     pub(super) again: bool,
 }
 
-/// The flows of a group's clients, and the state of the schedulers.
+/// The flows of a shard's clients, and the state of the schedulers.
 pub struct Balancer {
     pub(super) flows: Conntrack,
     pub(super) fragments: Fragments<Treatment>,
@@ -82,14 +80,14 @@ pub struct Balancer {
     pub(super) seed: u64,
     /// After a restart, the time until which the plan may be incomplete.
     pub(super) grace: Option<Now>,
-    /// Saved flows of clients outside. The edge process names those that go on, and the rest is
-    /// then forgotten.
+    /// Saved flows of external clients. The edge process reports those that are still open, and the rest is then
+    /// dropped.
     pub(super) outside: Map<Tuple, Flow>,
     pub(super) sweep: Sweep,
 }
 
 impl Balancer {
-    /// A balancer without flows. `seed` keys the hash tables.
+    /// `seed` keys the hash tables.
     pub fn new(seed: u64) -> Balancer {
         Balancer {
             flows: Conntrack::new(seed, FLOWS),
@@ -108,7 +106,7 @@ impl Balancer {
         }
     }
 
-    /// Shares the limit of flows, and the backends' loads, with other groups. Call this before the first flow.
+    /// Shares the limit of flows, and the backends' loads, with other shards. Call this before the first flow.
     pub fn share_limit(&mut self, of_host: FlowCount) {
         self.flows.loads.shared = Some(of_host.by_backend.clone());
         self.flows.of_host = of_host;
@@ -120,7 +118,6 @@ impl Balancer {
         self.flows.len() > 0 && (network.has_servers() || self.grace.is_some())
     }
 
-    /// Counters of flows.
     pub fn stats(&self) -> Stats {
         self.flows.stats
     }
@@ -130,8 +127,8 @@ impl Balancer {
         backends.iter().map(|ip| u64::from(self.flows.live(vni, *ip))).sum()
     }
 
-    /// The flow of a packet, and who has sent the packet. `opens`: the packet begins a connection,
-    /// and does not belong to one that has ended.
+    /// Looks up a packet's flow and sender, and removes the flow if it has expired. `opens`: the packet begins a
+    /// connection, and so does not belong to a closed one.
     pub(super) fn live_flow(&mut self, tuple: &Tuple, opens: bool, now: Now) -> Option<(FlowId, Sender)> {
         let (id, sender) = self.flows.find(tuple)?;
         let flow = self.flows.get(id)?;
@@ -149,21 +146,21 @@ impl Balancer {
         Some((id, sender))
     }
 
-    /// Whether a container's packets between these ends belong to an open TCP connection.
+    /// Whether this 5-tuple belongs to a TCP connection that is not closed.
     pub fn is_taken(&self, vni: Vni, protocol: u8, ends: Ends, now: Now) -> bool {
         let found = self.flows.find(&Tuple::between(vni, protocol, ends));
         let flow = found.and_then(|(id, _)| self.flows.get(id));
         flow.is_some_and(|flow| !flow.state.is_closed() && !flow.is_expired(now) && flow.is_tcp())
     }
 
-    /// Forgets the flow to which a container's packets between these ends belong.
+    /// Removes the flow that has this 5-tuple in either direction.
     pub fn make_room(&mut self, vni: Vni, protocol: u8, ends: Ends) {
         if let Some((id, _)) = self.flows.find(&Tuple::between(vni, protocol, ends)) {
             self.expire(id);
         }
     }
 
-    /// The backend that a client has got by calling a virtual IP, or a host's published port.
+    /// The backend of a client's flow to a virtual IP, or to a host's published port.
     pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): Ends) -> Option<IpAddr> {
         let (id, sender) = self.flows.find(&Tuple::between(vni, protocol, (client, called)))?;
         let flow = self.flows.get(id).filter(|_| sender == Sender::Client)?;

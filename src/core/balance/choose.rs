@@ -1,4 +1,4 @@
-//! Chooses the backends of new flows.
+//! Scheduling: chooses the backend of a new flow by round robin, least connections, Maglev or affinity.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ use crate::core::drops::Reason;
 use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};
 
-/// Most backends that are tried for a new flow.
+/// The maximum number of backends that are tried for a new flow.
 const TRIES: usize = 256;
 
 /// A flow that needs a backend.
@@ -26,7 +26,7 @@ pub(super) struct NewFlow<'a> {
 }
 
 impl Balancer {
-    /// Starts a new flow.
+    /// Creates a flow for a packet that has none. A TCP flow needs a SYN.
     pub(super) fn open(
         &mut self,
         context: Context,
@@ -63,7 +63,7 @@ impl Balancer {
         Ok(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) })
     }
 
-    /// Chooses a backend, and the port by which it knows the client.
+    /// Chooses a backend, and the source port that it sees.
     fn choose(&mut self, new: &NewFlow) -> Result<(Flow, Neighbor), Reason> {
         let NewFlow { network, now, called, opening, refused } = *new;
         let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
@@ -86,15 +86,15 @@ impl Balancer {
                 return Ok(chosen);
             }
         }
-        // The one that has not refused anybody for the longest time may listen by now.
+        // Only backends in backoff are left. The one whose refusal is oldest may listen by now.
         avoided.sort_unstable();
         let mut avoided = avoided.into_iter();
         let chosen = avoided.find_map(|at| self.flow_to(new, at.1, &mut clash));
         chosen.ok_or(if clash { Reason::FlowClash } else { Reason::NoBackend })
     }
 
-    /// A flow to this backend. `None` if the backend is gone or has no room. `clash`: another one had
-    /// none.
+    /// A flow to this backend. `None` if the backend is gone, or no source port is free. `clash` says that an earlier
+    /// backend had no free port, and is updated.
     fn flow_to(&mut self, new: &NewFlow, backend: SocketAddr, clash: &mut bool) -> Option<(Flow, Neighbor)> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let neighbor = network.neighbor(backend.ip()).copied()?;
@@ -103,7 +103,7 @@ impl Balancer {
         let flow = Flow::new(opening, backend, version, now);
         let mut flow = flow.of_kind(hairpin, called.service.map(|(_, vip)| vip.ip));
         flow.neighbor = Some(neighbor);
-        // The first backend nearly always has room. The others need not be searched as well.
+        // The first backend nearly always has a free port. At the others, only the client's own is tried.
         let room = self.find_room(&mut flow, !*clash, now);
         *clash = !room;
         room.then_some((flow, neighbor))

@@ -1,9 +1,8 @@
-//! All flows of a group's clients. Packets of either direction find their flow. The number of flows is
+//! The balancer's conntrack table: the flows of a shard's clients, indexed by both directions. The number of flows is
 //! bounded, and the host's containers share it fairly.
 //!
-//! Flows lie in chunks, so adding a flow never moves others. The index has an entry for each
-//! direction of a flow, in many small tables: growing a single large table would delay the worker.
-//! A million flows take 155 MB.
+//! Flows lie in chunks, so adding a flow never moves others. The index is split into many small hash tables: rehashing
+//! a single large one would stall the worker. A million flows take 155 MB.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -24,42 +23,39 @@ use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
 use crate::wire::vxlan::Vni;
 
-/// Number of tables in the index.
 const SHARDS: usize = 256;
 
-/// Most flows of a container with an incomplete handshake. New ones replace the oldest, so a flood
-/// replaces only its own flows.
+/// The maximum number of half-open flows of a container. New ones evict the oldest, so a SYN flood evicts only its own
+/// flows.
 const HALF_OPEN: usize = 16_384;
 
-/// Flows that are compared to find the least valuable one.
+/// The size of the random sample from which a flow is evicted.
 const SAMPLE: usize = 48;
 
 /// Counters of flows through services since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Flows that exist now.
     pub active: u64,
-    /// Flows that began.
+    /// Flows that were created.
     pub made: u64,
-    /// Flows that expired.
     pub expired: u64,
     /// Live flows that were removed to make room for others.
     pub evicted: u64,
     /// Flows that were reset because their backend is gone.
     pub reset: u64,
-    /// Flows that have got another backend because the first one has refused them.
+    /// Flows that were retried at another backend after a refusal.
     pub moved: u64,
 }
 
-/// The table is full, and the client has no right to replace another flow.
+/// The table is full, and the client may not evict any of the sampled flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Full;
 
-/// The flows of a container.
+/// The flows that are charged to one TAP.
 #[derive(Default)]
 struct Holder {
     flows: usize,
-    /// The container's latest flows with their serial numbers, oldest first.
+    /// The latest flows that began half-open, with their serial numbers, oldest first.
     fresh: VecDeque<(FlowId, u32)>,
 }
 
@@ -80,11 +76,10 @@ pub(super) struct Conntrack {
     flows: Slab,
     /// Entries are twice the flow's id, plus 1 for the backend's packets.
     index: Vec<HashTable<u32>>,
-    /// By port number.
+    /// Indexed by `PortId`.
     holders: Vec<Holder>,
-    /// Ports that hold flows.
     sharers: usize,
-    /// Flows that are not closed.
+    /// Flows that are not closed, by backend.
     pub(super) loads: Loads,
     /// Serial number of the last flow. Also the seed for random samples.
     count: u32,
@@ -138,12 +133,11 @@ impl Conntrack {
         self.flows.end()
     }
 
-    /// Ports that hold flows.
     pub(super) fn ports(&self) -> impl Iterator<Item = PortId> {
         (0..).zip(&self.holders).filter(|(_, h)| h.flows > 0).map(|(at, _)| PortId(at))
     }
 
-    /// Takes note of a packet of a flow.
+    /// Updates a flow's state and timer with a packet.
     pub(super) fn see(&mut self, id: FlowId, sender: Sender, segment: Option<&Segment>, now: Now) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         let closed = flow.state.is_closed();
@@ -157,7 +151,6 @@ impl Conntrack {
         }
     }
 
-    /// Marks a flow as closed by both sides.
     pub(super) fn close(&mut self, id: FlowId) {
         let Some(flow) = self.flows.get_mut(id).filter(|flow| !flow.state.is_closed()) else {
             return;
@@ -167,8 +160,8 @@ impl Conntrack {
         self.leave(load);
     }
 
-    /// Takes note that the flow's backend is good in this version of its virtual IP, and that the
-    /// client is at this port.
+    /// Records that the flow's backend is valid in this version of its virtual IP. A restored flow also learns its
+    /// client's TAP.
     pub(super) fn confirm(&mut self, id: FlowId, version: u64, neighbor: Option<Neighbor>, port: Option<PortId>) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         flow.version = version;
@@ -181,7 +174,7 @@ impl Conntrack {
         }
     }
 
-    /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is removed.
+    /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is evicted.
     pub(super) fn insert(&mut self, mut flow: Flow, now: Now) -> Result<FlowId, Full> {
         self.count = self.count.wrapping_add(1);
         if self.len() >= self.limit / Group::COUNT && self.of_host.total.load(Relaxed) >= self.limit {
@@ -239,8 +232,7 @@ impl Conntrack {
         Some(flow)
     }
 
-    /// Lets the client use its port again. The backend's side stays known, because the backend's
-    /// kernel remembers the ended connection.
+    /// Frees the client's tuple for a new connection. The reply tuple stays, because the backend may be in TIME-WAIT.
     pub(super) fn retire(&mut self, id: FlowId) {
         if let Some(forward) = self.flows.get(id).map(Flow::forward) {
             self.strike(&forward, id << 1);
@@ -262,7 +254,7 @@ impl Conntrack {
         }
     }
 
-    /// Counts a live flow no more.
+    /// Subtracts a flow from its backend's load.
     fn leave(&mut self, load: Option<(Vni, IpAddr)>) {
         if let Some(key) = load {
             self.loads.remove(key);
@@ -338,7 +330,7 @@ impl Conntrack {
 }
 
 fn shard_of(hash: u64) -> usize {
-    // The tables use the other bits of the hash.
+    // hashbrown uses the lowest and the highest bits.
     (hash >> 48) as usize % SHARDS
 }
 

@@ -10,43 +10,37 @@ use crate::core::plan::{Neighbor, Network, PortId, Target, Vip};
 use crate::wire::frame::Piece;
 use crate::wire::vxlan::Vni;
 
-/// What a client has called.
+/// The destination of a client's packet before DNAT.
 #[derive(Clone, Copy)]
 pub struct Called<'a> {
-    /// The service, and the version of its virtual IP. `None` if an endpoint was called.
+    /// The version of the service's virtual IP, and the service. `None` if the destination is a single endpoint.
     pub service: Option<(u64, &'a Vip)>,
-    /// If the client has called a host's published port: the virtual IP or endpoint that the port
-    /// leads to.
+    /// For a host's published port: the virtual IP or endpoint behind it.
     pub behind: Option<SocketAddr>,
 }
 
-/// The new source and destination of a packet. Later fragments have no ports.
+/// The source and destination of a packet. For later fragments, only the addresses apply.
 pub type Ends = (SocketAddr, SocketAddr);
 
-/// The next hop of a client's packet, and its new ends.
+/// The next hop of a client's packet, and its source and destination after NAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// To this backend.
     Backend(Neighbor, Ends),
-    /// Back to the container that sent the packet, which is its own backend.
+    /// Hairpin: back to the container that sent the packet, which is its own backend.
     Back(Ends),
 }
 
 /// The packet's network, addresses and time.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
-    /// The packet's network.
     pub network: &'a Network,
-    /// The current time.
     pub now: Now,
     /// Source and destination address.
     pub addresses: (IpAddr, IpAddr),
-    /// The transport protocol.
     pub protocol: u8,
 }
 
 impl Context<'_> {
-    /// Identifies the packet's direction of its flow.
     #[inline]
     pub(super) fn tuple(&self, ports: (u16, u16)) -> Tuple {
         Tuple::new(self.network.vni, self.protocol, self.addresses, ports)
@@ -58,7 +52,6 @@ impl Context<'_> {
         Opening { vni: network.vni, port: Some(port), protocol, client, called, ports }
     }
 
-    /// Identifies the packet's fragments.
     pub fn key(&self, piece: Piece) -> Key {
         let Context { network, addresses: (source, destination), protocol, .. } = *self;
         Key { vni: network.vni, source, destination, protocol, id: piece.id }
@@ -68,10 +61,8 @@ impl Context<'_> {
 /// A frame that the switch sends on its own, not as the answer to a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// The network.
     pub vni: Vni,
-    /// The receiver.
     pub target: Target,
-    /// The frame, with all checksums.
+    /// With complete checksums.
     pub frame: Vec<u8>,
 }

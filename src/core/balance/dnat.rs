@@ -97,8 +97,8 @@ impl Balancer {
         Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
     }
 
-    /// If a packet is a backend's reply to a container of this host, or to a client outside that came
-    /// through this host: the ends that the client knows.
+    /// Reverse NAT. If the packet is a backend's reply to a container of this host, or to an external client that
+    /// entered at this host, returns the source and destination that the client expects.
     pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<Ends> {
         let Context { now, addresses, .. } = context;
         let (ports, segment, piece) = match packet {
@@ -131,8 +131,8 @@ impl Balancer {
         }
     }
 
-    /// Corrects a flow that version 0.1 has saved. The client has called a host, and the saved flow
-    /// has the virtual IP behind the host's port. Returns whether there was one.
+    /// Corrects a flow that version 0.1 has saved: the client has connected to a host's published port, but the saved
+    /// flow has the virtual IP behind it. Returns whether there was one.
     fn recall(&mut self, context: Context, to: SocketAddr, ports: (u16, u16)) -> bool {
         let Context { network, now, addresses: (client, called), protocol } = context;
         let tuple = Tuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
@@ -142,8 +142,8 @@ impl Balancer {
         flow.is_some_and(|flow| self.flows.insert(flow.by_host(called, ports.1), now).is_ok())
     }
 
-    /// A container's ICMP error quotes a packet as the container got it. Returns the ends that the
-    /// packet had when it was sent. `None` if the packet belongs to no flow.
+    /// A container's ICMP error quotes a packet after NAT. Returns that packet's source and destination before NAT, or
+    /// `None` if it belongs to no flow.
     pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<Ends> {
         let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
         let flow = self.flows.get(id)?;
@@ -155,7 +155,7 @@ impl Balancer {
     }
 }
 
-/// The addresses and ports of an answer to the quoted packet.
+/// The tuple of a reply to the quoted packet.
 fn answer_to(vni: Vni, quote: &Quote) -> Tuple {
     let (source, destination) = quote.ports;
     Tuple::new(vni, quote.protocol, (quote.destination, quote.source), (destination, source))

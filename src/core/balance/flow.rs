@@ -1,8 +1,6 @@
-//! One flow from a client to a backend: its addresses, its phase and its timeouts.
+//! One conntrack entry of the balancer: a flow's addresses before and after DNAT, its TCP state, and its saved form.
 //!
-//! A flow has two sides. The client has called an address and port, and the backend sees a client's
-//! address and port. The client's port is another one for the backend if the backend already has a
-//! connection with the client's own.
+//! The source port is translated too if the backend already has a connection from the client's own port.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -16,31 +14,31 @@ use crate::core::plan::{Neighbor, PortId};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// A flow of datagrams counts as unanswered again after this many seconds without an answer.
-/// QUIC connections end after half a minute of silence too, as a rule.
+/// A UDP flow counts as unanswered again after this many seconds without a reply. QUIC connections usually time out
+/// after 30 s of silence too.
 const CONVERSATION: u32 = 30;
 
 /// Acknowledgement numbers this close to a SYN may belong to its connection.
 const NEAR_SYN: u32 = 1 << 20;
 
-/// A flow. There may be a million flows, so every byte counts.
+/// There may be a million flows, so every byte counts.
 #[derive(Clone)]
 pub(super) struct Flow {
     client: Address,
-    /// The address that the client has called: a virtual IP, a host, or the backend itself.
+    /// The destination before DNAT: a virtual IP, a host, or the backend itself.
     called: Address,
     backend: Address,
     /// The [`super::Vip::version`] at the last check of the backend. After a restart, 0 until the
     /// first check.
     pub(super) version: u64,
-    /// The backend's MAC and place at that check. Saves a look-up for each packet.
+    /// The backend's MAC and its TAP or VTEP at that check. Saves a lookup for each packet.
     pub(super) neighbor: Option<Neighbor>,
     pub(super) vni: Vni,
-    /// The client's port, and the port that the client has called.
+    /// Source and destination port before NAT.
     ports: (u16, u16),
-    /// The client's port as the backend sees it, and the backend's port.
+    /// Source and destination port after NAT.
     inner: (u16, u16),
-    /// The client's TAP, counted from 1.
+    /// The client's TAP plus 1, so that `None` takes no extra space.
     tap: Option<NonZeroU32>,
     /// Serial number of the flow. Ids are reused, and serial numbers are not.
     pub(super) number: u32,
@@ -63,12 +61,11 @@ pub(super) struct Flow {
 // The bits of `marks`. Saved flows contain them, with the state's FINs in the two lowest bits.
 /// The client is its own backend.
 const HAIRPIN: u8 = 4;
-/// The client is outside, and came through this host. The edge process knows whether the client is
-/// still there.
+/// The client is external, and entered at this host. The edge process knows whether it is still connected.
 const OUTSIDE: u8 = 8;
-/// The client has called the backend itself, and no service.
+/// The client has connected to the backend's own address.
 const DIRECT: u8 = 16;
-/// The client has called a host's address.
+/// The client has connected to a host's published port.
 const BY_HOST: u8 = 32;
 
 /// A flow as it is saved for the next daemon. The age is in seconds.
@@ -86,7 +83,7 @@ pub(super) struct Saved {
     pub(super) age: u32,
 }
 
-/// A saved flow, and its ports as the backend sees them. Version 0.1 has no such flows.
+/// A saved flow, and its ports after NAT. Version 0.1 has no such flows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedWithPorts {
     pub(super) saved: Saved,
@@ -99,7 +96,7 @@ impl SavedWithPorts {
         self.saved.marks & (DIRECT | BY_HOST) == 0 && self.inner == self.saved.ports
     }
 
-    /// The network and the address of the client, unless the client is outside.
+    /// The network and the address of the client, unless the client is external.
     pub(super) fn client(&self) -> Option<(Vni, IpAddr)> {
         (self.saved.marks & OUTSIDE == 0).then_some((self.saved.vni, self.saved.client))
     }
@@ -117,7 +114,6 @@ pub(super) struct Opening {
 }
 
 impl Flow {
-    /// The flow to a port of a backend.
     pub(super) fn new(opening: &Opening, backend: SocketAddr, version: u64, now: Now) -> Flow {
         Flow {
             client: opening.client.into(),
@@ -141,9 +137,9 @@ impl Flow {
         }
     }
 
-    /// Notes what kind of flow it is. `hairpin`: client and backend are the same container. The
-    /// container's kernel accepts no packet from its own address, so the backend sees the address that
-    /// the client has called. `service`: the virtual IP of the service, if the client has called one.
+    /// Sets the flow's kind. `hairpin`: client and backend are the same container. Its kernel accepts no packet from
+    /// its own address, so the source is translated too (SNAT), to the original destination. `service`: the virtual IP,
+    /// if the flow goes through a service.
     pub(super) fn of_kind(mut self, hairpin: bool, service: Option<IpAddr>) -> Flow {
         self.marks |= if hairpin { HAIRPIN } else { 0 };
         self.marks |= if service.is_none() { DIRECT } else { 0 };
@@ -156,14 +152,13 @@ impl Flow {
         self.client.into()
     }
 
-    /// The same flow, if the client has called this port of a host.
+    /// The same flow with a host's published port as its original destination.
     pub(super) fn by_host(mut self, called: IpAddr, port: u16) -> Flow {
         (self.called, self.ports.1) = (called.into(), port);
         self.marks |= BY_HOST;
         self
     }
 
-    /// The address that the client has called.
     pub(super) fn called(&self) -> IpAddr {
         self.called.into()
     }
@@ -181,17 +176,15 @@ impl Flow {
         self.tap = Some(counted(port));
     }
 
-    /// The client's port, and the port that the client has called.
     pub(super) fn ports(&self) -> (u16, u16) {
         self.ports
     }
 
-    /// Shows the client to the backend with another port.
+    /// Sets the source port after NAT.
     pub(super) fn show_as(&mut self, port: u16) {
         self.inner.0 = port;
     }
 
-    /// The client's side of the flow.
     pub(super) fn opening(&self) -> Opening {
         let (vni, port, protocol) = (self.vni, self.port(), self.protocol);
         let (client, called) = (self.client(), self.called());
@@ -237,24 +230,23 @@ impl Flow {
         self.has_service().then(|| (self.vni, self.backend()))
     }
 
-    /// Whether the client is its own backend.
     pub(super) fn is_hairpin(&self) -> bool {
         self.marks & HAIRPIN != 0
     }
 
-    /// Whether the client is outside. Only set for flows of the previous daemon.
+    /// Whether the client is external. Only set for flows of the previous daemon.
     pub(super) fn is_outside(&self) -> bool {
-        // A container of another network that calls a host's port is saved as outside too, but the
-        // edge process does not know it.
+        // A container of another network that connects to a published port is saved as external too, but the edge
+        // process does not know it.
         self.marks & (OUTSIDE | BY_HOST) == OUTSIDE
     }
 
-    /// The client's packets.
+    /// The tuple of the original direction, before DNAT.
     pub(super) fn forward(&self) -> Tuple {
         Tuple::of(self.vni, self.protocol, (self.client, self.called), self.ports)
     }
 
-    /// The backend's packets.
+    /// The tuple of the reply direction, before reverse NAT.
     pub(super) fn reply(&self) -> Tuple {
         let to = if self.is_hairpin() { self.called } else { self.client };
         Tuple::of(self.vni, self.protocol, (self.backend, to), (self.inner.1, self.inner.0))
@@ -269,7 +261,7 @@ impl Flow {
         matches!(self.protocol, protocol::TCP | protocol::SCTP)
     }
 
-    /// Whether the backend has answered. Without a connection only recent answers count.
+    /// Whether the backend has replied. For UDP, only recent replies count.
     pub(super) fn is_answered(&self, now: Now) -> bool {
         let recent = seconds(now).saturating_sub(self.heard) <= CONVERSATION;
         !self.state.is_opening() && (recent || self.has_connection())
@@ -298,7 +290,6 @@ impl Flow {
         }
     }
 
-    /// Takes note of a packet from the client.
     pub(super) fn sent_by_client(&mut self, segment: Option<&Segment>, now: Now) {
         self.seen = seconds(now);
         let Some(segment) = segment else { return };
@@ -311,7 +302,6 @@ impl Flow {
         self.state.see(Sender::Client, segment);
     }
 
-    /// Takes note of a packet from the backend.
     pub(super) fn sent_by_backend(&mut self, segment: Option<&Segment>, now: Now) {
         self.seen = seconds(now);
         self.heard = self.seen;
@@ -327,7 +317,7 @@ impl Flow {
         self.state.see(Sender::Server, segment);
     }
 
-    /// The flow for the next daemon. `edge` is the TAP of clients outside.
+    /// The flow for the next daemon. `edge` is the TAP by which external clients enter.
     pub(super) fn save(&self, edge: Option<PortId>, now: Now) -> SavedWithPorts {
         let outside = self.port().is_some() && self.port() == edge;
         let saved = Saved {
@@ -345,7 +335,7 @@ impl Flow {
         SavedWithPorts { saved, inner: self.inner }
     }
 
-    /// The flow of a client outside, with the backend that the edge process has named.
+    /// The flow of an external client, with the backend that the edge process has reported.
     pub(super) fn of_edge(opening: &Opening, backend: IpAddr, now: Now) -> Flow {
         let flow = Flow::new(opening, SocketAddr::new(backend, opening.ports.1), 0, now);
         Flow { state: TcpState::SYN_RECV, marks: OUTSIDE, ..flow }
@@ -381,7 +371,6 @@ impl Flow {
     }
 }
 
-/// The number of a TAP, counted from 1.
 fn counted(PortId(tap): PortId) -> NonZeroU32 {
     NonZeroU32::MIN.saturating_add(tap)
 }

@@ -1,5 +1,4 @@
-//! Remembers the decision for a packet's first fragment. Later fragments have no ports, and follow
-//! it.
+//! NAT for IP fragments without reassembly. Later fragments have no ports, so they get the decision for the first.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -9,25 +8,21 @@ use crate::core::Now;
 use crate::core::plan::schedule::stir;
 use crate::wire::vxlan::Vni;
 
-/// How long later fragments may arrive. Linux waits as long for them.
+/// How long later fragments may arrive: the default of Linux's `net.ipv4.ipfrag_time`.
 const LIFE: Duration = Duration::from_secs(30);
-/// Most packets that are remembered for a group of containers.
+/// The maximum number of packets in a bucket.
 const GROUP: usize = 64;
-/// Number of groups. A container's fragments can only replace those of its own group.
+/// Containers are hashed into buckets, so a flood of fragments evicts only entries of its own bucket.
 const GROUPS: usize = 64;
 
 /// Identifies the fragments of one packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// The network.
     pub vni: Vni,
-    /// The source address.
     pub source: IpAddr,
-    /// The destination address.
     pub destination: IpAddr,
-    /// The transport.
     pub protocol: u8,
-    /// The identification of its fragments.
+    /// The Identification field of the IPv4 header or the IPv6 fragment header.
     pub id: u32,
 }
 
@@ -44,7 +39,6 @@ pub struct Fragments<T> {
 }
 
 impl<T: Copy> Fragments<T> {
-    /// An empty table.
     pub fn new(seed: u64) -> Fragments<T> {
         Fragments { seed, groups: (0..GROUPS).map(|_| VecDeque::new()).collect() }
     }

@@ -1,4 +1,4 @@
-//! Counts the live flows to each backend: of one group for drains, and of the whole host for `least-conn`.
+//! Counts the live flows to each backend: of one shard for drains, and of the whole host for `least-conn`.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -11,8 +11,8 @@ use crate::wire::vxlan::Vni;
 
 type BackendKey = (Vni, IpAddr);
 
-/// The flows of all groups, as a count-min sketch, so that workers need neither a lock nor an allocation. A backend has
-/// three of 65,536 counters, and seems too busy only if other backends share all three: one in 10,000 does while 1,000
+/// The flows of all shards, as a count-min sketch, so that workers need neither a lock nor an allocation. A backend has
+/// three of 65,536 counters, and is overcounted only if other backends share all three: one in 10,000 is while 1,000
 /// have flows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostLoads(Arc<OnceLock<Box<[AtomicU32]>>>);
@@ -27,10 +27,10 @@ impl HostLoads {
     }
 }
 
-/// One group's view of the backends' loads.
+/// One shard's view of the backends' loads.
 pub(super) struct Loads {
     own: Map<BackendKey, u32>,
-    /// `None` if this is the only group.
+    /// `None` if this is the only shard.
     pub(super) shared: Option<HostLoads>,
 }
 

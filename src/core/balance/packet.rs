@@ -12,7 +12,7 @@ pub enum Packet {
         ports: (u16, u16),
         /// The TCP header; `None` for other transports.
         segment: Option<Segment>,
-        /// The fragment header; `None` for a whole packet.
+        /// The IP fragment's position; `None` for a whole packet.
         piece: Option<Piece>,
     },
     /// A fragment without the transport's header.
@@ -24,7 +24,7 @@ pub enum Packet {
 }
 
 impl Packet {
-    /// Looks at a packet. `view` must be of this `frame`.
+    /// `view` must be of this `frame`.
     pub fn read(frame: &[u8], view: &View) -> Packet {
         let header = match view.protocol {
             _ if !matches!(view.net, Net::V4 | Net::V6) => return Packet::Other,

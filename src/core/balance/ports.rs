@@ -1,4 +1,4 @@
-//! Gives each connection of a client a separate port at the backend; see the [module](super).
+//! Source port translation: gives each connection of a client its own port at the backend. See the [module](super).
 
 use std::net::SocketAddr;
 
@@ -13,16 +13,17 @@ use crate::core::plan::schedule::mix;
 use crate::core::plan::{PortId, Target};
 use crate::wire::frame::protocol;
 
-/// Most ports that are tried if the client's own is taken.
+/// The maximum number of ports that are tried if the client's own is taken.
 const PORTS: u64 = 64;
-/// Ports that only privileged programs use. Some servers trust them.
+/// Ports below this need CAP_NET_BIND_SERVICE. Some servers trust them, so translation keeps a port on its side of this
+/// line.
 const PRIVILEGED: u16 = 1024;
-/// The lowest port that Linux chooses for clients. Ports below clash less often.
+/// The start of Linux's default `ip_local_port_range`. Ports below clash less often.
 const EPHEMERAL: u16 = 32_768;
 
 impl Balancer {
-    /// Takes note of a container's packet to another endpoint, which clients also reach by a virtual
-    /// IP or by a host's published port. Returns the packet's new ends if it belongs to a flow.
+    /// Tracks a container's packet to another endpoint, which clients also reach by a virtual IP or by a host's
+    /// published port. Returns the packet's source and destination after NAT if it belongs to a flow.
     pub fn direct(&mut self, context: Context, port: PortId, packet: &Packet) -> Option<Ends> {
         let Context { network, now, addresses, .. } = context;
         let Packet::Headed { ports, segment, .. } = packet else { return None };
@@ -61,12 +62,12 @@ impl Balancer {
         self.flows.insert(flow, now).ok()
     }
 
-    /// Handles a backend's segment that shows an untracked connection at the port of a container's new
-    /// flow. The flow gives way, and the client's next SYN gets another port. Returns whether it was so.
+    /// Handles a challenge ACK, which shows that an untracked connection has the source port of a container's new flow.
+    /// The flow is removed, and the retransmitted SYN gets another port. Returns whether the segment was such an ACK.
     pub(super) fn yield_port(&mut self, context: Context, id: FlowId, segment: &Segment) -> bool {
         let challenged = |flow: &&Flow| flow.is_challenged_by(segment) && !flow.is_hairpin();
         let Some(flow) = self.flows.get(id).filter(challenged) else { return false };
-        // Clients outside get another port from `edge::handshakes`.
+        // External clients get another port from `edge::handshakes`.
         let client = context.network.neighbor(flow.client()).map(|client| client.target);
         let Some(port) = flow.port().filter(|port| client == Some(Target::Port(*port))) else {
             return false;
@@ -93,7 +94,7 @@ impl Balancer {
         let opening = context.opening(port, ports);
         let flow = Flow::new(&opening, SocketAddr::new(called, ports.1), 0, now);
         let mut flow = flow.of_kind(false, None);
-        // Kernels do not remember ended flows of datagrams, so only live flows matter.
+        // UDP has no TIME-WAIT, so a direct flow needs an entry only if it collides with a live one.
         let matters = protocol == protocol::TCP || !self.is_free(&flow, now);
         if !matters || !self.openings.take(port, now, 1) || !self.find_room(&mut flow, true, now) {
             return None;
@@ -104,8 +105,8 @@ impl Balancer {
         Some(ends)
     }
 
-    /// Finds a port by which the backend can tell the client's new flow from all others: the client's
-    /// own, or with `others` another one. `false` if there is none.
+    /// Finds a source port that makes the flow's tuples unique: the client's own, or with `others` another one. `false`
+    /// if there is none.
     pub(super) fn find_room(&mut self, flow: &mut Flow, others: bool, now: Now) -> bool {
         let own = flow.ports().0;
         let start = mix(self.seed ^ u64::from(own));
@@ -122,10 +123,10 @@ impl Balancer {
         false
     }
 
-    /// Whether no other flow has packets with the same addresses and ports.
+    /// Whether no other flow holds either of this flow's tuples.
     pub(super) fn is_free(&self, flow: &Flow, now: Now) -> bool {
-        // A client's kernel may use a port again for the same address and port at once, because its
-        // sequence numbers and timestamps go on. Both differ for another address.
+        // A client may reuse a port in TIME-WAIT for the same destination, because its sequence numbers and timestamps
+        // continue. For another destination, both start elsewhere.
         let yields = |other: &Flow| {
             let ended = other.state.is_closed();
             let again = other.forward() == flow.forward();
@@ -138,7 +139,7 @@ impl Balancer {
         flow.forward() != flow.reply() && free(flow.forward()) && free(flow.reply())
     }
 
-    /// Removes finished flows whose packets have the same addresses and ports.
+    /// Removes the flows that hold this flow's tuples. [`Balancer::is_free`] must have allowed it.
     pub(super) fn make_way(&mut self, flow: &Flow) {
         for tuple in [flow.forward(), flow.reply()] {
             if let Some((id, _)) = self.flows.find(&tuple) {
@@ -148,7 +149,7 @@ impl Balancer {
     }
 }
 
-/// Another port for a client. `own` is the port that the client uses itself.
+/// A translated source port for a client that uses `own`.
 fn other_port(own: u16, random: u64) -> u16 {
     let range = if own < PRIVILEGED { PRIVILEGED / 2..PRIVILEGED } else { PRIVILEGED..EPHEMERAL };
     range.start + (random % range.len() as u64) as u16

@@ -1,8 +1,8 @@
-//! Takes a flow to another backend if its backend refuses it. The server of a new container may not
-//! listen yet, and that of an old one no more.
+//! Retries a refused flow at another backend. The server of a new container may not listen yet, and that of an old one
+//! no more.
 //!
-//! The client notices nothing: the next backend gets the same SYN or datagram. The client hears of the
-//! refusal if all backends refuse.
+//! The client notices nothing: the next backend gets the same SYN or datagram. The client gets the refusal only if all
+//! backends refuse.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,10 +21,10 @@ use crate::wire::mss;
 use crate::wire::quote::Quote;
 use crate::wire::vnet::Kind;
 
-/// Most backends that are tried for one SYN or datagram.
+/// The maximum number of backends that are tried for one SYN or datagram.
 const TRIES: usize = 64;
 
-/// A backend's message that nobody listens at a port: a TCP reset, or an ICMP error.
+/// A backend's "connection refused": a TCP RST, or an ICMP port unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused<'a> {
     /// The protocol of the refused packet.
@@ -37,13 +37,13 @@ pub struct Refused<'a> {
     datagram: Option<&'a [u8]>,
 }
 
-/// A flow that has got another backend.
+/// A flow that was retried at another backend.
 #[derive(Debug)]
 pub struct Moved {
     /// Source and destination of the backend's packets, as the client knows them.
     pub ends: Ends,
-    /// The client's SYN or datagram for the backend. `None` if it is not known any more. The client
-    /// then has to repeat it.
+    /// The client's SYN or datagram for the new backend. `None` if it is not known any more, so that the client has to
+    /// retransmit it.
     pub notice: Option<Notice>,
 }
 
@@ -92,8 +92,7 @@ impl Balancer {
         self.attempts.begin(context.tuple(ports), context.now, message, is_tcp);
     }
 
-    /// Takes a flow that its backend refuses to another one. `None` if the client must hear of the
-    /// refusal.
+    /// Retries a refused flow at another backend. `None` if the client must get the refusal.
     pub fn move_on(&mut self, network: &Network, refused: &Refused, now: Now) -> Option<Moved> {
         let tuple = Tuple::between(network.vni, refused.protocol, refused.ends);
         let (id, sender) = self.live_flow(&tuple, false, now)?;
@@ -109,7 +108,7 @@ impl Balancer {
         self.refusers.note((network.vni, refused.protocol, refused.ends.0), now);
         let route = self.try_another(network, vip, &flow, &attempt.refused, now);
         if route.is_none() {
-            // The refusal still has to find its client.
+            // The refusal still needs reverse NAT.
             let _ = self.flows.insert(flow.clone(), now);
         }
         self.flows.stats.made = made;

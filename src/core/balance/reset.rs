@@ -1,4 +1,4 @@
-//! Writes TCP resets in the name of the other end of a connection.
+//! Writes TCP resets and bare ACKs on behalf of a connection's other end.
 
 use super::context::Ends;
 use crate::core::envelope::{Envelope, HOP_LIMIT};

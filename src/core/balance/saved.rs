@@ -1,4 +1,4 @@
-//! Saves flows, and restores them in the next daemon.
+//! Saves the conntrack table, and restores it in the next daemon.
 //!
 //! The saved bytes are a format number, and then a record for each flow. After [`LATER`] come the
 //! flows that version 0.1 does not know, with their ports for the backend. After a second [`LATER`] come
@@ -24,7 +24,7 @@ use crate::wire::vxlan::Vni;
 /// survive an upgrade.
 const FORMAT: u8 = 1;
 
-/// No record begins with these bytes: they are no number of 32 bits.
+/// The separator of sections. No record begins with these bytes: they are not a valid 32-bit varint.
 const LATER: [u8; 5] = [0xff; 5];
 
 /// How long after a restart the plan may be incomplete. During this time, restored flows keep
@@ -37,7 +37,7 @@ const GRACE: Duration = Duration::from_secs(60);
 pub struct SaveScope {
     /// Flows through services.
     pub services: bool,
-    /// Flows to the endpoint that the client has called.
+    /// Flows to an endpoint's own address.
     pub direct: bool,
     /// The most return paths of each table.
     pub max_return_paths: usize,
@@ -114,7 +114,7 @@ fn write(flows: &mut dyn Iterator<Item = SavedWithPorts>, return_paths: &[u8]) -
     if out.len() > 1 { out } else { Vec::new() }
 }
 
-/// Joins what the balancers of all groups have saved. The next daemon may have other groups.
+/// Joins what the balancers of all shards have saved. The next daemon may have other shards.
 pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
     parts.retain(|part| !part.is_empty());
     if parts.len() == 1 {
@@ -125,8 +125,8 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
     write(&mut parts.into_iter().flat_map(|part| part.flows), &return_paths)
 }
 
-/// Divides saved flows by the groups of their clients; the common group gets the return paths. Also
-/// returns whether all flows could be read.
+/// Splits saved flows by the shards of their clients; the common shard gets the return paths. Also returns whether all
+/// flows could be read.
 pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (ByGroup<Vec<u8>>, bool) {
     let Sections { flows, return_paths, is_damaged } = read(bytes);
     let mut dealt: ByGroup<Vec<SavedWithPorts>> = Default::default();
@@ -142,7 +142,7 @@ pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (ByG
 }
 
 impl Balancer {
-    /// Saves all flows for the next daemon. `edge` is the TAP of clients outside.
+    /// Saves all flows for the next daemon. `edge` is the TAP of external clients.
     pub fn save(&self, edge: Option<PortId>, now: Now) -> Vec<u8> {
         self.save_with(&[], SaveScope::ALL, edge, now)
     }
@@ -158,7 +158,7 @@ impl Balancer {
             let (latest, _) = self.flows.find(&flow.forward())?;
             (latest == id).then(|| flow.save(edge, now))
         });
-        // This daemon may end before the edge process has named these.
+        // This daemon may exit before the edge process has reported these.
         let unadopted = self.outside.values().filter(is_wanted).map(|flow| flow.save(edge, now));
         write(&mut tracked.chain(unadopted), return_paths)
     }
@@ -171,8 +171,8 @@ impl Balancer {
     /// Restores the result of [`Balancer::save`], `elapsed` after it was saved. Returns the number
     /// of flows, and whether all could be read.
     ///
-    /// Clients outside may have ended their flows since, and may use the ports again. Such flows
-    /// wait until the edge process names the ones that go on ([`Balancer::adopt`]).
+    /// External clients may have closed their flows since, and may reuse the ports. Such flows wait until the edge
+    /// process reports the ones that are still open ([`Balancer::adopt`]).
     pub fn restore(&mut self, bytes: &[u8], elapsed: Duration, now: Now) -> (usize, bool) {
         self.restore_with(bytes, elapsed, now).0
     }
@@ -198,7 +198,7 @@ impl Balancer {
         ((restored, !is_damaged), return_paths)
     }
 
-    /// Takes over the flow of a client outside. The edge process knows its backend.
+    /// Takes over the flow of an external client. The edge process knows its backend.
     pub fn adopt(&mut self, vni: Vni, protocol: u8, ends: Ends, backend: IpAddr, now: Now) {
         let (client, called) = (ends.0.ip(), ends.1.ip());
         let ports = (ends.0.port(), ends.1.port());
@@ -209,8 +209,8 @@ impl Balancer {
         self.grace = Some(now + GRACE);
     }
 
-    /// Closes the connection of a client outside, on the word of the edge process. After a restart,
-    /// the packets alone do not show the end, because one side's FIN may have passed before.
+    /// Closes an external client's connection when the edge process reports its end. After a restart, the packets alone
+    /// do not show the end, because one side's FIN may have passed before.
     pub fn close(&mut self, vni: Vni, ends: Ends) {
         let tuple = Tuple::between(vni, protocol::TCP, ends);
         if let Some((id, Sender::Client)) = self.flows.find(&tuple) {
@@ -218,7 +218,7 @@ impl Balancer {
         }
     }
 
-    /// Forgets the saved flows that the edge process has not named.
+    /// Drops the saved flows that the edge process has not reported.
     pub fn all_adopted(&mut self) {
         self.outside = map::map(self.seed);
     }

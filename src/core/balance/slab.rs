@@ -1,4 +1,4 @@
-//! Memory for flows, in chunks. Adding a chunk moves no flows. Empty chunks at the end are freed.
+//! A slab allocator for flows. Adding a chunk moves no flows. Empty chunks at the end are freed.
 
 use std::collections::BTreeSet;
 

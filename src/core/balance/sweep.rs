@@ -1,5 +1,5 @@
-//! Work on flows that no packet triggers. A sweep removes expired flows. A review checks all flows
-//! after a change of backends. Both handle some flows at a time.
+//! Conntrack garbage collection. A sweep removes expired flows. A review revalidates all flows after a change of
+//! backends. Both run in short steps, so that packets do not wait.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,10 +22,9 @@ const ROUND: Duration = Duration::from_secs(10);
 const STEP: FlowId = 1024;
 /// Flows in one step of a review.
 const REVIEW: FlowId = 4096;
-/// Most resets in one step of a review.
+/// The maximum number of resets in one step of a review.
 const RESETS: usize = 256;
-/// A draining backend does not wait for flows that have been silent for this many seconds.
-/// Datagrams have no end of connection, so silence is the only sign.
+/// A draining backend does not wait for UDP flows that have been idle for this many seconds: UDP has no FIN.
 const QUIET: u32 = 3;
 /// Time between two steps of a review.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -33,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The fate of a flow after a review.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlowFate {
-    /// The flow goes on, and its backend is good in this version of the virtual IP.
+    /// The flow stays, and its backend is valid in this version of the virtual IP.
     Keep(u64),
     /// The plan may be incomplete after a restart: decide later.
     Wait,
@@ -61,7 +60,7 @@ impl Balancer {
         }
     }
 
-    /// Decides the fate of a flow with the current plan. `again`: the client has sent a new SYN.
+    /// Decides the fate of a flow with the current plan. `again`: the client has retransmitted its SYN.
     pub(super) fn fate(&self, network: Option<&Network>, flow: &Flow, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
@@ -105,7 +104,6 @@ impl Balancer {
         std::mem::take(&mut self.sweep.out)
     }
 
-    /// Whether [`Balancer::notices`] has any.
     #[inline]
     pub fn has_notices(&self) -> bool {
         !self.sweep.out.is_empty()
@@ -117,8 +115,7 @@ impl Balancer {
         self.review();
     }
 
-    /// Forgets silent flows of datagrams to these backends, which will soon be detached.
-    /// Connections go on until they end.
+    /// Removes idle UDP flows to these backends, which will soon be detached. Connections continue until they close.
     pub fn drain_backends(&mut self, vni: Vni, backends: &[IpAddr]) {
         self.sweep.draining.extend(backends.iter().map(|ip| (vni, *ip)));
         self.review();
@@ -210,7 +207,7 @@ impl Balancer {
         }
     }
 
-    /// Removes a flow, and sends both ends a reset in the name of the other.
+    /// Removes a flow, and sends each end an RST on behalf of the other.
     pub(super) fn reset_flow(&mut self, network: &Network, id: FlowId) {
         let Some(flow) = self.flows.remove(id) else { return };
         self.flows.stats.reset += 1;
@@ -241,7 +238,7 @@ impl Balancer {
     }
 }
 
-/// The service that the flow's client has called, by its virtual IP or by a host's published port.
+/// The service behind the flow's original destination: a virtual IP, or a host's published port.
 pub(super) fn service<'a>(network: &'a Network, flow: &Flow) -> Option<&'a Arc<Vip>> {
     network.vip(flow.called()).or_else(|| {
         let called = SocketAddr::new(flow.called(), flow.ports().1);

@@ -4,14 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 
-/// The header of a TCP segment.
+/// The fields of a TCP header that conntrack reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Its flags.
     pub flags: u8,
-    /// Its sequence number.
     pub sequence: u32,
-    /// Its acknowledgement number.
     pub acknowledged: u32,
     /// Bytes of payload.
     pub len: u32,
@@ -30,7 +27,7 @@ impl Segment {
         Segment { flags: SYN, sequence, acknowledged: 0, len: 0 }
     }
 
-    /// Whether the segment opens a connection.
+    /// Whether this is a SYN without ACK, RST or FIN.
     pub fn opens(&self) -> bool {
         self.flags & (SYN | ACK | RST | FIN) == SYN
     }
@@ -39,7 +36,6 @@ impl Segment {
         self.flags & SYN != 0
     }
 
-    /// Whether the sender closes its direction.
     pub fn fin(&self) -> bool {
         self.flags & FIN != 0
     }
@@ -48,7 +44,6 @@ impl Segment {
         self.flags & ACK != 0
     }
 
-    /// Whether the segment resets the connection.
     pub fn rst(&self) -> bool {
         self.flags & RST != 0
     }
@@ -59,8 +54,8 @@ impl Segment {
         self.sequence.wrapping_add(len)
     }
 
-    /// The same numbers for an answer that acknowledges other bytes: the container has another
-    /// connection with the ports of this SYN.
+    /// Sequence number, acknowledgement number and flags of an ACK that does not acknowledge this SYN. It stands for
+    /// the challenge ACK (RFC 5961 section 4) of a server that already has a connection with these ports.
     pub fn of_another(&self) -> (u32, u32, u8) {
         (0, self.sequence, ACK)
     }
