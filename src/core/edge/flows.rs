@@ -1,4 +1,4 @@
-//! The flows between containers and the outside, for the switch to translate.
+//! The NAT table for egress and ingress: maps a container's 5-tuple to a flow id of the edge process, and back.
 
 use std::collections::VecDeque;
 use std::hash::Hash;
@@ -12,31 +12,27 @@ use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// The most flows that containers may have begun, until the edge process says how many it can hold.
-/// Version 0.1 does not say it.
+/// The limit of egress flows until the edge process reports its capacity. Version 0.1 never does.
 const MOST: usize = 8192;
 
-/// Ports that are tried for a client whose own is taken.
+/// Source ports that are tried for a client whose own is taken.
 pub(super) const TRIES: usize = 64;
 
-/// The phase of a flow.
+/// The state of a flow's sockets in the edge process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The edge connects. This frame, the container's SYN, goes on after that.
+    /// The edge is connecting to the server. This frame, the container's SYN, is held until then.
     Connecting(Vec<u8>),
-    /// A client outside has called, and no container has answered yet.
+    /// An external client has connected, and its first packet has not gone to a container yet.
     Called,
-    /// Packets pass.
     Open,
     /// The flow has ended at this time.
     Ended(Now),
-    /// The edge process has ended at this time, and with it the connection. The container's
-    /// segments get resets.
+    /// The edge process exited at this time, and the connection with it. The container's segments get resets.
     Lost(Now),
 }
 
 impl Phase {
-    /// When the flow has ended.
     fn end(&self) -> Option<Now> {
         match self {
             Phase::Ended(at) | Phase::Lost(at) => Some(*at),
@@ -44,32 +40,25 @@ impl Phase {
         }
     }
 
-    /// Whether the flow has ended.
     pub fn is_over(&self) -> bool {
         self.end().is_some()
     }
 }
 
-/// Connections between containers and the outside by TCP and UDP, since the start.
+/// Counters of egress (`out_`) and ingress (`in_`) flows by TCP and UDP, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// TCP connections that containers began.
     pub out_tcp: u64,
-    /// UDP flows that containers began.
     pub out_udp: u64,
-    /// New connections of containers that the switch refused.
     pub out_refused: u64,
-    /// TCP connections that clients outside began.
     pub in_tcp: u64,
-    /// UDP flows that clients outside began.
     pub in_udp: u64,
-    /// New connections of clients outside that the switch refused.
     pub in_refused: u64,
     /// Connections that are not over.
     pub open: u64,
 }
 
-/// Who has begun a flow.
+/// Egress or ingress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Begun {
     Here,
@@ -93,7 +82,7 @@ pub(super) fn client_of(ends: &Ends) -> Client {
 struct Entry {
     ends: Ends,
     phase: Phase,
-    /// The number of the last echo request.
+    /// The sequence number of the last ICMP echo request.
     sequence: u16,
 }
 
@@ -102,14 +91,13 @@ struct Entry {
 pub struct Flows {
     entries: Map<Flow, Entry>,
     by_ends: Map<Ends, Flow>,
-    /// The most flows that containers may have begun. The edge process bounds those of clients.
+    /// The limit of egress flows. The edge process limits ingress flows.
     most: usize,
-    /// Flows of each container or virtual IP that are not over: those that it has begun, and those of
-    /// clients.
+    /// The number of live egress and ingress flows of each container or virtual IP.
     live: Map<(Vni, IpAddr, Begun), usize>,
-    /// How many of these containers have begun.
+    /// The number of live egress flows.
     begun_here: usize,
-    /// Flows of each client outside that are not over.
+    /// The number of live flows of each external client.
     clients: Map<Client, usize>,
     /// Flows by the time of their end. Some have been removed since.
     ended: VecDeque<(Now, Flow)>,
@@ -122,7 +110,7 @@ pub struct Flows {
 }
 
 impl Flows {
-    /// An empty table. `seed` keys the look-ups.
+    /// `seed` keys the hash tables.
     pub fn new(seed: u64) -> Flows {
         Flows {
             entries: map::map(seed),
@@ -154,8 +142,8 @@ impl Flows {
         self.udp_egress.as_ref().filter(|_| ends.protocol == protocol::UDP && flow.begun() == Begun::Here)
     }
 
-    /// The edge process has ended. Returns the TCP connections that are lost. All other flows are
-    /// forgotten, because their next packet begins a new one.
+    /// Handles the exit of the edge process. Returns the TCP connections that are lost. All other flows are removed,
+    /// because their next packet begins a new one.
     pub fn lose_all(&mut self, now: Now) -> Vec<Flow> {
         let lost = self.live_flows(Entry::is_connected);
         lost.iter().for_each(|flow| self.finish(*flow, Phase::Lost(now), now));
@@ -168,7 +156,6 @@ impl Flows {
         self.live_flows(|_| true).into_iter().for_each(|flow| self.remove(flow));
     }
 
-    /// The live flows for which `is_wanted` holds.
     fn live_flows(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Flow> {
         let found = self.entries.iter().filter(|(_, entry)| is_live(entry) && is_wanted(entry));
         found.map(|(flow, _)| *flow).collect()
@@ -179,62 +166,57 @@ impl Flows {
         self.lost > 0 && self.get(flow).is_some_and(|(_, phase)| matches!(phase, Phase::Lost(_)))
     }
 
-    /// Sets how many flows containers may begin.
+    /// Sets the limit of egress flows.
     pub fn set_most(&mut self, most: usize) {
-        // Each number must be found free after a few tries.
+        // `free_number` must find a free id after a few tries.
         self.most = most.min(INCOMING as usize / 2);
     }
 
-    /// Counts of connections.
     pub fn stats(&self) -> Stats {
         self.stats
     }
 
-    /// Counts a connection that a container may not begin.
+    /// Counts a refused egress connection.
     pub fn refuse(&mut self, ends: &Ends) {
         self.stats.out_refused += u64::from(ends.is_connection());
     }
 
-    /// The flow between these ends.
     pub fn find(&self, ends: &Ends) -> Option<Flow> {
         self.by_ends.get(ends).copied()
     }
 
-    /// Whether a live flow exists between these ends.
     pub fn is_live(&self, ends: &Ends) -> bool {
         let entry = self.find(ends).and_then(|flow| self.entries.get(&flow));
         entry.is_some_and(is_live)
     }
 
-    /// Whether a client outside has a live flow, to whatever container.
+    /// Whether the external end has a live ingress flow, to any container.
     pub fn has_client(&self, ends: &Ends) -> bool {
         self.clients.contains_key(&client_of(ends))
     }
 
-    /// Both ends and the phase of a flow.
     pub fn get(&self, flow: Flow) -> Option<(&Ends, &Phase)> {
         self.entries.get(&flow).map(|entry| (&entry.ends, &entry.phase))
     }
 
-    /// Both ends of a flow.
     pub fn ends(&self, flow: Flow) -> Option<Ends> {
         self.entries.get(&flow).map(|entry| entry.ends)
     }
 
-    /// Notes the number of an echo request.
+    /// Records the sequence number of an echo request, for the quote in a later ICMP error.
     pub fn asked(&mut self, flow: Flow, sequence: u16) {
         if let Some(entry) = self.entries.get_mut(&flow) {
             entry.sequence = sequence;
         }
     }
 
-    /// The number of the last echo request.
+    /// The sequence number of the last ICMP echo request.
     pub fn sequence(&self, flow: Flow) -> u16 {
         self.entries.get(&flow).map_or(0, |entry| entry.sequence)
     }
 
-    /// Numbers a flow that a container begins. `None` if the container has begun as many as there is
-    /// room for, so that there always is room for another container.
+    /// Creates an egress flow. `None` if the container already has as many flows as are still free, so that there
+    /// always is room for another container.
     pub fn open(&mut self, ends: Ends, phase: Phase) -> Option<Flow> {
         let own = (ends.vni, ends.inside.ip(), Begun::Here);
         let own = self.live.get(&own).copied().unwrap_or(0);
@@ -262,7 +244,7 @@ impl Flows {
         }
     }
 
-    /// Takes a flow under a number that it has already.
+    /// Inserts a flow that has an id already. Replaces flows with the same id or key.
     pub fn insert(&mut self, flow: Flow, ends: Ends, phase: Phase) {
         self.remove(flow);
         if ends.inside.is_ipv4() != ends.outside.is_ipv4() {
@@ -285,7 +267,7 @@ impl Flows {
         }
     }
 
-    /// The edge has connected: the SYN that can go on now.
+    /// The edge has connected to the server: returns the SYN that was held.
     pub fn connected(&mut self, flow: Flow) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&flow)?;
         let Phase::Connecting(syn) = &mut entry.phase else { return None };
@@ -294,8 +276,8 @@ impl Flows {
         Some(syn)
     }
 
-    /// Notes that a container has taken the flow. Returns whether that is news. With `anew`, the
-    /// client has repeated its SYN, which may have reached another container.
+    /// Records that an ingress flow's packet has gone to a container. Returns whether that is news. With `anew`, the
+    /// packet is a retransmitted SYN, which may have reached another container.
     pub fn placed(&mut self, flow: Flow, anew: bool) -> bool {
         let Some(entry) = self.entries.get_mut(&flow) else { return false };
         match entry.phase {
@@ -307,9 +289,8 @@ impl Flows {
         }
     }
 
-    /// Takes a flow that a client outside begins. If the client's end cannot be told from
-    /// another's, or `is_taken` says so, it gets another port. `false` if none of the next ports
-    /// is free.
+    /// Creates an ingress flow. If a live flow has the same key, or `is_taken` says so, the client's source port is
+    /// translated. `false` if none of the next ports is free.
     pub fn call(&mut self, flow: Flow, ends: Ends, is_taken: impl Fn(&Ends) -> bool) -> bool {
         if !self.name(flow, ends, is_taken) {
             self.stats.in_refused += 1;
@@ -322,7 +303,7 @@ impl Flows {
         true
     }
 
-    /// Gives the client of a flow another port. The container has a connection with the first one.
+    /// Translates the source port of an ingress flow anew, because the container has a connection with the present one.
     pub fn rename(&mut self, flow: Flow, is_taken: impl Fn(&Ends) -> bool) -> bool {
         self.ends(flow).is_some_and(|ends| self.name(flow, ends, is_taken))
     }
@@ -348,7 +329,7 @@ impl Flows {
         self.live_flows(|entry| !is_there(entry.ends.vni, entry.ends.inside.ip()))
     }
 
-    /// Notes that a flow is over. A container's datagrams and pings may begin a new flow at once.
+    /// Marks a flow as ended. Egress UDP and ICMP flows are removed at once, so that the next packet begins a new one.
     pub fn end(&mut self, flow: Flow, now: Now) {
         match self.entries.get(&flow) {
             Some(entry) if flow.0 < INCOMING && entry.ends.protocol != protocol::TCP => {
@@ -369,7 +350,6 @@ impl Flows {
         self.leave(flow, &ends);
     }
 
-    /// Forgets a flow at once.
     pub fn remove(&mut self, flow: Flow) {
         let Some(entry) = self.entries.remove(&flow) else { return };
         self.by_ends.remove(&entry.ends);

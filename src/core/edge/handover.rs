@@ -1,5 +1,5 @@
-//! The messages with which an old edge process gives everything to a new one, over a pair of
-//! SOCK_SEQPACKET sockets:
+//! The handover protocol for upgrades: an old edge process passes its sockets (SCM_RIGHTS) and their state to a new
+//! one, over a pair of SOCK_SEQPACKET sockets:
 //!
 //! 1. The new process sends [`READY`].
 //! 2. The old process sends [`Item`]s, one a message, each with its descriptors.
@@ -17,9 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::Flow;
 use super::message::{Container, Origin};
 
-/// The new process is ready.
 pub const READY: &[u8] = &[1];
-/// The new process has everything.
 pub const TAKEN: &[u8] = &[2];
 /// The most descriptors in a message.
 pub const DESCRIPTORS: usize = 6;
@@ -31,7 +29,7 @@ pub enum Item {
     /// daemons connect. For each address family, the listener and the datagram socket in the
     /// namespace follow.
     Process {
-        /// The number of the next flow from outside.
+        /// The id of the next ingress flow.
         next: u32,
     },
     /// A published port for TCP, with its socket.
@@ -41,19 +39,18 @@ pub enum Item {
         /// Whether the destination has IPv6.
         v6: bool,
     },
-    /// A UDP socket outside.
+    /// A UDP socket in the host's namespace.
     Port {
-        /// The port's number.
+        /// The socket's id, as in [`Datagrams::port`].
         port: u32,
-        /// The user of the socket.
         owner: Owner,
         /// Whether the container's side has IPv6.
         v6: bool,
     },
-    /// Flows of datagrams. Their ports come before.
+    /// UDP flows. Their sockets come before, as [`Item::Port`].
     Datagrams(Vec<Datagrams>),
-    /// A TCP connection. Its descriptors are the socket outside, the socket inside if there is
-    /// one, and both ends of each way's pipe, the reading one first.
+    /// A TCP connection. Its descriptors are the socket in the host's namespace, the one in the edge's if there is one,
+    /// and both ends of each direction's pipe, the reading one first.
     Connection(Box<Connection>),
     /// The last item.
     End,
@@ -68,16 +65,14 @@ pub enum Owner {
     Listener(u32),
 }
 
-/// A flow of datagrams.
+/// A UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Datagrams {
-    /// The flow.
     pub flow: Flow,
-    /// The flow's beginning.
     pub origin: Origin,
-    /// The number of the socket outside.
+    /// The id of the socket in the host's namespace.
     pub port: u32,
-    /// The address outside.
+    /// The external peer.
     pub to: SocketAddr,
     /// The address of the host that datagrams leave from, if it is not the kernel's choice.
     pub source: Option<IpAddr>,
@@ -90,28 +85,24 @@ pub struct Datagrams {
 /// A TCP connection between a container and the outside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
-    /// The flow.
     pub flow: Flow,
-    /// The flow's beginning.
     pub origin: Origin,
-    /// How far the connection has come.
     pub stage: Stage,
     /// The time since the stage began.
     pub age: Duration,
-    /// Whether there is a socket inside.
+    /// Whether there is a socket in the edge's namespace.
     pub inner: bool,
     /// From the container to the outside, and back.
     pub ways: [Way; 2],
 }
 
-/// How far a connection has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Connecting to a server outside.
+    /// Egress: connecting to the server.
     Reaching,
-    /// The server has accepted, and the container's own connection has not arrived yet.
+    /// Egress: the server has accepted, and the container's own connection has not arrived yet.
     Awaiting,
-    /// Connecting to the container, for a client outside.
+    /// Ingress: connecting to the container.
     Calling,
     /// Both sides are connected.
     Open,
@@ -120,9 +111,8 @@ pub enum Stage {
 /// One direction of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Way {
-    /// Whether all has been read.
+    /// Whether the reader has reached EOF.
     pub over: bool,
-    /// Read, and not written yet.
     pub rest: Rest,
 }
 
@@ -131,6 +121,6 @@ pub struct Way {
 pub enum Rest {
     /// These bytes, or none.
     Bytes(Vec<u8>),
-    /// As many bytes in a pipe.
+    /// This many bytes in the direction's pipe.
     Pipe(u32),
 }

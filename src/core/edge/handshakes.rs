@@ -1,10 +1,9 @@
-//! Connections of clients outside that no container has answered yet.
+//! Ingress TCP handshakes that no container has answered yet, to detect source port collisions.
 //!
-//! After a restart the daemon does not know the clients who came by way of other hosts before. A new
-//! client may then get the port of such a client. The container takes the new SYN for a segment of the
-//! connection that it has, and acknowledges other bytes than the SYN. The new client must get another
-//! port, or its answer would end the connection. A switch that knows the earlier client answers the SYN
-//! in the same way.
+//! After a restart, the daemon may not know the clients that entered at other hosts before. A new client may then get
+//! the source port of such a client. The container answers the new SYN with a challenge ACK (RFC 5961 section 4) for
+//! the connection that it has. The new client must get another port, or its RST would end that connection. A switch
+//! that knows the earlier client answers the SYN in the same way.
 
 use std::time::Duration;
 
@@ -13,25 +12,23 @@ use crate::core::Now;
 use crate::core::conntrack::{Ends, INGRESS_SYN_TIMEOUT, Segment};
 use crate::core::map::{self, Map};
 
-/// All calls that are remembered at a time.
 const MOST: usize = 8192;
-/// Old calls are looked for this often at most.
+/// The minimum time between two searches for expired handshakes.
 const PURGE: Duration = Duration::from_secs(1);
-/// A SYN may be repeated while the answer is on its way. Then the next segment of the container may
-/// acknowledge the first bytes of the client, too.
+/// How far beyond the SYN an ACK still belongs to the new connection. A SYN may be retransmitted while the SYN-ACK is
+/// on its way. The container's next segment may then acknowledge the client's first bytes too.
 const FIRST_BYTES: u32 = 1 << 20;
 
 #[derive(Debug)]
 struct Call {
     at: Now,
-    /// The sequence number of the SYN. `None` if the container has a connection with these ends
-    /// already.
+    /// The sequence number of the SYN. `None` if the container has a connection with this flow key already.
     syn: Option<u32>,
-    /// The flow, for a client of this host.
+    /// `None` if the client entered at another host.
     flow: Option<Flow>,
 }
 
-/// A bounded table of calls, by the ends that the container sees.
+/// A bounded table of handshakes, by the flow key that the container sees.
 #[derive(Debug)]
 pub struct Handshakes {
     calls: Map<Ends, Call>,
@@ -39,12 +36,12 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    /// An empty table. `seed` keys the look-ups.
+    /// `seed` keys the hash table.
     pub fn new(seed: u64) -> Handshakes {
         Handshakes { calls: map::map(seed), purged: Now::ZERO }
     }
 
-    /// A client's SYN goes to a container.
+    /// Records a client's SYN on its way to a container.
     pub fn call(&mut self, ends: Ends, syn: &Segment, flow: Option<Flow>, now: Now) {
         if now >= self.purged + PURGE {
             self.purged = now;
@@ -55,8 +52,8 @@ impl Handshakes {
         }
     }
 
-    /// Whether a container's segment is of another connection than the one that a client has just
-    /// begun. The answer to the client's SYN ends the question.
+    /// Whether a container's segment belongs to an older connection than the handshake with its key. A segment that
+    /// acknowledges the SYN removes the handshake.
     pub fn is_strange(&mut self, ends: &Ends, segment: &Segment) -> bool {
         if self.calls.is_empty() || segment.rst() {
             return false;
@@ -69,15 +66,14 @@ impl Handshakes {
         bytes >= FIRST_BYTES
     }
 
-    /// The container has had a connection with these ends for longer than the client who has just
-    /// called. Returns the client's flow.
+    /// Marks the key as taken by an older connection. Returns the new client's flow.
     pub fn give_up(&mut self, ends: &Ends) -> Option<Flow> {
         let call = self.calls.get_mut(ends)?;
         call.syn = None;
         call.flow.take()
     }
 
-    /// Whether the container has a connection with these ends that this daemon does not know.
+    /// Whether the container has a connection with this flow key that this daemon does not know.
     pub fn is_taken(&self, ends: &Ends) -> bool {
         !self.calls.is_empty() && self.calls.get(ends).is_some_and(|call| call.syn.is_none())
     }

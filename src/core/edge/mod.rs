@@ -1,20 +1,20 @@
-//! The edge, where containers meet the world outside the cluster.
+//! The edge: the socket proxy behind egress (SNAT to the host's address) and ingress (published ports). This module has
+//! its protocol and its conntrack tables.
 //!
-//! Connections between a container and the outside end in the edge process (`crate::edge`),
-//! which has a network namespace of its own behind a TAP. The switch translates between the
-//! two sides. Each flow has a number, and from the number follows the address that stands for
-//! the other end in the edge's namespace. The edge therefore needs no privilege, and the container
-//! sees the true address.
+//! Connections between a container and the outside terminate in the edge process (`crate::edge`), which has a network
+//! namespace of its own behind a TAP. The switch does NAT between the two sides. Each flow has a number, which gives
+//! the address that stands for the flow's other end in the edge's namespace. The edge therefore needs no privilege, and
+//! the container sees its peer's real address.
 //!
 //! | file | what is in it |
 //! | --- | --- |
 //! | [`message`] | messages between the daemon and the edge |
 //! | [`handover`] | messages between an old edge process and a new one |
-//! | [`flows`] | the flows and their ends |
-//! | [`return_paths`] | the way back for answers |
-//! | [`handshakes`] | whether an answer is for the client who has just called |
+//! | [`flows`] | the NAT table |
+//! | [`return_paths`] | where the replies to remote clients and host processes go |
+//! | [`handshakes`] | ingress SYNs, to detect source port collisions |
 //!
-//! The switch does the translation (`core::switch::outside`).
+//! The NAT itself is in `core::switch::outside`.
 
 pub mod flows;
 pub mod handover;
@@ -29,24 +29,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::mac::Mac;
 
-/// The number of a flow between a container and the outside.
+/// The id of a flow between a container and the outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Flow(pub u32);
 
-/// Flows that the edge numbers begin here; below are the daemon's.
+/// The first id that the edge process assigns, to ingress flows. The daemon assigns those below, to egress flows.
 pub const INCOMING: u32 = 1 << 21;
-/// All numbers are below.
+/// All ids are below this, so that they fit the host bits of [`FLOWS_V4`].
 pub const FLOWS: u32 = 1 << 22;
 
 /// The edge's own address in its namespace.
 pub const EDGE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-/// The same for IPv6.
 pub const EDGE_V6: Ipv6Addr = Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6800, 0, 0, 0, 1);
-/// The address of `vxmesh0`, the interface by which programs of the host reach containers.
+/// The address of `vxmesh0`, the interface by which host processes reach containers.
 pub const HOST_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 10);
-/// The same for IPv6.
 pub const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6800, 0, 0, 0, 2);
-/// The MAC of that interface.
+/// The MAC of `vxmesh0`.
 pub const HOST_MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 2]);
 
 /// The TTL or hop limit that routes to `vxmesh0` give to the host's own packets. A packet that the host has forwarded
@@ -56,19 +54,16 @@ pub const HOST_TTL: u8 = 255;
 /// MAC admits programs that set a TTL of their own, such as traceroute.
 pub const HOST_NEXT_HOP_MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 3]);
 
-/// The port of all flows' addresses, and the one at which the edge takes what arrives from
-/// them: TCP connections that containers begin, and all datagrams.
+/// The port of every flow's address. The edge also listens on it, for egress TCP connections and for all datagrams.
 pub const PORT: u16 = 2001;
-/// The port from which the edge connects to a flow's address, for clients outside.
+/// The source port of the edge's ingress TCP connections to a flow's address.
 pub const CALLING_PORT: u16 = 2002;
 
 /// The addresses of all flows.
 pub const FLOWS_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
-/// The same for IPv6.
 pub const FLOWS_V6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6801, 0, 0, 0, 0), 64);
-/// The gateway by which the edge's namespace reaches flows. No machine has this address.
+/// The next hop by which the edge's namespace reaches flows. No interface has this address.
 pub const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 9);
-/// The same for IPv6.
 pub const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
 impl Flow {
@@ -87,7 +82,7 @@ impl Flow {
         SocketAddr::new(ip, if calls { CALLING_PORT } else { PORT })
     }
 
-    /// The flow with this address, if it is one's.
+    /// The inverse of [`Flow::address`].
     pub fn at(address: IpAddr) -> Option<Flow> {
         let number = match address {
             IpAddr::V4(ip) => ip.to_bits() ^ FLOWS_V4.addr().to_bits(),

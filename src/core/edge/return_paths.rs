@@ -1,9 +1,9 @@
-//! The paths of connections, for their answers. Such a path is the host that a client outside came
-//! by, or the host's address that a container called.
+//! Conntrack for replies that no route leads back: records the host at which an external client entered, or the real
+//! address of a host process that containers see as their gateway (SNAT).
 //!
-//! A client may use one port for several hosts, and these may lead to one container. For the container,
-//! the later datagrams, or the later program, then have another port: see [`ReturnPaths::enter`]. For TCP, the
-//! host that the client has called chooses the port: see [`handshakes`](super::handshakes).
+//! A client may use one source port for several hosts, and these may lead to one container. For UDP and for host
+//! processes, the later flow's port is then translated here: see [`ReturnPaths::enter`]. For other TCP clients, the
+//! ingress host chooses the port: see [`handshakes`](super::handshakes).
 
 use std::hash::Hash;
 use std::net::SocketAddr;
@@ -19,9 +19,8 @@ use crate::core::map::{self, Map};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-/// All connections at a time.
 const MOST: usize = bounds::MAX_RETURN_PATHS;
-/// Old connections are looked for this often at most.
+/// The minimum time between two searches of a full table for expired paths.
 const PURGE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -29,7 +28,7 @@ struct Path<V> {
     by: V,
     seen: Now,
     state: TcpState,
-    /// Whether its beginning was seen. One that only seems to go on may be over: its last packet
+    /// Whether its first packet was seen. A connection that was picked up in mid-stream may be over: its last packet
     /// came after a restart.
     begun: bool,
 }
@@ -50,20 +49,20 @@ pub(crate) struct SavedPath {
     inside: SocketAddr,
     /// The client as the container sees it.
     outside: SocketAddr,
-    /// Where answers go: a program's address or a host's VTEP, with the client's own port.
+    /// Where replies go: a host process's address or a host's VTEP, with the client's own port.
     by: SocketAddr,
-    /// The sides that have sent FIN.
+    /// As `TcpState::fins`.
     fins: u8,
     begun: bool,
     /// Seconds since the last packet.
     age: u32,
 }
 
-/// A bounded table, which heals itself: every packet of a client enters the connection.
+/// A bounded table. Every packet of a client creates its path if that is missing.
 #[derive(Debug)]
 pub struct ReturnPaths<V> {
     paths: Map<Ends, Path<V>>,
-    /// The ports of clients that containers know by another port than their own.
+    /// Translated source ports, by the untranslated key and the path.
     moved: Map<(Ends, V), u16>,
     /// The latest connection of each client, as the container sees them.
     clients: Map<Client, Ends>,
@@ -75,13 +74,12 @@ pub struct ReturnPaths<V> {
 }
 
 impl<V: Copy + Eq + Hash> ReturnPaths<V> {
-    /// An empty table. `seed` keys the look-ups.
+    /// `seed` keys the hash tables.
     pub fn new(seed: u64) -> ReturnPaths<V> {
         let (paths, moved, clients) = (map::map(seed), map::map(seed), map::map(seed));
         ReturnPaths { paths, moved, clients, purged: Now::ZERO, opened: 0, refused: 0 }
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.paths.is_empty()
     }
@@ -91,8 +89,8 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.opened
     }
 
-    /// As [`ReturnPaths::note`], but if another connection has the client's port already, or `is_taken`
-    /// says so, the container knows the client by another port: the result.
+    /// As [`ReturnPaths::note`], but translates the source port if another connection has it, or `is_taken` says so.
+    /// Returns the port that the container sees.
     pub fn enter(
         &mut self,
         ends: Ends,
@@ -120,7 +118,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         None
     }
 
-    /// The other port by which a container knows a client. A new connection may have its own again.
+    /// The client's translated source port. After a close, a new connection may have its own port again.
     fn moved(&self, ends: &Ends, by: V, opens: bool) -> Option<u16> {
         if self.moved.is_empty() {
             return None;
@@ -130,7 +128,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         (!opens || !path.state.is_closed()).then_some(port)
     }
 
-    /// Whether a client's connection is known.
+    /// Whether the flow is known with this path, also under a translated port.
     pub fn is_known(&self, ends: &Ends, by: V) -> bool {
         let own = self.paths.get(ends).is_some_and(|path| path.by == by);
         own || self.moved(ends, by, false).is_some()
@@ -143,8 +141,8 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         found.is_some_and(|(ends, path)| !path.state.is_closed() && !is_over(ends, path, now))
     }
 
-    /// Takes note of a client's packet and its path. `false` if the answers would be taken for
-    /// those of a connection by another path, or if the table is full.
+    /// Records a client's packet and its path. `false` if a connection by another path has the same key, or if the
+    /// table is full.
     pub fn note(&mut self, ends: Ends, by: V, segment: Option<&Segment>, now: Now) -> bool {
         let opens = segment.is_none_or(Segment::opens);
         match self.paths.get_mut(&ends) {
@@ -176,7 +174,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         room
     }
 
-    /// Forgets what is over if a table is full.
+    /// Removes expired paths if a table is full.
     fn purge(&mut self, now: Now) {
         let most = self.paths.len().max(self.moved.len()).max(self.clients.len());
         if most < MOST || now < self.purged + PURGE {
@@ -198,12 +196,11 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.opened += 1;
     }
 
-    /// Forgets a connection.
     pub fn forget(&mut self, ends: &Ends) {
         self.paths.remove(ends);
     }
 
-    /// The path back for an answer.
+    /// Records a container's reply, and returns its path.
     pub fn back(&mut self, ends: &Ends, segment: Option<&Segment>, now: Now) -> Option<V> {
         let path = self.paths.get_mut(ends)?;
         path.seen = path.seen.max(now);
@@ -213,7 +210,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
 }
 
 impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
-    /// The connections that go on, for the next daemon.
+    /// The live connections, for the next daemon.
     pub(crate) fn save(&self, now: Now) -> impl Iterator<Item = SavedPath> {
         let live = self
             .paths
@@ -245,7 +242,6 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
     }
 }
 
-/// The same ends with another port of the client.
 fn at_port(ends: &Ends, port: u16) -> Ends {
     Ends { outside: SocketAddr::new(ends.outside.ip(), port), ..*ends }
 }
