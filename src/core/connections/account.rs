@@ -13,21 +13,21 @@ use crate::core::map::{self, Map};
 use crate::core::traffic::{Traffic, Volume};
 use crate::wire::frame::View;
 
-/// The number of a container's tables. Growing or sweeping a single large table would delay the worker.
+/// The number of a container's hash tables. Rehashing or sweeping a single large one would stall the worker.
 pub(super) const SHARDS: usize = 16;
-/// Most ended connections in a report.
+/// The maximum number of ended connections in a report.
 const ENDED: usize = 10_000;
 /// Open connections are only named in a report with fewer connections than this.
 const ANNOUNCED: usize = 1000;
 
-/// Finds the backend that a container's connection to a service has got.
+/// Finds the backend of a container's connection to a service.
 pub type Backends<'a> = &'a dyn Fn(Owner, &Key) -> Option<IpAddr>;
 
 /// The connections of one container.
 pub(super) struct Account {
     shards: [HashTable<Record>; SHARDS],
     len: usize,
-    /// For each way, the identification and the key of the last packet that came in fragments.
+    /// For each direction, the IP identification and the key of the last fragmented packet.
     fragments: [Option<(u32, Key)>; 2],
     draft: Draft,
     /// Whether the last report had traffic, and its number of records.

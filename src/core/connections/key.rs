@@ -1,4 +1,4 @@
-//! Finds the connection of a packet, and what the packet means for it.
+//! Reads a packet's 5-tuple, and the event that the packet is for its connection.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,9 +26,8 @@ impl Way {
 /// A packet's meaning for its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sign {
-    /// TCP's first segment.
     Syn,
-    /// The answer to it, or to a ping.
+    /// A SYN-ACK, or an ICMP echo reply.
     Accept,
     /// Any other TCP segment without FIN and RST.
     Segment,
@@ -36,9 +35,9 @@ pub(super) enum Sign {
     Reset,
     /// A packet of another protocol.
     Datagram,
-    /// An ICMP error about the connection: the port is closed.
+    /// ICMP port unreachable or protocol unreachable.
     PortClosed,
-    /// Another ICMP error: the destination cannot be reached.
+    /// Any other ICMP destination unreachable.
     Unreachable,
 }
 
@@ -56,8 +55,8 @@ impl Sign {
 /// The bit in [`Key::rest`] that stands for IPv6.
 const V6: u64 = 1 << 40;
 
-/// A connection's protocol, addresses and ports, the container's first. The numbers have the bytes in the order of
-/// the wire. A ping's identifier stands for both ports.
+/// A connection's 5-tuple, with the container's end first. The words keep their bytes in wire order. The identifier of
+/// an ICMP echo stands for both ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
     /// IPv4 has both addresses in the first number.
@@ -107,14 +106,14 @@ impl Key {
         Key::new(way, view.protocol, view.addresses(frame), [0; 4])
     }
 
-    /// Pings are connections. An error belongs to the connection of the packet that it quotes.
+    /// An ICMP echo counts as a connection. An error belongs to the connection of the packet that it quotes.
     fn of_icmp(way: Way, frame: &[u8], view: &View, header: &[u8]) -> Option<(Key, Sign)> {
         let [kind, code, _, _, a, b, ..] = *header.first_chunk::<8>()?;
         let sign = match (view.net, kind, code) {
             (Net::V4, 8, _) | (Net::V6, 128, _) => Sign::Datagram,
             (Net::V4, 0, _) | (Net::V6, 129, _) => Sign::Accept,
             (Net::V4, 3, 2 | 3) | (Net::V6, 1, 4) => Sign::PortClosed,
-            // Code 4 only asks for smaller packets.
+            // "Fragmentation needed" is part of path MTU discovery, and no failure.
             (Net::V4, 3, 4) => return None,
             (Net::V4, 3, _) | (Net::V6, 1, _) => Sign::Unreachable,
             _ => return None,
@@ -158,7 +157,7 @@ impl Key {
         self.rest == other.rest && a == e && (self.rest & V6 == 0 || b == f && c == g && d == h)
     }
 
-    /// The protocol's number in IP headers.
+    /// The IP protocol number.
     pub fn protocol(&self) -> u8 {
         (self.rest >> 32) as u8
     }

@@ -1,21 +1,21 @@
-//! Records the bytes, packets and outcome of each connection in a group.
+//! Flow accounting for `top`, `flows` and the web UI: the bytes, packets and outcome of each connection in a shard.
 //!
-//! The table sees what a container sees: frames from its TAP before the switch translates them, and frames to its TAP
-//! afterwards. Direct traffic, virtual IPs, published ports and the way out therefore look alike here. A connection between
-//! two containers has a record at each end. The table only watches, and no packet needs a record to pass.
+//! The table sees what a container sees: frames from its TAP before NAT, and frames to its TAP after it. Direct
+//! traffic, virtual IPs, published ports and egress therefore look alike here. A connection between two containers has
+//! a record at each end. The table only observes, and no packet needs a record to pass.
 //!
 //! | file | what is in it |
 //! | --- | --- |
 //! | key | finds a packet's connection |
 //! | record | one connection: its counts, its outcome, and when it ends |
 //! | account | the records of one container |
-//! | report | what the daemon hears each second |
+//! | report | what the daemon gets each second |
 //!
 //! # Contracts
 //!
 //! * A [`Passage`]'s `view` must have the offsets of its `frame`. The addresses in the view may be out of date.
-//! * Call [`Connections::sweep`] when [`Connections::due`] says so, and [`Connections::close`] when a TAP is removed. Both
-//!   leave [`Connections::take_reports`].
+//! * Call [`Connections::sweep`] when [`Connections::due`] says so, and [`Connections::close`] when a TAP is removed.
+//!   Both produce reports for [`Connections::take_reports`].
 //!
 //! # Bounds
 //!
@@ -45,46 +45,43 @@ pub use key::{Key, Way};
 use record::Record;
 pub use report::{Connection, Link, Outcome, Owner, Report, Share, Stage};
 
-/// Most records of one container. The container's tables then have 18 MB.
+/// The maximum number of records of one container. Its tables then take 18 MB.
 pub const MOST_OF_CONTAINER: usize = 110_000;
-/// Most records of all containers, beside the guaranteed ones.
+/// The maximum number of records of all containers, beside the guaranteed ones.
 pub const MOST_OF_HOST: usize = 250_000;
 /// Records that a container may have even if the host's table is full.
 pub const GUARANTEED: usize = 1024;
 
 /// The time between two sweeps.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After this many records, a sweep or a list makes way for frames.
+/// After this many records, a sweep or a listing yields to frames.
 const STEP: usize = 2048;
 
 /// A frame on its way from or to a container.
 #[derive(Clone, Copy, Debug)]
 pub struct Passage<'a> {
-    /// The container's TAP.
     pub port: PortId,
-    /// Whether the container sends or receives.
     pub way: Way,
     /// The frame, at least up to its payload.
     pub frame: &'a [u8],
-    /// The frame's offsets.
     pub view: &'a View,
     /// The packets that the frame stands for, and their bytes without headers.
     pub volume: Volume,
 }
 
-/// The number of records of all groups.
+/// The number of records of all shards.
 #[derive(Clone, Debug, Default)]
 pub struct RecordCount(Arc<AtomicUsize>);
 
-/// A place in the table, for work that takes several steps. The default is the beginning.
+/// A position in the table, for work that takes several steps. The default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor(usize);
 
-/// The connections of a group's containers.
+/// The connections of a shard's containers.
 pub struct Connections {
     seed: u64,
     hasher: Hasher,
-    /// By port number.
+    /// Indexed by `PortId`.
     accounts: Vec<Option<Box<Account>>>,
     of_host: RecordCount,
     /// When the present or the next sweep begins. `None` while there is nothing to sweep.
@@ -96,7 +93,7 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// An empty table. `seed` keys the look-ups. All groups of a host share `of_host`.
+    /// `seed` keys the hash tables. All shards of a host share `of_host`.
     pub fn new(seed: u64, of_host: RecordCount) -> Connections {
         Connections {
             seed,
@@ -110,8 +107,8 @@ impl Connections {
         }
     }
 
-    /// Counts a frame. Ignores TAPs that are no container's.
-    #[inline(always)] // each caller has a constant way
+    /// Counts a frame. Ignores TAPs that belong to no container.
+    #[inline(always)] // each caller has a constant direction
     pub fn count(&mut self, plan: &Plan, now: Now, passage: Passage) {
         let Passage { port, way, frame, view, volume } = passage;
         // Each family gets code of its own, without further branches.
@@ -132,7 +129,7 @@ impl Connections {
         account.find(self.hasher.of(&key), key)
     }
 
-    /// Counts a packet that begins or ends a connection, or has no ports.
+    /// The slow path: a packet that has no record, a SYN, FIN or RST, a fragment, or neither TCP nor UDP.
     #[inline(never)]
     fn count_slowly(
         &mut self,
@@ -167,7 +164,7 @@ impl Connections {
         }
     }
 
-    /// Takes note that the switch has dropped the last packet that a container has sent with this key.
+    /// Records that the switch has dropped the last packet that a container has sent with this key.
     pub fn note_drop(&mut self, port: PortId, key: &Key, reason: Reason) {
         if let Some(record) = self.find(port, Some(*key)) {
             record.note_drop(reason);
@@ -203,7 +200,7 @@ impl Connections {
         self.next = (!is_idle).then_some(began + INTERVAL);
     }
 
-    /// Ends all connections of a container, whose TAP's number another one may get.
+    /// Ends all connections of a container, before its `PortId` is reused.
     pub fn close(&mut self, port: PortId, now: Now, backends: Backends) {
         let Some(account) = self.accounts.get_mut(port.0 as usize).and_then(Option::take) else {
             return;
@@ -220,7 +217,7 @@ impl Connections {
         }
     }
 
-    /// Lists some connections from a place on. Also returns the place at which the list goes on.
+    /// Lists some connections from a cursor on. Also returns the cursor for the next call.
     pub fn list(&self, Cursor(from): Cursor, now: Now, backends: Backends) -> (Vec<Connection>, Option<Cursor>) {
         let mut listed = Vec::new();
         for at in from..self.accounts.len() * SHARDS {
@@ -235,7 +232,7 @@ impl Connections {
     }
 }
 
-/// Finds a container's account, or opens it.
+/// Finds or creates a container's account.
 fn account_at<'a>(
     accounts: &'a mut Vec<Option<Box<Account>>>,
     plan: &Plan,

@@ -1,4 +1,4 @@
-//! The counts, the outcome and the timeout of one connection.
+//! The counters, the outcome and the TCP state of one connection.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -11,9 +11,9 @@ use crate::core::drops::Reason;
 use crate::core::traffic::{Traffic, Volume};
 use crate::wire::frame::protocol;
 
-/// After this time, a connection counts as lasting, and a SYN as unanswered.
+/// After this time, a connection counts as long-lived, a SYN as unanswered, and an idle failed connection as over.
 const LASTING: Duration = Duration::from_secs(2);
-/// Linux gives clients their ports from here on.
+/// The start of Linux's default `ip_local_port_range`.
 const EPHEMERAL: u16 = 32768;
 
 /// The container is the client.
@@ -22,7 +22,7 @@ const OUTGOING: u8 = 1;
 const COUNTED: u8 = 2;
 /// A report has named the connection as open.
 const ANNOUNCED: u8 = 4;
-/// A packet has passed since.
+/// A packet has passed since that report.
 const WENT_ON: u8 = 8;
 
 /// A time in eight bytes: seconds, and 30 bits of nanoseconds.
@@ -43,7 +43,7 @@ impl Stamp {
 /// One connection. A host may have a quarter of a million, so every byte counts.
 pub(super) struct Record {
     pub(super) key: Key,
-    /// Bytes and packets since the last sweep, by way.
+    /// Bytes and packets since the last sweep, by direction.
     fresh_bytes: [u64; 2],
     fresh_packets: [u32; 2],
     last: Stamp,
@@ -90,7 +90,7 @@ impl Record {
         }
     }
 
-    /// Counts packets that mean nothing else.
+    /// The fast path: counts packets that change no state.
     #[inline(always)]
     pub(super) fn add(&mut self, way: Way, volume: Volume, now: Now) {
         let (bytes, packets) = (&mut self.fresh_bytes[way as usize], &mut self.fresh_packets[way as usize]);
@@ -99,7 +99,7 @@ impl Record {
         self.last = Stamp::of(now);
     }
 
-    /// Takes note of any packet.
+    /// Counts any packet, and updates the state.
     pub(super) fn see(&mut self, way: Way, sign: Sign, volume: Volume, now: Now) {
         let of_server = way != self.way_of_client();
         // An ICMP error does not end an open TCP connection.
@@ -122,15 +122,16 @@ impl Record {
         }
     }
 
-    /// Takes note that the switch has dropped the container's last packet.
+    /// Records that the switch has dropped the container's last packet.
     pub(super) fn note_drop(&mut self, reason: Reason) {
-        // The container sends a packet that was too big again, in pieces.
+        // The container learns the path MTU, and sends the data again in smaller packets.
         if reason != Reason::TooBig && !self.is_closed() {
             (self.fault, self.fault_at) = (Outcome::Dropped(reason), self.of_client());
         }
     }
 
-    /// The switch's reason for a drop says more than its answer to the dropped packet.
+    /// Keeps an earlier fault: the switch's drop reason says more than the RST or ICMP error that it sends for the
+    /// packet.
     fn note_fault(&mut self, fault: Outcome) {
         if self.present_fault().is_none() {
             (self.fault, self.fault_at) = (fault, self.of_client());
@@ -185,7 +186,6 @@ impl Record {
         self.state.close();
     }
 
-    /// Whether the record can go.
     pub(super) fn is_over(&self, now: Now) -> bool {
         let timeout = match self.present_fault() {
             Some(_) if !self.is_closed() => LASTING,
@@ -208,7 +208,7 @@ impl Record {
         share
     }
 
-    /// Returns `true` once, when the connection turns out to last.
+    /// Returns `true` once, when the connection turns out to be long-lived.
     pub(super) fn take_announcement(&mut self, now: Now) -> bool {
         let is_due = !self.has(ANNOUNCED)
             && now >= self.began.time() + LASTING

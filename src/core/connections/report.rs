@@ -14,9 +14,7 @@ use crate::wire::vxlan::Vni;
 /// A local endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {
-    /// The network.
     pub vni: Vni,
-    /// The container's MAC.
     pub mac: Mac,
 }
 
@@ -34,20 +32,17 @@ pub enum Outcome {
     Forwarded,
     /// The switch has dropped the container's last packet.
     Dropped(Reason),
-    /// The other end has said that the port is closed.
+    /// The peer has answered with RST or ICMP port unreachable.
     Refused,
-    /// A router or a firewall has said that the destination cannot be reached.
+    /// A router or a firewall has sent ICMP destination unreachable.
     Unreachable,
-    /// TCP's first segment has no answer.
+    /// The SYN has no answer.
     Unanswered,
 }
 
-/// How far a connection is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The connection goes on.
     Open,
-    /// The connection has ended.
     Ended,
     /// The connection has timed out, without a packet since it was reported as open.
     Faded,
@@ -56,9 +51,8 @@ pub enum Stage {
 /// A connection from its container's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// The container.
     pub owner: Owner,
-    /// The protocol's number in IP headers.
+    /// The IP protocol number.
     pub protocol: u8,
     /// The container's end.
     pub own: SocketAddr,
@@ -66,11 +60,9 @@ pub struct Connection {
     pub peer: SocketAddr,
     /// The container behind `peer`, if that is a virtual IP or a host's published port.
     pub backend: Option<IpAddr>,
-    /// Whether the container has begun the connection.
+    /// Whether the container is the client.
     pub outgoing: bool,
-    /// The connection's outcome.
     pub outcome: Outcome,
-    /// How far the connection is.
     pub stage: Stage,
     /// Packets, and their bytes without headers.
     pub traffic: Traffic,
@@ -97,13 +89,12 @@ pub struct Link {
     pub peer: Option<IpAddr>,
     /// As [`Connection::backend`].
     pub backend: Option<IpAddr>,
-    /// Whether the container begins the connections.
+    /// Whether the container is the client.
     pub outgoing: bool,
-    /// The protocol's number in IP headers.
+    /// The IP protocol number.
     pub protocol: u8,
     /// The server's port, or 0.
     pub port: u16,
-    /// The connections' outcome.
     pub outcome: Outcome,
 }
 
@@ -123,16 +114,15 @@ pub struct Share {
     pub connections: u64,
 }
 
-/// Links that a container has at least, before small ones count as [`Link::of_others`].
+/// With this many links in a container's report, further small ones count as [`Link::of_others`].
 const LINKS: usize = 256;
-/// Links that a container has at most.
 const HEAVY_LINKS: usize = 1024;
 /// A share with this many bytes is not small.
 const HEAVY: u64 = 64 << 10;
 
 impl Share {
-    /// Whether the share gets a link of its own, beside so many others of its container. A crowd of small clients must
-    /// hide neither a large one nor a refusal.
+    /// Whether this traffic gets a link of its own, when its container has `links` already. A crowd of small clients
+    /// must hide neither a large one nor a refusal.
     pub fn deserves_link(&self, outcome: Outcome, links: usize) -> bool {
         match self.traffic.bytes() >= HEAVY {
             true => links < HEAVY_LINKS,
@@ -151,7 +141,6 @@ impl std::ops::AddAssign for Share {
 /// A container's news since the report before.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The container.
     pub owner: Owner,
     /// The time that the report covers. Zero in the last report of a container.
     pub span: Duration,
