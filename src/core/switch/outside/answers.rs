@@ -1,4 +1,4 @@
-//! Containers' answers to clients outside, to containers of other networks, and to programs of hosts.
+//! Reverse NAT for containers' replies: to external clients, to containers of other networks, and to host processes.
 
 use std::net::SocketAddr;
 
@@ -17,8 +17,7 @@ use crate::wire::readdress::{Side, translate, translate_quoted};
 use crate::wire::vnet::Offload;
 
 impl Translator<'_> {
-    /// Handles a container's answer to a program of this host or to a client outside. `None` if the
-    /// packet is no such answer.
+    /// Handles a container's reply to a host process or to an external client. `None` if the packet is no such reply.
     pub(crate) fn answer(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
         let Arrival { network, view, .. } = arrival;
         if network.exit.is_none() {
@@ -42,8 +41,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Forwards a container's answer to a program of this host. `None` if the packet is no such
-    /// answer.
+    /// Undoes the SNAT of a process of this host, and forwards the reply to `vxmesh0`. `None` if the packet is no such
+    /// reply.
     fn answer_program(&mut self, packet: &Outgoing, frame: &mut [u8]) -> Option<Verdict> {
         let Outgoing { arrival, exit, segment, .. } = *packet;
         let Arrival { view, now, .. } = arrival;
@@ -60,7 +59,7 @@ impl Translator<'_> {
         Some(Verdict::To(Target::Port(exit.host?)))
     }
 
-    /// Handles an answer to a client of a published port. `None` if there is no such client.
+    /// Handles a reply to a client of a published port. `None` if there is no such client.
     pub(super) fn answer_client(&mut self, packet: &Outgoing, frame: &mut [u8]) -> Option<Verdict> {
         if let Some(flow) = self.answers(packet, frame) {
             return Some(self.pass(packet, frame, flow));
@@ -79,9 +78,9 @@ impl Translator<'_> {
         Verdict::To(Target::Port(exit.port))
     }
 
-    /// The container has a connection that is older than this daemon, and its client has the same
-    /// address and port as a new client. Makes the new client's next SYN come from another port. The
-    /// edge's kernel sends the SYN at once (Linux 5.8 and later) when it gets the container's segment.
+    /// Handles a challenge ACK: the container has a connection that is older than this daemon, with the same source
+    /// address and port as a new client. Translates the new client's next SYN to another port. The edge's kernel
+    /// retransmits the SYN at once (Linux 5.8 and later) when it gets the container's segment.
     pub(super) fn retry_from_another_port(&mut self, packet: &Outgoing, frame: &[u8]) {
         let Outgoing { arrival, exit, ref ends, .. } = *packet;
         let flow = self.outside.handshakes.give_up(ends);
@@ -98,7 +97,7 @@ impl Translator<'_> {
         self.inside.notices.push(Notice { vni: arrival.network.vni, target, frame });
     }
 
-    /// Forwards an answer to the host that the client came through.
+    /// Forwards a reply to the host at which its client entered.
     fn answer_by(&mut self, packet: &Outgoing, frame: &mut [u8]) -> Option<Verdict> {
         let Outgoing { arrival, ref ends, segment, .. } = *packet;
         let (vtep, port) = self.outside.visitors.back(ends, segment.as_ref(), arrival.now)?;
@@ -111,8 +110,8 @@ impl Translator<'_> {
         Some(verdict)
     }
 
-    /// Forwards an ICMP error about a datagram to the host that the client came through. Resets find
-    /// their way like other answers.
+    /// Forwards an ICMP error about a datagram to the host at which its client entered. An RST needs no such step: it
+    /// is routed like any other reply.
     pub(crate) fn tell_other_host(&mut self, arrival: Arrival, frame: &mut [u8], ends: &Ends) -> Option<Verdict> {
         let quote = Quote::read(frame, arrival.view)?;
         let (vtep, port) = self.outside.visitors.back(ends, None, arrival.now)?;
@@ -125,8 +124,7 @@ impl Translator<'_> {
         Some(verdict)
     }
 
-    /// Forwards an answer to a container of another network on this host, which has called a
-    /// published port.
+    /// Forwards a reply to a local container of another network, which is the client of a published port.
     fn answer_caller(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
         let Arrival { plan, view, .. } = arrival;
         let home = plan.network_at(view.destination)?;
@@ -138,15 +136,14 @@ impl Translator<'_> {
         Some(Verdict::To(caller.target))
     }
 
-    /// Returns a container's answer to itself: the container has called its own service by a host's
-    /// published port.
+    /// Hairpin NAT for a reply: the container has connected to its own service through a host's published port.
     pub(super) fn answer_itself(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
         let ends = self.known_ends(arrival, frame)?;
         let client = arrival.network.neighbor(ends.1.ip())?;
         (client.target == arrival.from).then(|| turn_back(arrival, frame, ends))
     }
 
-    /// The ends of a backend's answer as its client knows them.
+    /// The source and destination of a backend's reply after the balancer's reverse NAT.
     fn known_ends(&mut self, arrival: Arrival, frame: &[u8]) -> Option<balance::Ends> {
         if !self.inside.balancer.is_busy(arrival.network) {
             return None;
@@ -154,7 +151,7 @@ impl Translator<'_> {
         self.inside.balancer.inbound(arrival.context(), &Packet::read(frame, arrival.view))
     }
 
-    /// Finds the flow of a backend's answer to a client outside that has called a virtual IP.
+    /// Finds the ingress flow of a backend's reply, if the flow goes through a virtual IP.
     fn answers(&mut self, packet: &Outgoing, frame: &[u8]) -> Option<Flow> {
         if !self.inside.balancer.is_busy(packet.arrival.network) {
             return None;
@@ -163,8 +160,7 @@ impl Translator<'_> {
         self.outside.flows.find(&called)
     }
 
-    /// Both ends of a container's packet as the client sees them, with the virtual IP that the
-    /// client has called.
+    /// The flow key of a container's reply as its client sees it: with the virtual IP instead of the backend.
     fn called(&mut self, packet: &Outgoing, frame: &[u8]) -> Ends {
         match self.known_ends(packet.arrival, frame) {
             Some((inside, outside)) => Ends { inside, outside, ..packet.ends },

@@ -1,4 +1,4 @@
-//! Packets from the edge process, and the way of all packets from outside into a network.
+//! Ingress: NAT for packets from the edge process, and the last step of all packets that enter a network.
 
 use super::packet::{container, ends_to, for_edge};
 use super::state::Translator;
@@ -45,14 +45,14 @@ impl Translator<'_> {
         verdict
     }
 
-    /// Takes note that `frame` goes to another backend, if its client is outside.
+    /// Records that `frame` is retried at another backend, if its client is external.
     pub(crate) fn note_move(&mut self, ends: &Ends, frame: &[u8]) {
         if let Some(flow) = self.outside.flows.find(ends) {
             self.note_place(flow, ends, frame);
         }
     }
 
-    /// Tells the edge process which container a client has got. The next daemon will ask for it.
+    /// Tells the edge process which backend a client has got. The edge process reports that to the next daemon.
     fn note_place(&mut self, flow: Flow, ends: &Ends, frame: &[u8]) {
         let Ok(view) = View::parse(frame) else { return };
         let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };
@@ -87,7 +87,8 @@ impl Translator<'_> {
         self.enter_tunnel(network.vni, verdict)
     }
 
-    /// A packet from outside may go to another host, as a frame of this network.
+    /// Gives the data plane the VNI for a packet to another host: the TAP that it came from does not belong to this
+    /// network.
     pub(super) fn enter_tunnel(&mut self, vni: Vni, verdict: Verdict) -> Verdict {
         match verdict {
             Verdict::To(Target::Vtep(vtep)) => {

@@ -1,5 +1,5 @@
-//! Packets between containers and programs of this host, through the interface `vxmesh0`.
-//! Containers see the programs as the gateway.
+//! SNAT for processes of this host, which reach containers through the interface `vxmesh0`. Containers see the
+//! gateway's address as the source.
 
 use std::net::SocketAddr;
 
@@ -45,12 +45,12 @@ impl Translator<'_> {
         if !ends.is_connection() {
             visitors.forget(&ends);
         }
-        // The kernel's answer to `find_program` must not hide the connection of another host's program.
+        // The kernel's RST in answer to `find_program` must not hide the connection of another host's process.
         if segment.is_some_and(|tcp| tcp.flags == RST) && !programs.is_known(&ends, program) {
             return Verdict::Consumed;
         }
-        // Programs of other hosts appear as the gateway too. If pings share an identifier, the
-        // latest gets the answers.
+        // Processes of other hosts appear as the gateway too. If pings share an identifier, the latest gets the
+        // replies.
         let is_taken = |ends: &Ends| ends.is_connection() && visitors.has_client(ends, now);
         let Some(port) = programs.enter(ends, program, segment.as_ref(), now, is_taken) else {
             return Verdict::Drop(Reason::FlowClash);
@@ -67,7 +67,7 @@ impl Translator<'_> {
 }
 
 impl Outside {
-    /// Translates a complete frame to the gateway for the program behind it.
+    /// Undoes the SNAT in a frame that the switch has written to the gateway's address. Its checksum must be complete.
     pub(super) fn notify_program(&mut self, frame: &mut [u8], vni: Vni) {
         let Ok(view) = View::parse(frame) else { return };
         let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };

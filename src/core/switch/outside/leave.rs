@@ -1,4 +1,5 @@
-//! Packets from containers to addresses outside their network.
+//! Egress: packets from containers to addresses outside their network. They go to the edge process, whose sockets give
+//! them the host's address (SNAT). Packets to a published port of the cluster get DNAT instead.
 
 use super::packet::{Echo, Outgoing, completed, container, ends_from};
 use super::state::{GRACE, Translator};
@@ -20,8 +21,8 @@ impl Translator<'_> {
     pub(crate) fn leave(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
         let Arrival { network, view, .. } = arrival;
         let (Some(exit), Target::Port(_)) = (&network.exit, arrival.from) else {
-            // The edge process will be there soon. An ICMP error would end connections that are
-            // being opened, while TCP repeats dropped segments.
+            // The edge process will be there soon. An ICMP error would abort connections that are being opened, while
+            // TCP retransmits dropped segments.
             return match network.awaits_exit && arrival.now <= GRACE {
                 true => Verdict::Drop(Reason::NoEdge),
                 false => self.inside.replies.error(arrival, frame, IcmpError::NoRoute),
@@ -60,7 +61,7 @@ impl Translator<'_> {
         let packet = &Outgoing { arrival, exit, ends, segment };
         let binding = exit.binding(ends.outside, ends.protocol);
         let same_family = |to: &Entrance| to.to.is_ipv4() == ends.outside.is_ipv4();
-        // Answers from the same network go straight to the client, so the client's group keeps such flows.
+        // Replies from the same network go straight to the client, so the client's shard keeps such flows.
         let is_ours = |to: &Entrance| to.vni == network.vni || !self.inside.defers();
         let is_direct = |_: &Entrance| !self.stays_in_egress(&ends);
         if let Some(entrance) = binding.filter(same_family).filter(is_ours).filter(is_direct) {
@@ -83,7 +84,7 @@ impl Translator<'_> {
                     self.outside.flows.remove(flow);
                     self.outside.orders.push(Order::End { flow });
                 }
-                // Otherwise the segment is a repeated SYN. The first one already waits here.
+                // Otherwise the segment is a retransmitted SYN. The first one is still held.
                 Verdict::Consumed
             }
             Some((flow, phase)) if !(opens && phase.is_over()) => self.pass(packet, frame, flow),
@@ -112,8 +113,8 @@ impl Translator<'_> {
             && self.outside.flows.is_shared_udp_egress(ends)
     }
 
-    /// Whether a container's segment may belong to a client's connection that is older than this
-    /// daemon. UDP clients repeat their requests, so only TCP needs this.
+    /// Whether a container's segment may belong to an ingress connection that is older than this daemon. UDP clients
+    /// repeat their requests, so only TCP needs this.
     fn may_answer(&self, packet: &Outgoing) -> bool {
         let Outgoing { arrival, ref ends, segment, .. } = *packet;
         let published = &arrival.network.published;
@@ -122,9 +123,9 @@ impl Translator<'_> {
             && published.contains(ends.inside.ip(), ends.protocol, ends.inside.port())
     }
 
-    /// A container connects to a host's published port. The packet goes directly to the service,
-    /// with the container's source address. In the service's network, a container of another
-    /// network counts as a client outside.
+    /// DNAT for a container's packet to a host's published port. The packet goes directly to the service, with the
+    /// container's source address. In the service's network, a container of another network counts as an external
+    /// client.
     fn call_host(&mut self, arrival: Arrival, frame: &mut [u8], entrance: Entrance) -> Verdict {
         let Arrival { plan, network, .. } = arrival;
         let Entrance { vni, to, .. } = entrance;
@@ -145,7 +146,7 @@ impl Translator<'_> {
         self.enter_tunnel(vni, verdict)
     }
 
-    /// Handles a packet that belongs to no flow.
+    /// Creates an egress flow for a packet that has none.
     fn open(&mut self, packet: &Outgoing, frame: &mut [u8]) -> Verdict {
         let Outgoing { arrival, exit, ends, segment } = *packet;
         let published = exit.binding(ends.outside, ends.protocol).is_some();
@@ -180,7 +181,7 @@ impl Translator<'_> {
         Verdict::Consumed
     }
 
-    /// Refuses a packet to a forbidden destination. For other networks of the cluster, the error
+    /// Rejects a packet to a destination on the egress deny list. For other networks of the cluster, the ICMP error
     /// says that there is no route.
     fn forbid(&mut self, arrival: Arrival, frame: &[u8], exit: &Exit) -> Verdict {
         let destination = arrival.view.destination;
@@ -191,7 +192,7 @@ impl Translator<'_> {
         self.inside.replies.error(arrival, frame, IcmpError::Prohibited)
     }
 
-    /// Drops a packet to the outside, and reports the container.
+    /// Drops an egress packet, and records its container for `status`.
     fn keep_in(&mut self, arrival: Arrival, reason: Reason) -> Verdict {
         self.inside.refusals.note(arrival, arrival.view.destination, reason);
         Verdict::Drop(reason)
@@ -235,8 +236,8 @@ impl Translator<'_> {
     }
 }
 
-/// Whether answers to a container's packet can find the container. After a restart of the daemon,
-/// the packet itself shows who has a shared address.
+/// Whether replies to a container's packet can find the container. After a restart of the daemon, the packet itself
+/// shows who has a shared address.
 fn can_be_answered(arrival: Arrival) -> bool {
     let Arrival { network, view, from, .. } = arrival;
     let sender = Neighbor { mac: view.src, target: from };

@@ -1,8 +1,8 @@
-//! Connections that have ended with the edge process: their containers get a reset.
+//! Resets the containers' side of TCP connections that were lost when the edge process exited.
 //!
-//! A reset counts only if it has the sequence number that the container expects. The switch
-//! therefore sends a segment with any number first. The container answers with the right one (RFC 9293
-//! section 3.10.7.4), and then gets the reset.
+//! An RST is accepted only with exactly the sequence number that the container expects (RFC 5961 section 3). The switch
+//! therefore first sends an ACK with any number. The container answers with the right one (RFC 9293 section 3.10.7.4),
+//! and then gets the RST.
 
 use super::state::Translator;
 use crate::core::balance::{Notice, reset};
@@ -17,7 +17,7 @@ use crate::wire::vnet::Offload;
 const STEP: usize = 256;
 
 impl Translator<'_> {
-    /// Asks the next containers for the sequence numbers of their lost connections.
+    /// Probes the next lost connections for their sequence numbers.
     pub(crate) fn ask_lost(&mut self) {
         let left = self.outside.lost.len().saturating_sub(STEP);
         for flow in self.outside.lost.split_off(left) {
@@ -31,7 +31,7 @@ impl Translator<'_> {
         let Translator { plan, now, .. } = *self;
         let Some(network) = plan.network(ends.vni) else { return };
         let Some(exit) = &network.exit else { return };
-        // The way into the network finds the container's MAC.
+        // `enter` fills in the container's MAC.
         let macs = (network.router_mac, network.router_mac);
         let mut frame = Vec::new();
         reset::write(&mut frame, macs, (ends.outside, ends.inside), (0, 0, tcp::ACK));

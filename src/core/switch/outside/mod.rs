@@ -1,5 +1,6 @@
-//! Translates packets between containers and the outside: the edge process (see
-//! [`crate::core::edge`]), clients that come through other hosts, and programs of this host.
+//! NAT between containers and everything outside their network: egress and ingress through the edge process (see
+//! [`crate::core::edge`]), DNAT for published ports, remote clients that entered at another host, and SNAT for
+//! processes of this host.
 //!
 //! [`Outside`] has the state, and only this module sees its fields. Packets and reports come in by a
 //! [`Translator`], which lives for one call. The translator uses `Inside`, which never calls back.
@@ -10,10 +11,10 @@
 //! | a container's packet to an address outside its network | `leave` | leave |
 //! | a container's packet to the gateway, or from another host to the router | `answer` | answers |
 //! | another host's packet from an address that no endpoint has | `visits` | visitors |
-//! | a backend's refusal of a client outside | `tell_other_host`, `note_move` | answers, enter |
+//! | a backend's refusal of an external client | `tell_other_host`, `note_move` | answers, enter |
 //! | a report of the edge process | `hear` | reports |
-//! | a tick after the end of the edge process | `ask_lost` | lost |
-//! | an answer whose return path is older than this daemon | `find_program` | restart |
+//! | a tick after the exit of the edge process | `ask_lost` | lost |
+//! | a reply whose return path is older than this daemon | `find_program` | restart |
 
 mod answers;
 mod enter;
@@ -46,8 +47,7 @@ impl Translator<'_> {
         let plan = self.plan;
         let early = [PortId::EDGE, PortId::HOST].contains(&port) && !plan.has_port(port);
         if early || view.dst.is_multicast() {
-            // Kernels send router solicitations and multicast reports, even before a network has an
-            // exit.
+            // Kernels send router solicitations and multicast reports, even before a network has egress.
             Verdict::Consumed
         } else if plan.is_edge(port) {
             self.take_from_edge(port, frame, view, offload)
@@ -60,8 +60,8 @@ impl Translator<'_> {
 }
 
 impl Outside {
-    /// Translates the balancer's frames for clients outside, for other networks' containers, and
-    /// for programs of this host.
+    /// Applies NAT to the balancer's own frames for external clients, for other networks' containers, and for host
+    /// processes.
     pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [Notice]) {
         for notice in notices.iter_mut() {
             if self.host.is_some_and(|host| notice.target == Target::Port(host)) {
@@ -81,7 +81,7 @@ impl Outside {
     }
 }
 
-/// Sends a notice to a container of another network, which has called a published port.
+/// Redirects a notice to a container of another network, which is the client of a published port.
 fn lead_home(plan: &Plan, caller: IpAddr, notice: &mut Notice) {
     let home = plan.network_at(caller).and_then(|home| Some((home.vni, home.neighbor(caller)?)));
     if let Some((vni, caller)) = home {

@@ -1,4 +1,4 @@
-//! Reads the ends of packets, and translates them for the edge's namespace.
+//! Reads the flow keys of packets, and rewrites packets for the edge's namespace (SNAT and DNAT at once).
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,7 @@ use crate::wire::vxlan::Vni;
 /// Source and destination port, and the header of TCP.
 type Head = ((u16, u16), Option<Segment>);
 
-/// A container's packet to the outside, or to a program of a host.
+/// A container's packet to the outside, or to a host process.
 pub(super) struct Outgoing<'a> {
     pub(super) arrival: Arrival<'a>,
     pub(super) exit: &'a Exit,
@@ -27,7 +27,7 @@ pub(super) struct Outgoing<'a> {
     pub(super) segment: Option<Segment>,
 }
 
-/// Whether a packet is a ping's request or its reply.
+/// The ICMP echo type that a caller expects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Echo {
     Request,
@@ -35,8 +35,8 @@ pub(super) enum Echo {
 }
 
 impl Outside {
-    /// Source and destination port of a packet. For a ping, the identifier is the requesting
-    /// program's port. Later fragments get the ports of the first.
+    /// Source and destination port of a packet. For ICMP echo, the identifier is the requester's port. Later fragments
+    /// get the ports of the first.
     pub(super) fn ports(&mut self, arrival: Arrival, frame: &[u8], echo: Echo) -> Option<Head> {
         let Arrival { view, now, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return headed(frame, view, echo) };
@@ -68,7 +68,7 @@ fn headed(frame: &[u8], view: &View, echo: Echo) -> Option<Head> {
     Some((if echo == Echo::Request { (identifier, 0) } else { (0, identifier) }, None))
 }
 
-/// Both ends of a packet with these ports that comes from a container.
+/// The flow key of a packet from a container.
 #[inline]
 pub(super) fn ends_from(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
     let inside = SocketAddr::new(view.source, ports.0);
@@ -76,7 +76,7 @@ pub(super) fn ends_from(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
     Ends { vni, protocol: view.protocol, inside, outside }
 }
 
-/// Both ends of a packet with these ports that goes to a container.
+/// The flow key of a packet to a container.
 #[inline]
 pub(super) fn ends_to(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
     let ends = ends_from(vni, view, ports);
@@ -87,7 +87,7 @@ pub(super) fn container(ends: &Ends) -> Container {
     Container { vni: ends.vni.get(), at: ends.inside }
 }
 
-/// Translates a complete frame of the switch for the edge's namespace.
+/// Translates a frame that the switch has written for the edge's namespace. Its checksum must be complete.
 pub(super) fn for_edge(frame: &mut [u8], ends: &Ends, flow: Flow) {
     let Ok(view) = View::parse(frame) else { return };
     let (v6, tcp) = (ends.inside.is_ipv6(), ends.protocol == protocol::TCP);
@@ -108,7 +108,7 @@ pub(super) fn to_edge(arrival: Arrival, frame: &mut [u8], exit: &Exit, flow: Flo
     translate(frame, view, partial, Side::Destination, flow.edge(v6, tcp));
 }
 
-/// A copy of the frame with its checksum final.
+/// A copy of the frame, with a partial checksum completed.
 pub(super) fn completed(frame: &[u8], view: &View, offload: &Offload) -> Vec<u8> {
     let mut copy = frame.to_vec();
     if let Some(partial) = offload.checksum {

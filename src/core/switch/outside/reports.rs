@@ -1,4 +1,4 @@
-//! Handles reports of the edge process.
+//! Updates the NAT table from the reports of the edge process, and turns its socket errors into RSTs and ICMP errors.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +19,6 @@ use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
 impl Translator<'_> {
-    /// Handles a report of the edge process.
     pub(crate) fn hear(&mut self, report: Report) {
         match report {
             Report::Connected { flow } => self.connected(flow),
@@ -53,14 +52,14 @@ impl Translator<'_> {
         }
     }
 
-    /// A client outside connects to a published port.
+    /// Creates the ingress flow of an external client that has connected to a published port.
     fn admit_client(&mut self, flow: Flow, listener: u32, client: SocketAddr) {
         let entrance = self.plan.entrance(listener);
         let place = entrance.and_then(|to| Some((to, self.plan.network(to.vni)?)));
         let Some((Entrance { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(Order::End { flow });
         };
-        // A client appears as the gateway if the container cannot answer to the client's address.
+        // SNAT to the gateway if the container cannot reply to the client's address.
         let ip = client.ip().to_canonical();
         let shown = match network.subnet_of(to.ip()) {
             Some(subnet) if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() => subnet.gateway,
@@ -85,7 +84,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Restores the flow of a client outside that was connected before this daemon started.
+    /// Restores the flow of an external client that was connected before this daemon started.
     fn known_client(&mut self, flow: Flow, at: Placement, udp: bool) {
         let Placement { client, service, backend } = at;
         let Some(vni) = Vni::new(service.vni) else { return };
@@ -110,7 +109,7 @@ impl Translator<'_> {
         self.inside.notices.push(Notice { vni: network.vni, target: from, frame: syn });
     }
 
-    /// The edge process could not connect: tells the container why.
+    /// The edge process could not connect: answers the held SYN with an RST or an ICMP error.
     fn failed(&mut self, flow: Flow, failure: Failure) {
         let syn = self.outside.flows.connected(flow);
         let vni = self.outside.flows.get(flow).map(|(ends, _)| ends.vni);
@@ -120,8 +119,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Sends a container an ICMP error about its datagram. The datagram is gone, so its headers are
-    /// made anew from the flow.
+    /// Sends a container an ICMP error about its datagram. The datagram is gone, so the quoted headers are rebuilt from
+    /// the flow.
     fn error(&mut self, flow: Flow, from: IpAddr, failure: Failure) {
         let Some(ends) = self.outside.flows.ends(flow) else { return };
         if from.is_ipv4() != ends.outside.is_ipv4() {

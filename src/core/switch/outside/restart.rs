@@ -1,7 +1,7 @@
-//! Return paths over a restart of the daemon.
+//! Keeps return paths over a restart of the daemon.
 //!
-//! A client's next packet would restore its path. But a client that only listens sends none, so the paths
-//! are saved with the flows. Those that `kill -9` has lost are asked for.
+//! A client's next packet would restore its path. But a client that only listens sends none, so the paths are saved
+//! with the flows. Those that `kill -9` has lost are found by flooding and probing.
 
 use std::convert::identity;
 use std::net::{IpAddr, SocketAddr};
@@ -69,8 +69,8 @@ impl Outside {
 }
 
 impl Translator<'_> {
-    /// Drops an answer that comes before this daemon has opened `vxmesh0`. The gateway's ICMP error
-    /// would end a UDP conversation. `None` for any other packet.
+    /// Drops a reply that comes before this daemon has opened `vxmesh0`. The gateway's ICMP error would end a UDP
+    /// exchange. `None` for any other packet.
     pub(super) fn drop_early_answer(&mut self, arrival: Arrival, frame: &[u8]) -> Option<Verdict> {
         let Arrival { network, view, now, .. } = arrival;
         if !network.awaits_exit || now > GRACE {
@@ -83,9 +83,8 @@ impl Translator<'_> {
         is_answer.then_some(Verdict::Drop(Reason::NoEdge))
     }
 
-    /// Sends an answer to all hosts. Just after a start, this host does not know which host the
-    /// client came through. The right host forwards the answer, and the client's next packet shows
-    /// the path.
+    /// Floods a reply to all hosts. Just after a start, this host does not know where the client entered. The right
+    /// host forwards the reply, and the client's next packet restores the path.
     pub(super) fn search(&mut self, arrival: Arrival, exit: &Exit) -> Verdict {
         if !self.inside.flood.allow(arrival) {
             return Verdict::Drop(Reason::NoFlow);
@@ -96,8 +95,8 @@ impl Translator<'_> {
         Verdict::Flood
     }
 
-    /// Looks for the program behind a TCP segment to the gateway that has no return path: its connection
-    /// began just before `kill -9`. `None` unless the segment goes to the other hosts.
+    /// Probes for the host process behind a TCP segment to the gateway that has no return path: its connection began
+    /// just before `kill -9`. `None` unless the segment is flooded to the other hosts.
     ///
     /// This host's kernel gets an empty segment with wrong numbers, and nothing of the container's. If
     /// it has the connection, it answers with an ACK (RFC 9293 section 3.10.7.4), which restores the path
@@ -117,7 +116,7 @@ impl Translator<'_> {
             reset::write(&mut frame, (network.router_mac, HOST_MAC), probe, (0, 0, tcp::ACK));
             self.inside.notices.push(Notice { vni: network.vni, target: Target::Port(port), frame });
         }
-        // Programs of all hosts appear as the gateway.
+        // Processes of all hosts appear as the gateway.
         let is_local = matches!(arrival.from, Target::Port(_));
         (is_local && exit.hosts.len() > 1).then(|| self.search(arrival, exit))
     }

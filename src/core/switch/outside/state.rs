@@ -1,4 +1,4 @@
-//! The state of all translations, and what the data plane asks about it. Only the common group has flows here.
+//! The NAT tables, and what the data plane asks about them. Only the common shard has flows here.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,14 +18,14 @@ use crate::wire::vxlan::Vni;
 /// After its start, a daemon resets no unknown connections for this long.
 pub(super) const GRACE: Now = Now::from_secs(60);
 
-/// The switch's state for the edge process, for clients outside and for programs of this host.
+/// The switch's NAT state: for the edge process, for remote clients and for host processes.
 pub struct Outside {
     pub(super) flows: Flows,
-    /// For clients outside that come through other hosts: the host, and the client's port there.
+    /// For each client that entered at another host: that host's VTEP, and the client's source port there.
     pub(super) visitors: ReturnPaths<(IpAddr, u16)>,
-    /// Handshakes of clients outside that no container has answered yet.
+    /// Ingress SYNs that no container has answered yet.
     pub(super) handshakes: Handshakes,
-    /// Programs of this host. Containers see them as the gateway.
+    /// The real addresses of this host's processes, which containers see as the gateway.
     pub(super) programs: ReturnPaths<SocketAddr>,
     /// Ports of first fragments. Later fragments have none, and follow the first.
     pub(super) fragments: Fragments<(u16, u16)>,
@@ -35,19 +35,19 @@ pub struct Outside {
     /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
     /// of them.
     pub(super) complete: bool,
-    /// Connections that were lost with an edge process, and whose containers must hear of it.
+    /// Connections that were lost with an edge process, and whose containers still need a reset.
     pub(super) lost: Vec<Flow>,
     /// The network that the last packet from outside has entered.
     pub(super) entered: Option<Vni>,
     /// The edge's TAP.
     pub(super) port: Option<PortId>,
-    /// The TAP of the host's own interface.
+    /// The TAP of `vxmesh0`.
     pub(super) host: Option<PortId>,
     /// The node id of each host, with the VTEP by which `visitors` knows it.
     pub(super) nodes: Vec<([u8; 32], IpAddr)>,
 }
 
-/// The door for packets: the state of the outside, with the networks that it translates for.
+/// Does NAT for one packet or report: the tables, with the networks that they translate for.
 pub(in crate::core::switch) struct Translator<'a> {
     pub(crate) outside: &'a mut Outside,
     pub(crate) inside: &'a mut Inside,
@@ -80,8 +80,8 @@ impl Outside {
         self.flows.share_udp_egress(udp_egress.clone());
     }
 
-    /// Takes note of a new plan, and ends outside connections of containers that are gone. Otherwise
-    /// the other end would wait for hours.
+    /// Follows a new plan, and closes the egress and ingress flows of containers that are gone. Otherwise their peers
+    /// would wait for hours.
     pub(crate) fn replan(&mut self, plan: &Plan, now: Now) {
         (self.port, self.host) = (plan.edge(), plan.host());
         self.follow_moved_hosts(plan);
@@ -99,8 +99,8 @@ impl Outside {
         }
     }
 
-    /// Programs of a host, and containers that have called a published port, outlive a change of their
-    /// host's address.
+    /// Updates return paths when a host's address has changed. Its processes, and its containers that use a published
+    /// port, keep their connections.
     fn follow_moved_hosts(&mut self, plan: &Plan) {
         let has_changed = |exit: &&Exit| !exit.nodes().eq(self.nodes.iter().copied());
         let Some(exit) = plan.exit().filter(has_changed) else { return };
@@ -116,13 +116,13 @@ impl Outside {
         self.port
     }
 
-    /// When to ask for lost connections next.
+    /// When to probe lost connections next.
     #[inline]
     pub(crate) fn due(&self) -> Option<Now> {
         (!self.lost.is_empty()).then_some(Now::ZERO)
     }
 
-    /// Whether clients outside come through other hosts.
+    /// Whether there are return paths to other hosts.
     #[inline]
     pub(crate) fn has_visitors(&self) -> bool {
         !self.visitors.is_empty()
@@ -139,7 +139,6 @@ impl Outside {
         Flow::at(view.destination).is_some_and(|flow| self.flows.get(flow).is_some())
     }
 
-    /// Counters of connections between containers and the outside.
     pub fn stats(&self) -> Stats {
         self.flows.stats()
     }
@@ -154,7 +153,6 @@ impl Outside {
         std::mem::take(&mut self.full)
     }
 
-    /// Whether there are orders for the edge.
     #[inline]
     pub fn has_orders(&self) -> bool {
         !self.orders.is_empty()
@@ -165,13 +163,13 @@ impl Outside {
         std::mem::take(&mut self.orders)
     }
 
-    /// Handles the end of the edge process. Clients that come through other hosts stay.
+    /// Handles the exit of the edge process. Clients that entered at other hosts stay.
     pub fn lose_edge(&mut self, now: Now) {
         self.lost.extend(self.flows.lose_all(now));
         self.forget_edge();
     }
 
-    /// Forgets what the edge process has reported, because another connection to it follows.
+    /// Forgets what the edge process has reported, before the daemon connects to it again.
     pub fn forget_edge(&mut self) {
         self.flows.forget_live();
         self.orders.clear();

@@ -1,4 +1,5 @@
-//! Clients outside that come through another host.
+//! Remote clients: ingress traffic that entered the routing mesh at another host. Their source address is kept, so this
+//! host records the return path for the replies.
 
 use std::net::SocketAddr;
 
@@ -12,9 +13,9 @@ use crate::wire::partial::looks_partial;
 use crate::wire::readdress::{Side, translate};
 
 impl Translator<'_> {
-    /// Accepts a packet that another host has routed here, or returns what happens to the packet
-    /// instead. Accepted senders are clients outside and containers of other networks, if they call a
-    /// published port, and programs of that host, which appear as the gateway.
+    /// Accepts a packet that another host has routed here, or returns its verdict. External clients and containers of
+    /// other networks may reach published ports. Processes of that host, which appear as the gateway, may reach any
+    /// port.
     pub(crate) fn visits(&mut self, arrival: Arrival, frame: &mut [u8]) -> Result<(), Verdict> {
         let refused = Err(Verdict::Drop(Reason::SpoofedIp));
         let Arrival { plan, network, view, now, from, .. } = arrival;
@@ -37,10 +38,10 @@ impl Translator<'_> {
         if !ends.is_connection() {
             programs.forget(&ends);
         }
-        // Whether the container's answers would go to another client that came through this host.
+        // Whether the container's replies would go to another client that entered at this host.
         let is_taken = |ends: &Ends| {
             if !ends.is_connection() {
-                return false; // the latest ping gets the answers
+                return false; // the latest ping gets the replies
             }
             flows.is_live(ends)
                 // This host's client may not have a container yet.
@@ -54,8 +55,8 @@ impl Translator<'_> {
             return refused;
         }
         let syn = segment.filter(Segment::opens);
-        // The client's host chooses another port if this one is taken, and remembers the port over
-        // restarts. For datagrams and programs, no other host does so.
+        // For TCP, the ingress host chooses another source port if this one is taken, and remembers it over restarts.
+        // For UDP and host processes, the port is translated here.
         let port = match segment.filter(|_| !program) {
             Some(segment) => {
                 let free = syn.is_none() || visitors.is_known(&ends, by) || !is_taken(&ends);
@@ -71,7 +72,7 @@ impl Translator<'_> {
         };
         let shown = Ends { outside: SocketAddr::new(view.source, port), ..ends };
         if program && (syn.is_some() || segment.is_none()) {
-            // An ended connection of this host's programs would get the answers.
+            // A closed connection of this host's processes would get the replies.
             self.outside.programs.forget(&shown);
         }
         if let Some(syn) = syn {
@@ -87,9 +88,8 @@ impl Translator<'_> {
         Ok(())
     }
 
-    /// Tells the client's host that the container has a connection with the client's port already: as
-    /// the container's kernel does, with an acknowledgement of other bytes than the SYN. See
-    /// [`handshakes`](crate::core::edge::handshakes).
+    /// Tells the ingress host that the source port is taken, with a challenge ACK as the container's kernel would send.
+    /// See [`handshakes`](crate::core::edge::handshakes).
     fn refuse_port(&mut self, arrival: Arrival, ports: (u16, u16), syn: &Segment) -> Verdict {
         if !self.inside.replies.allow_segment(arrival) {
             return Verdict::Drop(Reason::PortInUse);
