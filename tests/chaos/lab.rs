@@ -74,7 +74,7 @@ impl Lab {
         }
     }
 
-    /// What a way's client calls. `None` if the target has no address of the family.
+    /// What a path's client calls. `None` if the target has no address of the family.
     pub(crate) fn destination(&self, way: &Way) -> Option<SocketAddr> {
         let ip = match (way.called_host(), way.to) {
             (Some(host), _) => way.family.vtep(self.numbers[host]),

@@ -1,6 +1,7 @@
-//! Connections that stay open over steps, one of each class of ways and for each side that speaks first.
+//! Long-lived connections that stay open over steps: one for each class of paths and each side that speaks first.
 //!
-//! Who speaks first matters: a client's packet can rebuild what a restarted daemon has forgotten, and a server's cannot.
+//! Who speaks first matters: a client's packet can rebuild what a restarted daemon has forgotten, and a server's
+//! cannot.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -79,7 +80,7 @@ impl Lasting {
         let ends = (way.protocol == Protocol::Tcp && model.outage.is_none()).then_some(Demand::Ends);
         let expect = model.expect(way)?;
         if !matches!(expect, Expect::Open(servers) if servers.contains(&end.server)) {
-            // A backend that is detached resets its clients, unless their way goes with it.
+            // A backend that is detached resets its clients, unless their path goes with it.
             let is_detached = matches!(operation, Operation::Detach { .. });
             let is_served = matches!((way.from, way.to), (Party::Container(_), Target::Vip(_)));
             return ends.filter(|_| is_detached && is_served);
@@ -141,7 +142,7 @@ impl Lasting {
         for (way, expect) in model.ways() {
             let Expect::Open(servers) = &expect else { continue };
             let mut class = model.class(&way, &expect);
-            // Each restart shall meet programs of its own host.
+            // Each restart shall meet processes of its own host.
             if matches!(way.from, Party::Host(_)) && way.called_host().is_none() {
                 class.from = way.from;
             }

@@ -1,11 +1,11 @@
-//! A model test on real daemons: seeded operations on three hosts, and after each one probes of every way.
+//! A model test on real daemons: seeded operations on three hosts, and after each one probes of every path.
 //!
 //! What the model closes is closed. What it opens works, or `status` names a problem that explains the failure.
 //! docs/simulation.md describes the test.
 //!
 //! | file | what it has |
 //! | --- | --- |
-//! | [`model`] | what exists, and what follows from it for each way |
+//! | [`model`] | what exists, and what follows from it for each path |
 //! | [`operations`] | the steps that a seed stands for, and their effect on the model |
 //! | [`lab`] | the namespaces and daemons, and the steps' effect on them |
 //! | [`sockets`] | clients and echo servers |

@@ -1,4 +1,5 @@
-//! What exists, and what follows from it for each way. Written from the manual, without the product's code.
+//! The model of the cluster, and what it predicts for each path from a client to a target. Written from the manual,
+//! without the product's code.
 //!
 //! Hosts, networks, containers and services are indices. Names count from 0 too: `h0`, `c0`, `s0`.
 
@@ -92,11 +93,11 @@ pub(crate) struct Outage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
     Container(usize),
-    /// A program of this host.
+    /// A process of this host.
     Host(usize),
     /// A container of another engine on this host's bridge, which masquerades as docker0 does.
     Bridged(usize),
-    /// A machine beside the hosts. It is their default gateway, and routes the networks' addresses to them.
+    /// A computer on the hosts' LAN. It is their default gateway, and routes the networks' addresses to them.
     Lan,
 }
 
@@ -129,7 +130,7 @@ pub(crate) struct Way {
 }
 
 impl Way {
-    /// The host whose address the client calls.
+    /// The host whose address the client connects to.
     pub(crate) fn called_host(&self) -> Option<usize> {
         match self.to {
             Target::Port { host, .. } | Target::Direct(Party::Host(host)) => Some(host),
@@ -158,7 +159,7 @@ pub(crate) enum Expect {
     Forbidden,
 }
 
-/// What ways have in common that take the same path through the product.
+/// An equivalence class of paths that take the same code through the product.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Class {
     pub(crate) from: Party,
@@ -177,7 +178,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    /// All ways from the parties that have an address, with what the model expects.
+    /// All paths from the parties that have an address, with what the model expects.
     pub(crate) fn ways(&self) -> Vec<(Way, Expect)> {
         let mut targets = Vec::from_iter(parties().map(Target::Direct));
         targets.extend((0..SERVICES).map(Target::Vip));
@@ -197,7 +198,7 @@ impl Model {
         ways
     }
 
-    /// `None` for a way that does not exist, or that is none of vxmesh's business.
+    /// `None` for a path that does not exist, or that is none of vxmesh's business.
     pub(crate) fn expect(&self, way: &Way) -> Option<Expect> {
         if !self.has_family(way.from, way.family) || way.to == Target::Direct(way.from) {
             return None;

@@ -25,7 +25,7 @@ pub(crate) enum Operation {
 pub(crate) enum Restart {
     Orderly,
     Kill9,
-    /// The first start fails, because another program has the control port.
+    /// The first start fails, because another process has the control port.
     FailedStart,
     /// The first start is killed.
     KilledStart {

@@ -1,4 +1,4 @@
-//! New connections after a step: one of each class of ways, side by side.
+//! New connections after a step: one of each class of paths, side by side.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::status::{Statuses, excuses};
 /// How long the first attempt waits for an answer. Later ones wait longer, for busy machines.
 pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
 const LAST_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a closed way is tried. If the machine is too busy for that, a leak is missed, but nothing fails.
+/// How long a closed path is tried. If the machine is too busy for that, a leak is missed, but nothing fails.
 const CLOSED_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The most attempts at a time on ways that must work. With all at once, a busy machine answers none in time.
+/// The most attempts at a time on paths that must work. With all at once, a busy machine answers none in time.
 pub(crate) const MAX_ATTEMPTS: usize = 24;
 
-/// All ways together are thousands. Picks one of each class, and one more among those that the step has changed.
+/// All paths together are thousands. Picks one of each class, and one more among those that the step has changed.
 pub(crate) fn choose(dice: &mut Dice, lab: &Lab, before: &Model, model: &Model) -> Vec<(Way, Expect)> {
     let ways = model.ways().into_iter().filter(|(way, _)| lab.destination(way).is_some());
     dice.one_of_each(ways.map(|(way, expect)| {
@@ -48,15 +48,15 @@ pub(crate) struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    /// Waits until an open way works, and returns its last connection. Returns `None` if `status` explains why the way
-    /// does not work.
+    /// Waits until an open path works, and returns its last connection. Returns `None` if `status` explains why the
+    /// path does not work.
     pub(crate) async fn works(self, way: &Way, servers: &[Party]) -> Result<Option<(Client, ServerEnd)>, String> {
         let excuses = excuses(self.model, way, servers);
         // One success would hide a balancer that sends every second connection nowhere.
         let needed = servers.len() * if self.model.outage.is_some() { 2 } else { 1 };
         let (mut in_a_row, mut limit) = (0, FIRST_TIMEOUT);
         loop {
-            // Ways into a cut would hold their permits until they time out.
+            // Paths into a cut would hold their permits until they time out.
             let permit = match excuses.is_empty() {
                 true => Some(self.attempts.acquire().await.unwrap()),
                 false => None,
@@ -79,7 +79,8 @@ impl Prober<'_> {
             }
             if self.deadline.has_passed() {
                 return Err(format!(
-                    "{way} is open to {servers:?}, but after {in_a_row} successes: {error}; status has none of {excuses:?}"
+                    "{way} is open to {servers:?}, but after {in_a_row} successes: {error}; \
+                     status has none of {excuses:?}"
                 ));
             }
             (in_a_row, limit) = (0, (limit + limit / 2).min(LAST_TIMEOUT));
@@ -102,7 +103,7 @@ impl Prober<'_> {
         Ok((client, end))
     }
 
-    /// Waits until nothing arrives by a closed way.
+    /// Waits until nothing arrives by a closed path.
     pub(crate) async fn is_closed(self, way: &Way) -> Result<(), String> {
         let excuses = excuses(self.model, way, &[]);
         loop {

@@ -47,7 +47,7 @@ struct Run {
 struct Checks {
     dice: Dice,
     lasting: Lasting,
-    /// The tokens that were sent by forbidden ways.
+    /// The tokens that were sent by forbidden paths.
     forbidden: HashMap<Token, Way>,
 }
 
@@ -101,7 +101,7 @@ impl Checks {
         let knock = async |way: &Way| (prober.knock(way).await, *way);
         let knocks = || join_all(with(Expect::Forbidden).map(knock));
 
-        // While the hosts follow the step, forbidden ways must be closed already.
+        // While the hosts follow the step, forbidden paths must be closed already.
         let open = join_all(ways.iter().filter_map(|(way, expect)| match expect {
             Expect::Open(servers) => Some(async move { prober.works(way, servers).await.map(drop) }),
             _ => None,
@@ -110,7 +110,7 @@ impl Checks {
         let mut failures = Vec::from_iter(open.into_iter().chain([status]).filter_map(Result::err));
         self.forbidden.extend(knocked);
 
-        // Silence means something only now that the open ways work.
+        // Silence means something only now that the open paths work.
         if failures.is_empty() {
             prober.deadline.renew();
             let closed = join_all(with(Expect::Closed).map(|way| prober.is_closed(way)));
@@ -158,7 +158,8 @@ impl Drop for Report<'_> {
         failures.dedup();
         failures.iter().for_each(|failure| eprintln!("{failure}"));
         eprintln!(
-            "repeat it: VXMESH_CHAOS_SEED={seed} VXMESH_CHAOS_STEPS={} tests/run --test chaos -- --ignored --nocapture long::",
+            "repeat it: VXMESH_CHAOS_SEED={seed} VXMESH_CHAOS_STEPS={} \
+             tests/run --test chaos -- --ignored --nocapture long::",
             step.min(steps)
         );
     }

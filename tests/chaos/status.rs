@@ -15,13 +15,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What makes a failure acceptable. Only a fault of the test's own making has any.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Excuse {
-    /// A daemon on the way does not run, so `status` fails there.
+    /// A daemon on the path does not run, so `status` fails there.
     NoDaemon,
-    /// `status` of a host on the way has a problem with this node.
+    /// `status` of a host on the path has a problem with this node.
     Problem { at: usize, node: usize },
 }
 
-/// The excuses that would explain why a way reaches none of `servers`, or why it is not closed yet.
+/// The excuses that would explain why a path reaches none of `servers`, or why it is not closed yet.
 pub(crate) fn excuses(model: &Model, way: &Way, servers: &[Party]) -> Vec<Excuse> {
     let Some(outage) = model.outage else { return Vec::new() };
     let (fault, entries) = (outage.fault, model.entries(way));
