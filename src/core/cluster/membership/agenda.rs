@@ -1,4 +1,4 @@
-//! The timers of the liveness protocol.
+//! The SWIM timers that foca requests, scaled by local health.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::core::cluster::entry::NodeId;
 /// not at their beginning.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
-    /// One timer of each kind. A newer one means that foca has given up the older.
+    /// One timer of each kind. A newer one supersedes the older.
     timers: BTreeMap<Kind, (Now, Timer<Peer>)>,
     suspicions: BTreeMap<NodeId, Suspicion>,
 }
@@ -92,8 +92,7 @@ impl Agenda {
         self.suspicions.remove(&id).map(|s| s.timer)
     }
 
-    /// Extends all suspicions by a time in which this node did not run, because it could receive no
-    /// refutation.
+    /// Extends all suspicion timeouts by the time that this process was stalled, when it could receive no refutation.
     pub(super) fn overslept(&mut self, time: Duration) {
         for suspicion in self.suspicions.values_mut() {
             suspicion.since = suspicion.since.saturating_add(time);

@@ -1,4 +1,4 @@
-//! Handles the effects of foca's calls.
+//! Applies what foca asks for after each call: notifications, timers and datagrams to send.
 
 use foca::{Header, Member, Message, OwnedNotification, State, Timer};
 
@@ -52,14 +52,14 @@ impl Membership {
         }
     }
 
-    /// Adapts the length of suspicions and the number of retransmissions to the number of live nodes.
+    /// Scales the suspicion timeout and the retransmit limit with the number of live nodes.
     fn resize(&mut self) {
         // foca refuses only changed periods, and these stay the same.
         let _ = self.foca.set_config(settings::config(self.up.len() + 1));
     }
 
-    /// Starts this node's new generation, after others had taken the node for dead. The node was probably cut
-    /// off then, so it also forgets which members it had declared dead.
+    /// Starts this node's new generation, after others had declared it dead. The node was probably partitioned then, so
+    /// it also forgets which members it had declared dead.
     pub(super) fn rejoined(&mut self) {
         self.incarnation = 0;
         self.probe = None;
@@ -70,7 +70,7 @@ impl Membership {
             self.seeds.insert(peer.id, peer);
             let _ = self.foca.handle_timer(Timer::RemoveDown(peer), &mut self.effects);
         }
-        // This call has no news, but makes foca start to probe again.
+        // This call has no updates, but makes foca start to probe again.
         let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.effects);
     }
 
@@ -121,7 +121,7 @@ impl Membership {
         }
     }
 
-    /// Has the owner ask a peer over TCP while relays probe it.
+    /// Requests a TCP probe of a peer, in parallel with the indirect probes.
     pub(super) fn ask_by_stream(&mut self, peer: Peer) {
         let silent = self.probe.as_ref().is_some_and(|p| p.peer == peer && !p.answered);
         if silent && self.up.contains_key(&peer.id) && self.asked.insert(peer.id) {
@@ -129,7 +129,8 @@ impl Membership {
         }
     }
 
-    /// Returns the datagram that the probed peer would have sent as its answer.
+    /// Synthesizes the ack that the probed peer would have sent, so that foca counts a TCP answer as a successful
+    /// probe.
     pub(super) fn ack_of(&self, probe: &Probe) -> Vec<u8> {
         let message = Message::Ack(probe.number);
         let header = Header { src: probe.peer, src_incarnation: 0, dst: *self.me(), message };

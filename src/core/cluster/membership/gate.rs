@@ -1,4 +1,4 @@
-//! Checks datagrams before foca gets them.
+//! Validates SWIM datagrams before foca sees them.
 
 use foca::{Header, Member, Message};
 
@@ -25,8 +25,8 @@ impl Membership {
         Some(packet)
     }
 
-    /// Removes news about strangers, and about this node in other generations. Returns the highest generation
-    /// of this node in the removed news; generations below the current one do not count.
+    /// Removes updates about non-members, and about this node in other generations. Returns the highest generation of
+    /// this node among them; generations below the current one do not count.
     pub(super) fn sift(&self, news: &mut Vec<Member<Peer>>) -> Option<u64> {
         let me = *self.me();
         let mut overtaken = None;

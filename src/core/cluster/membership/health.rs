@@ -1,5 +1,5 @@
-//! Lifeguard's local health (arXiv 1707.00788): a node whose probes fail first asks whether it is slow
-//! itself.
+//! Lifeguard's local health multiplier (arXiv 1707.00788): a node whose probes fail considers that it may be the slow
+//! one, and lengthens its timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use foca::ProbeNumber;
 use super::Peer;
 use crate::core::cluster::entry::NodeId;
 
-/// A score from 0 for healthy to 8, with which all waits are nine times as long.
+/// From 0 (healthy) to 8, at which all timeouts are nine times as long.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health(u8);
 
@@ -34,14 +34,15 @@ impl Health {
     }
 }
 
-/// The current probe.
+/// The SWIM probe in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
     pub(super) peer: Peer,
     pub(super) number: ProbeNumber,
     pub(super) answered: bool,
-    /// The relays, and whether each has answered the ping that went along with the request. This answer
-    /// stands for Lifeguard's nack: if relays answer while the peer does not, the fault is not on this node.
+    /// The members asked for an indirect probe (ping-req), and whether each has answered the ping that went along with
+    /// the request. This answer stands for Lifeguard's nack: if relays answer while the peer does not, the fault is not
+    /// on this node.
     relays: BTreeMap<NodeId, bool>,
 }
 

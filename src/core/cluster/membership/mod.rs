@@ -1,12 +1,12 @@
-//! Liveness: which members are up, and at which addresses.
+//! The SWIM failure detector: which members are up, and at which addresses.
 //!
 //! The `foca` crate implements SWIM. This module adds what foca lacks in comparison with memberlist:
 //!
-//! * **Local health** (Lifeguard, arXiv 1707.00788). A score from 0 to 8 stretches this node's probes and its
-//!   patience with suspects up to nine times. The score grows when this node must refute a suspicion, when
-//!   its ticks come late, and when a probe fails and the relays do not answer either. Each answered probe
-//!   lowers the score.
-//! * **TCP as fallback.** While relays probe, [`Output::Stream`] tells the owner to ask the peer over TCP. An
+//! * **Local health** (Lifeguard, arXiv 1707.00788). A score from 0 to 8 stretches this node's probe and
+//!   suspicion timeouts up to nine times. The score grows when this node must refute a suspicion, when
+//!   its ticks come late, and when a probe fails and the relays (members asked for a ping-req) are silent too.
+//!   Each answered probe lowers the score.
+//! * **TCP as fallback.** During the indirect probes, [`Output::Stream`] tells the caller to probe over TCP. An
 //!   answer within the probe's period counts as much as one by datagram, and nobody suspects the peer. A
 //!   later answer cannot take back a suspicion that other members know of. Only the suspect can, by a higher
 //!   incarnation. But this node then does not declare the suspect dead.
@@ -22,10 +22,12 @@
 //!   learns of its own death, it takes the next [generation](Peer::generation), and is up again. The member
 //!   was probably cut off itself, and therefore forgets which nodes it had declared dead.
 //!
-//! The owner decides which nodes *belong* to the cluster ([`Membership::admit`]). News of strangers is
-//! dropped before foca sees it, so the number of members bounds the memory. Members trust each other about
-//! liveness: a member that lies can make others take a healthy one for dead, until the healthy one learns of
-//! it.
+//! The caller decides which nodes *belong* to the cluster ([`Membership::admit`]). Updates about others are dropped
+//! before foca sees them, so the number of members bounds the memory. Members trust each other about liveness: a member
+//! that lies can have a healthy one declared dead, until the healthy one learns of it.
+//!
+//! SWIM's *incarnation* rises when a node refutes a suspicion. The *generation* is part of the node's identity in foca,
+//! and rises at each start and after the node was declared dead.
 
 mod agenda;
 mod effects;
@@ -51,7 +53,7 @@ use self::{agenda::Agenda, health::Health, health::Probe};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
-/// Tasks and news for the owner of a [`Membership`], to be handled in this order.
+/// Actions and events for the caller, to be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send these bytes, at most [`DATAGRAM`], sealed.
@@ -64,10 +66,8 @@ pub enum Output {
     /// Ask the peer over TCP whether it is up, and report the result to [`Membership::reached`] in every
     /// case. Until then, the peer is not asked again.
     Stream {
-        /// The peer to ask.
         to: Peer,
     },
-    /// A member is up.
     Up(Peer),
     /// A member has left or has been declared dead.
     Down(Peer),
@@ -91,10 +91,10 @@ pub struct Membership {
     /// In how many further periods to contact a lost member in any case.
     eager: u8,
     health: Health,
-    /// How often this node has refuted a suspicion in its generation.
+    /// This node's SWIM incarnation: how often it has refuted a suspicion in this generation.
     incarnation: u16,
     probe: Option<Probe>,
-    /// Peers that the owner is asking over TCP.
+    /// Peers with an outstanding TCP probe.
     asked: BTreeSet<NodeId>,
     outputs: VecDeque<Output>,
 }
@@ -125,18 +125,18 @@ impl Membership {
         }
     }
 
-    /// Adds a node to the cluster. News of the node counts from now on.
+    /// Adds a node to the cluster. Updates about the node count from now on.
     pub fn admit(&mut self, id: NodeId) {
         self.admitted.insert(id);
     }
 
-    /// Returns the next task or news for the owner.
+    /// Pops the next action or event.
     pub fn output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// This node. The generation grows when others had taken the node for dead, and the next start should use
-    /// a higher one.
+    /// This node. The generation grows when others have declared the node dead, and the next start should use a higher
+    /// one.
     pub fn me(&self) -> &Peer {
         self.foca.identity()
     }

@@ -1,18 +1,17 @@
-//! The format of a datagram: a header, and news of members.
+//! The SWIM datagram: a header, and piggybacked membership updates.
 //!
-//! The encoding is postcard's. Between header and news is the number of news as two bytes, high byte first. A
-//! member takes about 44 bytes with an IPv4 address, so some 25 fit into a datagram.
+//! The encoding is postcard's. Between header and updates is their count, as a big-endian u16. A member takes about 44
+//! bytes with an IPv4 address, so some 25 fit into a datagram.
 
 use foca::{Header, Member, Message};
 
 use super::Peer;
 
-/// A decoded datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     /// The message, with sender and receiver.
     pub header: Header<Peer>,
-    /// News of members.
+    /// Piggybacked membership updates.
     pub news: Vec<Member<Peer>>,
 }
 

@@ -1,4 +1,4 @@
-//! A member as the liveness protocol knows it.
+//! A member's identity in SWIM.
 
 use std::net::SocketAddr;
 
@@ -17,9 +17,9 @@ pub struct Peer {
     pub id: NodeId,
     /// The address at which the member receives control traffic, UDP and TCP.
     pub control: SocketAddr,
-    /// The number of starts, and of returns after the member was declared dead. News of a lower generation is
-    /// outdated. A node that has lost count may start from 0, and takes a higher generation as soon as it
-    /// learns of its last one.
+    /// The number of starts, and of returns after the member was declared dead. Updates about a lower generation are
+    /// stale. A node that has lost count may start from 0, and takes a higher generation as soon as it learns of its
+    /// last one.
     pub generation: u64,
 }
 

@@ -36,8 +36,7 @@ impl Membership {
         self.seek(now, to);
     }
 
-    /// Handles a datagram from a member, after its seal was opened. A datagram that breaks the protocol
-    /// changes nothing.
+    /// Handles a datagram from a member, after decryption. A datagram that breaks the protocol changes nothing.
     pub fn datagram(&mut self, now: Now, bytes: &[u8]) {
         let Some(mut packet) = self.pass(bytes) else { return };
         let me = *self.me();
@@ -60,8 +59,8 @@ impl Membership {
         }
     }
 
-    /// Does everything that is due. A tick that is later than `PROBE_TIMEOUT` counts as ill
-    /// health, and suspects get the delay as extra time.
+    /// Does everything that is due. A tick that is later than `PROBE_TIMEOUT` worsens the local health, and suspects
+    /// get the delay as extra time.
     pub fn tick(&mut self, now: Now) {
         let late = self.agenda.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
         if late > settings::PROBE_TIMEOUT {
@@ -132,7 +131,7 @@ impl Membership {
         }
     }
 
-    /// Returns a random number below `n`, which is greater than 0 and far below 2^32.
+    /// A random number in `0..n`, by multiply and shift. `n` is positive and far below 2^32, so the bias is negligible.
     fn below(&mut self, n: usize) -> usize {
         ((u64::from(self.random.next_u32()) * n as u64) >> 32) as usize
     }

@@ -1,17 +1,15 @@
-//! The periods and limits of the liveness protocol. All members should agree on them.
+//! SWIM's intervals, timeouts and limits. All members should agree on them.
 //!
-//! Gossip and relays are as in memberlist's `DefaultLANConfig`: to 3 members each 200 ms, and 3 relays. Probes
-//! are twice as frequent, two members a second with 250 ms until indirect probes, and suspicions are shorter.
-//! Nearly all dead nodes are therefore noticed within five seconds. Each node probes the others in its own
-//! order. With one probe a second and many nodes, a given node would not be probed for 4.6 s in one case of a
-//! hundred.
+//! Gossip and indirect probes are as in memberlist's `DefaultLANConfig`: to 3 members each 200 ms, and 3 relays. Probes
+//! are twice as frequent, two members a second with 250 ms until indirect probes, and the suspicion timeout is shorter.
+//! Nearly all dead nodes are therefore noticed within five seconds. Each node probes the others in its own order. With
+//! one probe a second and many nodes, a given node would not be probed for 4.6 s in one case of a hundred.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{Config, PeriodicParams};
 
-/// The time between two rounds of gossip.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of members that each round goes to.
 pub const FAN_OUT: usize = 3;
@@ -19,20 +17,20 @@ pub const FAN_OUT: usize = 3;
 pub const DATAGRAM: usize = 1200;
 /// The time between two probes, each of one member.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for a direct answer before relays and TCP are tried.
+/// How long to wait for a direct ack before indirect probes and TCP are tried.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// How many other members are asked to probe a silent peer.
+/// How many members are asked for an indirect probe (ping-req): SWIM's *k*.
 const RELAYS: usize = 3;
-/// How long a suspect may take to refute, in a cluster of up to 10. Each further decimal digit of the
-/// number of nodes adds half of this, because news takes longer then. memberlist waits for four seconds,
-/// and so needs more than six to find a dead node.
+/// The suspicion timeout: how long a suspect may take to refute, in a cluster of up to 10. Each further decimal digit
+/// of the number of nodes adds half of this, because gossip takes longer then. memberlist waits for four seconds, and
+/// so needs more than six to find a dead node.
 ///
-/// One second is enough here, because a suspicion follows only after a direct probe, three relays and
-/// TCP, the suspect is told directly, and a node with any doubt about its own health is up to nine times
-/// as patient. A node that handles its datagrams later than this may still be declared dead.
+/// One second is enough here, because a suspicion follows only after a direct probe, three indirect ones and TCP, the
+/// suspect is told directly, and a node with poor local health waits up to nine times as long. A node that handles its
+/// datagrams later than this may still be declared dead.
 const SUSPICION: Duration = Duration::from_secs(1);
-/// Each piece of news is sent this many times `1 + digits`, where `digits` is the number of decimal digits of
-/// the cluster's size. memberlist does not add 1, and one of nine nodes would then miss every tenth piece.
+/// Each update is sent this many times `1 + digits`, where `digits` is the number of decimal digits of the cluster's
+/// size. memberlist does not add 1, and one of nine nodes would then miss every tenth update.
 const RETRANSMIT: f64 = 4.0;
 /// How often a node looks for a member that it has lost, or never met.
 pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
