@@ -1,17 +1,17 @@
-//! Judges the entries that come from other nodes, or from the disk.
+//! Validates and merges entries from other nodes, or from the disk.
 
 use super::super::entry::{Body, Entry, Key, NodeId};
 use super::super::secret::identity;
 use super::super::voting::{Decision, is_majority};
 use super::{EntryRefusal, Replica, room, rules, rumours};
 
-/// How far a version may be ahead of all versions seen so far. A node writes far fewer entries than this
-/// between two that others receive.
+/// How far a version may be ahead of all versions seen so far. The bound keeps one entry from exhausting the Lamport
+/// clock. A node writes far fewer entries than this between two that others receive.
 pub(super) const LEAP: u64 = 1 << 20;
 
 impl Replica {
-    /// Takes entries from this node's disk, or from the member that has admitted this node. Signatures are
-    /// checked, but not whether the authors are members.
+    /// Loads entries from this node's disk, or from the member that has admitted this node. Signatures are checked, but
+    /// not whether the authors are members.
     pub fn restore(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
             let signed = if identity::verify(&entry) { Ok(()) } else { Err(EntryRefusal::Forged) };
@@ -24,7 +24,7 @@ impl Replica {
         }
     }
 
-    /// Takes entries that `from` has sent, in any order. Returns how many were new.
+    /// Merges entries that `from` has sent, in any order. Returns how many were new.
     pub fn accept(&mut self, from: NodeId, mut entries: Vec<Entry>) -> usize {
         // Admissions come first, because other entries depend on them.
         entries.sort_by_key(|e| (e.key, e.version));
@@ -50,7 +50,7 @@ impl Replica {
         }
     }
 
-    /// Adds an entry, and gossips it if `tell` is set. Returns whether there was room.
+    /// Adds an entry, and gossips it if `tell` is set. Returns whether it fit into the memory budget.
     fn take(&mut self, entry: Entry, tell: bool) -> bool {
         self.clock = self.clock.max(entry.version.0);
         if !self.make_room(&entry) {
@@ -65,8 +65,8 @@ impl Replica {
         true
     }
 
-    /// Drops entries of the author that uses most room, if there is none for a new entry. Returns `false` if
-    /// the new entry itself would be dropped.
+    /// Evicts entries of the heaviest author if a new entry exceeds the memory budget. Returns `false` if the new entry
+    /// itself would be evicted.
     fn make_room(&mut self, entry: &Entry) -> bool {
         let before = self.entries.get(&entry.key).map(|old| old.author);
         if before.is_none() && room::is_admission(entry) && self.is_crowded() {
@@ -87,8 +87,8 @@ impl Replica {
         self.entries.len() >= room::MOST_MEMBERS && self.members().count() >= room::MOST_MEMBERS
     }
 
-    /// Takes the admissions of an unknown node, of the member that has admitted the node, and so on. Only
-    /// admissions by members count. The first false signature ends the check.
+    /// Merges an unknown node's chain of admissions: its own, that of its admitter, and so on. Only admissions by
+    /// members count. The first false signature ends the check.
     pub fn readmit(&mut self, chain: Vec<Entry>) {
         for entry in chain.into_iter().rev() {
             if !matches!(entry.key, Key::Member(_)) {
@@ -144,7 +144,7 @@ impl Replica {
         if identity::verify(entry) { Ok(true) } else { Err(EntryRefusal::Forged) }
     }
 
-    /// Whether more than half of the voters have signed a decision.
+    /// Whether a quorum has signed a decision. The voters are those that the previous decision names.
     fn judge_decision(&self, number: u64, decision: &Decision, entry: &Entry) -> Result<bool, EntryRefusal> {
         // A sync brings missing decisions in their order.
         let before = number.checked_sub(1).and_then(|before| self.decision(before));

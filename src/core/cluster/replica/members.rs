@@ -49,7 +49,6 @@ impl Replica {
         })
     }
 
-    /// The decision with a number.
     pub fn decision(&self, number: u64) -> Option<&Decision> {
         self.content(&Key::Decision(number))
     }
@@ -73,8 +72,7 @@ impl Replica {
         self.decisions().find(|(_, decision)| !decision.change.removed.is_empty())
     }
 
-    /// Sets whether decisions of any member count. Only a user can set this, when half of the voters or more
-    /// are lost.
+    /// Sets whether decisions without a quorum count. Only a user can set this, after the quorum is lost.
     pub fn follow_recovery(&mut self, follow: bool) {
         self.recovering = follow;
     }

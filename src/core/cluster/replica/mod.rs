@@ -1,4 +1,4 @@
-//! All entries that this node knows, and the rules for accepting new ones.
+//! This node's replica of the cluster's entries: a state-based CRDT, mostly a last-writer-wins map with tombstones.
 //!
 //! Two replicas are equal as soon as both have received the same entries, in whatever order: the rules depend
 //! only on the entries, never on their arrival.
@@ -35,14 +35,14 @@ pub type Replaced = BTreeMap<Key, Option<Entry>>;
 pub struct Replica {
     identity: Identity,
     clock: u64,
-    /// Boxed, because a map has room for as many values again as it holds.
+    /// Boxed, because a B-tree's nodes may be half empty, and an empty slot is as large as a value.
     entries: BTreeMap<Key, Box<Entry>>,
     digests: BTreeMap<Realm, u64>,
     /// Nodes that decisions have removed.
     removed: BTreeSet<NodeId>,
     /// Virtual IPs of removed nodes.
     left_vips: BTreeSet<Key>,
-    /// Whether decisions of any member count: see [`Replica::follow_recovery`].
+    /// Whether decisions without a quorum count: see [`Replica::follow_recovery`].
     recovering: bool,
     room: Room,
     rumours: Rumours,
@@ -61,7 +61,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Returns an empty replica for the node with this identity.
     pub fn new(identity: Identity) -> Replica {
         Replica {
             identity,
@@ -82,7 +81,6 @@ impl Replica {
         }
     }
 
-    /// This node's id.
     pub fn me(&self) -> NodeId {
         self.identity.id()
     }
@@ -129,13 +127,13 @@ impl Replica {
         self.changes.insert(*key);
     }
 
-    /// Returns counts of refused entries, by reason and by the member that has sent them. If there was no
-    /// room, the entries' author is named instead.
+    /// Returns counts of refused entries, by reason and by the member that has sent them. Entries beyond the memory
+    /// budget count against their author instead.
     pub fn refused(&self) -> &BTreeMap<(NodeId, EntryRefusal), u64> {
         &self.refused
     }
 
-    /// Returns the body under a key. `None` if there is no entry, or a deleted one.
+    /// The body under a key. `None` if there is no entry, or a tombstone.
     pub fn get(&self, key: &Key) -> Option<&Body> {
         self.entries.get(key)?.body.as_ref()
     }
@@ -160,7 +158,7 @@ impl Replica {
         self.entries.range(keys).filter_map(move |(key, entry)| Some((*key, content(entry)?)))
     }
 
-    /// Returns the whole entry under a key, even a deleted one.
+    /// The whole entry under a key, even a tombstone.
     pub fn entry(&self, key: &Key) -> Option<&Entry> {
         self.entries.get(key).map(|entry| &**entry)
     }
@@ -170,7 +168,7 @@ impl Replica {
         self.entry(key).is_some_and(|entry| entry.body.is_none())
     }
 
-    /// Returns all entries by key, including deleted ones.
+    /// All entries in key order, including tombstones.
     pub fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries.values().map(|entry| &**entry)
     }
@@ -180,7 +178,6 @@ impl Replica {
         self.content(&Key::Node(*id))
     }
 
-    /// All networks.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkBody> {
         let networks = Key::Network(Id::FIRST)..=Key::Network(Id::LAST);
         self.contents(networks).map(|(_, network)| network)

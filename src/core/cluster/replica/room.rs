@@ -1,15 +1,15 @@
-//! Limits the room that entries take on a node, and chooses the entries to drop.
+//! The memory budget for entries, and the eviction policy that keeps one member from crowding out others.
 //!
-//! All entries of a replica together may take [`ROOM`]. Beyond that, the group that uses most loses entries.
-//! A group is a member, the members that it has admitted, the members that these have admitted, and so on.
-//! The search begins with the largest group, goes on with the largest group in it, and ends at one author.
-//! The last entry of that author is dropped, in the order of keys.
+//! All entries of a replica together may take [`ROOM`]. Beyond that, entries are evicted from the heaviest subtree of
+//! the admission tree, in which a member's children are the members that it has admitted. The search descends from the
+//! heaviest root into the heaviest subtree, and ends at an author that outweighs each of its subtrees. That author's
+//! last entry, in key order, is evicted.
 //!
-//! A member that fills the tables therefore loses its own entries, and those of members that it has made up.
-//! Other members keep theirs, as long as they need less than half of the room together.
+//! A member that floods the tables therefore loses its own entries, and those of its fake (Sybil) members. Other
+//! members keep theirs, as long as they need less than half of the budget together.
 //!
-//! The rule depends only on the entries, so two nodes that compare tables end with the same entries.
-//! Admissions are never dropped, since that would shut a node out. Their number is limited instead.
+//! The rule depends only on the entries, so two nodes that compare tables end with the same entries. Admissions are
+//! never evicted, since that would shut a node out. Their number is limited instead.
 
 use std::collections::BTreeMap;
 
@@ -17,19 +17,19 @@ use postcard::ser_flavors::Flavor;
 
 use super::super::entry::{Body, Entry, Key, NodeId};
 
-/// The room for all entries but admissions, in bytes as [`cost`] counts them.
+/// The budget for all entries but admissions, in bytes as [`cost`] counts them.
 pub(super) const ROOM: usize = 40 << 20;
 /// The most members. Beyond that, a replica takes no admissions by others.
 pub(super) const MOST_MEMBERS: usize = 4096;
 /// Bytes of memory for each entry besides its content: the key in several maps, and the fixed part of the
 /// body.
 const FIXED: usize = 1000;
-/// Bytes of memory for each text, or number of a list, besides its content.
+/// Bytes of memory for each string, or number in a list, besides its content.
 const PIECE: usize = 32;
-/// Texts and numbers that [`FIXED`] has room for.
+/// Strings and numbers that [`FIXED`] already covers.
 const FEW: usize = 24;
 
-/// The room that each author's entries take.
+/// Memory accounting by author.
 #[derive(Debug)]
 pub(super) struct Room {
     pub(super) most: usize,
@@ -80,8 +80,8 @@ impl Room {
         Some(cost)
     }
 
-    /// Makes room for an entry that replaces one by `before`. Returns the keys to drop, or `None` if the new
-    /// entry itself would be dropped. Entries of `me` stay.
+    /// Accounts for an entry that replaces one by `before`. Returns the keys to evict, or `None` if the new entry
+    /// itself would be evicted. Entries of `me` stay.
     pub(super) fn fit(&mut self, me: NodeId, entry: &Entry, before: Option<NodeId>) -> Option<Vec<Key>> {
         let (author, key) = (entry.author, entry.key);
         let replaced = before.and_then(|by| Some((by, key, self.remove(by, &key)?)));
@@ -123,8 +123,8 @@ impl Room {
         last.filter(|_| own[at] > 0).map(|(key, _)| (*author, *key))
     }
 
-    /// Returns pairs of a member and its admitter, as places in `written`. The pair of an admitter comes
-    /// after the pairs of its members. Members that have admitted each other in a circle are left out.
+    /// Returns pairs of a member and its admitter, as indices into `written`, in topological order: children before
+    /// their parent. Members that have admitted each other in a cycle are left out.
     fn find_admitters(&self) -> Vec<(usize, usize)> {
         let places: BTreeMap<&NodeId, usize> = self.written.keys().enumerate().map(|(at, id)| (id, at)).collect();
         let mut by = vec![None; places.len()];
@@ -167,7 +167,7 @@ pub(super) fn is_admission(entry: &Entry) -> bool {
     matches!(entry.body, Some(Body::Member(_)))
 }
 
-/// Counts what postcard writes: texts and numbers as pieces, other bytes one by one.
+/// Counts what postcard writes: strings and numbers as fields, other bytes one by one.
 struct Count {
     bytes: usize,
     pieces: usize,

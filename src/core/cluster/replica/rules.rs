@@ -1,4 +1,4 @@
-//! Checks the size and the content of entries.
+//! Stateless validation of an entry's size and content.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -33,9 +33,9 @@ named! {
         Oversize = "oversize",
         /// The content does not fit the key, or is not allowed in any entry.
         Malformed = "malformed",
-        /// There is no room for the entry, and its author uses most.
+        /// The memory budget is exhausted, and the entry's author uses most of it.
         TooMuch = "too-much",
-        /// The entry is a decision that no more than half of the voters have signed.
+        /// The entry is a decision without a quorum of votes.
         TooFewVotes = "too-few-votes",
         /// The network's options and its id disagree about encryption.
         EncryptionChanged = "encryption-changed",
@@ -117,7 +117,7 @@ fn is_network(network: &NetworkBody) -> bool {
         && is_text(&network.created, 40)
 }
 
-/// Whether a text is short enough, and printable on a terminal.
+/// Whether a string is short enough, and printable on a terminal.
 fn is_text(text: &str, longest: usize) -> bool {
     text.len() <= longest && !text.chars().any(char::is_control)
 }

@@ -1,16 +1,16 @@
-//! New entries, and how often they have been gossiped.
+//! The gossip queue (rumour mongering): new entries, and how often each was sent.
 
 use std::collections::BTreeMap;
 
 use super::super::entry::{Entry, Key};
 
-/// The most entries of a message that the receiver gossips on. A longer message is a repair, not news.
+/// A receiver gossips on only the entries of messages up to this long. A longer message is an anti-entropy repair.
 pub(super) const HANDED_ON: usize = 64;
 /// memberlist's RetransmitMult: each entry is sent this many times the number of decimal digits of the number
 /// of nodes.
 const RETRANSMIT: usize = 4;
-/// The most datagrams for a node at a time. The entries of a command seldom need more, and other nodes wait
-/// for the last one, the endpoint.
+/// The limit of datagrams to one node in a gossip round. The entries of a command seldom need more, and other nodes
+/// wait for the last one, the endpoint.
 const A_ROUND: usize = 4;
 
 /// Entries that are still to be gossiped.

@@ -1,5 +1,5 @@
-//! A node gossips its own entries once they are on its disk. If the write to disk fails, the entries that they
-//! replaced come back.
+//! Write-before-gossip and rollback. A node gossips its own entries only once they are on its disk. If the write fails,
+//! the entries that they replaced come back.
 
 use super::super::entry::{Entry, Version};
 use super::{Replaced, Replica};

@@ -1,4 +1,4 @@
-//! Writes entries, and drops those that a new entry deletes.
+//! Local writes, and garbage collection of tombstones and of entries that a new entry deletes.
 
 use super::super::entry::{Body, Entry, Key, NodeId, Resource, Version};
 use super::{Replica, extensions, room};
@@ -11,8 +11,8 @@ pub(super) const OWN_TOMBSTONES: usize = 256;
 const SHARED_TOMBSTONES: usize = 4096;
 
 impl Replica {
-    /// Writes and gossips an entry of this node. `None` deletes the entry. Nothing changes if the key has
-    /// this body already.
+    /// Writes and gossips an entry of this node. `None` writes a tombstone. Nothing changes if the key has this body
+    /// already.
     pub fn write(&mut self, key: Key, body: Option<Body>) {
         if self.get(&key) == body.as_ref() {
             return;
@@ -122,9 +122,9 @@ impl Replica {
         }
     }
 
-    /// Replaces many own tombstones by one floor, since entries up to the floor are deleted by definition.
-    /// Before other nodes learn of the floor, their tables must have the live entries in versions above it.
-    /// The live entries are therefore written and gossiped again long before.
+    /// Garbage-collects this node's tombstones: replaces many of them by one floor, since entries up to the floor are
+    /// deleted by definition. Before other nodes learn of the floor, their tables must have the live entries in
+    /// versions above it. The live entries are therefore written and gossiped again long before.
     fn raise_floor(&mut self) {
         let me = self.me();
         let Some(mut node) = self.node(&me).cloned() else { return };
