@@ -1,4 +1,4 @@
-//! Datagrams between members, sealed with the key ring.
+//! Authenticated encryption (AEAD) of the UDP datagrams between members, with the key ring.
 //!
 //! ```text
 //! 0        1              5                      29
@@ -6,15 +6,13 @@
 //!                           start (16) | counter (u64)
 //! ```
 //!
-//! Numbers are big-endian. The datagram is sealed by XChaCha20-Poly1305 with the key of that number, and the
-//! first 29 bytes are the associated data. The plaintext begins with the sender's id. No nonce repeats: each
-//! start of a node draws a random number of 128 bits, and the counter only rises. If a
-//! virtual machine is copied while it runs, both copies have the same start and counter. The counter
-//! therefore skips a random number of values each second ([`Sealer::skip`]).
+//! Numbers are big-endian. The datagram is sealed by XChaCha20-Poly1305 with the key of that number, and the first 29
+//! bytes are the associated data. The plaintext begins with the sender's id. No nonce repeats: each start of a node
+//! draws a random number of 128 bits, and the counter only rises. If a running VM is cloned, both clones have the same
+//! start and counter. The counter therefore skips a random number of values each second ([`Sealer::skip`]).
 //!
-//! Bytes from strangers cost one look-up of the key and one Poly1305, and no allocation: only authentic
-//! datagrams are decrypted. Any member with the ring can claim to be any sender, so data that must hold
-//! against a member is signed.
+//! Unauthenticated bytes cost one look-up of the key and one Poly1305, and no allocation: only authentic datagrams are
+//! decrypted. Any member with the ring can claim to be any sender, so data that must hold against a member is signed.
 
 use chacha20poly1305::AeadInOut;
 
@@ -48,8 +46,8 @@ impl Sealer {
         Sealer { node, start, counter: 0 }
     }
 
-    /// Leaves out up to 2^36 counters. The number must be random, and drawn just now. At one call a second the
-    /// counters last for centuries.
+    /// Skips up to 2^36 counters. The number must be random, and drawn just now. At one call a second the counters last
+    /// for centuries.
     pub fn skip(&mut self, random: u64) {
         self.counter = self.counter.saturating_add(random >> 28);
     }

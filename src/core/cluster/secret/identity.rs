@@ -15,10 +15,9 @@ use crate::core::cluster::voting::{Ballot, Change};
 #[cfg(test)]
 mod tests;
 
-/// Signatures of entries cover this prefix, so that no other signature by the same key can pass for an
-/// entry's.
+/// Domain separation: entry signatures cover this prefix, so that no other signature by the same key passes for one.
 const DOMAIN: &str = "vxmesh entry 1";
-/// The prefix for votes.
+/// Domain separation for votes.
 const VOTES: &str = "vxmesh vote 1";
 
 /// A node's private keys.
@@ -47,7 +46,7 @@ impl Identity {
         PublicKey::from(&self.exchange).to_bytes()
     }
 
-    /// Returns a signed entry of this node. A body of `None` deletes the entry under the key.
+    /// Returns a signed entry of this node. A body of `None` is a tombstone.
     pub fn sign_entry(&self, key: Key, version: Version, body: Option<Body>) -> Entry {
         let author = self.id();
         let signature = self.sign(&signed(&(DOMAIN, &key, version, author, &body)));

@@ -1,7 +1,7 @@
-//! Handshakes of a TCP connection, by the Noise protocol framework.
+//! Noise handshakes for TCP connections: IK between members, XXpsk0 to join.
 //!
-//! The first byte of a connection is its [`Kind`]. The messages of the handshake follow without framing. All
-//! have fixed lengths, so a stranger cannot lie about a length.
+//! The first byte of a connection is its [`Kind`]. The messages of the handshake follow without framing. All have fixed
+//! lengths, so an unauthenticated peer cannot lie about a length.
 //!
 //! | | member | join |
 //! | --- | --- | --- |
@@ -44,7 +44,6 @@ pub fn opening(byte: u8) -> Option<Kind> {
     [Kind::Member, Kind::Join].into_iter().find(|kind| *kind as u8 == byte)
 }
 
-/// A handshake under way.
 pub struct Handshake {
     state: Box<HandshakeState>,
     lengths: &'static [usize],
@@ -125,13 +124,12 @@ impl Handshake {
         Ok(())
     }
 
-    /// Whether the handshake is complete.
     pub fn is_finished(&self) -> bool {
         self.state.is_handshake_finished()
     }
 
-    /// Returns the other end's X25519 public key, once it is known. A member's responder knows the key after
-    /// its first read. When a host joins, each end knows the key after the message that contains it.
+    /// The remote static key (X25519), once it is known. A member's responder knows the key after its first read. When
+    /// a host joins, each end knows the key after the message that contains it.
     pub fn peer_static(&self) -> Option<[u8; 32]> {
         self.state.get_remote_static()?.try_into().ok()
     }

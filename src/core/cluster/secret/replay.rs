@@ -1,7 +1,6 @@
-//! Recognizes datagrams that were received before, by a window of counters for each session of each sender.
-//! The memory is bounded.
+//! Replay protection: a sliding window of counters for each session of each sender, in bounded memory.
 //!
-//! Only authentic datagrams are counted here, so strangers cannot use up the memory.
+//! Only authentic datagrams are counted here, so outsiders cannot exhaust the memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +10,7 @@ use crate::core::window;
 #[cfg(test)]
 mod tests;
 
-/// How many later datagrams of a session may overtake an earlier one.
+/// The tolerated reordering: how many later datagrams of a session may overtake an earlier one.
 pub const WINDOW: u64 = Window::SIZE;
 
 /// The most senders to remember: twice as many as a cluster is meant to have. Beyond that, the sender that
@@ -29,7 +28,7 @@ pub const RETIRED: usize = 32;
 /// The last 1024 counters of a session.
 type Window = window::Window<17>;
 
-/// The random number of a sender's start.
+/// The random half of the nonce, which identifies one run of a sender.
 pub type Start = [u8; 16];
 
 /// The counters that were received from all senders.

@@ -1,5 +1,5 @@
-//! The primitives for snow's handshakes. Random bytes come from a seed. Unlike snow's own primitives,
-//! these wipe their keys, and refuse public keys of small order.
+//! The primitives for snow's handshakes. Random bytes come from a seed. Unlike snow's own primitives, these zeroize
+//! their keys, and refuse public keys of small order.
 
 use chacha20poly1305::{AeadInOut, ChaCha20Poly1305, KeyInit, Nonce};
 use snow::Error;
@@ -49,7 +49,8 @@ impl CryptoResolver for Resolver {
     }
 }
 
-/// A source of random bytes. The seed changes after each 32 bytes, and earlier seeds cannot be recovered.
+/// A deterministic RNG with fast key erasure: the seed is ratcheted after each 32 bytes, so earlier output cannot be
+/// recovered.
 struct Seeded(Zeroizing<[u8; 32]>);
 
 impl Random for Seeded {
@@ -121,7 +122,7 @@ impl Dh for X25519 {
     }
 }
 
-/// The cipher wipes its key.
+/// The cipher zeroizes its key on drop.
 struct ChaChaPoly(ChaCha20Poly1305);
 
 impl ChaChaPoly {

@@ -1,10 +1,10 @@
 //! The key ring: the numbered keys that all members share. Datagrams are sealed with the primary key, and
 //! name its number.
 //!
-//! A rotation loses no datagrams. First, key N+1 is gossiped, and each node accepts it at once. When all
-//! nodes have that key, each seals with it, and still accepts key N for datagrams on their way. Then key N-1
-//! and all older ones are retired. A node that has missed some rotations accepts all newer keys as soon as it
-//! knows them. Otherwise the node could open no datagrams until it had caught up, key by key.
+//! A rotation loses no datagrams. First, key N+1 is gossiped, and each node accepts it at once. When all nodes have
+//! that key, each seals with it, and still accepts key N for datagrams in flight. Then key N-1 and all older ones are
+//! retired. A node that has missed some rotations accepts all newer keys as soon as it knows them. Otherwise the node
+//! could open no datagrams until it had caught up, key by key.
 
 use std::collections::BTreeMap;
 

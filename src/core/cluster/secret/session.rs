@@ -1,4 +1,4 @@
-//! Messages over a connection whose handshake is finished.
+//! The Noise transport phase: message framing on a connection whose handshake is finished.
 //!
 //! A Noise message carries less than 64 KiB, so a message of up to 4 MiB is cut into frames:
 //!
@@ -7,9 +7,9 @@
 //! | length (u16) | ciphertext of: data, end (u8) | tag (16) |
 //! ```
 //!
-//! `length`, big-endian, counts the bytes after it. `end` is 1 in the message's last frame and 0 in the
-//! others, which must be full. A message therefore has only one encoding, and nobody can cut it short. Noise
-//! numbers its messages, so no frame can be left out, repeated or reordered.
+//! `length`, big-endian, counts the bytes after it. `end` is 1 in the message's last frame and 0 in the others, which
+//! must be full. A message therefore has only one encoding, and nobody can truncate it. Noise numbers its messages, so
+//! no frame can be left out, repeated or reordered.
 
 use std::fmt;
 
@@ -35,7 +35,8 @@ const FULL: usize = MAX_FRAME - TAG - END;
 pub enum NoiseError {
     /// A message is not authentic: another key, another token, another cluster, or changed bytes.
     #[error(
-        "the other end does not have the right key, or something on the way changed its bytes: check that both hosts are of one cluster"
+        "the other end does not have the right key, or something on the way changed its bytes: check that both hosts \
+         are of one cluster"
     )]
     Forged,
     /// A message was read or written out of turn, or has the wrong length.
@@ -126,8 +127,8 @@ impl fmt::Debug for Session {
     }
 }
 
-/// Cuts a stream of bytes into frames. Memory is allocated only for bytes that have arrived, not for the
-/// length that a frame claims.
+/// Splits a byte stream into frames. Memory is allocated only for bytes that have arrived, not for the length that a
+/// frame claims.
 #[derive(Debug, Default)]
 pub struct Frames {
     /// The received part of a frame, with its length.

@@ -1,9 +1,9 @@
 //! The join token, `vxmesh-1-<cluster>-<secret>`. A host needs the token to join a cluster, and users copy
 //! the text from one terminal to another.
 //!
-//! The cluster's tag is 8 characters of base32 (RFC 4648, lower case). The last part is 56 characters: 32
-//! secret bytes, and 3 bytes of a checksum over tag and secret. The checksum tells a typo from a wrong token,
-//! without a question to the cluster.
+//! The cluster's tag is 8 characters of base32 (RFC 4648, lower case). The last part is 56 characters: 32 secret bytes,
+//! and 3 bytes of a checksum over tag and secret. The checksum tells a typo from a wrong token, without contacting the
+//! cluster.
 
 use std::fmt;
 
@@ -38,7 +38,6 @@ impl fmt::Debug for Tag {
     }
 }
 
-/// A join token.
 pub struct Token {
     tag: Tag,
     secret: Zeroizing<[u8; 32]>,
@@ -85,7 +84,7 @@ impl Token {
         self.tag
     }
 
-    /// Returns the pre-shared key of the handshake to join.
+    /// The pre-shared key of the XXpsk0 handshake.
     pub fn psk(&self) -> &[u8; 32] {
         &self.secret
     }
@@ -110,7 +109,8 @@ impl fmt::Debug for Token {
 pub enum TokenError {
     /// The text is something else.
     #[error(
-        "this is not a join token, which begins with \"{PREFIX}\": take the one that \"vxmesh cluster token\" prints on a member"
+        "this is not a join token, which begins with \"{PREFIX}\": take the one that \"vxmesh cluster token\" prints \
+         on a member"
     )]
     NotAToken,
     /// The token is too short or too long.
