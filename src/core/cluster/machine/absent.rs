@@ -1,4 +1,4 @@
-//! Endpoints of nodes that do not answer. Users and DNS do not see them, but the node may come back.
+//! Grace periods for the endpoints of unreachable nodes. Users and DNS do not see them, but the node may come back.
 //!
 //! | silent for less than | the node's endpoints |
 //! | --- | --- |
@@ -41,7 +41,7 @@ impl Machine {
         now.saturating_sub(self.down_since(id).unwrap_or(self.local.started))
     }
 
-    /// Reports that [`Machine::is_silent`] has changed with time alone.
+    /// Emits an output when a grace period has expired, which changes [`Machine::is_silent`] without any other event.
     pub(super) fn review_silence(&mut self, now: Now) {
         if self.next_silence.is_some_and(|at| at <= now) {
             self.local.outputs.push_back(Output::Visible);

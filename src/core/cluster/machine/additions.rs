@@ -1,4 +1,4 @@
-//! Reads and writes [`additions`] to the cluster's tables.
+//! Reads and writes typed extensions: see [`additions`].
 
 use ipnet::IpNet;
 
@@ -18,13 +18,13 @@ impl Machine {
             return Ok(());
         }
         Err(format!(
-            "{what} needs vxmesh {} on all hosts of the cluster: upgrade {} first, or remove what is gone for good with `vxmesh node rm`",
+            "{what} needs vxmesh {} on all hosts of the cluster: upgrade {} first, or remove what is gone for good \
+             with `vxmesh node rm`",
             Release::WITH_EXTENSIONS,
             listed(names)
         ))
     }
 
-    /// The content of an extension.
     pub fn addition<T: Addition>(&self, owner: Option<NodeId>, realm: Realm, id: Id) -> Option<T> {
         let bytes: &Vec<u8> = self.local.replica.content(&additions::key::<T>(owner, realm, id))?;
         additions::read(bytes)

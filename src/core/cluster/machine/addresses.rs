@@ -1,11 +1,11 @@
-//! Decides which member has a VTEP address that several members name.
+//! Resolves VTEP address conflicts between members, and exposes the state of the data paths.
 //!
-//! Each node writes its own address, so a captured node can write the address of another one. If several
-//! members name an address, the first of them in this order has it:
+//! Each node writes its own address, so a compromised node can claim another's. If several members advertise an
+//! address, the first of them in this order has it:
 //!
 //! 1. this node
 //! 2. members that are up
-//! 3. members with answers to probes of the address: an answer repeats the probe's random number, which
+//! 3. members that have answered probes of the address: an answer echoes the probe's nonce, which
 //!    only the host at the address has seen
 //! 4. the member that was admitted first
 //!
@@ -23,18 +23,18 @@ use crate::core::pmtu::Standing;
 use crate::core::tables::Id;
 
 impl Machine {
-    /// Whether a member is at the VTEP address that it names, as far as this host knows.
+    /// Whether a member holds the VTEP address that it advertises, as far as this host knows.
     pub fn has_its_address(&self, id: &NodeId) -> bool {
         !self.probes.claims.contains_key(id)
     }
 
-    /// Members that name the VTEP address of another member, with that member. Both are up.
+    /// Members that advertise another member's VTEP address, each with the holder. Only pairs that are both up.
     pub fn false_claims(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         let both_up = |(id, holder): &(&NodeId, &NodeId)| self.is_up(id) && self.is_up(holder);
         self.probes.claims.iter().filter(both_up).map(|(id, holder)| (*id, *holder))
     }
 
-    /// Assigns the addresses again after entries have changed.
+    /// Recomputes the holder of each contested address.
     fn settle_addresses(&mut self, now: Now) {
         let mut named: BTreeMap<IpAddr, Vec<NodeId>> = BTreeMap::new();
         for id in self.local.replica.members() {
@@ -56,7 +56,7 @@ impl Machine {
         }
     }
 
-    /// Assigns the addresses again after some time, if several members name one.
+    /// Re-ranks contested addresses on a tick, since liveness and probe results change without any entry changing.
     pub(super) fn review_addresses(&mut self, now: Now) {
         if !self.probes.claims.is_empty() {
             self.settle_addresses(now);
@@ -87,8 +87,7 @@ impl Machine {
         }
     }
 
-    /// The largest IP packet that is known to reach a member, in bytes; `None`
-    /// while nothing is known.
+    /// The confirmed path MTU to a member. `None` until one is confirmed.
     pub fn path_mtu(&self, id: &NodeId) -> Option<u16> {
         self.probes.prober.confirmed(*id)
     }
@@ -103,14 +102,14 @@ impl Machine {
         self.probes.data_path(id)
     }
 
-    /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns
-    /// the probe's number, which [`Output::Pong`] repeats after an answer.
+    /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns the probe's nonce,
+    /// which [`Output::Pong`] repeats after an answer.
     pub fn ping(&mut self, to: &NodeId, way: Way, size: u16) -> Option<u64> {
         self.probes.ping(&mut self.local, to, way, size)
     }
 
-    /// Sets the networks to which every host leads clients of published ports. Their paths are probed also from hosts
-    /// without a container. Returns whether the networks have changed.
+    /// Sets the networks of the routing mesh, into which every host forwards clients of published ports. Their paths
+    /// are probed also from hosts without a container. Returns whether the networks have changed.
     pub fn set_ingress_networks(&mut self, now: Now, networks: BTreeSet<Id>) -> bool {
         let changed = self.probes.ingress_networks != networks;
         if changed {

@@ -1,4 +1,4 @@
-//! Answers to requests of other nodes.
+//! The server side of the RPCs between nodes, including admission of new members.
 
 use super::{Machine, succession};
 use crate::core::Now;
@@ -77,8 +77,8 @@ impl Machine {
         self.check_sole()?;
         let (key, used) = (Key::OwnedRanges(self.me(), resource), self.used(resource));
         let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
-        let mut owned = owned.cloned().ok_or("this host owns nothing of that")?;
-        owned.grant(to, want, &used).ok_or("nothing of that is free here")?;
+        let mut owned = owned.cloned().ok_or("this host owns no range of the requested resource")?;
+        owned.grant(to, want, &used).ok_or("this host has no free part of the requested range")?;
         self.write(now, key, Some(Body::OwnedRanges(owned)));
         Ok(Response::Entries(self.local.replica.entry(&key).cloned().into_iter().collect()))
     }
@@ -95,7 +95,7 @@ impl Machine {
     }
 
     /// Admits a host that has shown the token. The response has the entries that the new member needs first.
-    /// Syncs bring the rest.
+    /// Anti-entropy brings the rest.
     pub fn admit(&mut self, now: Now, newcomer: NodeId, request: Request) -> Response {
         match request {
             Request::Join { exchange, entries } => {
@@ -133,19 +133,23 @@ impl Machine {
         let said = own.iter().find(|e| e.key == Key::Node(newcomer) && e.author == newcomer);
         let said = said.and_then(|e| Some((e, e.body.as_ref()?.try_into().ok()?)));
         let said = said.filter(|(_, node): &(_, &Node)| node.exchange == exchange);
-        let (entry, node) = said.ok_or("the request says nothing of who asks")?;
+        let (entry, node) = said.ok_or("the join request lacks the node entry of its sender")?;
         if !self.local.replica.is_credible(entry) {
-            return Err("what the host says of itself cannot be true".into());
+            return Err("the node entry in the join request is invalid".into());
         }
         if admissions.is_empty() {
             self.check_release(node)?;
             self.check_free(now, newcomer, node, copy_of)?;
             self.local.replica.write(Key::Member(newcomer), Some(Body::Member(Member { exchange })));
         } else {
-            // A member joins again. If the node that has admitted it was removed, the member's ranges have another owner.
+            // A member rejoins. If the node that admitted it was removed, the member's ranges have another owner.
             self.local.replica.readmit(admissions);
             if !self.local.replica.is_member(&newcomer) {
-                return Err("the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, and join again".into());
+                return Err(
+                    "the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, \
+                    and join again"
+                        .into(),
+                );
             }
         }
         self.learn(now, newcomer, own);
@@ -155,8 +159,8 @@ impl Machine {
         Ok(Response::Entries(first.cloned().collect()))
     }
 
-    /// Fails if a newcomer cannot have its address or name. A copy of a member may keep the member's name,
-    /// because it must not stay without a network for that.
+    /// Fails if a newcomer cannot have its address or name. A clone of a member may keep the member's name, because it
+    /// must not stay without a network for that.
     fn check_free(&self, now: Now, newcomer: NodeId, new: &Node, copy_of: Option<NodeId>) -> Result<(), String> {
         let Node { name, vtep, .. } = new;
         let members = self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
@@ -170,7 +174,8 @@ impl Machine {
             }
             if node.vtep == *vtep && (id == self.me() || self.is_up(&id)) {
                 return Err(format!(
-                    "node {} is up and has the address {vtep} too: give this host another address, or start its daemon with another --advertise",
+                    "node {} is up and has the address {vtep} too: give this host another address, or start its daemon \
+                     with another --advertise",
                     node.name
                 ));
             }

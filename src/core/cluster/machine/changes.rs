@@ -1,4 +1,4 @@
-//! Changes of entries, and all that follows from them.
+//! Propagates changed entries to the other parts of the state machine, and rolls back writes.
 //!
 //! A node gossips its own entries once they are on its disk. A change that the disk refuses is undone.
 
@@ -11,13 +11,12 @@ use crate::core::cluster::entry::{Body, Entry, Key, NodeId, Version};
 use crate::core::cluster::replica::Replaced;
 use crate::core::cluster::rpc::Response;
 
-/// The shortest time between two rounds of gossip, which applies when there are new entries. memberlist does
-/// not have this: new entries wait for its next round.
+/// The minimum gap between gossip rounds that new entries trigger. memberlist has no such trigger: new entries wait for
+/// its next periodic round.
 pub(super) const GOSSIP_PAUSE: Duration = Duration::from_millis(5);
 
 impl Machine {
-    /// Writes an entry, of which all hosts hear. `None` deletes the entry. An extension may have to wait: see
-    /// [`Machine::level`].
+    /// Writes and gossips an entry. `None` writes a tombstone. An extension may have to wait: see [`Machine::level`].
     pub fn write(&mut self, now: Now, key: Key, body: Option<Body>) {
         match key {
             Key::Extension(_) => self.write_extension(key, body),
@@ -26,13 +25,13 @@ impl Machine {
         self.after_changes(now);
     }
 
-    /// Takes entries that another node has sent.
+    /// Merges entries that another node has sent.
     pub(super) fn learn(&mut self, now: Now, from: NodeId, entries: Vec<Entry>) {
         self.local.replica.accept(from, entries);
         self.after_changes(now);
     }
 
-    /// Takes the entries of a response to the daemon's request, such as that of [`Machine::ask_for_share`].
+    /// Merges the entries of a response to the daemon's request, such as that of [`Machine::ask_for_share`].
     pub fn absorb(&mut self, now: Now, from: NodeId, response: Response) -> Result<(), String> {
         match response {
             Response::Entries(entries) => self.learn(now, from, entries),
@@ -46,7 +45,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Handles changes of the replica.
+    /// Reacts to changed entries. Reactions may write further entries, so this loops until nothing changes.
     pub(super) fn after_changes(&mut self, now: Now) {
         loop {
             let changed = self.local.replica.take_changes();

@@ -1,5 +1,5 @@
-//! One node is one host. A copied data directory, such as an image or a snapshot of a virtual
-//! machine, makes several hosts start as the same node, and all would give the same addresses.
+//! Clone detection. A copied data directory, as in a VM image or snapshot, makes several hosts start as the same node,
+//! and all would allocate the same addresses.
 //!
 //! Each start of a daemon has a random number. Before a start takes part in the cluster, it asks
 //! some members which other starts of its node they know, and asks those directly:
@@ -10,8 +10,8 @@
 //! | is settled, or has the lower number | becomes a node of its own |
 //! | has the higher number | goes on; the other becomes a node of its own |
 //!
-//! If no member answers, this start goes on if the machine-id is the one of the start before.
-//! Otherwise the directory may have been copied to another machine, and this start keeps asking.
+//! If no member answers, this start goes on if the machine-id is the one of the start before. Otherwise the directory
+//! may have been copied to another host, and this start keeps asking.
 //!
 //! Two settled starts find each other when a partition heals. From then on, both refuse to allocate
 //! until one of the two daemons is restarted.
@@ -27,15 +27,15 @@ use crate::core::cluster::entry::{Key, Node, NodeId, Secret};
 use crate::core::cluster::rpc::{Request, Response, Started};
 use crate::core::cluster::secret::identity::Identity;
 
-/// Members that are asked at once. All copies ask the same ones.
+/// How many members are asked in parallel. All clones ask the same ones, and so find each other.
 const ASKED: usize = 16;
 /// How long to wait for the other answers, once a member has answered.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The time between two failed attempts, and between two questions to another start.
+/// The time between failed attempts, and between two requests to another start.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Whether other hosts run as this node. Call [`Claim::decide`] after each question about starts, and after each
-/// answer to one.
+/// Detects other hosts that run as this node. Call [`Claim::decide`] after each request about starts, and after each
+/// response.
 #[derive(Debug, Default)]
 pub(super) struct Claim {
     standing: Standing,
@@ -65,7 +65,7 @@ struct Asking {
     heard: bool,
     /// Addresses where this host has asked for other starts.
     checked: BTreeSet<SocketAddr>,
-    /// When to go on without the open answers, or to begin anew.
+    /// When to stop waiting for outstanding responses, or to retry.
     next: Now,
     /// Whether no member has answered and the machine-id has changed.
     stuck: bool,
@@ -76,7 +76,7 @@ struct Copy {
     other: SocketAddr,
     /// The secret seed of the new node.
     seed: Secret,
-    /// Members that were asked to admit the new node.
+    /// How many members were asked to admit the new node; selects the next one, round robin.
     asked: usize,
     next: Now,
     /// Why the last member has refused.
@@ -97,19 +97,23 @@ impl Claim {
         Err(match &self.standing {
             Standing::Sole => return Ok(()),
             Standing::Asking(Asking { stuck: true, .. }) => format!(
-                "the data directory of node {me} may be a copy, since this machine has another machine-id than at the last start, and no other node answers: start one, or run `vxmesh cluster recover` if they are lost for good"
+                "the data directory of node {me} may be a copy, since this machine has another machine-id than at the \
+                 last start, and no other node answers: start one, or run `vxmesh cluster recover` if they are lost \
+                 for good"
             ),
             Standing::Asking(_) => {
                 "this host asks the others whether it is the only one with its data directory: try again in a moment"
                     .to_owned()
             }
             Standing::Copy(Copy { other, refusal, .. }) => format!(
-                "this host has a copy of the data directory of the host at {}, and is not admitted as a node of its own yet: {}",
+                "this host has a copy of the data directory of the host at {}, and is not admitted as a node of its \
+                 own yet: {}",
                 other.ip(),
                 refusal.as_deref().unwrap_or("try again in a moment")
             ),
             Standing::Doubled { other, .. } => format!(
-                "the host at {} runs as node {me} too, with a copy of the data directory, so neither gives addresses: start the daemon anew on one of the two, which becomes a node of its own without containers",
+                "the host at {} runs as node {me} too, with a copy of the data directory, so neither gives addresses: \
+                 start the daemon anew on one of the two, which becomes a node of its own without containers",
                 other.ip()
             ),
         })
@@ -144,7 +148,7 @@ impl Claim {
         local.call_at(local.me(), exchange, at, Call::Other { at }, request);
     }
 
-    /// Takes the answer to one of the claim's calls.
+    /// Handles the response to one of the detector's calls.
     pub(super) fn answered(&mut self, local: &mut Local, now: Now, call: Call, response: Option<Response>) {
         match (call, response) {
             (Call::Starts, response) => self.starts_answered(local, now, response),
@@ -217,7 +221,7 @@ impl Claim {
         }
     }
 
-    /// Ends the questions if it is safe to go on as the node. Returns whether they have just ended.
+    /// Ends the check if it is safe to go on as the node. Returns whether it has just ended.
     pub(super) fn decide(&mut self, local: &mut Local, now: Now) -> bool {
         let Standing::Asking(asking) = &mut self.standing else { return false };
         if has_questions(local) && !(asking.heard && now >= asking.next) {
@@ -258,7 +262,7 @@ impl Claim {
         }
     }
 
-    /// Asks again. Call this at [`Claim::due`].
+    /// Retries. Call this at [`Claim::due`].
     pub(super) fn pursue(&mut self, local: &mut Local, now: Now) {
         match &mut self.standing {
             Standing::Asking(_) if !has_questions(local) => self.ask_for_starts(local, now, false),
@@ -345,7 +349,7 @@ fn tell_of_start(local: &mut Local) {
     }
 }
 
-/// Whether questions for other starts are not answered yet.
+/// Whether requests for other starts are outstanding.
 fn has_questions(local: &Local) -> bool {
     local.calls.values().any(|(_, call)| matches!(call, Call::Starts | Call::Other { .. }))
 }

@@ -1,4 +1,5 @@
-//! The way of a decision: this node proposes a change, asks the voters, writes the result, and settles a removal.
+//! Drives a Paxos decision: this node proposes a change, collects a quorum of votes, writes the result, and settles a
+//! removal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::core::cluster::voting::{Ballot, Change, Decision, Reason, is_majority
 
 /// How long a removal waits for the removed nodes' ranges before it is reported as done.
 const REPORT: Duration = Duration::from_secs(5);
-/// How long a node waits for each node before it to remove absent members.
+/// Staggers automatic removals: a node waits this long for each live node with a lower id.
 const TURN: Duration = Duration::from_secs(2);
 
 impl Machine {
@@ -22,8 +23,8 @@ impl Machine {
         self.begin_removal(now, nodes.into_iter().collect(), Reason::Command)
     }
 
-    /// Begins to remove the members that have been silent for `limit`. Live nodes take turns, so usually a single node
-    /// begins.
+    /// Begins to remove the members that have been silent for `limit`. Live nodes are staggered by id, so usually there
+    /// is a single proposer.
     pub fn remove_absent(&mut self, now: Now, limit: Duration) {
         let me = self.me();
         let up = self.up();
@@ -132,7 +133,7 @@ impl Machine {
         self.take_step(now, step);
     }
 
-    /// Answers a request for a promise or a vote, also this node's own.
+    /// The Paxos acceptor: answers a prepare or accept request, also this node's own.
     pub(super) fn answer_ballot(&mut self, now: Now, peer: NodeId, request: Request) -> Result<Response, String> {
         let next = self.local.replica.next_decision();
         match request {
@@ -180,17 +181,21 @@ impl Machine {
         self.succession.report(&mut self.local, now, number, is_successor);
     }
 
-    /// Sets whether to accept decisions of any member, because one has recovered the cluster.
+    /// Sets whether to accept decisions without a quorum, because another member has recovered the cluster.
     pub fn follow_recovery(&mut self, follow: bool) {
         self.local.replica.follow_recovery(follow);
     }
 
-    /// Removes all members that do not answer, although these are half of the voters or more. Returns the
+    /// Recovers from the loss of quorum: removes all members that do not answer, by this node's vote alone. Returns the
     /// removed members. Call this only if the user says that the members are lost for good.
     pub fn recover(&mut self, now: Now) -> Result<BTreeSet<NodeId>, String> {
         self.local.check_disk()?;
         if !self.until_known(now).is_zero() {
-            return Err("this daemon has started a moment ago, and does not know yet which nodes answer: try again in ten seconds".to_owned());
+            return Err(
+                "this daemon has started a moment ago, and does not know yet which nodes answer: try again in \
+                ten seconds"
+                    .to_owned(),
+            );
         }
         let me = self.me();
         let is_lost = |id: &NodeId| !self.is_visible(now, id);

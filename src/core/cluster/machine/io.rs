@@ -1,4 +1,4 @@
-//! A machine's configuration, output and calls.
+//! The state machine's configuration, outputs and RPC bookkeeping.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,14 +19,12 @@ pub enum Origin {
     },
 }
 
-/// The initial state of a machine.
+/// What the state machine starts from.
 #[derive(Debug)]
 pub struct Start {
-    /// The node's identity.
     pub identity: Identity,
-    /// The origin of the identity.
     pub origin: Origin,
-    /// The node's description. The machine fills in `exchange`, `floor`, `settled` and `vote`.
+    /// The node's description. The state machine fills in `exchange`, `floor`, `settled` and `vote`.
     pub node: Node,
     /// A number greater than at all earlier starts.
     pub generation: u64,
@@ -34,16 +32,15 @@ pub struct Start {
     pub entries: Vec<Entry>,
 }
 
-/// Identifies a call until it is answered.
+/// Identifies an outstanding RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub(super) u64);
 
-/// A task or a report for the machine's owner.
+/// An action or event for the caller that drives the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send a datagram.
     Datagram {
-        /// The receiver.
         to: SocketAddr,
         /// The bytes, sealed.
         bytes: Vec<u8>,
@@ -52,24 +49,20 @@ pub enum Output {
     ///
     /// [`sealed::PROBE`]: crate::wire::sealed::PROBE
     Probe {
-        /// The host's VTEP.
         vtep: IpAddr,
         /// The bytes, sealed.
         bytes: Vec<u8>,
     },
-    /// An answer to the probe of [`Machine::ping`](super::Machine::ping) with this number.
+    /// An answer to the probe of [`Machine::ping`](super::Machine::ping) with this nonce.
     Pong(u64),
     /// Send a request over a connection, and pass the response to [`Machine::answered`](super::Machine::answered).
     Call {
-        /// The id of the call.
         id: CallId,
         /// The node that must answer.
         to: NodeId,
         /// The node's X25519 public key.
         exchange: [u8; 32],
-        /// The node's control address.
         at: SocketAddr,
-        /// The request.
         request: Request,
     },
     /// Another host has a copy of this host's data directory or memory. Replace all keys that exist only in
@@ -95,7 +88,7 @@ pub enum Output {
     /// [`Machine::is_visible`](super::Machine::is_visible) or
     /// [`Machine::is_silent`](super::Machine::is_silent) may have changed for a node.
     Visible,
-    /// The largest IP packet that is known to reach a VTEP.
+    /// The confirmed path MTU to a VTEP has changed.
     PathMtu {
         /// A VTEP with which this host exchanges frames.
         vtep: IpAddr,
@@ -104,10 +97,10 @@ pub enum Output {
     },
 }
 
-/// The purpose of a call.
+/// Why an RPC was made, which determines how its response is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Call {
-    /// The first half of a sync round: digests.
+    /// The first half of an anti-entropy round: digests.
     Digests(Progress),
     /// The second half: entries. The progress is the one for the next round.
     Exchange(Progress),
@@ -115,21 +108,21 @@ pub(super) enum Call {
     Join,
     /// Entries too long for a datagram.
     Push,
-    /// A probe of a member that has not answered by datagram.
+    /// The failure detector's TCP fallback, for a member that has not answered over UDP.
     Probe,
-    /// A request to a voter in a ballot, for a promise or for a signature.
+    /// Paxos: a prepare request, or an accept request if `signs`.
     Voter { ballot: Ballot, signs: bool },
-    /// The successor's question for a digest of ranges, after a removal.
+    /// The successor's request for a digest of ranges, after a removal.
     Ranges,
-    /// A question to a member about starts of this node's daemon.
+    /// Clone detection: asks a member about starts of this node's daemon.
     Starts,
-    /// A question to an address where another start of the daemon may be up.
+    /// Clone detection: asks at an address where another start of the daemon may be up.
     Other { at: SocketAddr },
     /// A request to be admitted as a new node, since the data directory is a copy.
     Admission,
 }
 
-/// The progress of a sync. A pass compares everything that differs, one part in each round.
+/// The cursor of an anti-entropy sync. A pass compares everything that differs, one part in each round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     pub(super) rounds: u16,

@@ -1,4 +1,4 @@
-//! The ring of keys that seals datagrams. It follows the keys in the tables.
+//! Keeps the key ring for gossip datagrams in step with the replicated keys.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The cluster's level: the lowest release among its members. A node of an earlier release cannot read what a
-//! later one adds, so additions wait until the last member is upgraded.
+//! Rolling upgrades. The cluster's *level* is the lowest release among its members. An earlier release cannot decode
+//! what a later one adds, so extensions wait until the last member is upgraded.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What all parts of the machine work with. Nothing here reacts to changed entries.
+//! The context that all parts of the state machine share. Nothing here reacts to changed entries.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ use crate::core::cluster::replica::Replica;
 use crate::core::cluster::rpc::Request;
 use crate::core::cluster::secret::envelope::Sealer;
 
-/// The most calls under way. Calls about votes, ranges or copies are always made.
+/// The limit of outstanding RPCs. Those for votes, reclaiming ranges and clone detection are exempt.
 const MAX_CALLS: usize = 16;
 /// For this long after the start, silent members count as up unless they are declared dead.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ pub(super) const GRACE: Duration = Duration::from_secs(10);
 pub(super) struct Local {
     /// This host's [`Node`], as the running daemon describes it.
     pub(super) own: Node,
-    /// Whether this host takes part in the cluster as its node. Only the claim changes this.
+    /// Whether this host takes part in the cluster as its node. Only clone detection changes this.
     pub(super) takes_part: bool,
     pub(super) replica: Replica,
     pub(super) membership: Membership,
@@ -39,7 +39,7 @@ pub(super) struct Local {
     pub(super) rng: ChaCha8Rng,
     pub(super) calls: BTreeMap<CallId, (NodeId, Call)>,
     last_call: u64,
-    /// Entries cannot be stored, so the machine sends no new ones.
+    /// The last write to disk has failed, so no new entries may leave this node.
     pub(super) store_failed: bool,
     pub(super) outputs: VecDeque<Output>,
 }
@@ -160,7 +160,8 @@ impl Local {
         said.or_else(|| self.membership.up().find(|peer| peer.id == *id).map(|peer| peer.control))
     }
 
-    /// Starts a call, unless the node is unknown or too many calls are under way.
+    /// Starts an RPC. Returns `false` if the peer is unknown, too many are outstanding, or this node may not send it
+    /// now.
     pub(super) fn call(&mut self, to: NodeId, call: Call, request: Request) -> bool {
         let Some((exchange, at)) = self.contact(&to) else { return false };
         let of_claim = matches!(call, Call::Starts | Call::Admission);
@@ -186,7 +187,7 @@ impl Local {
         self.outputs.push_back(Output::Call { id, to, exchange, at, request });
     }
 
-    /// Begins or continues a sync.
+    /// Begins or continues an anti-entropy sync.
     pub(super) fn sync(&mut self, to: NodeId, at: Progress) {
         let request = self.replica.ask_digests(at.behind);
         self.call(to, Call::Digests(at), request);
@@ -208,7 +209,7 @@ impl Local {
         may_send.then(|| self.sealer.seal(&self.keys.ring, &packet.encode()))?
     }
 
-    /// Returns some random nodes of `all`.
+    /// Samples up to `count` nodes without replacement.
     pub(super) fn choose(&mut self, mut all: Vec<NodeId>, count: usize) -> Vec<NodeId> {
         let mut chosen = Vec::new();
         while !all.is_empty() && chosen.len() < count {
@@ -218,7 +219,7 @@ impl Local {
         chosen
     }
 
-    /// Returns 75 to 125 % of an interval: nodes should not act in step.
+    /// Adds ±25 % of jitter, so that nodes do not act in lockstep.
     pub(super) fn jittered(&mut self, interval: Duration) -> Duration {
         interval.mul_f64(0.75 + (self.rng.next_u32() as f64 / f64::from(u32::MAX)) / 2.0)
     }

@@ -1,9 +1,9 @@
-//! One node's state machine, which combines the cluster's parts. Datagrams, requests and time go in;
-//! datagrams, calls and changes come out.
+//! One node's cluster state machine, without I/O (sans-I/O). Datagrams, requests and time go in; datagrams, RPCs and
+//! changed keys come out.
 //!
 //! # Contract
 //!
-//! * After each call that changes the machine, drain [`Machine::output`], and ask [`Machine::due`] again.
+//! * After each call that changes the state, drain [`Machine::output`], and ask [`Machine::due`] again.
 //! * Store the entries of [`Machine::take_changes`] before a call, a response or the result of a removal leaves
 //!   the host.
 //! * Pass the end of every [`Output::Call`] to [`Machine::answered`], also a failure. Calls have no timer here.
@@ -19,27 +19,27 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `run` | the start, datagrams, responses and timers |
-//! | `answer` | answers to other nodes' requests |
-//! | `decisions` | the way of a removal or a change of voters |
+//! | `answer` | the server side of RPCs |
+//! | `decisions` | Paxos decisions: removals, and changes of voters |
 //! | `ring` | rotation of keys, and the join token |
 //! | `own` | entries that this node writes: itself, networks, virtual IPs, ranges |
-//! | `additions` | what later versions have added to the tables |
-//! | `changes` | all that follows from changed entries; undo |
+//! | `additions` | typed extensions |
+//! | `changes` | reactions to changed entries; rollback |
 //! | `members` | new, lost and removed members |
 //! | `absent` | endpoints of nodes that do not answer |
-//! | `sync` | gossip and syncs |
-//! | `addresses` | VTEP addresses that several members name, and the paths to them |
+//! | `sync` | gossip and anti-entropy |
+//! | `addresses` | VTEP address conflicts, and the state of the data paths |
 //! | `level` | the lowest release among the members, and what waits for it |
 //! | `mod` | the state, [`Machine`] |
 //!
-//! The parts do not know the machine. A part may write entries; the machine then handles the changes.
+//! The parts below do not know [`Machine`]. A part may write entries; the state machine then reacts to the changes.
 //!
 //! | file | state | contents |
 //! | --- | --- | --- |
-//! | `proposal`, `vote` | `Voting` | changes that this node proposes; its promises and votes |
-//! | `succession` | `Succession` | the new owner of removed nodes' ranges |
-//! | `claim`, `starts` | `Claim` | hosts that run as one node, with copies of a data directory |
-//! | `probes` | `Probes` | probes of the data paths and their MTUs |
+//! | `proposal`, `vote` | `Voting` | the Paxos proposer and acceptor |
+//! | `succession` | `Succession` | reclaims the ranges of removed nodes |
+//! | `claim`, `starts` | `Claim` | clone detection: hosts with copies of one data directory |
+//! | `probes`, `echoes` | `Probes` | probes of the data paths, and path MTU discovery |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |
 //! | `local` | `Local` | what the parts work with: entries, liveness, calls, outputs, random numbers |
 //! | `keys` | `Keys` | the keys that seal datagrams |
@@ -98,16 +98,12 @@ use crate::core::tables::{Id, NetworkBody};
 /// The time between two calls of [`Machine::stir`].
 const STIR: Duration = Duration::from_secs(1);
 
-/// Counters of the control traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Accepted datagrams.
     pub datagrams: u64,
     /// Refused datagrams, by reason.
     pub refused: BTreeMap<&'static str, u64>,
-    /// Completed syncs.
     pub syncs: u64,
-    /// Failed syncs.
     pub failed_syncs: u64,
 }
 
@@ -155,7 +151,6 @@ impl std::fmt::Debug for Machine {
 }
 
 impl Machine {
-    /// The id of this node.
     pub fn me(&self) -> NodeId {
         self.local.me()
     }
@@ -170,12 +165,11 @@ impl Machine {
         &self.local.replica
     }
 
-    /// Counters of the control traffic.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Whether the machine sends no new entries: see [`Machine::set_store_failed`].
+    /// Whether new entries are withheld: see [`Machine::set_store_failed`].
     pub fn store_failed(&self) -> bool {
         self.local.store_failed
     }
@@ -217,7 +211,7 @@ impl Machine {
         self.claim.check_sole(&self.local)
     }
 
-    /// Renews the random numbers and nonces, which must differ between hosts.
+    /// Reseeds the RNG and starts a new nonce sequence, which must differ between clones.
     pub fn reseed(&mut self, seed: [u8; 32], session: [u8; 16]) {
         self.local.rng = ChaCha8Rng::from_seed(seed);
         self.local.sealer = Sealer::new(self.me(), session);
@@ -228,8 +222,8 @@ impl Machine {
         now >= self.next_stir
     }
 
-    /// Mixes random bytes into the nonces and choices to come. Another host may have a copy of this
-    /// host's memory.
+    /// Mixes fresh entropy into the RNG and the nonce counter. A VM that is cloned while it runs would otherwise reuse
+    /// the original's nonces under the same key.
     pub fn stir(&mut self, now: Now, random: [u8; 32]) {
         let mut seed = random_bytes(&mut self.local.rng);
         seed.iter_mut().zip(random).for_each(|(byte, random)| *byte ^= random);
@@ -238,7 +232,6 @@ impl Machine {
         self.next_stir = now + STIR;
     }
 
-    /// All networks.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkBody> {
         self.local.replica.networks()
     }
@@ -289,7 +282,7 @@ impl Machine {
         self.local.up()
     }
 
-    /// The local health score, from 0 (healthy) to 8.
+    /// Lifeguard's local health multiplier, from 0 (healthy) to 8.
     pub fn health(&self) -> u8 {
         self.local.membership.health()
     }

@@ -16,7 +16,6 @@ use crate::core::tables::{Allocator, Id, NetworkBody};
 
 /// The default pool of automatic subnets, as with Docker.
 const DEFAULT_POOL: ([u8; 4], u8) = ([10, 0, 0, 0], 8);
-/// The default prefix length of automatic subnets.
 const DEFAULT_LENGTH: u8 = 24;
 
 impl Machine {
@@ -118,7 +117,7 @@ impl Machine {
         }
     }
 
-    /// Returns the state of a resource for allocation.
+    /// A snapshot of a resource for IPAM.
     pub fn view(&self, now: Now, resource: Resource) -> View {
         let peer = |id| Owner { name: self.name_of(&id), alive: self.is_visible(now, &id) };
         View {

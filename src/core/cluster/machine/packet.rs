@@ -1,19 +1,18 @@
-//! The contents of datagrams, after decryption.
+//! The plaintext of the UDP datagrams between members.
 
 use serde::{Deserialize, Serialize};
 
 use crate::core::cluster::entry::Entry;
 
-/// The content of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Packet {
-    /// A message of the failure detector.
+    /// A SWIM message.
     Swim(Vec<u8>),
-    /// Fresh entries.
+    /// Gossiped entries.
     News(Vec<Entry>),
-    /// A datagram of a chosen length, to test whether the path carries it.
+    /// A padded datagram that tests reachability and the path MTU.
     Probe {
-        /// A number that the answer repeats.
+        /// Echoed in the answer.
         nonce: u64,
         /// Whether to send the answer to the data port.
         back: bool,
@@ -22,7 +21,7 @@ pub enum Packet {
     },
     /// The answer to a probe.
     ProbeSeen {
-        /// The number of the probe.
+        /// The probe's nonce.
         nonce: u64,
         /// Whether the sender's own probes to the receiver get no answers.
         unanswered: bool,
@@ -33,7 +32,8 @@ impl Packet {
     /// Returns a probe of `len` encoded bytes (at most one less), or the shortest possible one.
     pub(super) fn probe(nonce: u64, back: bool, len: usize) -> Packet {
         let packet = |padding| Packet::Probe { nonce, back, padding: vec![0; padding] };
-        // The padding's length takes one byte more in the longer packet, or as many.
+        // postcard writes the padding's length as a varint. Measured with `len` bytes of padding, that may be one byte
+        // too long, which makes the probe one byte too short.
         let around = packet(len).encode().len() - len;
         packet(len.saturating_sub(around))
     }

@@ -1,4 +1,4 @@
-//! Probes the data path, and its MTU, to each host that this host exchanges frames with.
+//! Reachability probes and path MTU discovery for each host that this host exchanges frames with.
 //!
 //! Probes go to the data port, as VXLAN does, padded to the size that is tried. The answers come to the
 //! control port, so each host tests one direction and reports the result to the other.
@@ -26,11 +26,10 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CHECKED: usize = 5;
 /// The most hosts that are checked at once because they do not answer containers.
 const MOST_CHECKED: usize = 64;
-/// The most probes of [`Machine::ping`](super::Machine::ping) that wait for answers.
+/// The limit of outstanding probes of [`Machine::ping`](super::Machine::ping).
 const PINGS: usize = 256;
-/// The length of the UDP header, in bytes.
 const UDP: usize = 8;
-/// The length of a probe's mark on the data port, in bytes.
+/// The type byte that precedes a probe on the data port.
 const MARK: usize = 1;
 
 /// The ports for a [`Machine::ping`](super::Machine::ping) and its answer.
@@ -68,12 +67,12 @@ pub(super) struct Probes {
     last_checked: NodeId,
     /// Hosts whose probes to this host get no answers, as they report.
     unheard: BTreeSet<NodeId>,
-    /// Members that name another member's VTEP address, with the other member.
+    /// Members that advertise another member's VTEP address, each with the holder.
     pub(super) claims: BTreeMap<NodeId, NodeId>,
-    /// Numbers of probes that [`Machine::ping`](super::Machine::ping) has sent, the latest last.
+    /// Nonces of the outstanding probes of [`Machine::ping`](super::Machine::ping), the latest last.
     pings: VecDeque<u64>,
     pub(super) echoes: Echoes,
-    /// Networks to which every host leads clients of published ports.
+    /// Networks of the routing mesh: every host forwards clients of published ports into them.
     pub(super) ingress_networks: BTreeSet<Id>,
 }
 
@@ -111,8 +110,8 @@ impl Probes {
         self.next_survey.into_iter().chain(self.next_check).chain(self.prober.due()).min()
     }
 
-    /// Chooses the hosts to probe: those that share a network with this one, also by a published port, or name the
-    /// same address.
+    /// Chooses the hosts to probe: those that share a network with this one, also by a published port, or advertise a
+    /// contested address.
     fn survey(&mut self, local: &mut Local, now: Now) {
         let me = local.me();
         let own = local.replica.endpoints().filter(|(node, ..)| *node == me);
@@ -214,7 +213,7 @@ impl Probes {
         self.drain_prober(local);
     }
 
-    /// Checks the next hosts in turn.
+    /// Checks the next few hosts, round robin.
     fn watch(&mut self, local: &Local, now: Now) {
         self.next_check = Some(now + WATCH_INTERVAL);
         let later = (Bound::Excluded(self.last_checked), Bound::Unbounded);

@@ -1,4 +1,5 @@
-//! Changes that this node wants the voters to decide: see [`voting`](crate::core::cluster::voting).
+//! The Paxos proposer: collects a quorum for changes that this node wants. See
+//! [`voting`](crate::core::cluster::voting).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,18 +13,18 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::cluster::secret::identity::verify_vote;
 use crate::core::cluster::voting::{Ballot, Change, Decision, Reason, Record, is_majority, must_repeat};
 
-/// How long voters are asked again. Some notice later than others that a node is down.
+/// How long a removal is retried. Some voters notice later than others that a node is down.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The pause after an attempt.
+/// The backoff after a failed ballot. It is jittered, so that competing proposers do not preempt each other forever.
 const PAUSE: Duration = Duration::from_millis(400);
 /// How often the voters are reviewed.
 const REVIEW: Duration = Duration::from_secs(1);
-/// The pause after voters have refused other voters.
+/// The backoff after a change of voters was refused.
 const DOUBT: Duration = Duration::from_secs(30);
-/// The most entries that are shown to voters with a change.
+/// The limit of entries that accompany an accept request as evidence.
 const MOST_SHOWN: usize = 64;
 
-/// This node's part in decisions.
+/// This node's state as a proposer.
 #[derive(Debug, Default)]
 pub(super) struct Voting {
     proposal: Option<Proposal>,
@@ -33,7 +34,7 @@ pub(super) struct Voting {
     pub(super) setup_end: Now,
 }
 
-/// What the machine must do next for the proposal.
+/// What the state machine must do next for the proposal.
 pub(super) enum Step {
     /// Send the request to all voters, and pass each answer to [`Voting::count_answer`].
     Ask { voters: BTreeSet<NodeId>, call: Call, request: Request },
@@ -58,15 +59,15 @@ struct Proposal {
     attempt: Option<Attempt>,
 }
 
-/// A ballot: first, the voters promise to take part. Then they sign the change.
+/// One ballot: phase 1 collects promises, and phase 2 signatures.
 #[derive(Debug)]
 struct Attempt {
     number: u64,
     ballot: Ballot,
     voters: BTreeSet<NodeId>,
-    /// The change to sign, once more than half of the voters have promised.
+    /// The change to sign. `None` until a quorum has promised.
     change: Option<Change>,
-    /// The voters' answers to the last question. `None` if a voter could not be asked.
+    /// The responses in the current phase. `None` if a voter could not be reached.
     answers: BTreeMap<NodeId, Option<Response>>,
 }
 
@@ -87,8 +88,8 @@ impl Attempt {
         self.answers.iter().filter_map(|(id, answer)| Some((*id, vote(answer)?))).collect()
     }
 
-    /// Returns the round after which more than half of the voters may take part again. One captured voter can claim
-    /// any round.
+    /// The next round that a quorum will accept. Takes the median of the promised rounds and not the maximum, because
+    /// one compromised voter can claim any round.
     fn next_round(&self) -> Option<u32> {
         let round = |answer: &Response| match answer {
             Response::Promise(record) => record.promised.round,
@@ -176,7 +177,7 @@ impl Voting {
     ) -> Option<Step> {
         let proposal = self.proposal.as_mut()?;
         let mut attempt = proposal.attempt.take_if(|a| a.call() == call)?;
-        // Other nodes accept no decision with a false vote.
+        // Verify each vote here: other nodes do not count a vote with a bad signature.
         let is_true = match (&response, &attempt.change) {
             (Some(Response::Vote(vote)), Some(change)) => {
                 verify_vote(from, vote, attempt.number, attempt.ballot, change)
@@ -187,8 +188,8 @@ impl Voting {
         let Attempt { voters, answers, .. } = &attempt;
         let mut open = voters.iter().filter(|id| !answers.contains_key(id)).peekable();
         let is_over = open.peek().is_none();
-        // A captured voter could block the decision with a change that it claims to have accepted. The other
-        // voters' answers show whether the change can have been decided.
+        // A compromised voter could block the decision with a change that it claims to have accepted. The other voters'
+        // answers show whether the change can have been decided.
         let is_free = attempt.promises().all(|record| record.accepted.is_none());
         let has_promises =
             is_majority(attempt.promises().count(), voters) && (is_free || !open.any(|id| local.is_up(id)));
@@ -243,13 +244,14 @@ impl Voting {
         Change { removed, reason: *reason, ..Change::of_voters(me, voters) }
     }
 
-    /// Ends an attempt without enough votes. Another one follows, unless that is hopeless.
+    /// Ends a ballot that has found no quorum. Another follows, unless too few voters are reachable or time is up.
     fn end_attempt(&mut self, local: &mut Local, now: Now, attempt: &Attempt) {
         let next = now + local.jittered(PAUSE);
         let Some(proposal) = &mut self.proposal else { return };
         proposal.next = next;
         let Some(round) = attempt.next_round() else {
-            let why = "a member has used up the ballots for the next decision: cut that member off, and run `vxmesh cluster recover`";
+            let why = "a member has used up the ballots for the next decision: cut that member off, and run \
+                `vxmesh cluster recover`";
             return self.give_up(local, now, why.to_owned());
         };
         proposal.round = round;
@@ -262,11 +264,13 @@ impl Voting {
         }
         let why = match attempt.refusal().filter(|_| !hopeless) {
             Some(why) if vote::is_blocked(local, now) => format!(
-                "{why}, but an earlier removal of it may have been decided by voters that cannot be reached now: bring them back, or run `vxmesh cluster recover` if they are lost for good"
+                "{why}, but an earlier removal of it may have been decided by voters that cannot be reached now: bring \
+                 them back, or run `vxmesh cluster recover` if they are lost for good"
             ),
             Some(why) => why,
             None => format!(
-                "more than half of the cluster's {} voters must agree, and {} cannot be reached: bring enough of them back, or run `vxmesh cluster recover` if they are lost for good",
+                "more than half of the cluster's {} voters must agree, and {} cannot be reached: bring enough of them \
+                 back, or run `vxmesh cluster recover` if they are lost for good",
                 voters.len(),
                 local.names_of(&silent)
             ),

@@ -1,4 +1,4 @@
-//! The keys of the control traffic, and the join token.
+//! Key rotation for the control traffic, and the join token.
 //!
 //! Each key has a number. Members accept a new key as soon as they know it, and seal with it after a delay,
 //! when all members should have it. A member that has missed a key gets the key in a sync, which needs no

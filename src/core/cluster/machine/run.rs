@@ -1,4 +1,4 @@
-//! The life of a machine: its start, datagrams, responses and timers.
+//! The state machine's entry points: construction, datagrams, RPC responses and timers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,8 +15,8 @@ use crate::core::cluster::rpc::Response;
 use crate::core::cluster::secret::envelope::Opener;
 
 impl Machine {
-    /// Returns the machine of a node. Without stored entries, the node founds a cluster of its own and owns
-    /// all resources. `seed` feeds all random choices. `session` must never have been used before.
+    /// Without stored entries, the node founds a cluster of its own and owns all resources. `seed` feeds all random
+    /// choices. `session` must never have been used before.
     pub fn new(now: Now, start: Start, seed: [u8; 32], session: [u8; 16]) -> Machine {
         let (fresh, origin) = (start.entries.is_empty(), start.origin);
         let mut local = Local::new(now, start, seed, session);

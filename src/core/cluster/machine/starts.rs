@@ -1,5 +1,5 @@
-//! Remembers recent starts of other nodes' daemons. Hosts with copies of one data directory may start at the
-//! same time, and find each other through a member that all ask.
+//! The rendezvous for clone detection: remembers recent starts of other nodes' daemons. Clones may start at the same
+//! time, and find each other through a member that all ask.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const MEMORY: Duration = Duration::from_secs(60);
 /// The limit of starts per node. The start with the highest number is forgotten first.
 pub(super) const STARTS: usize = 16;
 
-/// The starts of each member, with the time of their last question.
+/// The starts of each member, with the time of their last request.
 #[derive(Debug, Default)]
 pub(super) struct Starts(BTreeMap<NodeId, BTreeMap<u64, (Started, Now)>>);
 

@@ -1,6 +1,6 @@
-//! Removed nodes' address ranges get a new owner.
+//! Reclaims the address ranges, subnets and VNIs of removed nodes.
 //!
-//! 1. Each member that learns of a removal forgets the ranges on their way to the removed nodes, and takes
+//! 1. Each member that learns of a removal forgets its pending transfers to the removed nodes, and takes
 //!    nothing more from these nodes. The member then says in its [`Node`](crate::core::cluster::entry::Node)
 //!    entry that it has settled the removal.
 //! 2. The successor, which the decision names, waits until all members have done so, and asks each of them
@@ -18,7 +18,7 @@ use crate::core::cluster::owned::{OwnedRanges, Ranges};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Allocator, Id};
 
-/// The pause between two attempts to ask all members.
+/// The time between two attempts to collect all members' digests.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// This node's part as the successor of removed nodes.

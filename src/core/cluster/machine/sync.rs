@@ -1,4 +1,4 @@
-//! Spreads entries: gossip, and syncs between two nodes.
+//! Schedules replication: gossip over UDP, and anti-entropy syncs with one peer over TCP.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -85,7 +85,7 @@ impl Machine {
         }
     }
 
-    /// Exchanges the differing entries of one part, and continues with the next part.
+    /// Anti-entropy: exchanges the differing entries of one part, and continues with the next part.
     pub(super) fn compare(&mut self, now: Now, to: NodeId, mut at: Progress, part: &Summaries) {
         if at.behind.is_none() && self.local.replica.is_member(&to) {
             self.differing.remove(&to);
@@ -116,8 +116,8 @@ impl Machine {
         }
     }
 
-    /// Members whose entries differed from this node's in the last sync, by id. After half a minute a result
-    /// is void, because both nodes have synced with others since.
+    /// Members whose entries differed from this node's in the last sync, by id. After half a minute a result is stale,
+    /// because both nodes have synced with others since.
     pub fn differing(&self, now: Now) -> impl Iterator<Item = NodeId> {
         let fresh = move |at: Now| now.saturating_sub(at) <= 6 * SYNC_INTERVAL;
         self.differing.iter().filter(move |(_, at)| fresh(**at)).map(|(id, _)| *id)

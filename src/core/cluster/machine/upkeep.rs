@@ -1,4 +1,4 @@
-//! This node's ranges and virtual IPs follow the entries of other nodes.
+//! Completes range transfers, and releases the ranges and virtual IPs of deleted networks and services.
 //!
 //! A virtual IP belongs to the node that has given the address to the service, as the
 //! address of an endpoint belongs to the endpoint's node.

@@ -1,4 +1,4 @@
-//! This node as a voter: see [`voting`](crate::core::cluster::voting).
+//! The Paxos acceptor, and the rules for who may vote. See [`voting`](crate::core::cluster::voting).
 //!
 //! A voter keeps its promises and votes in its own entry, so they outlive a restart.
 
@@ -11,17 +11,17 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::Response;
 use crate::core::cluster::voting::{Ballot, Change, MOST_VOTERS, Record, is_majority, must_repeat};
 
-/// How long voters must have known a member before it votes. An attacker with a captured member can admit
-/// made-up members, but has to wait, and everybody sees these members meanwhile.
+/// How long voters must have known a member before it may vote. A compromised member can admit fake members to gain a
+/// quorum (a Sybil attack), but has to wait, and everybody sees them meanwhile.
 const PROBATION: Duration = Duration::from_secs(24 * 3600);
-/// Members vote at once while the cluster is set up. This time begins when a node is not alone any more.
+/// New members skip the probation for this long after a node is first joined by another.
 pub(super) const SETUP: Duration = Duration::from_secs(3600);
 /// The most members that a voter vouches for.
 const CANDIDATES: usize = 16;
 /// After this time, another member takes the place of a voter that is down.
 const AWAY: Duration = Duration::from_secs(60);
 
-/// Answers [`Request::Promise`](crate::core::cluster::rpc::Request::Promise).
+/// Paxos phase 1: answers [`Request::Promise`](crate::core::cluster::rpc::Request::Promise).
 pub(super) fn promise(local: &mut Local, number: u64, ballot: Ballot) -> Result<Response, String> {
     let mut record = own_record(local, number, ballot)?;
     record.promised = record.promised.max(ballot);
@@ -29,7 +29,7 @@ pub(super) fn promise(local: &mut Local, number: u64, ballot: Ballot) -> Result<
     Ok(Response::Promise(record))
 }
 
-/// Answers [`Request::Vote`](crate::core::cluster::rpc::Request::Vote).
+/// Paxos phase 2: answers [`Request::Vote`](crate::core::cluster::rpc::Request::Vote).
 pub(super) fn sign(
     local: &mut Local,
     now: Now,
@@ -77,7 +77,7 @@ fn objection(local: &Local, now: Now, change: &Change) -> Option<String> {
     let is_here = |id: &NodeId| *id == me || local.is_visible(now, id);
     let members = |ids: &BTreeSet<NodeId>| ids.iter().all(|id| local.replica.is_member(id));
     if !members(&change.removed) || !members(&change.voters) {
-        return Some("somebody who is concerned is not a member of the cluster".to_owned());
+        return Some("a proposed voter or a node to remove is not a member of the cluster".to_owned());
     }
     let leaves = |id: &NodeId| local.replica.node(id).is_some_and(|node| node.leaving);
     if let Some(up) = change.removed.iter().find(|id| is_here(id) && !leaves(id)) {
@@ -92,8 +92,7 @@ fn objection(local: &Local, now: Now, change: &Change) -> Option<String> {
     Some(format!("{} does not agree about the vote of {}", local.name_of(&me), local.name_of(wrong)))
 }
 
-/// Whether more than half of the voters vouch for a member. Their entries prove it, so all nodes come to the
-/// same result.
+/// Whether a quorum vouches for a member. Their entries prove it, so all nodes come to the same result.
 fn may_vote(local: &Local, id: &NodeId) -> bool {
     let voters = local.voters();
     let vouches = |voter: &&NodeId| local.replica.node(voter).is_some_and(|n| n.vouches.contains(id));

@@ -372,9 +372,9 @@ fn only_who_says_who_it_is_is_admitted() {
     let of = |n: usize, name: usize| identity(n).sign_entry(Key::Node(id(n)), Version(1), Some(Body::Node(node(name))));
     let forged = Entry { author: newcomer, key: Key::Node(newcomer), ..of(8, 8) };
     for (entries, part) in [
-        (Vec::new(), "nothing of who asks"),
-        (vec![of(8, 8)], "nothing of who asks"),
-        (vec![forged], "cannot be true"),
+        (Vec::new(), "lacks the node entry"),
+        (vec![of(8, 8)], "lacks the node entry"),
+        (vec![forged], "is invalid"),
         (vec![of(7, 1)], "n1 is a member already"),
     ] {
         let join = Request::Join { exchange, entries };
