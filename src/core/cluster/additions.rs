@@ -1,4 +1,4 @@
-//! The types of extensions: later versions' additions to the cluster's tables.
+//! Typed contents of extensions, the entries by which later releases add to the frozen ones.
 //!
 //! A type's content is a struct. Later versions may append fields to it: a host that does not know a field
 //! ignores it, and a field that an earlier host has not written reads as 0, `false`, `None` or an empty list.
@@ -14,7 +14,7 @@ use crate::core::tables::Id;
 
 /// The content of an extension.
 pub trait Addition: Serialize + DeserializeOwned {
-    /// The number of the extension's type. No number is ever used again.
+    /// Identifies the type on disk and on the wire. Never reuse a number.
     const KIND: u16;
 }
 
@@ -29,20 +29,19 @@ impl Addition for AllowedAddresses {
     const KIND: u16 = 1;
 }
 
-/// More zeros than any new field has bytes while it is 0, `false`, `None` or empty.
+/// Zeros appended before decoding. postcard is not self-describing, so a field that an older writer left out would be
+/// an error; zero bytes decode as 0, `false`, `None` or an empty list.
 const MISSING: [u8; 64] = [0; 64];
 
-/// The key of an extension of this type.
 pub fn key<T: Addition>(owner: Option<NodeId>, realm: Realm, id: Id) -> Key {
     Key::Extension(Extension { owner, realm, kind: T::KIND, id })
 }
 
-/// The body of an extension.
 pub fn body<T: Addition>(content: &T) -> Body {
     Body::Extension(postcard::to_stdvec(content).unwrap_or_default())
 }
 
-/// Reads the content of an extension. `None` if another host has written something else.
+/// Decodes an extension, ignoring trailing fields of later releases. `None` if the bytes are not a `T`.
 pub fn read<T: Addition>(bytes: &[u8]) -> Option<T> {
     let padded = [bytes, &MISSING].concat();
     postcard::take_from_bytes(&padded).ok().map(|(content, _)| content)

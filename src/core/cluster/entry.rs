@@ -1,4 +1,4 @@
-//! Entries: signed records that the nodes of a cluster exchange.
+//! Entries: the signed, versioned key-value records that the nodes of a cluster replicate.
 //!
 //! Every entry has a key, a version and its author's signature. The key alone determines which node may write
 //! the entry: one node, or every member. A node's id *is* its Ed25519 verifying key, so an entry can be
@@ -18,10 +18,10 @@ pub use crate::core::tables::EndpointBody;
 use crate::core::tables::{Id, NetworkBody, ServiceBody};
 
 impl Entry {
-    /// Returns whether this entry replaces `other`, an entry with the same key. All nodes decide alike, in
-    /// whatever order they receive the two.
+    /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
+    /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.
     pub fn beats(&self, other: &Entry) -> bool {
-        // Deletion wins, so that a concurrent change does not bring a service back.
+        // A service's tombstone always wins, so that a concurrent update does not resurrect the service.
         let gone = |e: &Entry| matches!(e.key, Key::Service(_)) && e.body.is_none();
         // The first admission counts, so no node can later claim to have admitted another node's member.
         let age = |e: &Entry| match e.key {
@@ -32,19 +32,19 @@ impl Entry {
         rank(self) > rank(other)
     }
 
-    /// Returns a number that differs between entries, even if they have the same key and version.
+    /// The first 64 bits of the signature. They tell entries apart even if key and version are equal, and are XORed
+    /// into the anti-entropy digests.
     pub fn fingerprint(&self) -> u64 {
         self.signature.r.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 }
 
-/// The logical time at which an entry was written (Lamport, 1978): greater than all versions that its author
-/// had seen until then. Wall clocks play no part, so a clock that jumps can neither hide an entry nor make it
-/// immortal.
+/// An entry's Lamport timestamp: greater than all versions that its author had seen until then. Wall clocks play no
+/// part, so a clock that jumps can neither hide an entry nor make it immortal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(pub u64);
 
-/// Numbers that are shared among the nodes in ranges.
+/// A number space that is divided among the nodes in ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Resource {
     /// VXLAN network identifiers, 1 to 2^24 - 1.
@@ -94,9 +94,9 @@ pub enum Key {
 pub struct Extension {
     /// The only node that may write the entry. `None` if every member may.
     pub owner: Option<NodeId>,
-    /// The part of the tables that the entry belongs to. The entry goes with its network.
+    /// The partition that the entry belongs to. Deleting a network also drops the extensions in its realm.
     pub realm: Realm,
-    /// The number of the extension's type, which is never used again for another type.
+    /// Identifies the type of the content. Numbers are never reused.
     pub kind: u16,
     /// The extension's id, such as the id of its endpoint.
     pub id: Id,
@@ -117,7 +117,7 @@ impl Key {
         }
     }
 
-    /// Names the type of entry in the plural, for people.
+    /// The type of entry as a plural noun, for logs and messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Key::Member(_) => "members",
@@ -135,7 +135,6 @@ impl Key {
         }
     }
 
-    /// Returns the part of the tables that the key belongs to.
     pub fn realm(&self) -> Realm {
         match self {
             Key::OwnedRanges(_, Resource::Pool(network, _))
@@ -147,7 +146,7 @@ impl Key {
     }
 }
 
-/// A part of the tables that two nodes compare as a whole.
+/// A partition of the key space with its own digest. Anti-entropy lists keys only for realms whose digests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Realm {
     /// Members, nodes, networks, and all else that belongs to no single network.
@@ -159,27 +158,18 @@ pub enum Realm {
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// The body of a [`Key::Member`].
     Member(Member),
-    /// The body of a [`Key::Decision`].
     Decision(Decision),
     /// The body of a [`Key::Secret`] or [`Key::Token`].
     Secret(Secret),
-    /// The body of [`Key::Pools`].
     Pools(Pools),
-    /// The body of a [`Key::Node`].
     Node(Node),
-    /// The body of a [`Key::Network`].
     Network(NetworkBody),
-    /// The body of a [`Key::Service`].
     Service(ServiceBody),
-    /// The body of [`Key::OwnedRanges`].
     OwnedRanges(OwnedRanges),
-    /// The body of [`Key::Vips`].
     Vips(BTreeSet<IpAddr>),
-    /// The body of a [`Key::Endpoint`].
     Endpoint(EndpointBody),
-    /// The body of a [`Key::Extension`], as bytes.
+    /// Opaque bytes, so that nodes can store and forward kinds that they do not know.
     Extension(Vec<u8>),
 }
 
@@ -235,7 +225,6 @@ pub struct Pools {
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The node's name, for users.
     pub name: String,
     /// The node's X25519 public key. Only the node itself can write this one. Until this entry is known, the
     /// key in [`Member`] counts.
@@ -244,21 +233,21 @@ pub struct Node {
     pub vtep: IpAddr,
     /// The address at which the node receives control traffic, UDP and TCP.
     pub control: SocketAddr,
-    /// The largest IP packet that the node's underlay carries, in bytes.
+    /// The MTU of the node's underlay interface.
     pub mtu: u16,
-    /// The version of the node's program.
+    /// The version of the node's binary, such as `0.2.0`.
     pub program: String,
     /// A random number, new at each start of the node.
     pub start: u64,
-    /// The node's other entries up to this version are deleted, even without a tombstone. The node can
-    /// therefore forget old tombstones.
+    /// The tombstone garbage-collection watermark: the node's other entries up to this version count as deleted, so
+    /// their tombstones can be dropped.
     pub floor: Version,
     /// Whether the node has asked to be removed.
     pub leaving: bool,
     /// The number of the latest removal that the node has settled: the node has forgotten its transfers to
     /// and from the removed nodes.
     pub settled: u64,
-    /// The node's latest promise and vote.
+    /// The node's Paxos acceptor state. It is part of the entry so that it survives a restart.
     pub vote: Option<Box<Record>>,
     /// Members that may become voters, as far as this node is concerned.
     pub vouches: BTreeSet<NodeId>,
@@ -267,13 +256,10 @@ pub struct Node {
 /// A signed entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The subject.
     pub key: Key,
-    /// The logical time of writing.
     pub version: Version,
-    /// The node that wrote the entry.
     pub author: NodeId,
-    /// The content. `None` deletes the entry.
+    /// `None` is a tombstone.
     pub body: Option<Body>,
     /// The author's Ed25519 signature over all of the above.
     pub signature: Signature,

@@ -1,13 +1,13 @@
-//! Hosts with the same list and the same token become one cluster, without a command.
+//! Automatic cluster bootstrap: hosts with the same host list and join token form one cluster, without a command.
 //!
-//! A host that belongs to no cluster asks each host of the list. Only hosts that have the token
-//! get an answer.
+//! A host that belongs to no cluster polls every host of the list, and only hosts with the token get an answer.
+//! Founding needs a quorum of the list.
 //!
 //! | answers | the host |
 //! | --- | --- |
 //! | a member of the cluster answers | joins |
-//! | no member answers, more than half of the list waits, this host is the first of the list | sets the cluster up |
-//! | otherwise | waits, and asks again |
+//! | no member answers, a quorum (more than half) of the list waits, this host is the first of the list | founds the
+//! cluster | | otherwise | retries with exponential backoff |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,10 +15,8 @@ use std::time::Duration;
 use super::entry::NodeId;
 use super::rpc::Response;
 
-/// The pause between the first two rounds of questions. Each further pause is twice as long as the one
-/// before.
+/// The backoff after the first round. It doubles with each further round.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// The longest pause.
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
 /// The answer of a listed host.
@@ -43,12 +41,12 @@ impl Answer {
     }
 }
 
-/// The next step after a round of questions.
+/// What to do after polling the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Join by one of the members.
+    /// Join through one of the members.
     Join,
-    /// Set the cluster up.
+    /// Found the cluster, as its first member.
     Found,
     /// Ask again after a [`pause`].
     Wait,
@@ -69,7 +67,8 @@ pub fn decide(me: NodeId, answers: &[Answer]) -> Step {
     }
 }
 
-/// How long to wait after so many rounds. `chance` is random, so that hosts do not ask in step.
+/// Exponential backoff after `rounds` failed rounds. The random `chance` adds ±25 % of jitter, so that hosts do not
+/// retry in lockstep.
 pub fn pause(rounds: u32, chance: u8) -> Duration {
     let pause = FIRST_PAUSE.saturating_mul(1 << rounds.min(8)).min(LONGEST_PAUSE);
     pause.mul_f64(0.75 + f64::from(chance) / 512.0)

@@ -1,20 +1,20 @@
-//! The cluster: its members and their liveness, the entries that nodes exchange, and the allocation of
-//! addresses, VNIs and subnets.
+//! The cluster's control plane: SWIM failure detection, signed entries replicated by gossip and anti-entropy, Paxos for
+//! removals, and distributed IPAM for addresses, VNIs and subnets.
 //!
 //! | module | what it is |
 //! | --- | --- |
 //! | [`entry`] | signed entries, which all other modules here use |
-//! | [`additions`] | what later versions have added to the entries |
-//! | [`release`] | versions of vxmesh, as far as members must know each other's |
+//! | [`additions`] | typed contents of extensions: fields that later releases add to frozen entries |
+//! | [`release`] | release numbers, by which nodes gate features in a cluster of mixed versions |
 //! | [`rpc`] | requests and responses between two nodes |
 //! | [`owned`] | ranges of addresses, VNIs and subnets, each owned by one node |
-//! | [`voting`] | decisions that more than half of the voters must sign, such as removals |
-//! | [`replica`] | all entries that a node knows, gossip and anti-entropy |
-//! | [`fleet`] | when hosts of one configuration join a cluster, or set it up |
-//! | [`machine`] | all of these together, as the daemon and the simulator run them |
+//! | [`voting`] | Paxos decisions that a quorum of voters must sign, such as removals |
+//! | [`replica`] | this node's copy of all entries (a CRDT), with gossip and anti-entropy |
+//! | [`fleet`] | automatic bootstrap from a list of hosts, with backoff |
+//! | [`machine`] | the state machine that combines all of these, run by the daemon and the simulator |
 //! | [`secret`] | identities, the key ring, sealed datagrams, Noise sessions, join tokens |
-//! | [`allocate`] | the next address, VNI or subnet, or the nodes to ask for more |
-//! | [`membership`] | which members are alive, and at which addresses |
+//! | [`allocate`] | IPAM: the next address, VNI or subnet, or the nodes to ask for more |
+//! | [`membership`] | the SWIM failure detector: which members are up, and at which addresses |
 
 pub mod additions;
 pub mod allocate;

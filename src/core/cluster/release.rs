@@ -1,8 +1,8 @@
-//! Versions of vxmesh, as far as members must know each other's.
+//! Release numbers, by which nodes gate features in a cluster of mixed versions.
 
 use std::fmt;
 
-/// A version without its last number, such as 0.2. A change of the last number changes no format.
+/// Major and minor version, such as 0.2. Patch releases change no format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Release(u32, u32);
 
@@ -16,8 +16,7 @@ impl Release {
     /// The first release whose nodes are sent TCP segments with partial checksums.
     pub const WITH_PARTIAL_CHECKSUMS: Release = Release(0, 3);
 
-    /// Returns the release of a program's version, such as `0.2.0`. An unreadable text counts as the first
-    /// release.
+    /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {
         let mut numbers = program.split('.').map_while(|part| part.parse().ok());
         match (numbers.next(), numbers.next()) {

@@ -1,4 +1,4 @@
-//! Requests between two nodes over a connection of their own, and the responses.
+//! RPC between nodes: requests and responses over TCP.
 //!
 //! A connection is TCP under Noise, so both ends have authenticated each other before the first request. Each
 //! request gets one response, until the requesting node closes the connection.
@@ -29,7 +29,7 @@ pub struct Summaries {
     pub end: Option<Key>,
 }
 
-/// One start of a node.
+/// One run of a node's daemon. Clone detection compares these to find hosts that share a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
     /// A random number, new at each start.
@@ -43,11 +43,11 @@ pub struct Started {
 /// A request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks whether the receiver is up, after a probe by datagram got no answer. From a host that connects
-    /// with the token: asks whether the receiver can admit the host.
+    /// The failure detector's TCP fallback, after a UDP probe timed out. From a host that connects with the token: asks
+    /// whether the receiver can admit the host.
     Ping,
-    /// Announces a start of the sender, and asks for the node's other starts. A request to the sender's own
-    /// node id is for a host with a copy of its data directory.
+    /// Clone detection: announces a start of the sender, and asks for the node's other starts. A request to the
+    /// sender's own node id is for a host with a copy of its data directory.
     Start(Started),
     /// Anti-entropy, first round: compares the digests of all realms.
     Digests {
@@ -66,9 +66,7 @@ pub enum Request {
     },
     /// Asks for a part of the receiver's ranges.
     Share {
-        /// The resource.
         resource: Resource,
-        /// The wanted part.
         want: RangeRequest,
         /// The sender's own ranges of the resource. The receiver repeats a transfer until it knows that the
         /// sender has taken the transfer, and gossip may be late.
@@ -77,23 +75,21 @@ pub enum Request {
     /// Asks for the sender's removal. The entries are all that the sender has written, such as admissions and
     /// networks.
     Leave(Vec<Entry>),
-    /// Asks a voter to take part in no earlier ballot for the decision with this number, and to tell which
-    /// change it has accepted.
+    /// Paxos phase 1 (prepare): asks a voter to reject earlier ballots for this decision, and to report the change that
+    /// it has accepted.
     Promise {
         /// The number of the decision.
         number: u64,
-        /// The ballot that begins.
         ballot: Ballot,
     },
-    /// Asks for a vote for a change.
+    /// Paxos phase 2 (accept): asks a voter to sign a change.
     Vote {
         /// The number of the decision.
         number: u64,
-        /// The ballot that the vote is for.
         ballot: Ballot,
-        /// The change.
         change: Box<Change>,
-        /// The [`Key::Node`] entries of the members to remove.
+        /// The [`Key::Node`] entries of the voters and of the members to remove: they show who vouches for a new voter,
+        /// and who wants to leave.
         entries: Vec<Entry>,
     },
     /// Asks for a digest of all ranges that the receiver knows, once the receiver has settled the removal
@@ -113,26 +109,25 @@ pub enum Request {
     Drain {
         /// The endpoint's entry.
         entries: Vec<Entry>,
-        /// The endpoint's id.
         endpoint: Id,
         /// Whether to reset the flows now.
         reset: bool,
     },
     /// Asks the receiver to detach an endpoint.
     Detach {
-        /// The endpoint's id.
         endpoint: Id,
-        /// The seconds for which flows to a backend may go on. `None` takes the service's setting.
+        /// Seconds of connection draining. `None` takes the service's setting.
         drain: Option<u32>,
     },
     /// Asks for the latest events of the receiver.
     Events {
-        /// The id after which events are wanted. If there are none, the receiver waits a little for one.
+        /// Only events after this id are wanted. If there are none, the receiver briefly waits for one (long polling).
         after: Option<u64>,
     },
     /// Asks for the destinations of the receiver's own routes. Version 0.1 does not know this request.
     Routes,
-    /// Asks about the traffic of the receiver's containers, or about its underlay, in JSON. Version 0.1 does not know this request.
+    /// A JSON query about the traffic of the receiver's containers, or about its underlay. Version 0.1 does not know
+    /// this request.
     Question(String),
 }
 

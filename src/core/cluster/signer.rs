@@ -1,4 +1,4 @@
-//! The id of a node, and the signatures that the id verifies. Entries and their contents both have them.
+//! Node ids and Ed25519 signatures. A separate module, because both entries and the decisions inside them need these.
 
 use std::fmt;
 
@@ -34,8 +34,8 @@ impl fmt::Debug for NodeId {
 /// An Ed25519 signature, in the two parts of RFC 8032.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Signature {
-    /// An encoded point.
+    /// The encoded point R.
     pub r: [u8; 32],
-    /// A number.
+    /// The scalar S.
     pub s: [u8; 32],
 }

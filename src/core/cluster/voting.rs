@@ -1,14 +1,14 @@
-//! Decisions of the cluster: members are removed, and others become voters.
+//! Paxos decisions, signed by a quorum of voters: they remove members and change the set of voters.
 //!
-//! Up to seven members vote, and more than half of the voters must sign a decision. A captured member alone
-//! therefore removes nobody, and the halves of a split cluster never remove each other. Decisions are
-//! numbered, and each names the voters of the next one. Without that order, two removals at once could remove
-//! more members than one decision could.
+//! Up to seven members vote, and a quorum (more than half of the voters) must sign a decision. A compromised member
+//! alone therefore removes nobody, and the two sides of a partition never remove each other. Decisions are numbered,
+//! and each names the voters of the next one. Without that order, two removals at once could remove more members than
+//! one decision could.
 //!
-//! The voters agree on one decision for each number as Paxos does (L. Lamport, "Paxos Made Simple",
-//! 2001). First, more than half of the voters promise to take part in no ballot before a new
-//! [`Ballot`], and tell the changes that they have accepted. Then the voters sign one change for that ballot.
-//! Every other node checks the signatures.
+//! Each number is one instance of single-decree Paxos (L. Lamport, "Paxos Made Simple", 2001), with the voters as
+//! acceptors. In phase 1, a quorum promises to reject ballots before a new [`Ballot`], and reports the changes that it
+//! has accepted. In phase 2, a quorum signs one change for that ballot. Every other node verifies the signatures
+//! instead of trusting the proposer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +16,22 @@ use serde::{Deserialize, Serialize};
 
 use super::signer::{NodeId, Signature};
 
-/// The most members that vote.
 pub const MOST_VOTERS: usize = 7;
 
-/// An attempt to decide. The greater of two is the later one.
+/// A Paxos ballot (proposal number). The greater of two is the later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// Greater than in earlier ballots of the same decision, as far as the proposer knows them.
     pub round: u32,
-    /// The node that proposes.
     pub by: NodeId,
-    /// A random number. The node may have restarted, and have forgotten its earlier ballots.
+    /// Random, so that a proposer that has restarted and forgotten its ballots does not reuse one.
     pub nonce: u64,
 }
 
 /// Why members are removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// Somebody has removed them.
+    /// An operator has removed them.
     #[default]
     Command,
     /// They have asked for it.
@@ -47,7 +45,6 @@ pub enum Reason {
 pub struct Change {
     /// Members that do not belong to the cluster any more.
     pub removed: BTreeSet<NodeId>,
-    /// Why the members were removed.
     pub reason: Reason,
     /// The node that takes over the removed members' address ranges, networks and services.
     pub successor: NodeId,
@@ -62,23 +59,20 @@ impl Change {
     }
 }
 
-/// A change on which more than half of the voters have agreed.
+/// A change that a quorum has signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The ballot that the votes are for.
     pub ballot: Ballot,
-    /// What has changed.
     pub change: Change,
-    /// The votes, by voter.
     pub votes: BTreeMap<NodeId, Signature>,
 }
 
-/// A voter's promise and vote for one number. Each voter keeps its record on disk.
+/// A voter's Paxos acceptor state for one decision. It must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The number of the decision.
     pub number: u64,
-    /// The voter takes part in no earlier ballot.
+    /// The voter rejects earlier ballots.
     pub promised: Ballot,
     /// The change that the voter has signed last.
     pub accepted: Option<(Ballot, Change)>,
@@ -91,13 +85,16 @@ impl Record {
     }
 }
 
-/// Returns whether `count` is more than half of the voters.
+/// Whether `count` is a quorum: more than half of the voters.
 pub fn is_majority(count: usize, voters: &BTreeSet<NodeId>) -> bool {
     count * 2 > voters.len()
 }
 
-/// The change that may have been decided already, by what voters have promised: a proposer must
-/// propose it again. `None` leaves the proposer free.
+/// The change that the proposer must adopt in phase 2, because it may have been chosen already. `None` leaves the
+/// proposer free.
+///
+/// Classic Paxos always adopts the latest accepted value. Here it is dropped if the promises show that no quorum can
+/// have accepted it, so that one compromised voter cannot block decisions by claiming a vote.
 pub fn must_repeat<'a>(
     voters: &BTreeSet<NodeId>,
     promises: impl Iterator<Item = &'a Record> + Clone,

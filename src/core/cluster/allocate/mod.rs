@@ -1,8 +1,7 @@
-//! Chooses the next address, VNI or subnet, or the nodes to ask for more.
+//! Distributed IPAM: chooses the next address, VNI or subnet, or the nodes to ask for more.
 //!
-//! A node chooses from its own ranges. A node without free numbers asks the owners of free ones, takes their
-//! transfers ([`OwnedRanges::take`]) and tries again. An old view does no harm, because a node chooses only
-//! numbers that it owns.
+//! A node chooses from its own ranges. A node without free numbers asks the owners of free ones, takes their transfers
+//! ([`OwnedRanges::take`]) and tries again. A stale view is harmless, because a node chooses only numbers that it owns.
 
 #[cfg(test)]
 mod tests;
@@ -21,35 +20,29 @@ use crate::wire::vxlan::Vni;
 
 /// All VNIs but 0, which no network has.
 pub const VNIS: Range = Range { first: 1, last: Vni::MAX as u128 };
-/// All IPv4 addresses.
 pub const IPV4: Range = Range { first: 0, last: u32::MAX as u128 };
-/// All IPv6 addresses.
 pub const IPV6: Range = Range { first: 0, last: u128::MAX };
 
-/// All resources that no network has, with their numbers.
+/// The cluster-wide resources with their full ranges. A network's address pools are not among them.
 pub const RESOURCES: [(Resource, Range); 3] = [(Resource::Vni, VNIS), (Resource::Ipv4, IPV4), (Resource::Ipv6, IPV6)];
 
 /// A node's knowledge of one resource.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The resource.
     pub resource: Resource,
-    /// The node.
     pub me: NodeId,
     /// Each member's ranges of the resource, including this node's.
     pub owned_ranges: BTreeMap<NodeId, OwnedRanges>,
     /// All numbers of the resource that are used or reserved.
     pub used: Ranges,
-    /// The members.
     pub peers: BTreeMap<NodeId, Owner>,
 }
 
 /// The data that allocation needs of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The member's name, for users.
     pub name: String,
-    /// Whether the member can be asked.
+    /// Whether the member is reachable, so that it can be asked for a range.
     pub alive: bool,
 }
 
@@ -66,14 +59,12 @@ pub enum Missing {
     Refused(Refusal),
 }
 
-/// A share of another node's ranges.
+/// A range that must be requested from another node before the allocation can succeed.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Share {
-    /// What is missing.
     pub resource: Resource,
     /// The nodes that can give a share, the best first.
     pub nodes: VecDeque<NodeId>,
-    /// The missing range.
     pub want: RangeRequest,
 }
 
@@ -152,7 +143,8 @@ impl View {
         if !away.is_empty() {
             let names = listed(&away);
             let why = format!(
-                "{what} belongs to {names}, which cannot be reached: choose another, wait, or remove with `vxmesh node rm` what is gone for good"
+                "{what} belongs to {names}, which cannot be reached: choose another, wait, or remove with \
+                 `vxmesh node rm` what is gone for good"
             );
             return Err(Refusal::Conflict(why).into());
         }
@@ -162,7 +154,7 @@ impl View {
         }
     }
 
-    /// Returns why numbers without an owner cannot be had.
+    /// The error message for numbers that no known node owns: they are in transfer, or the owner's entry is missing.
     fn ownerless(&self, numbers: &Ranges, what: &str) -> String {
         let transfers = self.owned_ranges.iter().flat_map(|(from, h)| h.given.iter().map(|g| (*from, g)));
         let under_way = transfers
@@ -174,7 +166,8 @@ impl View {
                 format!("{what} is on its way from {from} to {to}: try again in a moment, or choose another")
             }
             None => format!(
-                "no node that this host knows of owns {what}: try again when it has heard from the others, or choose another"
+                "no node that this host knows of owns {what}: try again when it has heard from the others, or \
+                 choose another"
             ),
         }
     }
@@ -215,7 +208,7 @@ impl View {
         holders.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Returns why no block is free: which nodes hold them, and which of these cannot be reached.
+    /// The error message for an exhausted range: which nodes hold its blocks, and which of these are unreachable.
     fn refusal(&self, parts: &Ranges, size: u128, lack: &str, remedy: &str) -> String {
         let (mut total, mut held, mut away) = (0u128, Vec::new(), Vec::new());
         for (node, ranges) in &self.owned_ranges {

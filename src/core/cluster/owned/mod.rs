@@ -1,7 +1,7 @@
-//! Ranges that one node owns and allocates from.
+//! Range ownership for distributed IPAM: each node allocates from its own ranges, and transfers parts on request.
 //!
-//! Two nodes never own the same number of a resource, even if messages get lost, or arrive late, twice or in
-//! another order. Four rules ensure this:
+//! Two nodes never own the same number of a resource, even if messages are lost, delayed, duplicated or reordered. Four
+//! rules ensure this:
 //!
 //! 1. Each node writes only its own [`OwnedRanges`], and stores a change before other nodes learn of the
 //!    change.
@@ -41,7 +41,6 @@ const MAX_SCATTERED: usize = Ranges::MAX / 4;
 /// and no range has two owners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRanges {
-    /// The ranges that the node owns.
     pub ranges: Ranges,
     /// Transfers that the node has made and not yet seen taken.
     pub given: Vec<Transfer>,
@@ -51,14 +50,13 @@ pub struct OwnedRanges {
     pub taken: BTreeMap<NodeId, u64>,
 }
 
-/// A range on its way to another node.
+/// A range in transfer to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
     /// The transfer's number, from 1 up for each giver and resource.
     pub number: u64,
     /// The new owner.
     pub to: NodeId,
-    /// The range.
     pub range: Range,
 }
 
@@ -86,8 +84,8 @@ impl OwnedRanges {
     /// blocks, but at least one block. If possible, the giver keeps its lowest free numbers, and so goes on
     /// allocating in order.
     ///
-    /// Returns `None` if nothing fits, or if the node's ranges are too scattered already (1024 ranges, or as
-    /// many transfers under way).
+    /// Returns `None` if nothing fits, or if the node's ranges are too fragmented (1024 ranges, or as many pending
+    /// transfers).
     pub fn grant(&mut self, to: NodeId, want: RangeRequest, used: &Ranges) -> Option<Range> {
         if let Some(again) = self.given.iter().find(|g| g.to == to && want.is_met_by(g.range)) {
             return Some(again.range);
@@ -130,8 +128,8 @@ impl OwnedRanges {
         self.given.len() != before
     }
 
-    /// Forgets transfers to removed nodes, and from them. Returns whether there were any. Ranges on their way
-    /// to a removed node have no owner from now on.
+    /// Forgets transfers to removed nodes, and from them. Returns whether there were any. Ranges in transfer to a
+    /// removed node have no owner from now on.
     pub fn forget(&mut self, is_removed: impl Fn(&NodeId) -> bool) -> bool {
         let before = (self.given.len(), self.taken.len());
         self.given.retain(|transfer| !is_removed(&transfer.to));

@@ -1,4 +1,4 @@
-//! Sets of numbers, as ranges in order.
+//! Interval sets: sorted, disjoint ranges of numbers.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -15,9 +15,7 @@ use crate::core::ipam;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(u128, u128)")]
 pub struct Range {
-    /// The lowest number.
     pub first: u128,
-    /// The highest number.
     pub last: u128,
 }
 
@@ -73,7 +71,6 @@ impl Ranges {
     /// The most ranges that can be decoded.
     pub const MAX: usize = 4096;
 
-    /// Adds all numbers of `range`.
     pub fn add(&mut self, range: Range) {
         if range.first > range.last {
             return;
@@ -86,17 +83,14 @@ impl Ranges {
         self.0.splice(start..end, [merged]);
     }
 
-    /// Removes all numbers of `range`.
     pub fn remove(&mut self, range: Range) {
         *self = self.subtract(&range.into());
     }
 
-    /// Returns the numbers that are in either set.
     pub fn union(&self, other: &Ranges) -> Ranges {
         self.iter().chain(other.iter()).collect()
     }
 
-    /// Returns the numbers that are in both sets.
     pub fn intersect(&self, other: &Ranges) -> Ranges {
         let (mut a, mut b) = (self.0.as_slice(), other.0.as_slice());
         let mut both = Vec::new();
@@ -167,7 +161,6 @@ impl Ranges {
         self.0.len()
     }
 
-    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
