@@ -39,7 +39,7 @@ eventually was-started 1
 before=$(date +%s%N)
 eventually was-started 2
 test $(($(date +%s%N) - before)) -gt 1500000000
-grep 'vxmesh: cannot hear control traffic at 192.0.2.1:7946' /run/vxmesh.log
+grep 'vxmesh: cannot bind the control port at 192.0.2.1:7946' /run/vxmesh.log
 kill $holder
 eventually systemctl is-active vxmesh
 vxmesh status

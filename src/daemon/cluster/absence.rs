@@ -1,4 +1,4 @@
-//! Hosts that stay away: the others remove them after a while, and they come back as new nodes.
+//! Automatic removal of long-absent hosts, and their rejoining as new nodes.
 //!
 //! A removed host joins again by itself if it was removed for its absence only. Containers keep their
 //! addresses if these are still free. The others are cut off, and `status` names them.
@@ -14,10 +14,9 @@ use crate::host::error::{Error, blocking};
 use crate::host::interface::delete_interface;
 use crate::host::netns;
 
-/// The pause between two attempts to join again.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Joins the cluster again, as often as necessary.
+/// Retries joining until this host is a member again.
 pub(super) async fn come_back(control: Arc<Control>) {
     loop {
         let again = control.clone();

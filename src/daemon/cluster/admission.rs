@@ -1,4 +1,4 @@
-//! Refuses a join that could never carry traffic, while a person still reads the answer.
+//! Pre-flight checks that refuse a join which could never carry traffic, while the operator still sees the error.
 //!
 //! Either side may run an earlier version that checks nothing, so each side checks what it can see.
 
@@ -38,7 +38,8 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
     }
     let family = if member.is_ipv4() { "IPv4" } else { "IPv6" };
     Err(format!(
-        "this host advertises {newcomer} and the member {member}, but the hosts of a cluster need addresses of one family: start this daemon with an {family} address for --advertise"
+        "this host advertises {newcomer} and the member {member}, but the hosts of a cluster need addresses of one \
+         family: start this daemon with an {family} address for --advertise"
     ))
 }
 
@@ -46,7 +47,8 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
 pub(super) fn check_data_port(own: u16, at: SocketAddr, answer: &Response) -> Result<(), String> {
     match UnderlayAnswer::of(answer) {
         Some(UnderlayAnswer { data_port, .. }) if data_port != own => Err(format!(
-            "the member at {} has the data port {data_port} and this host {own}, so their containers could not reach each other: start all daemons with the same --data-port",
+            "the member at {} has the data port {data_port} and this host {own}, so their containers could not reach \
+             each other: start all daemons with the same --data-port",
             at.ip()
         )),
         _ => Ok(()),

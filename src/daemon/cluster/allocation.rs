@@ -1,4 +1,4 @@
-//! Carries out decisions that may need address ranges of other hosts.
+//! Runs IPAM allocations that may first have to request a range from another host.
 
 use super::Control;
 use crate::core::Now;
@@ -9,7 +9,8 @@ use crate::core::node::{Choice, Errand, Host, Step};
 use crate::host::error::Error;
 
 impl Control {
-    /// Makes a decision, and returns when it is on the disk. No lock is held while another host answers.
+    /// Runs `decide` until it has the ranges that it needs, and returns once the result is on the disk. No lock is held
+    /// while another host answers.
     pub(in crate::daemon) fn decide<T>(&self, decide: impl FnMut(&mut Host, Now) -> Choice<T>) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
         let mut errand = Errand::new(decide);

@@ -1,4 +1,4 @@
-//! Answers requests of other hosts.
+//! The RPC server: answers members and joining hosts.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Control {
         use Request::{Detach, Drain, Events, Question, Routes, Share};
         let leaves = matches!(request, Request::Leave(_));
         let at_once = tells_nothing(&request);
-        // The machine takes the request. These requests leave work for the daemon.
+        // The state machine sees every request first. These leave further work for the daemon.
         let has_work =
             matches!(request, Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. });
         let work = has_work.then(|| request.clone());
@@ -66,7 +66,7 @@ impl Control {
         };
         let author = entries.first().map(|e| e.author);
         let (true, Some(newcomer)) = (*said == exchange, author) else {
-            return Response::Refused("the request does not say who asks".to_owned());
+            return Response::Refused("the join request has no entry, or not the handshake's key".to_owned());
         };
         let (own, admits) = {
             let machine = &self.lock().host.machine;

@@ -1,6 +1,6 @@
-//! Finds networks and services by the names that users give. An unknown network may be new on
-//! another host, and a service may have changed there. This host therefore compares tables with
-//! others before it reports that there is none, and before it changes a service.
+//! Looks up networks and services by name, with anti-entropy on demand. An unknown network may be new on another host,
+//! and a service may have changed there. This host therefore syncs with others before it reports that there is none,
+//! and before it changes a service.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::host::error::Error;
 /// The most members that are asked. In larger clusters, gossip has reached most members before a
 /// user types the next command there.
 const ASKED: usize = 32;
-/// How long to wait for answers: a busy machine may give a daemon no time for a second. Members
-/// that do not answer at all soon count as away, and are then not asked.
+/// How long to wait for answers: a busy host may give a daemon no CPU time for a second. Members that do not answer at
+/// all are soon declared down, and are then not asked.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Answers, each with its member, and the key up to which tables were compared before.

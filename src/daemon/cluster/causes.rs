@@ -1,4 +1,5 @@
-//! Tells why this host and a member do not reach each other. Removal is advised only without any sign of life.
+//! Turns the diagnosis of an unreachable member into advice for `status`. Removal is advised only without any sign of
+//! life.
 
 use std::net::IpAddr;
 
@@ -27,17 +28,19 @@ pub(super) fn of(state: &State, id: &NodeId) -> Cause {
     }
 }
 
-/// The sentence about a cause. `None` if no cause is known.
+/// The message for a cause. `None` if no cause is known.
 pub(super) fn sentence(cause: &Cause, own: &Node, peer: &Node, data_port: u16) -> Option<String> {
     let (me, name) = (&own.name, &peer.name);
     Some(match cause {
         Cause::None | Cause::NoAnswer => return None,
         Cause::OtherInterface(interface) => format!(
-            "node {name} does not answer, and the route to it leaves by {interface}, while this host advertises {}: start this daemon with --advertise {interface}, and the others likewise",
+            "node {name} does not answer, and the route to it leaves by {interface}, while this host advertises {}: \
+             start this daemon with --advertise {interface}, and the others likewise",
             own.vtep
         ),
         Cause::OtherFamily => format!(
-            "node {name} advertises {} and this host {}, but the hosts of a cluster need addresses of one family: start one of the two daemons with another --advertise",
+            "node {name} advertises {} and this host {}, but the hosts of a cluster need addresses of one family: \
+             start one of the two daemons with another --advertise",
             peer.vtep, own.vtep
         ),
         Cause::CallsFrom(source) => format!(
@@ -54,18 +57,22 @@ pub(super) fn sentence(cause: &Cause, own: &Node, peer: &Node, data_port: u16) -
             let (a, b) = (own.control.port(), peer.control.port());
             let ports = if a == b { a.to_string() } else { format!("{a} or {b}") };
             format!(
-                "UDP {ports} between {me} and {name} does not arrive, although TCP does, so the two cannot gossip: open the port in both directions, in firewalls and security groups"
+                "UDP {ports} between {me} and {name} does not arrive, although TCP does, so the two cannot gossip: \
+                 open the port in both directions, in firewalls and security groups"
             )
         }
         Cause::OtherDataPort(port) => format!(
-            "node {name} has the data port {port} and this host {data_port}, so their containers cannot reach each other: start all daemons with the same --data-port"
+            "node {name} has the data port {port} and this host {data_port}, so their containers cannot reach each \
+             other: start all daemons with the same --data-port"
         ),
         Cause::Refuses => format!(
-            "node {name} runs, but takes no part in the cluster, and its containers are out of reach: see `vxmesh status` there"
+            "node {name} runs, but takes no part in the cluster, and its containers are out of reach: see \
+             `vxmesh status` there"
         ),
-        // The decision has too few votes to be checked, and a captured member could say the same.
+        // The decision has no quorum that could be verified, and a compromised member could say the same.
         Cause::Disowns => format!(
-            "node {name} says that this host was removed, as by `vxmesh cluster recover`: if `vxmesh node ls` there agrees, run `vxmesh cluster leave` here, and join again"
+            "node {name} says that this host was removed, as by `vxmesh cluster recover`: if `vxmesh node ls` there \
+             agrees, run `vxmesh cluster leave` here, and join again"
         ),
     })
 }
@@ -77,7 +84,8 @@ pub(super) fn remedy(node: &Node, source: IpAddr) -> String {
     match source == node.vtep {
         true => open,
         false => format!(
-            "{name} connects from {source}, so start its daemon with --advertise {source} if that is its address, or else {open}"
+            "{name} connects from {source}, so start its daemon with --advertise {source} if that is its address, or \
+             else {open}"
         ),
     }
 }

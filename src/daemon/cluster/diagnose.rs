@@ -1,7 +1,7 @@
-//! Finds out why this host and a member do not reach each other.
+//! Connectivity diagnosis: finds out why this host and a member do not reach each other.
 //!
-//! The failure detector and the probes of the data path only say that answers are missing. A closed gossip port, another
-//! data port, a wrong address and a dead host all look alike to them, so such members are tested port by port.
+//! The failure detector and the probes of the data path only say that answers are missing. A closed gossip port,
+//! another data port, a wrong address and a dead host all look alike to them, so such members are tested port by port.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,7 +39,8 @@ const ROUNDS: usize = 3;
 const DATAGRAMS: usize = 3;
 /// How long an answer over TCP may take.
 const TCP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request shows that its sender runs, plus a second for each member: a host that is cut off tries one a second.
+/// How long a request shows that its sender runs, plus a second for each member: a host that is cut off tries one a
+/// second.
 const CALL_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Tests members until the runtime ends.
@@ -109,8 +110,8 @@ fn caller(state: &State, now: Now, id: &NodeId) -> Option<IpAddr> {
 }
 
 impl Control {
-    /// Joins a cluster, and tests the path to the member that has admitted this host. Only members exchange datagrams, so a
-    /// closed UDP port cannot show earlier. Blocks.
+    /// Joins a cluster, and tests the path to the member that has admitted this host. Only members exchange datagrams,
+    /// so a closed UDP port cannot show earlier. Blocks.
     pub(in crate::daemon) fn join_and_diagnose(
         self: &Arc<Self>,
         request: api::ClusterJoin,

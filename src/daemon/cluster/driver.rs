@@ -1,5 +1,5 @@
-//! The control port, and probes to the data port: moves datagrams and connections between the
-//! sockets and the machine.
+//! The cluster's socket I/O: moves datagrams and connections between the state machine and the control port, and sends
+//! probes to the data port.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,14 +21,13 @@ use crate::host::error::{Error, failed};
 use crate::host::stream::Caller;
 use crate::wire::sealed;
 
-/// The most callers that are served at the same time. Others are closed at once.
+/// The limit of authenticated inbound connections. Further ones are closed at once.
 const CALLERS: usize = 128;
-/// The most connections that are not authenticated yet. The oldest makes room for the latest, so
-/// strangers cannot block the port with idle connections.
+/// The limit of connections in the handshake. A new one evicts the oldest, so idle connections cannot block the port.
 const UNKNOWN: usize = 128;
-/// Connections that wait to be accepted. The kernel lowers this to net.core.somaxconn.
+/// The listen(2) backlog. The kernel caps it at net.core.somaxconn.
 const BACKLOG: i32 = 4096;
-/// Datagrams taken in a row before anything else has its turn.
+/// Datagrams received in a row before the event loop serves anything else.
 const BATCH: usize = 64;
 /// The longest datagram that is read; ours are far shorter.
 const DATAGRAM: usize = 1 << 16;
@@ -52,7 +51,7 @@ impl Sockets {
             Ok::<_, io::Error>(Sockets { udp: datagrams(at)?, tcp })
         };
         bind().map_err(failed(format!(
-            "cannot hear control traffic at {at}; end the other daemon, or give another --gossip-port"
+            "cannot bind the control port at {at}; end the other daemon, or give another --gossip-port"
         )))
     }
 }
@@ -91,7 +90,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
             }
             accepted = sockets.tcp.accept() => match accepted {
                 Ok((stream, from)) => acceptor.meet(&control, stream, from),
-                // Most likely no descriptors are left. Wait until some are closed.
+                // Most likely EMFILE or ENFILE. The listener stays readable, so back off instead of spinning.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             },
             () = tokio::time::sleep(due) => control.with_machine(|machine, now| machine.tick(now)),
@@ -100,7 +99,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
     }
 }
 
-/// Carries out the machine's outputs. Returns the time until its next timer.
+/// Carries out the state machine's outputs. Returns the time until its next timer.
 fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
     let (outputs, store_failed, due) = control.outputs();
     for output in outputs {
@@ -158,7 +157,7 @@ fn receive(control: &Control, udp: &UdpSocket, buffer: &mut [u8]) {
     }
 }
 
-/// Authenticates callers.
+/// Runs the Noise handshake on inbound connections.
 struct Acceptor {
     unknown: VecDeque<AbortHandle>,
     callers: Arc<Semaphore>,
@@ -175,7 +174,7 @@ impl Acceptor {
         }
         let (control, callers) = (control.clone(), self.callers.clone());
         let meeting = tokio::spawn(async move {
-            // A stranger's connection is closed without an answer. Members ask again.
+            // An unauthenticated connection is closed without an answer. Members ask again.
             let welcome = match welcome(&control, stream).await {
                 Ok(caller) => callers.try_acquire_owned().is_ok_and(|permit| {
                     // A separate task, so that new connections do not end this one.
@@ -183,7 +182,7 @@ impl Acceptor {
                     true
                 }),
                 Err(e) => {
-                    tracing::debug!(%from, "a caller did not show who it is: {e}");
+                    tracing::debug!(%from, "inbound Noise handshake failed: {e}");
                     false
                 }
             };

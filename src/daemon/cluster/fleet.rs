@@ -1,4 +1,5 @@
-//! Joins the cluster of the configuration, or sets it up: see [`crate::core::cluster::fleet`].
+//! Automatic bootstrap: joins or founds the configured cluster, retrying with backoff. See
+//! [`crate::core::cluster::fleet`].
 
 use std::fs::File;
 use std::io::Read;
@@ -24,11 +25,11 @@ use crate::host::config::Fleet;
 use crate::host::error::{Error, blocking, failed};
 use crate::host::{stream, text};
 
-/// Names that are looked up at the same time. Each holds a thread while DNS does not answer.
+/// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
 const LOOKUPS: usize = 8;
 /// Longer waits are logged.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Silent hosts that a sentence names.
+/// How many unreachable hosts a message lists.
 const NAMED: usize = 5;
 /// The most that is read of a token file, in bytes: more than a token has.
 const TOKEN_FILE: u64 = 4096;
@@ -45,7 +46,8 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     let joined = machine.replica().members().count() > 1;
     if joined && matches!(same, Ok(false)) {
         tracing::warn!(
-            "this host stays in its cluster, and {} has the token of another one: `vxmesh cluster token --quiet` prints the right one",
+            "this host stays in its cluster, and {} has the token of another one: `vxmesh cluster token --quiet` \
+             prints the right one",
             fleet.token_file.display()
         );
     }
@@ -149,7 +151,8 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<Answer, String>]) -> St
     };
     let named = silent[..silent.len().min(NAMED)].join(", ");
     format!(
-        "this host waits for its cluster: {named}{more}; start the daemons there with the same token, see that they --advertise these addresses, and open UDP and TCP port {port}"
+        "this host waits for its cluster: {named}{more}; start the daemons there with the same token, see that they \
+         --advertise these addresses, and open UDP and TCP port {port}"
     )
 }
 
@@ -168,7 +171,8 @@ fn warn_if_exposed(path: &Path) {
     if std::fs::metadata(path).is_ok_and(others) {
         let path = path.display();
         tracing::warn!(
-            "every user of this host can open {path}, and whoever has the token can join the cluster: run `chmod 600 {path}`"
+            "every user of this host can open {path}, and whoever has the token can join the cluster: run \
+             `chmod 600 {path}`"
         );
     }
 }
@@ -209,8 +213,7 @@ impl Control {
         });
     }
 
-    /// Sets up the configured cluster, with this host as its first member. The host keeps its
-    /// networks.
+    /// Founds the configured cluster, with this host as its first member. The host keeps its networks.
     pub(super) fn found_cluster(&self) -> Result<(), Error> {
         // No undo after a disk error: the host admits no members until the state is written.
         self.change_for_good(|state| {

@@ -11,13 +11,13 @@ use crate::daemon::Control;
 use crate::daemon::state::{Cluster, State, StoredIdentity, describe, generation, is_unused, random};
 use crate::host::error::Error;
 
-/// How long a command waits until this host's identity is decided.
+/// How long a command waits for clone detection to finish.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Clocks that are only corrected make smaller steps.
+/// A forward step of the wall clock beyond this suggests a restored snapshot. Mere corrections are smaller.
 const CLOCK_STEP: Duration = Duration::from_secs(10);
 
 impl Control {
-    /// Replaces the machine with a new one that has the given identity and entries.
+    /// Replaces the state machine with a new one that has the given identity and entries.
     pub(super) fn start_anew(
         &self,
         state: &mut State,
@@ -31,7 +31,7 @@ impl Control {
         Ok(())
     }
 
-    /// Restarts the machine at the present address, with the same node and entries.
+    /// Restarts the state machine at the present address, with the same node and entries.
     pub(in crate::daemon) fn start_again(&self, state: &mut State) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
         let entries = state.host.machine.replica().entries().cloned().collect();
@@ -61,7 +61,7 @@ impl Control {
     pub(in crate::daemon) async fn identity_decided(&self) {
         let decided = async {
             loop {
-                // Made before the look: a decision in between is not missed.
+                // Created before the check, so that a notification in between is not lost.
                 let changed = self.decided.notified();
                 if !self.lock().host.machine.is_deciding() {
                     return;
@@ -73,8 +73,8 @@ impl Control {
         let _ = timeout(PATIENCE, decided).await;
     }
 
-    /// Makes new keys if the clock was set forward. This is how a virtual machine that goes on from a
-    /// snapshot learns the time, and another machine may go on from the same one.
+    /// Rekeys if the wall clock has stepped forward. A VM that resumes from a snapshot steps its clock, and another VM
+    /// may resume from the same snapshot, with the same keys and nonces.
     pub(in crate::daemon) fn follow_clock(&self) {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let started = since.saturating_sub(self.started.elapsed());
@@ -82,7 +82,7 @@ impl Control {
         if before.is_some_and(|before| started > before + CLOCK_STEP) {
             tracing::info!("the clock was set forward: this host makes new keys for encrypted networks");
             if let Err(e) = self.renew_keys() {
-                tracing::error!("keys that another host may have stay in use: {e}");
+                tracing::error!("cannot renew the keys that a clone of this host may have: {e}");
             }
         }
     }

@@ -131,20 +131,24 @@ impl Control {
             Ok(Response::Waiting(_)) => {
                 format!("{at} belongs to no cluster yet: `vxmesh status` there says what it waits for")
             }
-            Ok(_) => "it answered something else".to_owned(),
+            Ok(_) => "it sent an unexpected response to the join request".to_owned(),
             Err(_) if addresses.iter().any(|own| own.global && own.net.addr() == ip) => format!(
-                "{ip} is an address of this host itself: if the member has it too, as all machines of Vagrant do, start each daemon with --advertise and the interface that leads to the others"
+                "{ip} is an address of this host itself: if the member has it too, as all machines of Vagrant do, \
+                 start each daemon with --advertise and the interface that leads to the others"
             ),
             // A member closes the connection without an answer if the token is wrong.
             Err(e) if is_hang_up(&e) => format!(
-                "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints the one that counts"
+                "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints \
+                 the one that counts"
             ),
             Err(e) if e.kind() == ErrorKind::ConnectionRefused => format!(
-                "{at} cannot be reached ({e}): is its daemon running, with this address for --advertise, and is TCP port {} open?",
+                "{at} cannot be reached ({e}): is its daemon running, with this address for --advertise, and is TCP \
+                 port {} open?",
                 at.port()
             ),
             Err(e) => format!(
-                "{at} cannot be reached ({e}): is its daemon running, and is TCP port {} open? If hosts reach each other by another address, start their daemons with --advertise",
+                "{at} cannot be reached ({e}): is its daemon running, and is TCP port {} open? If hosts reach each \
+                 other by another address, start their daemons with --advertise",
                 at.port()
             ),
         }
@@ -210,7 +214,8 @@ fn check_alone(state: &State) -> Result<(), Error> {
     match names.len() {
         0 => Ok(()),
         n => Err(Error::conflict(format!(
-            "joining would take this host's own {} from it: {}; remove what is not needed with `vxmesh network rm`, and create on the cluster what is",
+            "joining would take this host's own {} from it: {}; remove what is not needed with `vxmesh network rm`, \
+             and create on the cluster what is",
             if n == 1 { "network".to_owned() } else { format!("{n} networks") },
             names[..n.min(5)].join(", ")
         ))),

@@ -1,25 +1,25 @@
-//! Runs the cluster's machine in the daemon. Entries are stored before they are sent, and received
-//! entries update the tables and the plan.
+//! Runs the cluster's state machine in the daemon. Entries are stored before they are sent, and received entries update
+//! the tables and the plan.
 //!
 //! | file | what it does |
 //! | --- | --- |
-//! | `mod` | the machine under the state's lock |
-//! | `answer` | requests of other hosts |
-//! | `questions` | other hosts' questions about traffic |
+//! | `mod` | the state machine under the daemon's lock |
+//! | `answer` | the RPC server |
+//! | `questions` | other hosts' queries about traffic |
 //! | `identity` | this host's identity, and its keys |
 //! | `driver` | the control port's sockets |
-//! | `catch_up` | networks and services that others may have created a moment ago |
-//! | `allocation` | asks other hosts for the address ranges that a decision needs |
-//! | `twins` | hosts with the same identity, address or name, and the response to copies |
-//! | `absence` | hosts that stay away, and come back |
+//! | `catch_up` | anti-entropy on demand, for networks and services that others have just written |
+//! | `allocation` | asks other hosts for the address ranges that an allocation needs |
+//! | `twins` | duplicate identities, addresses and names, and the response to clones |
+//! | `absence` | removes long-absent hosts, and rejoins |
 //! | `join` | joins a cluster by its token |
 //! | `admission` | refuses a join whose addresses or ports do not fit |
-//! | `fleet` | joins the cluster of the configuration, or sets it up |
+//! | `fleet` | automatic bootstrap from the configuration |
 //! | `verbs` | the API's operations: init, leave, token, nodes |
-//! | `ping` | `vxmesh ping`: whether each way to a node works |
+//! | `ping` | `vxmesh ping`: tests each port and direction to a node |
 //! | `diagnose`, `causes` | tests members that do not answer, and tells why |
-//! | `unheard` | hosts that get frames and send none |
-//! | `routes` | subnets that hosts have other ways to |
+//! | `unheard` | one-way traffic, which triggers a check of the path |
+//! | `routes` | keeps new subnets clear of all hosts' routes |
 //! | `view`, `problems` | the cluster as the API shows it |
 
 mod absence;
@@ -53,13 +53,12 @@ use crate::core::cluster::machine::{Machine, Output};
 use crate::core::cluster::secret::identity::Identity;
 
 impl Control {
-    /// Runs `work` on the machine, and updates everything that depends on the machine.
+    /// Runs `work` on the state machine, and updates everything that depends on it.
     fn with_machine<T>(&self, work: impl FnOnce(&mut Machine, Now) -> T) -> T {
         self.take_in(|state| work(&mut state.host.machine, self.now()))
     }
 
-    /// The machine's outputs, whether the last write to disk has failed, and the time until the machine is due
-    /// again.
+    /// The state machine's outputs, whether the last write to disk has failed, and the time until its next timer.
     fn outputs(&self) -> (Vec<Output>, bool, Duration) {
         let mut state = self.lock();
         let machine = &mut state.host.machine;
@@ -93,7 +92,11 @@ impl Control {
         let Some(tell) = self.lock().cluster.removals.pop_front() else { return };
         let stored = self.stored();
         self.runtime.spawn(async move {
-            let stored = stored.await.map_err(|_| "all members agree, but this host cannot write its state: the removal counts once it can, unless the daemon is restarted before".to_owned());
+            let stored = stored.await.map_err(|_| {
+                "all members agree, but this host cannot write its state: the \
+                removal counts once it can, unless the daemon is restarted before"
+                    .to_owned()
+            });
             // The caller may have gone.
             let _ = tell.send(result.and(stored));
         });

@@ -1,4 +1,4 @@
-//! `vxmesh ping`: whether each way to a node or endpoint works.
+//! `vxmesh ping`: tests each port and direction to a node, and the path MTU, or pings an endpoint.
 
 use std::time::{Duration, Instant};
 
@@ -16,13 +16,12 @@ use crate::daemon::Control;
 use crate::host::error::{Error, failed};
 use crate::host::ping::ping;
 
-/// Probes that are sent before a way counts as closed, one after the other.
+/// Consecutive lost probes after which a path counts as closed.
 const TRIES: usize = 3;
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Control {
-    /// Tries all ways to a member at once.
+    /// Probes TCP, gossip and both directions of the data port in parallel.
     pub(in crate::daemon) async fn ping(&self, reference: &str) -> Result<api::Ping, Error> {
         let (id, name, node) = self.find_other(reference)?;
         let limit = node.mtu.min(self.lock().underlay.mtu);
@@ -57,7 +56,7 @@ impl Control {
         })
     }
 
-    /// Pings an endpoint as any program of this host can. Blocks for some seconds if there is no answer.
+    /// Pings an endpoint as any process on this host can. Blocks for some seconds if there is no answer.
     pub(in crate::daemon) fn ping_endpoint(&self, reference: &str) -> Result<api::EndpointPing, Error> {
         let (name, address, tried) = {
             let state = self.lock();
@@ -96,7 +95,7 @@ impl Control {
         answer.ok()?.ok().map(|_| start.elapsed())
     }
 
-    /// The time until a probe is answered.
+    /// The round-trip time, or `None` if all attempts time out.
     async fn probe(&self, to: &NodeId, way: Way, size: u16) -> Option<Duration> {
         for _ in 0..TRIES {
             if let Some(time) = self.probe_once(to, way, size).await {
@@ -120,7 +119,7 @@ impl Control {
         Some(answered.saturating_duration_since(start))
     }
 
-    /// The largest packet that arrives. All sizes that paths usually have are tried.
+    /// The path MTU: the largest of the common sizes that arrives.
     async fn largest(&self, to: &NodeId, limit: u16) -> Option<u16> {
         let sizes = PLAUSIBLE.iter().copied().filter(|size| *size < limit).chain([limit]);
         let probes = sizes.map(async |size| self.probe(to, Way::Data, size).await.map(|_| size));

@@ -1,4 +1,4 @@
-//! Cluster problems that this host can see.
+//! The cluster's problems in `status`: unreachable nodes, blocked ports, address conflicts and path MTUs.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,6 @@ use crate::core::tables::{self, Id};
 use crate::daemon::Control;
 use crate::daemon::state::{Cause, Fault, State};
 
-/// The problems of the cluster.
 pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
     // A removed host gets no messages, so it knows no other problems.
     if let Some(by) = state.host.removed_by() {
@@ -45,7 +44,9 @@ fn claims(machine: &Machine) -> Vec<Fault> {
         let (name, holder_name) = (machine.name_of(&id), machine.name_of(&holder));
         let vtep = machine.replica().node(&id).map(|node| node.vtep.to_string());
         let what = format!(
-            "node {name} says that it has the address {}, which is node {holder_name}'s, so containers on {name} are out of reach: give {name} an address of its own and name it with --advertise, or remove it with `vxmesh node rm {name}` if somebody has broken into it",
+            "node {name} says that it has the address {}, which is node {holder_name}'s, so containers on {name} are \
+             out of reach: give {name} an address of its own and name it with --advertise, or remove it with `vxmesh \
+             node rm {name}` if somebody has broken into it",
             vtep.unwrap_or_default()
         );
         Fault::of("node", &name, what)
@@ -58,7 +59,8 @@ fn namesakes(state: &State) -> Vec<Fault> {
     let pairs = tables::namesakes(|| state.nodes().map(|node| ((), node.name.as_str())));
     let sentence = |((), one, other)| {
         let what = format!(
-            "nodes {one} and {other} have names that differ only in case: start the daemon of one of them with another --name"
+            "nodes {one} and {other} have names that differ only in case: start the daemon of one of them with \
+             another --name"
         );
         Fault::of("node", other, what)
     };
@@ -70,7 +72,8 @@ fn left_out(machine: &Machine) -> Option<String> {
     let left_out = machine.replica().left_out();
     let (key, refusal) = left_out.first()?;
     Some(format!(
-        "this version left out {} stored records, one of them among the {} ({}): create them again with shorter names and labels, or report this",
+        "this version left out {} stored records, one of them among the {} ({}): create them again with shorter names \
+         and labels, or report this",
         left_out.len(),
         key.kind(),
         refusal.name()
@@ -82,7 +85,8 @@ fn too_old(machine: &Machine) -> Vec<Fault> {
     let sentence = |id, name: &str| {
         let (release, level) = (machine.release_of(&id), machine.level());
         format!(
-            "node {name} runs vxmesh {release}, which cannot read the cluster's tables any more: install vxmesh {level} or later there"
+            "node {name} runs vxmesh {release}, which cannot read the cluster's tables any more: install vxmesh \
+             {level} or later there"
         )
     };
     few(machine, machine.too_old(), sentence, "run a version that cannot read the cluster's tables")
@@ -121,17 +125,20 @@ fn silent(state: &State) -> Vec<Fault> {
         let port = machine.replica().node(&id).unwrap_or(machine.own()).control.port();
         match at_same_address(machine, &id) {
             Some(new) if is_replaced(machine, &id, &new) => format!(
-                "node {name} ({id:?}) has lost its state, and is a new node at the same address: {}remove the old one with `vxmesh node rm {id:?}`",
+                "node {name} ({id:?}) has lost its state, and is a new node at the same address: {}remove the old one \
+                 with `vxmesh node rm {id:?}`",
                 lost_containers(machine, &id, new)
             ),
             Some(other) => format!(
-                "{silent}: it advertises the address of {}, so if both hosts run, start their daemons with an --advertise that differs",
+                "{silent}: it advertises the address of {}, so if both hosts run, start their daemons with an \
+                 --advertise that differs",
                 machine.name_of(&other)
             ),
             // A description that has not arrived cannot be tested.
             None if causes::of(state, &id) == Cause::None && machine.replica().node(&id).is_some() => silent,
             None => format!(
-                "{silent}: start its daemon{moved}, and open TCP and UDP {port}; only if the host is lost for good, remove it with `vxmesh node rm {name}`"
+                "{silent}: start its daemon{moved}, and open TCP and UDP {port}; only if the host is lost for good, \
+                 remove it with `vxmesh node rm {name}`"
             ),
         }
     };
@@ -172,7 +179,8 @@ fn strays(state: &State) -> Vec<Fault> {
     let sentence = |(network, _, body): (Id, Id, &EndpointBody)| {
         let network = state.host.tables.get_network(&network).map_or("", |n| &n.name);
         let what = format!(
-            "endpoint {0} has no network, since this host's state is older: attach its container to {network} again, or remove it with `vxmesh detach {0}`",
+            "endpoint {0} has no network, since this host's state is older: attach its container to {network} again, \
+             or remove it with `vxmesh detach {0}`",
             body.name
         );
         Fault::of("endpoint", &body.name, what)
@@ -190,7 +198,8 @@ fn unsettled(state: &State) -> Option<String> {
     let names: Vec<String> = waits.iter().take(Fault::NAMED).map(|id| machine.name_of(id)).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "address ranges of removed nodes cannot be used again before these nodes answer: {}; start their daemons, or remove them too with `vxmesh node rm`",
+            "address ranges of removed nodes cannot be used again before these nodes answer: {}; start their daemons, \
+             or remove them too with `vxmesh node rm`",
             names.join(", ")
         )
     })
@@ -215,7 +224,8 @@ fn closed(state: &State, port: u16) -> Vec<Fault> {
             false => "",
         };
         format!(
-            "UDP {port} from {from} to {to} does not arrive, and their containers cannot reach each other: open the port in firewalls and security groups{unknown}"
+            "UDP {port} from {from} to {to} does not arrive, and their containers cannot reach each other: open the \
+             port in firewalls and security groups{unknown}"
         )
     };
     let there = with(|path| matches!(path.standing, Standing::Silent(_)));
@@ -231,7 +241,8 @@ fn narrow(machine: &Machine) -> Vec<Fault> {
     let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
     let sentence = |_, name: &str| {
         format!(
-            "large packets do not arrive at {name}, and containers use smaller ones: `vxmesh ping {name}` shows the size that passes, and what to repair"
+            "large packets do not arrive at {name}, and containers use smaller ones: `vxmesh ping {name}` shows the \
+             size that passes, and what to repair"
         )
     };
     few(machine, machine.data_peers().filter(is_narrow), sentence, "do not get large packets")

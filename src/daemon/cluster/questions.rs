@@ -1,4 +1,4 @@
-//! Answers other hosts' questions about traffic.
+//! Answers other hosts' queries for `top`, `flows`, `explain` and `capture`, and about the underlay.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::daemon::Control;
 use crate::daemon::question::{Question, UnderlayAnswer};
 use crate::host::error::{Error, blocking, failed};
 
-/// Most questions at a time. Questions and users' commands share the blocking threads.
+/// Limits concurrent queries, which share the blocking thread pool with users' commands.
 static TURNS: Semaphore = Semaphore::const_new(16);
 
 impl Control {

@@ -1,4 +1,4 @@
-//! The routes of all hosts. A new network gets no subnet that a host of the cluster has another way to.
+//! Keeps automatically chosen subnets from overlapping the routes of any host of the cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,14 +15,13 @@ use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 use crate::host::{underlay, upstream};
 
-/// How long other hosts may take to answer.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Most routes that a host tells.
+/// The limit of routes in one response.
 const MOST: usize = 1000;
-/// A cloud's private network is a /16 as a rule, of which a host sees only its own subnet. The rest has its
-/// administrators, and the hosts that will join.
+/// A cloud VPC is usually a /16, of which a host sees only its own subnet. The rest holds its administrators, and the
+/// hosts that will join.
 const VPC_PREFIX_LEN: u8 = 16;
-/// The distance that is kept if the default pool has no room for the larger one.
+/// The fallback if avoiding whole /16s leaves no subnet in the default pool.
 const LAN_PREFIX_LEN: u8 = 24;
 
 impl Control {

@@ -1,4 +1,4 @@
-//! Finds hosts with the same identity, address or name as this host, and responds to copies.
+//! Finds hosts with the same identity, address or name as this host, and responds to clones.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -16,7 +16,8 @@ pub(super) fn find(state: &State, now: Now) -> Vec<String> {
     let identity = machine.check_sole().err().filter(|_| !machine.is_deciding());
     let address = machine.same_address(now).into_iter().map(|id| {
         format!(
-            "node {} has this host's address {} too, so frames for one of the two reach the other: give one of them another address, or start their daemons with an --advertise that differs",
+            "node {} has this host's address {} too, so frames for one of the two reach the other: give one of them \
+             another address, or start their daemons with an --advertise that differs",
             machine.name_of(&id),
             own.vtep
         )
@@ -33,11 +34,12 @@ impl Control {
     /// keys.
     pub(super) fn copied(&self, at: SocketAddr) {
         self.warn_of_mended(format!(
-            "the host at {} has a copy of this host's data directory: a host that starts with a copy becomes a node of its own",
+            "the host at {} has a copy of this host's data directory: a host that starts with a copy becomes a node \
+             of its own",
             at.ip()
         ));
         if let Err(e) = self.renew_keys() {
-            tracing::error!("keys that another host may have stay in use: {e}");
+            tracing::error!("cannot renew the keys that a clone of this host may have: {e}");
         }
     }
 
@@ -57,16 +59,17 @@ impl Control {
         });
         match renamed {
             Ok(()) => self.warn_of_mended(format!(
-                "this host has a copy of the data directory of the host at {}: it is a new node now, and {} of its endpoints are to be attached again",
+                "this host has a copy of the data directory of the host at {}: it is a new node now, and {} of its \
+                 endpoints are to be attached again",
                 other.ip(),
                 held.len()
             )),
-            // The machine asks again to be admitted.
+            // The state machine asks again to be admitted.
             Err(e) => tracing::warn!("this host cannot become a node of its own yet: {e}"),
         }
     }
 
-    /// Logs a fault that is mended already. `status` names the fault for some seconds.
+    /// Logs a fault that is already resolved. `status` shows it for some seconds.
     fn warn_of_mended(&self, sentence: String) {
         tracing::warn!("{sentence}");
         self.lock().problems.note_mended(sentence, Instant::now());

@@ -1,4 +1,4 @@
-//! Finds hosts that get frames and send none, and checks their data paths at once.
+//! Detects one-way traffic: if a peer is sent frames and returns none, its data path is probed at once.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -23,7 +23,8 @@ impl Control {
             };
             if state.host.machine.replica().members().count() > 1 {
                 return Err(Error::conflict(
-                    "this host is a member of a cluster already: see `vxmesh cluster inspect`, or leave first with `vxmesh cluster leave`",
+                    "this host is a member of a cluster already: see `vxmesh cluster inspect`, or leave first with \
+                     `vxmesh cluster leave`",
                 ));
             }
             if !request.default_addr_pool.is_empty() {
@@ -88,8 +89,7 @@ impl Control {
         Ok(())
     }
 
-    /// Goes on without members that are lost for good, though these are half of the voters or more.
-    /// Returns their names.
+    /// Recovers from the loss of quorum by removing the members that are lost for good. Returns their names.
     pub fn cluster_recover(&self) -> Result<Vec<String>, Error> {
         let members = |state: &State| -> BTreeMap<NodeId, String> {
             let machine = &state.host.machine;
@@ -122,7 +122,6 @@ impl Control {
         Ok(lost)
     }
 
-    /// One member.
     pub fn node(&self, reference: &str) -> Result<api::Node, Error> {
         let sessions = self.dataplane.sessions();
         let state = self.lock();
@@ -130,7 +129,7 @@ impl Control {
         Ok(view::node(&state, self.now(), &Sessions::new(&sessions, &state), id))
     }
 
-    /// Removes members for good; several are divided by commas.
+    /// Removes members for good. `references` is a comma-separated list.
     pub fn remove_nodes(&self, references: &str) -> Result<(), Error> {
         let ended = self.change_for_good(|state| {
             state.host.check_belongs()?;

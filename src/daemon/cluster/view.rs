@@ -19,7 +19,6 @@ use crate::daemon::seal::view::Sessions;
 use crate::daemon::state::State;
 
 impl Control {
-    /// The cluster as it is.
     pub fn cluster(&self) -> api::Cluster {
         let sessions = self.dataplane.sessions();
         let state = self.lock();
@@ -47,7 +46,6 @@ fn nodes(state: &State, now: Now, sessions: &[SessionReport]) -> Vec<api::Node> 
     all
 }
 
-/// One member.
 pub(super) fn node(state: &State, now: Now, sessions: &Sessions, id: NodeId) -> api::Node {
     let machine = &state.host.machine;
     let said = machine.replica().node(&id).cloned().unwrap_or_else(|| machine.own().clone());
