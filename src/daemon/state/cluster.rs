@@ -35,21 +35,20 @@ pub(in crate::daemon) struct Cluster {
     pub(in crate::daemon) removals: VecDeque<oneshot::Sender<Result<(), String>>>,
     /// The new identity for joining a cluster.
     pub(in crate::daemon) newcomer: Option<StoredIdentity>,
-    /// Callers that wait for a probe's answer, by the probe's number.
+    /// Callers that wait for a probe's answer, by its nonce.
     pub(in crate::daemon) pings: BTreeMap<u64, oneshot::Sender<Instant>>,
-    /// The frames exchanged with each host when it was last looked.
+    /// The frame counters of each peer at the last check for one-way traffic.
     pub(in crate::daemon) traffic: BTreeMap<IpAddr, Traffic>,
     /// Why members do not answer.
     pub(in crate::daemon) diagnoses: Diagnoses,
-    /// Callers without a valid key or token, and callers beyond the limit.
+    /// Inbound connections without a valid key or token, or beyond the limit.
     pub(in crate::daemon) refused_connections: u64,
     /// The state of the cluster that was logged last.
     pub(in crate::daemon) logged: LastLogged,
 }
 
 impl Cluster {
-    /// Starts the machine of a host with these entries. The machine does not gossip its own
-    /// entries before they are stored.
+    /// Starts a state machine with these entries. It does not gossip its own entries before they are stored.
     pub(in crate::daemon) fn start(
         mut stored_identity: StoredIdentity,
         origin: Origin,
@@ -77,8 +76,8 @@ impl Cluster {
         Ok((cluster, machine))
     }
 
-    /// Returns a channel that reports the end of the removal that the machine has just begun. Call
-    /// this once for each removal, under the same lock.
+    /// Returns a channel that reports the end of the removal that the state machine has just begun. Call this once for
+    /// each removal, under the same lock.
     pub(in crate::daemon) fn await_removal(&mut self) -> oneshot::Receiver<Result<(), String>> {
         let (tell, told) = oneshot::channel();
         self.removals.push_back(tell);
@@ -86,11 +85,11 @@ impl Cluster {
     }
 }
 
-/// Random bytes. Two virtual machines with copies of one memory can get the same bytes from their kernels for a
-/// minute, so the clock's nanoseconds are mixed in.
+/// Random bytes. Two VMs cloned from one memory image can get the same bytes from their kernels for a minute, so the
+/// clock's nanoseconds are mixed in.
 pub(in crate::daemon) fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(failed("the system has no random bytes"))?;
+    getrandom::fill(&mut bytes).map_err(failed("cannot get random bytes from the kernel"))?;
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let nanoseconds = since.as_nanos().to_le_bytes();
     bytes.iter_mut().zip(nanoseconds).for_each(|(byte, more)| *byte ^= more);
@@ -157,7 +156,8 @@ impl Cluster {
         let same_machine = stored_identity.machine == machine;
         if !same_machine && is_unused(&entries) {
             tracing::info!(
-                "the data directory comes from another machine and has no networks: this host is a new node with a new token"
+                "the data directory comes from another machine and has no networks: this host is a new node with a \
+                 new token"
             );
             return Cluster::start_unused(&entries, node, now);
         }

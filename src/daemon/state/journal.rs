@@ -1,4 +1,4 @@
-//! The list of unwritten changes, and the means to undo them.
+//! Group commit: the changes that are not on the disk yet, and the old values to roll them back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -5,7 +5,7 @@
 //! | `mod` | [`Shared`], and the state under its lock |
 //! | `cluster` | this host's identity, and the callers that wait for other hosts |
 //! | `diagnoses` | why this host and other members do not reach each other |
-//! | `journal` | unwritten changes, and the means to undo them |
+//! | `journal` | changes that wait for the disk, and their rollback |
 //! | `news`, `problems`, `sessions` | what the log and `status` have named |
 //!
 //! All that changes the state goes through `Shared::change`.
@@ -60,7 +60,7 @@ pub struct Shared {
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// DNS in the sandboxes.
     pub(super) dns: NameServer,
-    /// Wakes the task that moves the cluster machine's datagrams.
+    /// Wakes the task that moves the cluster's datagrams.
     pub(super) wake: Notify,
     /// Wakes tasks that wait until this host's identity is decided.
     pub(super) decided: Notify,
@@ -80,9 +80,8 @@ pub struct Shared {
 /// The state that changes while the daemon runs.
 #[derive(Debug)]
 pub(super) struct State {
-    /// This host's underlay.
     pub(super) underlay: Underlay,
-    /// What this host knows and decides.
+    /// This node's control plane.
     pub(super) host: Host,
     /// This host's identity, and the callers that wait for other hosts.
     pub(super) cluster: Cluster,
@@ -90,7 +89,7 @@ pub(super) struct State {
     pub(super) told: LastPeerConfig,
     /// The encrypted sessions that were logged last.
     pub(super) logged_sessions: sessions::LoggedSessions,
-    /// When the daemon has started, by the clock of now.
+    /// The daemon's start as Unix time, recomputed from the current wall clock. It moves when the clock is stepped.
     pub(super) started_at: Option<Duration>,
     /// The reason why this host has not joined its configured cluster.
     pub(super) wait: Option<Wait>,
@@ -211,7 +210,7 @@ impl Shared {
         Locked { state: locked(&self.state), _rule: NoWaiting::begin() }
     }
 
-    /// The machine's time: the time since the daemon's start.
+    /// The state machine's clock: monotonic time since the daemon's start.
     pub(super) fn now(&self) -> Now {
         self.started.elapsed()
     }
@@ -242,7 +241,6 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A new random id.
 pub(super) fn new_id() -> Result<Id, Error> {
     random().map(Id)
 }

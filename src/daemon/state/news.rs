@@ -1,4 +1,4 @@
-//! News of the cluster for the log: members, keys and the token.
+//! Cluster events for the log: membership changes, key rotations and new tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ impl News {
 }
 
 impl LastLogged {
-    /// Starts with the machine's present state, so nothing of it is logged.
+    /// Starts with the present state, so nothing of it is logged.
     pub(in crate::daemon) fn new(machine: &Machine) -> LastLogged {
         LastLogged {
             members: members(machine),
@@ -86,7 +86,7 @@ impl LastLogged {
 
     pub(in crate::daemon) fn news(&mut self, machine: &Machine) -> Vec<News> {
         let mut news = self.changed_entries(machine);
-        // A removed host gets no more news of the others; `status` says so.
+        // A removed host gets no more updates about the others; `status` says so.
         if std::mem::take(&mut self.stale) && machine.removed_by().is_none() {
             news.extend(self.member_news(machine));
             news.extend(self.secret_news(machine));

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use crate::core::tables::Id;
 
-/// The time between two looks for the log.
+/// The time between two scans for problems to log.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a problem lasts before it is logged. Shorter problems heal by themselves, such as a
 /// service whose only endpoint is replaced.
 pub(in crate::daemon) const LASTING: Duration = Duration::from_millis(1500);
 
-/// How long `status` names a fault that the daemons have mended themselves.
+/// How long `status` names a fault that the daemons have resolved themselves.
 const MENDED: Duration = Duration::from_secs(10);
 /// The most such faults that are remembered.
 const MENDED_FAULTS: usize = 16;
@@ -52,12 +52,12 @@ impl Fault {
     }
 }
 
-/// The problems that tasks have reported, and those that the last look has found.
+/// The problems that tasks have reported, and those that the last scan has found.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Problems {
     /// The reason why other hosts cannot reach this host.
     pub(in crate::daemon) address: Option<String>,
-    /// Whether the disk has no room for changes.
+    /// Whether the disk has no space for changes.
     pub(in crate::daemon) is_disk_full: bool,
     /// The command that keeps other users from writing to the data directory, if they can.
     pub(in crate::daemon) exposure: Option<String>,
@@ -75,7 +75,7 @@ pub(in crate::daemon) struct Problems {
     pub(in crate::daemon) subnet_routes: Vec<Fault>,
     /// Why the last SIGHUP has kept the old settings.
     pub(in crate::daemon) config: Option<String>,
-    /// Mended faults, with the time of each, the latest last.
+    /// Resolved faults, with the time of each, the latest last.
     mended: VecDeque<(Instant, String)>,
     /// The time when each problem began, and whether it was logged, by sentence.
     known: BTreeMap<String, (Instant, bool)>,
