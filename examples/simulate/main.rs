@@ -70,7 +70,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 failed += 1;
                 let nodes = arguments.nodes.map_or_else(String::new, |n| format!(" --nodes {n}"));
                 println!(
-                    "seed {seed}: {why}\nagain: cargo run --release --example simulate -- --first {seed} --seeds 1 --trouble {}{nodes}",
+                    "seed {seed}: {why}\nagain: cargo run --release --example simulate -- --first {seed} --seeds 1 \
+                     --trouble {}{nodes}",
                     arguments.trouble
                 );
             }

@@ -51,7 +51,8 @@ fn all(seeds: impl Iterator<Item = u64>, size: impl Fn(u64) -> Size + Sync) {
                             _ => String::new(),
                         };
                         let what = format!(
-                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} cargo test --release --test simulation -- replay"
+                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} cargo test --release --test \
+                             simulation -- replay"
                         );
                         println!("{what}"); // a long run shows its failures at once with --nocapture
                         failed.lock().unwrap().push(what);

@@ -38,7 +38,9 @@ pub(crate) struct Figures {
 impl Figures {
     /// The table's header.
     pub(crate) const HEAD: &str = "\
-| nodes | all joined | a dead node is noticed by the first (median, p99) | by all (median, p99) | a new endpoint is known (median, p99, of all nodes) | tables equal after a partition (median, worst) | datagrams per node and second, idle | bytes of them | requests and responses | bytes of them |
+| nodes | all joined | a dead node is noticed by the first (median, p99) | by all (median, p99) | a new endpoint is \
+known (median, p99, of all nodes) | tables equal after a partition (median, worst) | datagrams per node and second, \
+idle | bytes of them | requests and responses | bytes of them |
 | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
 ";
 
