@@ -1,4 +1,4 @@
-//! Chooses addresses, virtual IPs, subnets and VNIs from the ranges that this host owns.
+//! IPAM: allocates addresses, virtual IPs, subnets and VNIs from the ranges that this node owns.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -74,7 +74,7 @@ impl Host {
         Ok((new, vni))
     }
 
-    /// Fails if this host does not own the subnets, or if a network has one already.
+    /// Fails if this node does not own the subnets, or if a network has one already.
     pub(super) fn claim_subnets(&self, now: Now, subnets: &[IpNet]) -> Choice<()> {
         for net in subnets {
             let resource = if net.addr().is_ipv4() { Resource::Ipv4 } else { Resource::Ipv6 };
@@ -103,8 +103,8 @@ impl Host {
         Ok(ips)
     }
 
-    /// Makes sure that no host gives away the addresses that an endpoint shares with others. The first endpoint
-    /// that may use an address brings it to this host, and all hosts then leave the address out.
+    /// Keeps IPAM on all nodes from allocating an endpoint's allowed addresses. The first endpoint that may use an
+    /// address moves its ownership to this node, and all nodes then skip it.
     pub(super) fn claim_shared_addresses(&self, now: Now, network: &Network, endpoint: &Endpoint) -> Choice<()> {
         if network.allocator == Allocator::Engine {
             return Ok(());
@@ -121,8 +121,8 @@ impl Host {
         Ok(())
     }
 
-    /// This host's virtual IPs for a service on a network: those given before, and a new one for
-    /// each family without a virtual IP.
+    /// This node's virtual IPs for a service on a network: those allocated before, and a new one for each family
+    /// that has none.
     pub(super) fn choose_vips(&self, now: Now, service: &Id, network: &Id) -> Choice<BTreeSet<IpAddr>> {
         let mut own = self.machine.own_vips(network, service);
         let Some(network) = self.tables.get_network(network) else { return Ok(own) };
@@ -137,8 +137,8 @@ impl Host {
         Ok(own)
     }
 
-    /// The lowest free address of the network's first pool of a family that has one;
-    /// `None` if it has no pool of the family.
+    /// The lowest free address in the first pool of a family that is not exhausted; `None` if the network has no
+    /// pool of that family.
     fn choose_lowest(&self, now: Now, network: &Network, ipv4: bool) -> Choice<Option<IpAddr>> {
         let mut full = Ok(None);
         for (index, pool) in network.pools.iter().enumerate() {
@@ -147,7 +147,7 @@ impl Host {
             }
             match self.choose_of_pool(now, network, index) {
                 Ok(ip) => return Ok(Some(ip)),
-                // Ask for a share of this pool before the next pool is used.
+                // Ask peers for a range of this pool before falling back to the next pool.
                 Err(missing @ Missing::Share(_)) => return Err(missing),
                 Err(refused) => full = full.and(Err(refused)),
             }
@@ -159,21 +159,22 @@ impl Host {
         self.machine.view(now, resource_of(network, index)).address(&network.pools[index])
     }
 
-    /// Fails if this host does not own an address of a pool, or if the address is in use.
+    /// Fails if this node does not own an address of a pool, or if the address is in use.
     fn claim_address(&self, now: Now, network: &Network, index: usize, ip: IpAddr) -> Choice<()> {
         self.check_not_away(now, network, ip)?;
         let known = self.machine.view(now, resource_of(network, index));
         known.exactly(IpNet::from(ip).into(), &format!("address {ip}")).map(drop)
     }
 
-    /// Refuses the address of an endpoint whose host does not answer, because the container may still run.
+    /// Refuses the address of an endpoint on an unresponsive node, because the container may still run.
     fn check_not_away(&self, now: Now, network: &Network, ip: IpAddr) -> Result<(), Refusal> {
         let mut away = self.away_endpoints(now).filter(|(_, e)| e.network == network.id);
         let Some((host, endpoint)) = away.find(|(_, e)| e.addresses.contains(&ip)) else {
             return Ok(());
         };
         Err(Refusal::Conflict(format!(
-            "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another, or remove the host with `vxmesh node rm {host}` if it is lost for good",
+            "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another, or \
+             remove the host with `vxmesh node rm {host}` if it is lost for good",
             endpoint.name
         )))
     }

@@ -1,4 +1,4 @@
-//! Where the interface of an endpoint is.
+//! The local side of an endpoint: its network namespace, interface and TAP mode.
 
 use std::path::PathBuf;
 
@@ -8,39 +8,39 @@ use crate::core::guest::GuestAddress;
 use crate::core::tables::{Endpoint, Origin, Sandbox};
 use crate::wire::mac::Mac;
 
-/// Identifies a network namespace while it exists: the inode of the kernel's nsfs.
+/// Identifies a network namespace while it exists, by its nsfs inode (namespaces(7)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamespaceId {
-    /// The number of the file system.
+    /// `st_dev`.
     pub dev: u64,
-    /// The inode's number.
+    /// `st_ino`.
     pub ino: u64,
 }
 
-/// How a TAP works. The daemon's `--offload` is for new attachments.
+/// The offload mode of a TAP. The daemon's `--offload` only affects new attachments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TapKind {
-    /// virtio headers, super-frames and checksum offload. A write runs the container's
-    /// network stack.
+    /// virtio-net headers, GSO super-frames and checksum offload. write(2) runs the container's network stack inline.
     Fast,
-    /// The same for a container that receives slowly: a write only queues the frame, and the
-    /// kernel receives in a thread, once that is switched on for the interface (IFF_NAPI).
+    /// The same with IFF_NAPI, for a container that receives slowly: once threaded NAPI is enabled on the
+    /// interface, a write only queues the frame.
     Threaded,
-    /// One whole frame a call, nothing offloaded (the tun-tap crate).
+    /// One whole frame per system call, no offloads (the tun-tap crate).
     Plain,
-    /// A virtual machine's monitor has the TAP open. A packet socket sends and receives at the interface.
+    /// A VMM has the TAP open. The daemon sends and receives through a packet socket on the interface.
     Machine,
 }
 
 impl TapKind {
-    /// Returns the MAC of an endpoint's interface on this host. A virtual machine has the endpoint's own MAC, and must
-    /// not know the one of the interface, where the host's IP stack listens.
+    /// The MAC of an endpoint's interface on this host. A VM has the endpoint's own MAC, and must not learn that of
+    /// the TAP, where the host's IP stack listens.
     pub fn mac(self, endpoint: &Endpoint) -> Mac {
         if self != TapKind::Machine {
             return endpoint.mac;
         }
         let [first, a, b, c, d, e, ..] = endpoint.id.0;
+        // Unicast, locally administered.
         Mac([first & 0xfc | 0x02, a, b, c, d, e])
     }
 }
@@ -54,13 +54,12 @@ pub struct Attachment {
     pub namespace: NamespaceId,
     /// The interface's name at the time of the attach.
     pub ifname: String,
-    /// The interface's index there. `None` if a container engine moves the interface, which
-    /// can change the index.
+    /// The ifindex in that namespace. `None` if a container engine moves the interface, which can change the index.
     pub index: Option<u32>,
-    /// The addresses inside a virtual machine that was restored from a snapshot.
+    /// The addresses inside a VM that was restored from a snapshot.
     #[serde(default)]
     pub guest: Option<GuestAddress>,
-    /// The TAP's kind. The TAP must be opened again with the same kind.
+    /// The TAP must be reopened with the same kind.
     pub kind: TapKind,
     /// Why the TAP lacks a feature.
     #[serde(default)]
@@ -72,7 +71,7 @@ pub struct Attachment {
     /// there, configures it, and answers DNS.
     #[serde(default)]
     pub engine: bool,
-    /// What the engine's plug-in notes. Version 0.1 ignores this field.
+    /// Metadata from the engine's plug-in. Version 0.1 ignores this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
 }

@@ -1,5 +1,5 @@
-//! The network by which a container has its default route. A container on several networks has an
-//! endpoint on each, and only one of them has the default route.
+//! Chooses which network carries a container's default route. A container on several networks has an endpoint on
+//! each, and only one of them has the default route.
 
 use super::{Host, Sandbox};
 use crate::core::cluster::entry::Key;
@@ -12,8 +12,8 @@ impl Host {
         self.leads_out(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
     }
 
-    /// The endpoint that gets the default route when `gone` is detached: the oldest. An engine that configures
-    /// interfaces chooses by itself, and fails if it finds a route that it has not made.
+    /// The endpoint that inherits the default route when `gone` is detached: the oldest. An engine that configures
+    /// interfaces chooses by itself, and fails if it finds a route that it has not added.
     pub(super) fn heir_of_default_route(&self, gone: &Endpoint) -> Option<Endpoint> {
         let of_engine = self.attachments.get(&gone.id).is_some_and(|a| a.engine);
         if of_engine || !self.tables.get_endpoint(&gone.id)?.default_route {
@@ -24,12 +24,12 @@ impl Host {
         siblings.min_by_key(|e| (&e.created, &e.id)).cloned()
     }
 
-    /// Whether an endpoint's network is not internal.
+    /// Whether an endpoint's network has egress, that is, is not internal.
     pub fn leads_out(&self, endpoint: &Endpoint) -> bool {
         self.tables.network_of(endpoint).is_some_and(|network| !network.internal)
     }
 
-    /// The other endpoints of a container. A TAP on the host belongs to a machine of its own.
+    /// The other endpoints of a container. Each TAP in the host's namespace belongs to a separate VM.
     fn siblings(&self, id: &Id) -> impl Iterator<Item = &Endpoint> {
         let attachment = self.attachments.get(id);
         let container = attachment.filter(|a| !matches!(a.sandbox, Sandbox::Tap(_)));

@@ -1,4 +1,4 @@
-//! A host leaves the cluster: the host asks one member after the other to remove it.
+//! `cluster leave`: the node asks one member after another to remove it.
 
 use std::collections::VecDeque;
 
@@ -34,7 +34,7 @@ impl Departure {
             Ok(request) => (Some(request), "no member is up that could take over its address ranges".to_owned()),
             Err(why) => (None, why),
         };
-        // A removed host has nothing left that others could take over.
+        // A removed node has no ranges left to hand over.
         let removed = host.machine.removed_by().or(host.machine.disowned_by()).is_some();
         Ok(Departure { request, to_ask, asked: None, removed, why })
     }
@@ -51,7 +51,7 @@ impl Departure {
         None
     }
 
-    /// Takes the answer to the last request, or the reason why there is none.
+    /// Handles the response to the last request, or its error.
     pub fn answered(&mut self, host: &mut Host, now: Now, answer: Result<Response, String>) {
         let Some(node) = self.asked.take() else { return };
         match answer {
@@ -76,7 +76,8 @@ impl Departure {
         }
         host.machine.stay(now);
         Err(Refusal::Conflict(format!(
-            "this host cannot leave in good order: {}; --force leaves all the same, and its ranges are lost until `vxmesh node rm` on a member",
+            "this host cannot leave in good order: {}; --force leaves all the same, and its ranges are lost \
+             until `vxmesh node rm` on a member",
             self.why
         )))
     }

@@ -1,8 +1,9 @@
-//! Which entry counts if several name one endpoint id.
+//! Conflict resolution between entries that name the same endpoint id.
 //!
-//! An endpoint's key has its node and network, so every member can write an entry with the id of another node's
-//! endpoint. The entry that this host has seen first counts for as long as it lives. Versions cannot decide this alone:
-//! an entry gets a higher one with each health change, and its author chooses it. The order is therefore stored.
+//! An endpoint's key includes its node and network, so any member can write an entry with the id of another node's
+//! endpoint. The entry that this host has seen first wins for as long as it lives. Versions cannot decide this
+//! alone: an entry gets a higher one with each health change, and its author chooses it. The order is therefore
+//! stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +39,7 @@ impl EndpointOwners {
         self.0.extend(stored);
     }
 
-    /// The owners of an id, the first one first.
+    /// The owners of an id, the winner first.
     pub fn of(&self, id: &Id) -> &[EndpointOwner] {
         self.0.get(id).map_or(&[], Vec::as_slice)
     }
@@ -54,7 +55,7 @@ impl EndpointOwners {
         self.0.iter().flat_map(|(id, owners)| owners.iter().map(|owner| owner.key(*id)))
     }
 
-    /// Follows changed entries. Returns the ids whose stored order is outdated.
+    /// Applies changed entries. Returns the ids whose stored order is outdated.
     pub(super) fn update(&mut self, replica: &Replica, changed: &BTreeSet<Key>) -> BTreeSet<Id> {
         let mut endpoints: Vec<&Key> = changed.iter().filter(|key| matches!(key, Key::Endpoint(..))).collect();
         // Of entries that arrive together, as at a join, the one with the lower version is most likely the older.
@@ -67,7 +68,7 @@ impl EndpointOwners {
             if replica.get(key).is_none() {
                 owners.retain(|other| *other != owner);
             } else if !owners.contains(&owner) {
-                // Nearly all ids have one owner, and `push` alone would make room for four.
+                // Nearly all ids have one owner, and `push` alone would allocate capacity for four.
                 owners.reserve_exact(1);
                 owners.push(owner);
             }

@@ -1,4 +1,4 @@
-//! Endpoints of this host.
+//! Attaches and detaches the endpoints of this host.
 //!
 //! An attach takes two steps, since the interface is made between them: [`Host::attach`] chooses the addresses,
 //! and [`Host::finish_attach`] publishes the endpoint.
@@ -38,7 +38,7 @@ impl Host {
             self.tables.remove_endpoint(id);
             return Err(missing);
         }
-        // Nobody else may get the addresses meanwhile.
+        // Reserved until `finish_attach` or `abandon_attach`, so that a concurrent attach gets other addresses.
         let shared = endpoint.shared_addresses(&network);
         let ips = endpoint.addresses.iter().chain(&shared);
         ips.for_each(|ip| self.machine.reserve(network.id, *ip, Now::MAX));
@@ -83,7 +83,7 @@ impl Host {
         self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
     }
 
-    /// Earlier versions lead a port of several containers to the oldest one, on all hosts.
+    /// Earlier versions forward a port of several containers to the oldest one, on all hosts.
     fn check_shared_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
         let Some(port) = self.tables.published_elsewhere(ports) else { return Ok(()) };
         let number = port.published.unwrap_or_default();
@@ -117,14 +117,14 @@ impl Host {
         Ok(())
     }
 
-    /// Forgets an endpoint whose interface could not be made.
+    /// Rolls back an attach whose interface could not be created.
     pub fn abandon_attach(&mut self, endpoint: &Endpoint) {
         self.release_addresses(endpoint);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         self.attachments.remove(&endpoint.id);
     }
 
-    /// Tells the cluster of an endpoint of this host, or of its changes.
+    /// Writes the cluster's entry for a new or changed local endpoint.
     pub fn publish_endpoint(&mut self, now: Now, endpoint: &Endpoint) {
         let Endpoint { network, id, .. } = *endpoint;
         records::write_endpoint(&mut self.machine, now, network, id, Some(endpoint));
@@ -153,8 +153,8 @@ impl Host {
         heir
     }
 
-    /// Endpoints of this host in the cluster's tables without a record of their interface, each after its network.
-    /// After a restore from a backup, this host gets its later entries back from the others.
+    /// Orphaned endpoints, as `(network, id, body)`: this node's entries without a record of their interface. They
+    /// appear after a restore from a backup, when peers send this node its later entries back.
     pub fn strays(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
         let me = self.machine.me();
         let own = self.machine.endpoints().filter(move |(node, ..)| *node == me);
@@ -162,7 +162,7 @@ impl Host {
         strays.map(|(_, network, id, body)| (network, id, body))
     }
 
-    /// Removes a stray from the cluster's tables.
+    /// Deletes the entry of an orphaned endpoint.
     pub fn withdraw_stray(&mut self, now: Now, id: &Id) {
         let network = self.strays().find(|(_, stray, _)| stray == id).map(|(network, ..)| network);
         if let Some(network) = network {
@@ -170,7 +170,7 @@ impl Host {
         }
     }
 
-    /// Removes the strays that have the name or an address of a new endpoint: their container is attached again.
+    /// Deletes orphaned endpoints with the name or an address of a new one: their container is being reattached.
     fn replace_strays(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
         let name = new.name.clone().unwrap_or_else(|| new.proposed_name());
         let is_same = |body: &EndpointBody| body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip));
@@ -186,7 +186,8 @@ impl Host {
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
             return Err(Refusal::Conflict(format!(
-                "service {0} is not on network {network}: take it there with `vxmesh service update --network-add {network} {0}`",
+                "service {0} is not on network {network}: take it there with `vxmesh service update \
+                 --network-add {network} {0}`",
                 service.name
             )));
         }
@@ -195,7 +196,7 @@ impl Host {
     }
 }
 
-/// The refusal of an interface's name that a sandbox has already.
+/// The error for an interface name that already exists in the sandbox.
 pub fn interface_exists(ifname: &str) -> Refusal {
     Refusal::Conflict(format!("the sandbox has an interface {ifname} already: choose another name with --ifname"))
 }

@@ -1,7 +1,7 @@
-//! Decisions that may need address ranges of other hosts.
+//! Distributed IPAM: retries a command that needs address ranges from other nodes.
 //!
-//! A host chooses addresses, subnets and VNIs from its own ranges. If these are full, the host asks others for a
-//! share, one after the other, and then decides again.
+//! A node allocates addresses, subnets and VNIs from its own ranges. If these are exhausted, it asks peers for a
+//! range, one after another, and then runs the command again.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,48 +13,45 @@ use crate::core::cluster::entry::{NodeId, Resource};
 use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::Refusal;
 
-/// The most requests for a share of one resource until a choice is made. More would mean a fault.
+/// The most retries for one resource. More would indicate a bug.
 const ATTEMPTS: usize = 8;
 
-/// The next step of an errand.
+/// What the driver of an [`Errand`] does next.
 #[derive(Debug)]
 pub enum Step<T> {
-    /// The decision is made.
     Done(T),
     /// Send a request, and pass the answer to [`Errand::answered`].
     Ask(Call),
 }
 
-/// A request to another host.
+/// An RPC to another node.
 #[derive(Debug)]
 pub struct Call {
-    /// The host's X25519 public key.
+    /// The peer's X25519 public key.
     pub exchange: [u8; 32],
-    /// The host's control address.
+    /// The peer's control address.
     pub at: SocketAddr,
-    /// The request.
     pub request: Request,
 }
 
-/// A decision under way. `F` decides, and is called again after each new share.
+/// A command in progress. `F` is the command, and runs again after each range transfer.
 #[derive(Debug)]
 pub struct Errand<F> {
     decide: F,
-    /// How often shares of each resource were missing.
+    /// How often each resource was exhausted.
     attempts: BTreeMap<Resource, usize>,
     missing: Option<Box<Share>>,
     asked: Option<NodeId>,
-    /// Why hosts gave no share.
+    /// Why each peer gave no range.
     answers: Vec<String>,
 }
 
 impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
-    /// Begins an errand.
     pub fn new(decide: F) -> Errand<F> {
         Errand { decide, attempts: BTreeMap::new(), missing: None, asked: None, answers: Vec::new() }
     }
 
-    /// Decides, or returns the next request. The host has not changed unless the decision is made.
+    /// Runs the command, or returns the next request. The node's state changes only if the command succeeds.
     pub fn next(&mut self, host: &mut Host, now: Now) -> Result<Step<T>, Refusal> {
         if self.missing.is_none() {
             host.check_belongs()?;
@@ -66,7 +63,7 @@ impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
                     let attempts = self.attempts.entry(share.resource).or_default();
                     *attempts += 1;
                     if *attempts > ATTEMPTS {
-                        let why = "others were faster each time: try again".to_owned();
+                        let why = "cannot allocate: concurrent requests used up each new range; try again".to_owned();
                         return Err(Refusal::Conflict(why));
                     }
                     self.missing = Some(share);
@@ -90,12 +87,13 @@ impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
             false => self.answers.join("; "),
         };
         Err(Refusal::Conflict(format!(
-            "this host owns nothing free of what is asked for, and no other gave a share ({answers}): try again when they can be reached, or remove dead hosts with `vxmesh node rm`"
+            "cannot allocate: this host owns no free range that fits, and no peer transferred one ({answers}): \
+             try again when peers are reachable, or remove dead hosts with `vxmesh node rm`"
         )))
     }
 
-    /// Takes the answer to the last request, or the reason why there is none. Returns who has given a share, and
-    /// of what.
+    /// Handles the response to the last request, or its error. Returns the node that has transferred a range, and
+    /// the resource.
     pub fn answered(
         &mut self,
         host: &mut Host,

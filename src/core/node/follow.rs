@@ -1,4 +1,4 @@
-//! The tables follow the entries of the cluster.
+//! Reconciles the tables with the cluster's replicated entries.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -48,7 +48,7 @@ impl Host {
         }
     }
 
-    /// Tells the tables which forms of frames the other nodes have announced by their version.
+    /// Tells the tables which peers accept partial checksums, going by their announced version.
     fn apply_releases(&mut self) {
         let replica = self.machine.replica();
         let others = replica.members().filter(|id| *id != replica.me());
@@ -119,7 +119,7 @@ impl Host {
         let machine = &self.machine;
         let key = Key::Endpoint(node, network, id);
         let body: Option<&EndpointBody> = machine.replica().content(&key);
-        // Nodes that do not answer count, too.
+        // Names on unresponsive nodes count too: DNS must not forward queries for them.
         if let Some(body) = body {
             let names = iter::once(&body.name).chain(&body.aliases);
             self.stale |= self.tables.note_names(&network, names);
@@ -177,7 +177,7 @@ impl Host {
         self.apply(now, &keys);
     }
 
-    /// Shows the endpoints of nodes that answer, and marks or hides those of other nodes.
+    /// Shows the endpoints of live nodes, and marks or hides those of unresponsive ones.
     pub fn show_nodes(&mut self, now: Now) {
         let members: Vec<NodeId> = self.machine.replica().members().collect();
         for node in members {
@@ -226,7 +226,7 @@ impl Host {
         a.holder == b.holder && (same_namespace || same_id)
     }
 
-    /// The endpoints of hosts that do not answer, each with its host's name. The tables do not list them.
+    /// The endpoints of unresponsive nodes, each with its node's name. The tables do not list them.
     pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, Endpoint)> {
         let machine = &self.machine;
         let away = machine.endpoints().filter(move |(node, ..)| !machine.is_visible(now, node));

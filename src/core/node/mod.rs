@@ -1,20 +1,20 @@
-//! The decisions of a host. Commands, messages and time go in; changed records and requests to other hosts come
-//! out. The daemon and the simulator run the same code.
+//! A node's control plane. Commands, messages and time go in; changed records and RPCs to other nodes come out. The
+//! daemon and the simulator run the same code.
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `mod` | [`Host`]: the cluster's machine, and the tables that follow from its entries |
-//! | `follow` | updates the tables from changed entries |
-//! | `records` | joins entries and their extensions to records, and writes records |
-//! | `endpoint_owners` | which entry counts if several name one endpoint id |
-//! | `reachability` | hosts that are up, but out of reach |
-//! | `undo` | changes that the disk has refused |
-//! | `errand` | decisions that need address ranges of other hosts |
-//! | `allocation` | addresses, virtual IPs, subnets and VNIs |
+//! | `mod` | [`Host`]: the cluster's state machine, and the tables derived from its entries |
+//! | `follow` | reconciles the tables with changed entries |
+//! | `records` | converts between records and entries with their extensions |
+//! | `endpoint_owners` | which entry wins if several name one endpoint id |
+//! | `reachability` | nodes that are up, but unreachable on the data path |
+//! | `undo` | rollback of changes that the disk has refused |
+//! | `errand` | retries commands that need address ranges from other nodes |
+//! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services` | the commands |
 //! | `default_route` | which of a container's networks has the default route |
-//! | `attachment` | where the interface of an endpoint is |
+//! | `attachment` | the namespace and interface of a local endpoint |
 
 mod allocation;
 mod attachment;
@@ -50,14 +50,14 @@ use super::cluster::replica::Replaced;
 use super::tables::{Endpoint, Holder, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 
-/// What a host knows, and decides.
+/// The control-plane state of one node. Each command is a method.
 #[derive(Debug)]
 pub struct Host {
-    /// This host's part of the cluster.
+    /// Membership and the replicated entries.
     pub machine: Machine,
-    /// The records of networks, endpoints and services. They follow from the cluster's entries.
+    /// The records of networks, endpoints and services, derived from the cluster's entries.
     pub tables: Tables,
-    /// The node that has each endpoint of another host.
+    /// The node of each remote endpoint.
     pub remote_nodes: BTreeMap<Id, NodeId>,
     /// The nodes that have an entry for each endpoint id.
     pub endpoint_owners: EndpointOwners,
@@ -65,18 +65,17 @@ pub struct Host {
     pub attachments: BTreeMap<Id, Attachment>,
     /// Whether the data plane needs a new plan.
     pub stale: bool,
-    /// Nodes that are up, and with which a wanted encrypted session is missing.
+    /// Live nodes that lack a needed encrypted session, and since when.
     no_session_since: BTreeMap<NodeId, Now>,
-    /// The old values of all records that the current change has touched.
+    /// The undo log of the current change.
     before: Before,
     /// Records that have changed, without the cluster's entries.
     changes: Changes,
 }
 
-/// Changed records, which belong on the disk.
+/// Dirty records, which must be written to disk.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// The keys of entries.
     pub entries: BTreeSet<Key>,
     /// Endpoints whose interfaces have changed.
     pub attachments: BTreeSet<Id>,
@@ -86,14 +85,14 @@ pub struct Changes {
     pub endpoint_owners: BTreeSet<Id>,
 }
 
-/// The old values of everything that a change has touched.
+/// An undo log: the old values of everything that a change has touched.
 #[derive(Debug, Default)]
 pub struct Before {
     entries: Replaced,
     attachments: BTreeMap<Id, Option<Attachment>>,
     /// Foreign VTEPs by network.
     vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
-    /// The machine before this host has joined or left a cluster.
+    /// The cluster's state before this host joined or left a cluster.
     machine: Option<Box<Machine>>,
 }
 
@@ -113,7 +112,7 @@ impl Host {
         }
     }
 
-    /// The name of the node that has an endpoint of another host.
+    /// The name of a remote endpoint's node.
     pub fn node_of(&self, endpoint: &Endpoint) -> String {
         let node = self.remote_nodes.get(&endpoint.id);
         node.map(|id| self.machine.name_of(id)).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Networks and their foreign VTEPs.
+//! Commands for networks and their foreign VTEPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -63,7 +63,7 @@ impl Host {
         let NetworkUpdate { subnets_add, gateways, labels_add, labels_rm } = update;
         let pools = self.tables.further_pools(&network, subnets_add, gateways, routes)?;
         self.claim_subnets(now, subnets_add)?;
-        // Ranges of addresses name their pool by its place in the list.
+        // Append only: owned ranges refer to a pool by its index.
         network.pools.extend(pools);
         for key in labels_rm {
             if network.labels.remove(key).is_none() {
@@ -85,7 +85,7 @@ impl Host {
         Ok(network.name)
     }
 
-    /// Removes a network of which a container engine knows that nothing is on it.
+    /// Removes a network that its container engine knows to be unused.
     pub fn withdraw_network(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
         self.check_belongs()?;
         self.note_vteps(id);
@@ -111,7 +111,8 @@ impl Host {
         let Some((node, endpoint)) = hidden.next() else { return Ok(()) };
         let host = self.machine.name_of(&node);
         Err(Refusal::Conflict(format!(
-            "network {} is in use by {} on host {host}, which does not answer: detach it when that host is back, wait until it has been away for a day, or remove it with `vxmesh node rm {host}`",
+            "network {} is in use by {} on host {host}, which does not answer: detach it when that host is \
+             back, wait until it has been away for a day, or remove it with `vxmesh node rm {host}`",
             network.name, endpoint.name
         )))
     }
@@ -154,7 +155,8 @@ impl Host {
         match others.find(at) {
             None => Ok(()),
             Some(id) => Err(Refusal::Conflict(format!(
-                "{vtep} belongs to host {} of this cluster, which carries the network already: name a host outside the cluster",
+                "{vtep} belongs to host {} of this cluster, which carries the network already: name a host \
+                 outside the cluster",
                 machine.name_of(&id)
             ))),
         }

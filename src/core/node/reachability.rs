@@ -1,4 +1,4 @@
-//! Tells the tables which hosts are up, but out of reach.
+//! Tells the tables which nodes are up, but unreachable on the data path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::tables::Unreachable;
 
-/// How long a wanted session may be missing. A lost handshake is repeated after a second.
+/// How long a needed session may be missing. A lost handshake is retransmitted after a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Host {
-    /// Takes hosts that are out of reach off services and published ports, and puts those back that have returned.
-    /// `without_session` are the nodes with which the data plane wants an encrypted session and has none. Call this once
-    /// a second. Returns whether the tables or the machine have work to do.
+    /// Takes unreachable nodes out of load balancing and published ports, and restores those that are back.
+    /// `without_session` are the nodes with which the data plane needs an encrypted session and has none. Call this
+    /// once a second. Returns whether the tables or the cluster's state machine have work to do.
     pub fn follow_reachability(&mut self, now: Now, without_session: &BTreeSet<NodeId>) -> bool {
         let ingress = self.tables.entrances().into_iter().copied().collect();
         let surveys = self.machine.set_ingress_networks(now, ingress);
@@ -26,13 +26,13 @@ impl Host {
         let sessions = self.failed_handshakes(now).map(|node| (node, Unreachable::NoSession));
         let paths = closed.into_iter().map(|node| (node, Unreachable::PathClosed));
         let vtep = |(node, why)| Some((self.machine.replica().node(&node)?.vtep, why));
-        // A closed path concerns all networks, so it replaces a missing session.
+        // A blocked path affects all networks, so it overrides a missing session.
         let vteps: BTreeMap<_, _> = sessions.chain(paths).filter_map(vtep).collect();
         self.stale |= self.tables.set_unreachable(vteps);
         self.stale || surveys || !suspects.is_empty()
     }
 
-    /// The nodes that are up, but with which no encrypted session comes about.
+    /// The nodes that are up, but whose handshake has timed out.
     pub fn failed_handshakes(&self, now: Now) -> impl Iterator<Item = NodeId> {
         let overdue = self.no_session_since.iter();
         overdue.filter(move |(_, since)| now >= **since + HANDSHAKE_TIMEOUT).map(|(node, _)| *node)

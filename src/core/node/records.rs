@@ -1,5 +1,5 @@
-//! Records and the cluster's entries. A record is its frozen entry of version 0.1, and later fields from
-//! extensions. One function joins each type of record, and one writes it.
+//! Converts between records and the cluster's entries. A record is its frozen entry of version 0.1, plus later
+//! fields from extensions. Each type of record has one function that reads it, and one that writes it.
 //!
 //! A new field needs a type of [`Addition`], an arm in [`subject`], and a line in both functions.
 
@@ -65,7 +65,7 @@ pub(super) fn write_service(machine: &mut Machine, now: Now, id: Id, service: Op
     machine.write_addition(now, (None, Realm::Cluster, id), further);
 }
 
-/// The record of an endpoint, as that of a host that answers.
+/// The record of an endpoint, with `silent` unset.
 pub(super) fn endpoint(
     machine: &Machine,
     (node, network, id): (NodeId, Id, Id),
@@ -106,11 +106,10 @@ pub(super) fn write_endpoint(machine: &mut Machine, now: Now, network: Id, id: I
     }
 }
 
-/// The published ports of a service or an endpoint for which its own entry has no room. The extension has the id
-/// of the service or endpoint, and the endpoint's owner.
+/// The published ports of a service or an endpoint that overflow its own entry. The extension has the id of the
+/// service or endpoint, and the endpoint's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FurtherPorts {
-    /// The ports, as ranges.
     ranges: Vec<PortRange>,
 }
 
@@ -125,7 +124,7 @@ impl FurtherPorts {
         Some(FurtherPorts { ranges: PortRange::join(further.iter().cloned()) })
     }
 
-    /// The single ports. Other hosts may have written anything.
+    /// Expands the ranges. They are untrusted input from other nodes, so they are validated and capped.
     fn ports(&self) -> impl Iterator<Item = Published> {
         let all = self.ranges.iter().flat_map(PortRange::ports);
         all.filter(|port| port.check().is_ok()).take(MOST_PORTS - IN_ENTRY)

@@ -1,4 +1,4 @@
-//! Services. A change starts from the service's latest record, and writes the whole record.
+//! Commands for services. A change starts from the service's latest record, and writes the whole record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,7 +49,7 @@ pub struct ServiceUpdate {
     /// Published ports to close, by the ports at the endpoints.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published_rm: Vec<Target>,
-    /// Shares of new flows, by the names or ids of the service's endpoints on any host.
+    /// Load-balancing weights, by the names or ids of the service's endpoints on any host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<String, u16>,
 }
@@ -74,9 +74,7 @@ pub struct Target {
 /// The networks that a [`ServiceUpdate`] names.
 #[derive(Clone, Debug, Default)]
 pub struct NetworkChange {
-    /// Networks to join.
     pub add: Vec<Id>,
-    /// Networks to leave.
     pub rm: Vec<Id>,
 }
 
@@ -93,7 +91,6 @@ impl Host {
         self.publish_service(now, service)
     }
 
-    /// Changes a service.
     pub fn update_service(
         &mut self,
         now: Now,

@@ -1,4 +1,4 @@
-//! A change is undone if the disk refuses it, or if it fails half-way.
+//! Rollback: a change is undone if the disk refuses it, or if it fails half-way.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,8 @@ impl Host {
             let why = match replica::shape(entry) {
                 Ok(()) => continue,
                 Err(replica::EntryRefusal::Oversize) => format!(
-                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use fewer or shorter labels, names and options"
+                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use \
+                     fewer or shorter labels, names and options"
                 ),
                 Err(why) => {
                     format!("the cluster's table of {kind} cannot have this ({})", why.name())
@@ -59,13 +60,13 @@ impl Host {
         self.tables.restore(before.vteps);
     }
 
-    /// Replaces the machine, because this host joins or leaves a cluster, or has another address.
+    /// Replaces the cluster's state, because this host joins or leaves a cluster, or has another address.
     pub fn replace_machine(&mut self, machine: Machine) {
         let before = std::mem::replace(&mut self.machine, machine);
         self.before.machine.get_or_insert_with(|| Box::new(before));
     }
 
-    /// Changes the record of an endpoint's interface, and marks it for the disk.
+    /// Changes the record of an endpoint's interface, and marks it dirty.
     pub fn change_attachment(&mut self, id: &Id, change: impl FnOnce(&mut Attachment)) {
         self.note_attachment(id);
         if let Some(attachment) = self.attachments.get_mut(id) {
@@ -96,7 +97,7 @@ impl Host {
         self.changes.attachments.insert(*id);
     }
 
-    /// Notes the foreign VTEPs of a network. Call this before they change.
+    /// Saves a network's foreign VTEPs in the undo log. Call this before they change.
     pub(super) fn note_vteps(&mut self, network: &Id) {
         let before = self.tables.foreign(network);
         self.before.vteps.entry(*network).or_insert(before);
