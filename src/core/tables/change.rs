@@ -1,4 +1,4 @@
-//! Changes of the tables. Each change drops the built forms that it makes stale.
+//! Mutations of the tables. Each one invalidates the cached networks, zones and virtual IPs that it affects.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,7 +52,7 @@ impl Tables {
         self.built.touch_endpoint(self.endpoints.get(endpoint));
     }
 
-    /// Notes that an endpoint is a virtual machine. Call this before [`Tables::bind`].
+    /// Notes that an endpoint is a VM. Call this before [`Tables::bind`].
     pub fn note_machine(&mut self, endpoint: &Id) {
         self.machines.insert(*endpoint);
     }
@@ -91,7 +91,6 @@ impl Tables {
         true
     }
 
-    /// Forgets all virtual IPs.
     pub fn forget_vips(&mut self) {
         self.vips.clear();
         self.built.vips.clear();
@@ -108,7 +107,8 @@ impl Tables {
         self.underlay.check_vtep(vtep)?;
         if let Some(encrypted) = self.networks.get(network).filter(|n| n.encrypted()) {
             return Err(Refusal::Conflict(format!(
-                "network {} is encrypted, and what is no member of the cluster has no key for it: create a network without --opt encrypted for VTEP {vtep}",
+                "network {} is encrypted, and what is no member of the cluster has no key for it: create a \
+                 network without --opt encrypted for VTEP {vtep}",
                 encrypted.name
             )));
         }
@@ -117,7 +117,6 @@ impl Tables {
         Ok(())
     }
 
-    /// Removes a foreign VTEP.
     pub fn remove_foreign(&mut self, network: &Id, vtep: IpAddr) -> Result<(), Refusal> {
         let gone = self.foreign.get_mut(network).is_some_and(|all| all.remove(&vtep));
         if !gone {
@@ -136,7 +135,7 @@ impl Tables {
         self.built.networks.clear();
     }
 
-    /// Replaces the exit. Returns whether it has changed.
+    /// Replaces the egress configuration. Returns whether it has changed.
     pub fn set_exit(&mut self, exit: Option<Arc<plan::Exit>>) -> bool {
         let changed = self.exit != exit;
         if changed {

@@ -1,4 +1,4 @@
-//! The groups of this host's containers by their addresses, for flows that the daemon before has saved.
+//! Maps client addresses to shards, to restore the conntrack entries that the previous daemon has saved.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use super::{Holder, Tables};
 use crate::core::group::Group;
 use crate::wire::vxlan::Vni;
 
-/// The group that has the flows of each client.
+/// The shard that owns the flows of each client.
 #[derive(Debug, Default)]
 pub struct Clients {
     own: BTreeMap<(Vni, IpAddr), Group>,
@@ -17,7 +17,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// The common group has the host's programs, and callers from other networks.
+    /// The common shard has the host's processes, and clients from other networks.
     pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
         let allowed = || {
             let fitting = self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
@@ -36,7 +36,7 @@ impl Tables {
             let (vni, group) = (network.vni, Group::of(endpoint.mac));
             clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), group)));
             clients.own.extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
-            // A router may send from all addresses, and has none of them.
+            // A router may send from all addresses (/0), and owns none of them.
             let allowed = endpoint.allowed.iter().filter(|net| net.prefix_len() > 0);
             clients.allowed.extend(allowed.map(|net| (vni, *net, group)));
         }

@@ -14,13 +14,12 @@ use crate::wire::mac::Mac;
 pub struct Endpoint {
     /// Never changes.
     pub id: Id,
-    /// The endpoint's network.
     pub network: Id,
     /// Unique on its network.
     pub name: String,
-    /// The only MAC.
+    /// The only source MAC that the endpoint may use.
     pub mac: Mac,
-    /// The only addresses, at most one in each subnet.
+    /// At most one in each subnet.
     pub addresses: Vec<IpAddr>,
     /// Further names, not unique.
     pub aliases: Vec<String>,
@@ -32,18 +31,16 @@ pub struct Endpoint {
     pub default_route: bool,
     /// The container's id in its engine.
     pub container: Option<String>,
-    /// Published ports.
     pub published: Vec<Published>,
     /// Addresses that the endpoint may use besides its own.
     pub allowed: Vec<IpNet>,
-    /// The host that has the endpoint.
     pub holder: Holder,
     /// Whether the host that holds the endpoint does not answer. The data plane still carries
     /// the endpoint's frames and flows, but [`super::Tables::endpoints`] leaves the endpoint out.
     pub silent: bool,
 }
 
-/// The most prefixes of one endpoint.
+/// The most `--allow-address` prefixes of one endpoint.
 pub const MOST_ALLOWED: usize = 32;
 
 /// The host that has an endpoint.
@@ -56,12 +53,12 @@ pub enum Holder {
     Vtep(IpAddr),
 }
 
-/// Why this host exchanges no frames with another one that is up.
+/// Why a node that is up is unreachable on the data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unreachable {
-    /// The data port is closed in one direction, or both.
+    /// The VXLAN port is blocked in one direction, or both.
     PathClosed,
-    /// The handshake fails, which concerns encrypted networks only.
+    /// The handshake fails, which affects encrypted networks only.
     NoSession,
 }
 
@@ -83,7 +80,7 @@ impl Endpoint {
         self.addresses.iter().filter_map(|ip| Some(network.pool_of(*ip)?.gateway)).collect()
     }
 
-    /// The subnets of its network in which the endpoint has no address, each with its gateway of that family.
+    /// Routes to the network's subnets in which the endpoint has no address, each via its gateway of that family.
     pub(crate) fn subnet_routes(&self, network: &Network) -> Vec<(IpNet, IpAddr)> {
         let own = || self.addresses.iter().filter_map(|ip| network.pool_of(*ip));
         let others = network.pools.iter().filter(|pool| own().all(|own| own.net != pool.net));
@@ -115,8 +112,8 @@ pub struct NewEndpoint {
     pub network: String,
     /// Where the interface goes.
     pub sandbox: Sandbox,
-    /// The sandbox's namespace, as an open descriptor of the caller. The daemon may run where the sandbox's path
-    /// leads nowhere.
+    /// The sandbox's namespace, as an open file descriptor of the caller. The sandbox's path may not exist in the
+    /// daemon's mount namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub descriptor: Option<i32>,
     /// The endpoint's name; made from the sandbox's name if not given.
@@ -144,7 +141,7 @@ pub struct NewEndpoint {
     /// The endpoint's service, by name or id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// The endpoint's share of the service's new flows; 1 if not given. 0 means no new flows.
+    /// The endpoint's load-balancing weight in its service; 1 if not given. 0 means no new flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     /// The absolute path of the sandbox's resolv.conf. The daemon writes 127.0.0.11 as the resolver
@@ -155,16 +152,16 @@ pub struct NewEndpoint {
     /// The container's id in its engine, at most 128 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// Ports of hosts that lead to the container.
+    /// Host ports that are forwarded to the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Published>,
-    /// The MAC and the address that a virtual machine believes to have, if it was restored from a snapshot.
+    /// The MAC and the address that a VM has inside, if it was restored from a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestAddress>,
-    /// The id of the user who may open a virtual machine's TAP; the daemon's user if not given.
+    /// The id of the user who may open a VM's TAP; the daemon's user if not given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<u32>,
-    /// Whether a virtual machine's monitor opens the TAP with several queues.
+    /// Whether the VMM opens the TAP with several queues (IFF_MULTI_QUEUE).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub multi_queue: bool,
     /// Whether the endpoint comes back when the container starts again.
@@ -174,7 +171,7 @@ pub struct NewEndpoint {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub allowed: Vec<IpNet>,
-    /// What the container engine's plug-in notes about the container.
+    /// Metadata from the container engine's plug-in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The membership that the daemon has made from `service` and `weight`. The API does not have this field.
@@ -209,14 +206,14 @@ impl Default for Sandbox {
     }
 }
 
-/// What a container engine's plug-in notes about a container.
+/// Metadata about a container from its engine's plug-in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Origin {
-    /// The engine that runs the container, and its configuration of the network. Other engines do not know the container,
-    /// and must not remove the endpoint.
+    /// The engine that runs the container, and its configuration of the network. Other engines do not know the
+    /// container, and must not remove the endpoint.
     pub engine: String,
-    /// The domain in which the container looks up names without a dot first, such as the pod's Kubernetes namespace.
+    /// The search domain that is tried first for names without a dot, such as the pod's Kubernetes namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
 }
@@ -233,7 +230,7 @@ fn default_name(sandbox: &Sandbox) -> String {
     }
 }
 
-/// The address of a prefix that has only one.
+/// The address of a /32 or /128 prefix.
 pub(super) fn single(prefix: IpNet) -> Option<IpAddr> {
     (prefix.prefix_len() == prefix.max_prefix_len()).then_some(prefix.addr())
 }

@@ -1,4 +1,4 @@
-//! The records of version 0.1, as the cluster's entries have them.
+//! The frozen entry formats of version 0.1.
 //!
 //! No field of these types, or of the types in them, ever changes: hosts store, send and sign their bytes.
 //! A later field of a record is an extension beside the entry. `core::node::records` joins the two.
@@ -21,7 +21,7 @@ use crate::wire::vxlan::Vni;
 pub struct NetworkBody {
     /// Never changes.
     pub id: Id,
-    /// Unique, unless two parts of a split cluster each created a network with this name.
+    /// Unique, unless both sides of a partition created a network with this name.
     pub name: String,
     /// RFC 3339, UTC.
     pub created: String,
@@ -31,7 +31,7 @@ pub struct NetworkBody {
     pub mtu: Option<u16>,
     /// The subnets; at least one.
     pub pools: Vec<Pool>,
-    /// The party that gives out its addresses.
+    /// The IPAM that allocates its addresses.
     pub allocator: Allocator,
     /// Whether the network is closed to the outside and to the hosts.
     pub internal: bool,
@@ -53,27 +53,26 @@ impl NetworkBody {
 pub struct ServiceBody {
     /// Never changes.
     pub id: Id,
-    /// Unique, unless two parts of a split cluster each created a service with this name.
+    /// Unique, unless both sides of a partition created a service with this name.
     pub name: String,
     /// RFC 3339, UTC.
     pub created: String,
     /// The DNS answer for the service's name.
     pub mode: Mode,
-    /// How a backend is chosen.
+    /// The load-balancing algorithm.
     pub scheduler: Scheduler,
-    /// For how many seconds a client keeps its backend; `None` for no affinity.
+    /// The timeout of client affinity, in seconds; `None` for no affinity.
     pub affinity: Option<u32>,
-    /// How backends are tested; `None` if attached backends count as healthy.
+    /// `None` if attached backends count as healthy without a health check.
     pub health: Option<Health>,
     /// How long a detach waits for running flows to end, in seconds.
     pub drain: u32,
     /// Further names.
     pub aliases: Vec<String>,
-    /// Published ports.
     pub published: Vec<Published>,
     /// The networks that the service is on.
     pub networks: Vec<Id>,
-    /// Shares of new flows that users have changed after the attach, by endpoint id. They override
+    /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
     /// [`Backing::weight`].
     pub weights: BTreeMap<Id, u16>,
 }
@@ -98,7 +97,6 @@ pub struct EndpointBody {
     pub default_route: bool,
     /// The container's id in its engine.
     pub container: Option<String>,
-    /// Published ports.
     pub published: Vec<Published>,
 }
 

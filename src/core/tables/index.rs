@@ -1,4 +1,4 @@
-//! The records of all endpoints, found by id or by service.
+//! The endpoint records, indexed by id and by service.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,16 +1,16 @@
-//! Names that networks have or had. The host's resolvers are never asked for them. Otherwise, `db.blue`
-//! could lead to a stranger while the host of `db` is down.
+//! DNS names that networks have or had. Queries for them are never forwarded upstream. Otherwise, `db.blue` could
+//! resolve to a foreign host while the host of `db` is down.
 
 use std::sync::Arc;
 
 use super::{Id, Tables};
 use crate::core::names::Known;
 
-/// The most names of one network.
+/// Per network.
 const MOST: usize = 10_000;
 
 impl Tables {
-    /// Notes the names of an endpoint or a service. Returns whether one is new.
+    /// Remembers the names of an endpoint or a service. Returns whether one is new.
     pub fn note_names<'a>(&mut self, network: &Id, names: impl IntoIterator<Item = &'a String>) -> bool {
         let known = self.known.entry(*network).or_default();
         let mut new = false;
@@ -29,7 +29,7 @@ impl Tables {
         new
     }
 
-    /// The noted names of all networks.
+    /// The remembered names of all networks.
     pub fn known_names(&self) -> Known {
         let network = |id| self.networks.get(id).map(|network| network.name.to_ascii_lowercase());
         let known = self.known.iter();

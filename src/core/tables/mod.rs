@@ -1,5 +1,4 @@
-//! The records of networks, endpoints and services, their checks, and the [`plan`] that follows
-//! from them.
+//! The records of networks, endpoints and services, their validation, and the [`plan`] that is derived from them.
 //!
 //! Records hold only what every host may know. The daemon knows where an interface of this
 //! host is (sandbox, name, TAP). [`Tables::bind`] sets the data plane's number of a local endpoint,
@@ -22,12 +21,13 @@
 //!
 //! | files | contents |
 //! | --- | --- |
-//! | `id`, `refusal`, `name`, `port`, `network`, `service`, `endpoint`, `frozen` | requests, records, and their form in entries |
+//! | `id`, `refusal`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
+//! | `frozen` | the records' form in entries |
 //! | `underlay`, `index`, `built` | the parts of the state |
-//! | `state`, `reference`, `namesakes` | [`Tables`] and its look-ups |
-//! | `change`, `known`, `path`, `reachability` | changes |
-//! | `vips`, `published`, `projection` | virtual IPs, open ports, the plan and the zones |
-//! | `check` | users' requests |
+//! | `state`, `reference`, `namesakes` | [`Tables`] and its lookups |
+//! | `change`, `known`, `path`, `reachability` | mutations |
+//! | `vips`, `published`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
+//! | `check` | validation of users' requests |
 //!
 //! [`plan`]: super::plan
 

@@ -1,4 +1,4 @@
-//! Valid names, and names that containers or their engines use for something else.
+//! Validates names, and refuses those that containers or their engines reserve.
 
 use super::Refusal;
 
@@ -33,12 +33,13 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "{name:?} cannot be the name of {what}: use 1 to 63 letters, digits, \"_\", \".\" and \"-\", beginning with a letter or digit"
+        "{name:?} cannot be the name of {what}: use 1 to 63 letters, digits, \"_\", \".\" and \"-\", beginning \
+         with a letter or digit"
     )))
 }
 
-/// Checks an interface's name by the kernel's rule. Refuses `%` too, which the kernel would
-/// replace.
+/// Checks an interface name as the kernel's `dev_valid_name` does (IFNAMSIZ is 16, with the NUL). Also refuses `%`,
+/// since the kernel expands `%d` to a number.
 pub fn check_ifname(name: &str) -> Result<(), Refusal> {
     let bytes = name.bytes().all(|b| b.is_ascii_graphic() && !b"/:%".contains(&b));
     if bytes && (1..=15).contains(&name.len()) && name != "." && name != ".." {

@@ -1,4 +1,4 @@
-//! Names that differ only in case. DNS takes them for one. Commands refuse the second, while version 0.1
+//! Finds names that differ only in case, which DNS treats as equal. Commands refuse the second one, but version 0.1
 //! has stored both.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ impl Tables {
 
 /// Pairs of names that differ only in case, each within its scope.
 pub fn pairs<'a, S: Copy + Ord, I: Iterator<Item = (S, &'a str)>>(names: impl Fn() -> I) -> Vec<(S, &'a str, &'a str)> {
-    // Most clusters have no capital letters, and need no second look.
+    // Fast path: most clusters have no upper-case names.
     let capitals = names().filter(|(_, name)| name.bytes().any(|b| b.is_ascii_uppercase()));
     let capitals: BTreeSet<(S, String)> = capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).collect();
     if capitals.is_empty() {

@@ -21,7 +21,7 @@ pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// Docker's name for the option that encrypts a network.
 pub(super) const ENCRYPTED_OPTION: &str = "encrypted";
 
-/// The party that gives out the addresses of a network's endpoints.
+/// The IPAM that allocates the addresses of a network's endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Allocator {
     /// The hosts of the cluster.
@@ -36,7 +36,7 @@ pub enum Allocator {
 pub struct Network {
     /// Never changes.
     pub id: Id,
-    /// Unique, unless two parts of a split cluster each created a network with this name.
+    /// Unique, unless both sides of a partition created a network with this name.
     pub name: String,
     /// RFC 3339, UTC.
     pub created: String,
@@ -46,7 +46,7 @@ pub struct Network {
     pub mtu: Option<u16>,
     /// The subnets; at least one.
     pub pools: Vec<Pool>,
-    /// The party that gives out its addresses.
+    /// The IPAM that allocates its addresses.
     pub allocator: Allocator,
     /// Whether the network is closed to the outside and to the hosts.
     pub internal: bool,
@@ -77,7 +77,7 @@ impl Network {
         self.pools.iter().any(|p| p.gateway.is_ipv6())
     }
 
-    /// Whether broadcast and multicast are replicated.
+    /// Whether broadcast and multicast are flooded.
     pub fn multicast(&self) -> bool {
         is_on(&self.options, "multicast")
     }
@@ -127,7 +127,7 @@ pub struct NewNetwork {
     /// Free text for the user.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// The party that gives out the addresses. The API does not have this field.
+    /// The IPAM that allocates the addresses. The API does not have this field.
     #[serde(skip)]
     pub allocator: Allocator,
 }
@@ -139,7 +139,7 @@ impl NewNetwork {
     }
 }
 
-/// The packet size that every host must support (RFC 8200, RFC 791).
+/// The packet size that every IP host must accept (RFC 8200, RFC 791).
 pub(super) fn smallest_mtu(ipv6: bool) -> u16 {
     if ipv6 { frame::SMALLEST_MTU_V6 } else { 576 }
 }

@@ -1,5 +1,4 @@
-//! The MTU of networks: the requested size, limited by the underlay and by the paths to other
-//! hosts.
+//! The MTU of networks: the requested size, limited by the underlay's MTU and by the path MTUs to other hosts.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,9 +31,9 @@ impl Tables {
         known.into_iter().for_each(|vtep| self.set_path_mtu(vtep, None));
     }
 
-    /// The largest IP packet that reaches all hosts of a network: the requested MTU, or else the
-    /// largest that fits the underlay. The result is less if a path to a VTEP of the network (a
-    /// host's or a foreign one) is known to take less. New containers get this MTU.
+    /// The largest IP packet that reaches all hosts of a network: the requested MTU, or else the largest that fits
+    /// the underlay. A lower path MTU to one of the network's VTEPs, a member's or a foreign one, reduces it. New
+    /// containers get this MTU.
     ///
     /// The result is never below the minimum of IP: 1280 with an IPv6 subnet (RFC 8200 section 5),
     /// else 576.
@@ -44,8 +43,7 @@ impl Tables {
         narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
-    /// VTEPs of a network whose path takes less than the network's widest packets, each with the
-    /// largest packet inside the tunnel.
+    /// The VTEPs of a network whose path MTU is too low for the network's largest packets, each with its inner MTU.
     pub(super) fn narrow(&self, network: &Network) -> Vec<(IpAddr, u16)> {
         let widest = self.underlay.widest_mtu(network);
         let inside = |mtu| self.underlay.inside(mtu, network.encrypted());

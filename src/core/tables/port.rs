@@ -1,4 +1,4 @@
-//! Ports of hosts that lead to containers, as users publish them.
+//! Published ports as users specify them: host ports that are forwarded to containers.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,10 +12,10 @@ use crate::wire::protocol::Protocol;
 pub const CHOSEN: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// The published ports that fit into the entry of a service or endpoint. Hosts of version 0.1 know no others.
 pub const IN_ENTRY: usize = 64;
-/// The most published ports of one service or endpoint. Telephone exchanges use 10,000 and more.
+/// The most published ports of one service or endpoint. VoIP servers use 10,000 and more.
 pub const MOST_PORTS: usize = 20_000;
 
-/// A port on hosts that leads to a port of containers.
+/// A port on hosts that is forwarded to a port of containers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -31,7 +31,7 @@ pub struct Published {
     /// The hosts that open the port.
     #[serde(default)]
     pub mode: PublishMode,
-    /// Where these hosts open the port; at all addresses if missing.
+    /// The bind address or interface; all addresses if missing.
     #[serde(default)]
     pub bind: Option<Bind>,
 }
@@ -41,14 +41,14 @@ pub struct Published {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
-    /// All hosts, and clients are spread over all containers.
+    /// All hosts (the routing mesh). Clients are balanced over all containers.
     #[default]
     Ingress,
     /// Hosts that have a container behind the port, and clients reach that one.
     Host,
 }
 
-/// Where on a host a port is open.
+/// The bind address or interface of a published port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
@@ -165,7 +165,7 @@ impl Published {
     }
 }
 
-/// Consecutive published ports that lead to consecutive ports.
+/// Consecutive published ports that are forwarded to consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRange {
     /// The first port.

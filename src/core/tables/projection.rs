@@ -1,4 +1,4 @@
-//! Makes the data plane's plan and the DNS zones from the records.
+//! Builds the data plane's plan and the DNS zones from the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl Tables {
         self.built.networks.get(id).cloned()
     }
 
-    /// The addresses of all containers on open networks, each with the VTEP of its host.
+    /// The addresses of all containers on non-internal networks, each with the VTEP of its host.
     fn callers(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         let open = self
             .endpoints
@@ -71,12 +71,12 @@ impl Tables {
         zones
     }
 
-    /// Whether a network in this host's plan needs an exit.
+    /// Whether a network in this host's plan needs egress.
     pub fn wants_exit(&self) -> bool {
         self.here().iter().any(|network| !network.internal)
     }
 
-    /// The subnets that programs on this host can reach, because a container here is on the
+    /// The subnets that processes of this host can reach, because a container here is on the
     /// network.
     pub fn host_subnets(&self) -> BTreeSet<IpNet> {
         self.open_to_host().values().flat_map(|n| n.pools.iter().map(|pool| pool.net)).collect()
@@ -89,7 +89,7 @@ impl Tables {
         networks.map(|n| (&n.id, n)).collect()
     }
 
-    /// The TAP of the host's own interface.
+    /// The TAP `vxmesh0`.
     pub fn host_port(&self) -> Option<PortId> {
         self.exit.as_ref()?.host
     }
@@ -110,9 +110,9 @@ impl Tables {
         Zone::new(&network.name, network.internal, entries, self.named_services(network))
     }
 
-    /// The networks for the plan, one for each VNI, because the data plane identifies networks by
-    /// VNI. An encrypted network goes before a plain one. Otherwise a member could expose an
-    /// encrypted network's frames by giving its VNI to a plain network.
+    /// The networks for the plan, one for each VNI, because the data plane identifies networks by VNI. An encrypted
+    /// network wins over an unencrypted one. Otherwise a member could expose an encrypted network's frames by
+    /// giving its VNI to an unencrypted network.
     fn live(&self) -> Vec<Id> {
         let mut networks = self.here();
         networks.dedup_by_key(|n| n.vni);
@@ -128,8 +128,8 @@ impl Tables {
         behind.collect()
     }
 
-    /// Networks with a TAP here, and those that outside clients reach through this host. Sorted by
-    /// VNI, encrypted ones first, then by id.
+    /// Networks with a TAP here, and those with ingress through this host. Sorted by VNI, encrypted ones first,
+    /// then by id.
     fn here(&self) -> Vec<&Network> {
         let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
         let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).collect();

@@ -1,4 +1,4 @@
-//! Published ports: the sockets that each host opens, and where they lead.
+//! Ingress through published ports: the sockets that each host listens on, and their forwarding targets.
 
 mod here;
 mod opening;
@@ -43,8 +43,8 @@ impl Tables {
         openings.into_iter().map(|(_, opening)| opening).collect()
     }
 
-    /// Where ports of services without a ready container lead. Containers that have called them before end
-    /// their connections there, and later ones are refused.
+    /// The targets of ports whose service has no ready container. Containers can still end their existing
+    /// connections there, and new ones are refused.
     fn idle_bindings<'a>(
         &self,
         openings: &'a [Opening],
@@ -65,7 +65,7 @@ impl Tables {
         all
     }
 
-    /// The UDP sockets that are closed only because their containers' hosts are out of reach.
+    /// The UDP sockets that are closed only because their containers' hosts are unreachable.
     pub(crate) fn suspended_udp_bindings(&self, openings: &[Opening], own: &[OwnAddress]) -> Vec<(Binding, Entrance)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
@@ -82,7 +82,7 @@ impl Tables {
         all
     }
 
-    /// Where the ports of a service or endpoint lead, if one of its containers is out of reach.
+    /// The forwarding targets of a service or endpoint, if one of its containers is unreachable.
     fn unreachable_targets(&self, owner: &Id) -> Option<(&Network, Vec<IpAddr>)> {
         let Some(service) = self.services.get(owner) else {
             let endpoint = self.endpoints.get(owner).filter(|e| !self.is_reachable(e))?;
@@ -134,11 +134,11 @@ impl Tables {
         ready
     }
 
-    /// The destinations for containers that call a published port of a host, by the called address.
-    /// An unspecified address stands for all addresses of all hosts.
+    /// The hairpin table: the targets for containers that connect to a host's published port, by destination. An
+    /// unspecified address stands for all addresses of all hosts.
     pub fn called(&self, openings: &[Opening], own: &[OwnAddress]) -> BTreeMap<(SocketAddr, u8), Entrance> {
         let number = |port: &Published| (port.protocol, port.published);
-        // Other hosts lead these ports to containers of their own, or nowhere.
+        // Other hosts forward these ports to containers of their own, or nowhere.
         let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
         let of_hosts: BTreeSet<_> = of_hosts.map(|o| number(&o.port)).collect();
         let idle = self.idle_bindings(openings, own).into_iter();
@@ -159,9 +159,9 @@ impl Tables {
         called
     }
 
-    /// The network through which outside clients reach a service or an endpoint. Containers on
-    /// several networks answer through their default route, so a service gets the network with most
-    /// default routes. Ready containers count first, because the default route moves while a container stops.
+    /// The ingress network of a service or an endpoint. Containers on several networks reply through their default
+    /// route, so a service gets the network with most default routes. Ready containers count first, because the
+    /// default route moves while a container stops.
     fn entrance_of(&self, owner: Owner<'_>) -> Option<&Network> {
         match owner {
             Owner::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
@@ -177,7 +177,7 @@ impl Tables {
         }
     }
 
-    /// Networks that are in every host's plan, because outside clients may come through any host.
+    /// The ingress networks. They are in every host's plan, because outside clients may enter at any host.
     pub fn entrances(&self) -> BTreeSet<&Id> {
         let everywhere = |owner: &Owner<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
         let owners = self.publishers().filter(everywhere);
@@ -204,8 +204,7 @@ impl Tables {
         sockets.into_iter().collect()
     }
 
-    /// The destinations for local containers which call another host's port, if each host leads the port to a different
-    /// container.
+    /// The hairpin targets for another host's port, if each host forwards that port to a different container.
     fn called_elsewhere(&self, opening: &Opening) -> Option<Vec<(Binding, Entrance)>> {
         if !matches!(opening.bindings, Err(Closed::Shared(_) | Closed::Elsewhere(_))) {
             return None;

@@ -1,5 +1,5 @@
-//! Hosts that are up, but with which this host cannot exchange frames. Their endpoints get no new connections of
-//! services and published ports.
+//! Nodes that are up, but unreachable on the data path. Their endpoints get no new connections from services and
+//! published ports.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::{Endpoint, Holder, Tables, Unreachable};
 
 impl Tables {
-    /// Sets the VTEPs that are out of reach. Returns whether they have changed.
+    /// Sets the unreachable VTEPs. Returns whether they have changed.
     pub fn set_unreachable(&mut self, vteps: BTreeMap<IpAddr, Unreachable>) -> bool {
         if self.unreachable == vteps {
             return false;

@@ -1,4 +1,4 @@
-//! Refused changes, and their sentences.
+//! The error of a rejected command.
 
 /// Why a change is refused: one sentence for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

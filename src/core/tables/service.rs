@@ -1,4 +1,4 @@
-//! Services: a name with endpoints behind it, and a virtual IP on each network.
+//! Services: a DNS name with backends behind it, and a load-balanced virtual IP on each network.
 
 mod check;
 
@@ -15,27 +15,26 @@ use crate::core::named;
 pub struct Service {
     /// Never changes.
     pub id: Id,
-    /// Unique, unless two parts of a split cluster each created a service with this name.
+    /// Unique, unless both sides of a partition created a service with this name.
     pub name: String,
     /// RFC 3339, UTC.
     pub created: String,
     /// The DNS answer for the service's name.
     pub mode: Mode,
-    /// How a backend is chosen.
+    /// The load-balancing algorithm.
     pub scheduler: Scheduler,
-    /// For how many seconds a client keeps its backend; `None` for no affinity.
+    /// The timeout of client affinity, in seconds; `None` for no affinity.
     pub affinity: Option<u32>,
-    /// How backends are tested; `None` if attached backends count as healthy.
+    /// `None` if attached backends count as healthy without a health check.
     pub health: Option<Health>,
     /// How long a detach waits for running flows to end, in seconds.
     pub drain: u32,
     /// Further names.
     pub aliases: Vec<String>,
-    /// Published ports.
     pub published: Vec<Published>,
     /// The networks that the service is on.
     pub networks: Vec<Id>,
-    /// Shares of new flows that users have changed after the attach, by endpoint id. They override
+    /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
     /// [`Backing::weight`].
     pub weights: BTreeMap<Id, u16>,
 }
@@ -54,8 +53,7 @@ pub struct ServiceCreate {
     pub mode: Mode,
     /// How an endpoint is chosen for a new flow.
     pub scheduler: Scheduler,
-    /// The time for which a client keeps its endpoint, in seconds; 1 to 86,400. `null` for no
-    /// affinity.
+    /// The timeout of client affinity, in seconds; 1 to 86,400. `null` for no affinity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub affinity: Option<u32>,
     /// The health check; `null` for none.
@@ -72,8 +70,7 @@ pub struct ServiceCreate {
     pub published: Vec<Published>,
 }
 
-/// How long a detach waits for running flows by default, in seconds. Docker's containers have as
-/// long from the signal to stop to their end.
+/// The default drain timeout, in seconds: as long as Docker waits between SIGTERM and SIGKILL.
 const DRAIN: u32 = 10;
 
 impl ServiceCreate {
@@ -115,15 +112,15 @@ named! {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Health {
-    /// The test.
+    /// The probe to send.
     pub probe: Probe,
-    /// The interval between tests, in milliseconds; 100 to 3,600,000.
+    /// The interval between probes, in milliseconds; 100 to 3,600,000.
     #[serde(default = "Health::interval")]
     pub interval_ms: u32,
-    /// The timeout of a test, in milliseconds; 10 to 60,000.
+    /// The timeout of a probe, in milliseconds; 10 to 60,000.
     #[serde(default = "Health::timeout")]
     pub timeout_ms: u32,
-    /// The number of failures in a row that make an endpoint unhealthy; at least 1.
+    /// The number of consecutive failures that make an endpoint unhealthy; at least 1.
     #[serde(default = "Health::retries")]
     pub retries: u8,
 }
@@ -148,7 +145,7 @@ impl Health {
     }
 }
 
-/// A test of an endpoint's health.
+/// The probe of a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -168,11 +165,9 @@ pub enum Probe {
 /// endpoint belongs to none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backing {
-    /// The service's id.
     pub service: Id,
-    /// The endpoint's share of new flows, unless [`Service::weights`] has another; 0 means none.
+    /// The load-balancing weight, unless [`Service::weights`] overrides it; 0 means no new flows.
     pub weight: u16,
-    /// The endpoint's state.
     pub standing: Standing,
 }
 
@@ -182,7 +177,7 @@ impl Service {
         self.networks.contains(network)
     }
 
-    /// An endpoint's share of new flows; 0 means none.
+    /// An endpoint's effective weight; 0 means no new flows.
     pub fn weight_of(&self, endpoint: &Id, backing: &Backing) -> u16 {
         self.weights.get(endpoint).copied().unwrap_or(backing.weight)
     }

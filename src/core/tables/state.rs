@@ -1,4 +1,4 @@
-//! The state of the tables, and its look-ups.
+//! The state of the tables, and its lookups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,11 +22,11 @@ pub struct Tables {
     pub(super) foreign: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// Local endpoints that have a TAP.
     pub(super) ports: BTreeMap<Id, PortId>,
-    /// Local endpoints that are virtual machines.
+    /// Local endpoints that are VMs.
     pub(super) machines: BTreeSet<Id>,
     /// The measured path MTU to each VTEP, in bytes of underlay packet.
     pub(super) paths: BTreeMap<IpAddr, u16>,
-    /// The VTEPs of hosts that are up, and out of reach.
+    /// The VTEPs of nodes that are up, but unreachable on the data path.
     pub(super) unreachable: BTreeMap<IpAddr, Unreachable>,
     /// The VTEPs of nodes that take partial TCP checksums.
     pub(super) partial_checksums: BTreeSet<IpAddr>,
@@ -38,12 +38,12 @@ pub struct Tables {
     pub(super) services: BTreeMap<Id, Service>,
     /// Virtual IPs by network and service.
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
-    /// The exit of networks that are not internal.
+    /// The egress configuration of networks that are not internal.
     pub(super) exit: Option<Arc<plan::Exit>>,
 }
 
 impl Tables {
-    /// Empty tables. `seed` keys the look-ups of the plans.
+    /// `seed` keys the hash tables of the plans.
     pub fn new(seed: u64, underlay: Underlay) -> Tables {
         Tables {
             seed,
@@ -81,7 +81,6 @@ impl Tables {
         self.lasting.get(network).map(|l| l.meter.read()).unwrap_or_default()
     }
 
-    /// This host's underlay.
     pub fn underlay(&self) -> Underlay {
         self.underlay
     }
@@ -190,7 +189,7 @@ impl Tables {
         self.ports.iter().find(|(_, p)| **p == port).map(|(id, _)| id)
     }
 
-    /// The name of a network for a sentence, or the short id of an unknown network.
+    /// The name of a network for a message, or the short id of an unknown network.
     pub(super) fn network_name(&self, id: &Id) -> String {
         self.networks.get(id).map_or_else(|| id.short(), |n| n.name.clone())
     }

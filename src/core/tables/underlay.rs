@@ -6,18 +6,17 @@ use super::network::{MTU_OPTION, parse_mtu, smallest_mtu};
 use super::{Allocator, Network, NewNetwork, Refusal};
 use crate::wire::{frame, sealed, vxlan};
 
-/// This host's underlay.
+/// This host's VTEP address and underlay MTU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// This host's VTEP.
     pub vtep: IpAddr,
     /// The MTU of the VTEP's interface, in bytes.
     pub mtu: u16,
 }
 
 impl Underlay {
-    /// The largest IP packet inside the tunnel, on a network that is encrypted or not. IPv6 always
-    /// has its minimum, because its datagrams may leave in fragments.
+    /// The largest inner MTU of a network. IPv6 always gets its minimum of 1280, because the outer datagrams may be
+    /// fragmented.
     pub fn largest_mtu(&self, encrypted: bool, ipv6: bool) -> u16 {
         let fits = self.inside(self.mtu, encrypted);
         if ipv6 { fits.max(frame::SMALLEST_MTU_V6) } else { fits }
@@ -33,7 +32,7 @@ impl Underlay {
         packet.saturating_sub(tunnel + seal)
     }
 
-    /// The MTU without the limits of paths. Earlier containers may still send packets of this size.
+    /// The MTU before path MTUs are applied. Containers that were attached earlier may still send packets of this size.
     pub(super) fn widest_mtu(&self, network: &Network) -> u16 {
         network.mtu.unwrap_or_else(|| self.largest_mtu(network.encrypted(), network.has_ipv6()))
     }
@@ -52,7 +51,7 @@ impl Underlay {
         let mtu = new.mtu.or(option);
         let largest = self.largest_mtu(new.encrypted(), ipv6);
         let taker = if new.encrypted() { "the encrypted tunnel" } else { "the tunnel" };
-        // The engine has told its user already that the network exists.
+        // The engine has already told its user that the network exists, so fall back to the default instead of failing.
         let mtu = mtu.filter(|mtu| *mtu <= largest || new.allocator != Allocator::Engine);
         let (smallest, family) = (smallest_mtu(ipv6), if ipv6 { "IPv6" } else { "IPv4" });
         match mtu {
@@ -60,13 +59,15 @@ impl Underlay {
                 Err(Refusal::Invalid(format!("MTU {mtu} is too small: {family} needs at least {smallest}")))
             }
             Some(mtu) if mtu > largest => Err(Refusal::Invalid(format!(
-                "MTU {mtu} does not fit the underlay: the largest possible is {largest}, because {} has an MTU of {} and {taker} takes {}",
+                "MTU {mtu} does not fit the underlay: the largest possible is {largest}, because {} has an MTU \
+                 of {} and {taker} takes {}",
                 self.vtep,
                 self.mtu,
                 self.mtu.saturating_sub(largest)
             ))),
             None if largest < smallest => Err(Refusal::Conflict(format!(
-                "the underlay's MTU of {} leaves {largest} bytes, and {family} needs at least {smallest}: raise the underlay's MTU",
+                "the underlay's MTU of {} leaves {largest} bytes, and {family} needs at least {smallest}: \
+                 raise the underlay's MTU",
                 self.mtu
             ))),
             mtu => Ok(mtu),

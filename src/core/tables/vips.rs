@@ -1,4 +1,4 @@
-//! A network's services, as the data plane balances them and as DNS names them.
+//! Builds a network's services for the load balancer and for DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! New endpoints: their names, addresses and MACs.
+//! Validates new endpoints: their names, addresses and MACs.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -93,7 +93,7 @@ impl Tables {
             .take(50)
             .collect();
         let usable = |name: &str| namesake(name).is_none() && self.check_dns_name(net, name, true).is_ok();
-        // A pod has an alias with its namespace behind the name.
+        // A pod has an alias `name.namespace`, which tells it from pods of that name in other namespaces.
         let is_longer =
             |alias: &&String| alias.strip_prefix(&fit).is_some_and(|rest| rest.starts_with('.')) && usable(alias);
         Ok(match fit.as_str() {
@@ -202,7 +202,8 @@ impl Tables {
     fn check_allowed(&self, net: &Network, allowed: &[IpNet]) -> Result<(), Refusal> {
         if allowed.len() > MOST_ALLOWED {
             return Err(Refusal::Invalid(format!(
-                "an endpoint can have {MOST_ALLOWED} allowed addresses at most: allow a prefix such as 10.0.0.0/24 instead"
+                "an endpoint can have {MOST_ALLOWED} allowed addresses at most: allow a prefix such as \
+                 10.0.0.0/24 instead"
             )));
         }
         allowed.iter().try_for_each(|prefix| self.check_allowed_prefix(net, *prefix))

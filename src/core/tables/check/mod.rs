@@ -1,4 +1,4 @@
-//! Checks of new records against those that exist.
+//! Validates new records against the existing ones.
 
 mod endpoint;
 mod network;

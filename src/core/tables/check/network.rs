@@ -1,4 +1,4 @@
-//! New networks and subnets: checks and defaults.
+//! Validates new networks and subnets, and fills in defaults.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -11,7 +11,6 @@ use crate::core::tables::network::{check_options, rfc3339, smallest_mtu};
 use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal, Tables, listed};
 use crate::wire::vxlan::Vni;
 
-/// The most subnets of a network.
 const MOST_POOLS: usize = 64;
 
 impl Tables {
@@ -84,7 +83,8 @@ impl Tables {
         let users = match (held.len(), services.len()) {
             (0, 0) => return Ok(()),
             (0, count) => format!(
-                "{} {}: remove with `vxmesh service rm`, or take off the network with `vxmesh service update --network-rm {name}`",
+                "{} {}: remove with `vxmesh service rm`, or take off the network with `vxmesh service update \
+                 --network-rm {name}`",
                 if count == 1 { "service" } else { "services" },
                 listed(services.iter().map(|s| &s.name))
             ),
@@ -95,7 +95,7 @@ impl Tables {
 
     fn check_vni(&self, vni: Vni) -> Result<(), Refusal> {
         if vni.get() == 0 {
-            return Err(Refusal::Invalid(format!("VNI 0 is no network's: choose one from 1 to {}", Vni::MAX)));
+            return Err(Refusal::Invalid(format!("VNI 0 is reserved: choose one from 1 to {}", Vni::MAX)));
         }
         match self.networks.values().find(|n| n.vni == vni) {
             Some(other) => Err(Refusal::Conflict(format!(
@@ -193,7 +193,8 @@ fn check_subnet(net: IpNet) -> Result<(), Refusal> {
         .find(|s| overlap(*s, net));
     match special {
         Some(special) => Err(Refusal::Invalid(format!(
-            "subnet {net} overlaps {special}, which has a meaning of its own: use a private range such as 10.0.0.0/24 or fd00::/64"
+            "subnet {net} overlaps {special}, which is a special-purpose range: use a private range such as \
+             10.0.0.0/24 or fd00::/64"
         ))),
         None => Ok(()),
     }

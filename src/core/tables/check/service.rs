@@ -37,7 +37,8 @@ impl Tables {
         let Some((endpoint, what, name)) = clash else { return Ok(()) };
         let network = self.network_name(network);
         Err(Refusal::Conflict(format!(
-            "{name} is the {what} of endpoint {} on network {network}, and would be that of service {} too: choose another, or detach that endpoint",
+            "{name} is the {what} of endpoint {} on network {network}, and would be that of service {} too: \
+             choose another, or detach that endpoint",
             endpoint.name, service.name
         )))
     }

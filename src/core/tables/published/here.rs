@@ -1,4 +1,4 @@
-//! The ports that a new container of this host cannot have for itself.
+//! The host ports that are in use, and that a new local container therefore cannot publish.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,12 @@ use crate::core::tables::{Protocol, PublishMode, Published, Tables};
 
 type Number = (Protocol, Option<u16>);
 
-/// The published ports of this host, at one moment.
+/// A snapshot of this host's published ports.
 #[derive(Debug, Default)]
 pub struct PortsHere {
     /// Ports of services and of this host's containers, each with the name of its holder.
     held: BTreeMap<Number, Vec<(Published, String)>>,
-    /// Ports that lead to containers of other hosts, unless a container of this host has them.
+    /// Ports that are forwarded to remote containers, unless a local container publishes them.
     passed_on: BTreeSet<Number>,
 }
 

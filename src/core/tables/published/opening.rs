@@ -1,4 +1,4 @@
-//! The sockets of one published port on this host.
+//! The listening sockets of one published port on this host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -16,14 +16,14 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// The socket at this address, as the plan has it.
+    /// The key of the plan's hairpin table for this socket at `ip`.
     pub(super) fn called_at(&self, ip: IpAddr) -> (SocketAddr, u8) {
         let protocol = if self.udp { protocol::UDP } else { protocol::TCP };
         (SocketAddr::new(ip, self.at.port()), protocol)
     }
 }
 
-/// A published port as this host has it.
+/// The state of a published port on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opening {
     /// The service or endpoint that publishes it.
@@ -53,10 +53,10 @@ pub enum Closed {
     /// The port belongs to an address or interface of other hosts.
     #[error("this host has no address {0}")]
     Elsewhere(Bind),
-    /// Another service or endpoint published the port earlier, on a host that was out of reach.
+    /// Another service or endpoint published the port earlier, during a partition.
     #[error("{0} has it")]
     Taken(String),
-    /// Containers of several hosts publish the port, and this host leads to another one.
+    /// Containers on several hosts publish the port, and this host forwards it to another one.
     #[error("on this host, the port leads to {0}")]
     Shared(String),
 }
@@ -96,7 +96,7 @@ pub(super) fn lead(
     let number = port.published.unwrap_or_default();
     let udp = port.protocol == Protocol::Udp;
     let binding = |place: &IpAddr| {
-        // Clients of both families reach a network that has only one.
+        // Prefer the client's family. Clients of both families reach a single-stack network.
         let ip = targets.iter().max_by_key(|ip| ip.is_ipv6() == place.is_ipv6())?;
         let to = SocketAddr::new(*ip, port.target);
         let binding = Binding { at: SocketAddr::new(*place, number), udp };
@@ -105,7 +105,7 @@ pub(super) fn lead(
     places.iter().filter_map(binding).collect()
 }
 
-/// The addresses at which this host opens a port.
+/// The local addresses to bind a port to.
 pub(super) fn places(bind: Option<&Bind>, own: &[OwnAddress]) -> Vec<IpAddr> {
     match bind {
         None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],

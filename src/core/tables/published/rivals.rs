@@ -1,4 +1,4 @@
-//! Decides who has a port that several services or containers want.
+//! Resolves conflicts between services and containers that publish the same port, and allocates port numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use super::opening::{Binding, Closed, Opening};
 use super::owner::Owner;
 use crate::core::tables::{CHOSEN, Id, Protocol, Published, Refusal, Tables};
 
-/// Sockets of this host that have an owner, by protocol, port and address.
+/// The owner of each listening socket, by protocol (`true` for UDP), port and address.
 #[derive(Default)]
 struct Taken<'a>(BTreeMap<(bool, u16, IpAddr), Owner<'a>>);
 
@@ -18,7 +18,7 @@ impl<'a> Taken<'a> {
         self.0.extend(keys.map(|key| (key, owner)));
     }
 
-    /// The owner of a socket that cannot be open beside those of `opening`.
+    /// The owner of a socket that conflicts with those of `opening`.
     fn rival(&self, opening: &Opening) -> Option<Owner<'a>> {
         let mut bindings = opening.bindings.iter().flatten();
         bindings.find_map(|(binding, _)| self.beside(binding))
@@ -35,10 +35,10 @@ impl<'a> Taken<'a> {
     }
 }
 
-/// Closes the ports that lead to others on this host. The openings come with their owners, the oldest first.
+/// Closes the ports that lose a conflict on this host. `openings` come with their owners, the oldest first.
 ///
-/// Containers of several hosts may publish one port. Each host leads it to its own container, or else to the oldest.
-/// Two parts of a split cluster may also have published a port of a service twice. Then the older owner has it.
+/// Containers on several hosts may publish one port. Each host forwards it to its own container, or else to the
+/// oldest. Both sides of a partition may also have published the same service port. Then the older owner wins.
 pub(super) fn decide(openings: &mut [(Owner<'_>, Opening)]) {
     let mut near = Taken::default();
     openings.iter().filter(|(o, _)| o.is_here()).for_each(|(o, opening)| near.add(*o, opening));

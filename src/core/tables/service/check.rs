@@ -1,4 +1,4 @@
-//! Checks of a service's own settings and names.
+//! Validates a service's own settings and names.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,10 @@ use crate::core::tables::{Id, PublishMode, Published, Refusal, ServiceBody, chec
 
 /// The most aliases, and the most published ports, of one service.
 const MANY: usize = 64;
-/// The most networks of one service.
 const NETWORKS: usize = 32;
-/// The most weights. Aliases, ports, networks and weights together must fit one entry.
+/// Aliases, ports, networks and weights together must fit one entry.
 const WEIGHTS: usize = 64;
-/// The longest affinity, a day, and the longest time to drain, in seconds.
+/// The longest affinity timeout and drain timeout, in seconds.
 const DAY: u32 = 24 * 3600;
 /// The longest path of a health check, in bytes.
 const PATH: usize = 256;
@@ -62,7 +61,8 @@ impl Service {
             (Mode::Dnsrr, None, _) => "a scheduler (--scheduler rr)",
         };
         Err(invalid(format!(
-            "service {} would have {what}, which mode dnsrr cannot honour, because clients choose among the addresses themselves: leave it out, or use --endpoint-mode vip",
+            "service {} would have {what}, which mode dnsrr cannot honour, because clients choose among the \
+             addresses themselves: leave it out, or use --endpoint-mode vip",
             self.name
         )))
     }
@@ -85,7 +85,8 @@ impl Service {
         let everywhere = |port: &&Published| port.mode == PublishMode::Ingress && port.protocol.opens_on_hosts();
         match self.published.iter().find(everywhere) {
             Some(port) if self.mode == Mode::Dnsrr => Err(Refusal::Invalid(format!(
-                "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish it with mode=host, or use --endpoint-mode vip",
+                "service {} would publish {port} on every host, but has no virtual IP in mode dnsrr: publish \
+                 it with mode=host, or use --endpoint-mode vip",
                 self.name
             ))),
             _ => Ok(()),
@@ -125,7 +126,8 @@ fn check_service_name(name: &str) -> Result<(), Refusal> {
     let all = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b));
     if !ends || !all || name.len() > 63 {
         return Err(invalid(format!(
-            "{name:?} cannot be the name of a service: use 1 to 63 letters, digits, \"_\" and \"-\", beginning and ending with a letter or digit"
+            "{name:?} cannot be the name of a service: use 1 to 63 letters, digits, \"_\" and \"-\", beginning \
+             and ending with a letter or digit"
         )));
     }
     check_not_tasks(name)
