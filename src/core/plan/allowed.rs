@@ -1,7 +1,7 @@
-//! Addresses that containers may use besides their own (`attach --allow-address`).
+//! Allowed address pairs: addresses that containers may use besides their own (`attach --allow-address`).
 //!
-//! If several containers may use an address, one container has the address at a time. ARP and ND tell
-//! the workers which container.
+//! If several containers may use an address, as with VRRP, one holds it at a time. The workers learn which from ARP
+//! and ND.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use super::target::{Neighbor, Target};
 use crate::core::bounds::MAX_SHARED_ADDRESSES;
 use crate::core::map::{self, Map};
 
-/// The containers that may use further addresses of a network.
+/// A longest-prefix-match table of a network's allowed addresses.
 #[derive(Debug)]
 pub struct Allowed {
     /// The containers that may use each prefix, in order.
@@ -53,13 +53,13 @@ impl Allowed {
         })
     }
 
-    /// The containers that may have an address. A container that may use *all* addresses is a router,
-    /// and passes on packets of others.
+    /// The containers that may hold an address. A container that may use *all* addresses is a router: it forwards
+    /// packets of others, and holds no address.
     fn candidates(&self, ip: IpAddr) -> impl Iterator<Item = &[Neighbor]> {
         self.by_prefix(ip).filter(|(length, _)| *length > 0).map(|(_, neighbors)| neighbors)
     }
 
-    /// The places of the containers that may have an address, each once.
+    /// The TAPs and VTEPs of the containers that may hold an address, each once.
     pub(super) fn places(&self, ip: IpAddr) -> Vec<Target> {
         let mut places: Vec<Target> = self.candidates(ip).flatten().map(|n| n.target).collect();
         places.sort_unstable();
@@ -79,7 +79,7 @@ impl Allowed {
         self.by_prefix(ip).any(|(_, neighbors)| neighbors.binary_search(by).is_ok())
     }
 
-    /// Whether a container at this place may send from an address.
+    /// Whether a container at this TAP or VTEP may send from an address.
     pub(super) fn may_send_at(&self, ip: IpAddr, place: Target) -> bool {
         self.by_prefix(ip).any(|(_, neighbors)| {
             let first = neighbors.partition_point(|n| n.target < place);
@@ -87,7 +87,7 @@ impl Allowed {
         })
     }
 
-    /// The container that has an address: the last one to announce the address, or the only candidate.
+    /// The container that holds an address: the last one to announce it, or the only candidate.
     pub(super) fn holder(&self, ip: IpAddr) -> Option<&Neighbor> {
         let heard = self.holders.by_address.load().get(&ip).copied();
         let find = |by: Neighbor| self.candidates(ip).find_map(|n| Some(&n[n.binary_search(&by).ok()?]));
@@ -97,7 +97,7 @@ impl Allowed {
         })
     }
 
-    /// Notes that a container has an address.
+    /// Learns that a container holds an address.
     pub(super) fn note(&self, ip: IpAddr, by: Neighbor) {
         if self.holders.by_address.load().get(&ip) == Some(&by) {
             return;
@@ -128,7 +128,7 @@ impl Allowed {
     }
 }
 
-/// Removes an address of the place that has most. `None` if that is the place of the newcomer.
+/// Evicts an address of the TAP or VTEP that holds most. `None` if that is the newcomer's own.
 fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> Option<(IpAddr, Neighbor)> {
     let mut held: BTreeMap<Target, (usize, IpAddr)> = BTreeMap::new();
     for (ip, by) in holders.iter() {
@@ -139,8 +139,7 @@ fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> Opti
     if most == newcomer { None } else { holders.remove_entry(&ip) }
 }
 
-/// The container that has each address, as far as several may have it. Only workers write. The
-/// plans of one network share it.
+/// The current holder of each shared address. Only workers write it. All plans of one network share it.
 #[derive(Debug, Default)]
 pub struct Holders {
     by_address: ArcSwap<BTreeMap<IpAddr, Neighbor>>,

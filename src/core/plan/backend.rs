@@ -1,4 +1,4 @@
-//! The backends of a service, and how one is chosen.
+//! The backends of a service, and the load-balancing algorithms.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Scheduler {
-    /// Each backend in turn, as often as its weight says.
+    /// Weighted round robin.
     #[default]
     #[serde(rename = "rr")]
     RoundRobin,
@@ -31,9 +31,8 @@ pub enum Standing {
     Unhealthy,
     /// The endpoint is about to be detached: it takes no new flows, and keeps its old ones.
     Draining,
-    /// The endpoint's host does not answer or is out of reach, and may soon be back: the endpoint takes no
-    /// new flows, and keeps connections. Flows of datagrams stay for half a minute after the
-    /// last answer.
+    /// The endpoint's host is unresponsive or unreachable, and may soon be back: the endpoint takes no new flows,
+    /// and keeps its connections. Datagram flows stay for 30 seconds after the last reply.
     Silent,
 }
 
@@ -47,10 +46,8 @@ impl Standing {
 /// A backend's address, of the same family as the virtual IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backend {
-    /// The endpoint's address.
     pub ip: IpAddr,
-    /// The backend's share of new flows, relative to the other weights. 0 means no new flows.
+    /// Relative to the other backends' weights. 0 means no new flows.
     pub weight: u16,
-    /// The endpoint's state.
     pub standing: Standing,
 }

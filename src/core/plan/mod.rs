@@ -1,4 +1,4 @@
-//! The plan: an immutable snapshot of everything that the data plane needs to know.
+//! The plan: an immutable snapshot of the data plane's forwarding state, with FDBs, neighbor tables and virtual IPs.
 //!
 //! The daemon builds and publishes a new [`Plan`] for every change. Each worker reads it once
 //! per batch. A plan never changes in place, so no lock is needed, and each frame sees either the
@@ -7,10 +7,10 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `mod` | the plan: networks, ports, addresses, published ports |
-//! | `target` | the places to which frames go: TAPs and VTEPs |
+//! | `target` | forwarding targets: TAPs and VTEPs |
 //! | `allowed` | addresses that containers may use besides their own |
-//! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the tables by which one is chosen |
-//! | `rules` | destinations outside that are closed to containers |
+//! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
+//! | `rules` | the egress deny list |
 
 mod allowed;
 mod backend;
@@ -81,8 +81,8 @@ impl Plan {
         plan
     }
 
-    /// Adds containers that may call published ports of any network: the address of each, and the
-    /// VTEP of its host. If two hosts claim an address, neither may use it.
+    /// Adds the containers that may connect to published ports of any network (hairpin): the address of each, and
+    /// the VTEP of its host. If two hosts claim an address, neither may use it.
     pub fn with_callers(mut self, callers: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
         for (ip, vtep) in callers {
             let home = self.callers.entry(ip).or_insert(vtep);
@@ -93,8 +93,8 @@ impl Plan {
         self
     }
 
-    /// Whether the host with this VTEP has a container with this address, which may call published
-    /// ports of any network.
+    /// Whether the host with this VTEP has a container with this address, which may connect to published ports of
+    /// any network.
     pub fn is_caller(&self, ip: IpAddr, vtep: IpAddr) -> bool {
         self.callers.get(&ip) == Some(&vtep)
     }
@@ -111,10 +111,10 @@ impl Plan {
         self.partial_checksums.contains_key(&vtep) && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
     }
 
-    /// The ledger of an encrypted network. `None` for plain and unknown ones.
+    /// The counters of an encrypted network. `None` for unencrypted and unknown ones.
     pub fn ledger(&self, vni: Vni) -> Option<&Ledger> {
         if !self.encrypted {
-            return None; // saves the look-up if no network is encrypted
+            return None; // saves the lookup if no network is encrypted
         }
         self.network(vni)?.encrypted.as_deref()
     }
@@ -124,7 +124,7 @@ impl Plan {
         self.port(id).is_some() || self.exit.as_ref().is_some_and(|exit| exit.is_outside(id))
     }
 
-    /// The network that has an exit and a subnet with this address.
+    /// The network with egress that has this address in a subnet.
     pub fn network_at(&self, ip: IpAddr) -> Option<&Network> {
         let mut open = self.networks.values().filter(|network| network.exit.is_some());
         open.find(|network| network.subnet_of(ip).is_some()).map(|network| &**network)
@@ -140,17 +140,17 @@ impl Plan {
         self.exit.as_ref().map(|exit| exit.port)
     }
 
-    /// The exit of any network that has one.
+    /// The egress configuration of any network that has one.
     pub(crate) fn exit(&self) -> Option<&Exit> {
         self.exit.as_deref()
     }
 
-    /// The TAP of the host's own interface.
+    /// The TAP `vxmesh0`.
     pub fn host(&self) -> Option<PortId> {
         self.exit.as_ref()?.host
     }
 
-    /// The destination of connections to a listener of the edge process.
+    /// The ingress target of a listener of the edge process.
     pub fn entrance(&self, listener: u32) -> Option<Entrance> {
         self.exit.as_ref()?.entrances.get(&listener).copied()
     }
@@ -172,22 +172,22 @@ impl Plan {
     }
 }
 
-/// The exit: how packets leave this host's networks.
+/// The configuration of egress and ingress: how packets leave and enter this host's networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     /// The edge's TAP.
     pub port: PortId,
-    /// The TAP `vxmesh0`, by which programs of the host reach containers.
+    /// The TAP `vxmesh0`, through which processes of the host reach containers.
     pub host: Option<PortId>,
     /// The MAC of the edge's interface.
     pub mac: Mac,
-    /// The destinations that containers may not reach. The switch asks the exit of the sender's network,
-    /// so the exits of one plan may differ in [`Rules::allowed`].
+    /// The egress deny list. The switch uses that of the sender's network, so the networks of one plan may differ
+    /// in [`Rules::allowed`].
     pub rules: Rules,
-    /// The destinations of clients outside, by the edge's listeners.
+    /// Ingress targets, by the edge's listeners.
     pub entrances: BTreeMap<u32, Entrance>,
-    /// As `entrances`, by the address, port and protocol that containers connect to. An unspecified
-    /// address means all addresses of all hosts.
+    /// The hairpin table: as `entrances`, by the address, port and protocol that containers connect to. An
+    /// unspecified address means all addresses of all hosts.
     pub bindings: BTreeMap<(SocketAddr, u8), Entrance>,
     /// The VTEPs of all hosts of the cluster. Clients outside may come through any of them.
     pub hosts: Vec<IpAddr>,
@@ -215,7 +215,7 @@ impl Exit {
         self.port == port || self.host == Some(port)
     }
 
-    /// The destination of a container's connection to a host's published port.
+    /// The target of a container's connection to a host's published port (hairpin).
     pub fn binding(&self, to: SocketAddr, protocol: u8) -> Option<Entrance> {
         if let Some(binding) = self.bindings.get(&(to, protocol)) {
             return Some(*binding);
@@ -227,14 +227,13 @@ impl Exit {
     }
 }
 
-/// The destination of connections to a published port.
+/// Where connections to a published port are forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entrance {
-    /// The network.
     pub vni: Vni,
     /// A virtual IP or a container, and its port.
     pub to: SocketAddr,
-    /// Whether clients send datagrams.
+    /// UDP rather than TCP.
     pub udp: bool,
 }
 
@@ -247,8 +246,7 @@ pub struct Port {
     pub mac: Mac,
     /// The only allowed source addresses, besides the link-local one made from the MAC.
     pub addresses: Vec<IpAddr>,
-    /// Whether the endpoint is a virtual machine, which learns of its router from advertisements. The daemon configures
-    /// all others.
+    /// Whether the endpoint is a VM, which needs router advertisements. The daemon configures the routes of all others.
     pub machine: bool,
 }
 
@@ -262,9 +260,7 @@ impl Port {
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// The endpoint's MAC.
     pub mac: Mac,
-    /// The endpoint's addresses.
     pub addresses: Vec<IpAddr>,
     /// The VTEP of its host.
     pub vtep: IpAddr,
@@ -273,23 +269,20 @@ pub struct Remote {
 /// A subnet and the address at which the network's router answers in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
-    /// The subnet.
     pub net: IpNet,
     /// The router's address in it, the containers' gateway.
     pub gateway: IpAddr,
 }
 
-/// The daemon's description of one network. [`Network::new`] makes the look-up tables from
-/// it.
+/// The input from which [`Network::new`] builds one network's lookup tables.
 #[derive(Clone, Debug, Default)]
 pub struct Spec {
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
-    /// Its subnets.
     pub subnets: Vec<Subnet>,
-    /// Whether broadcast and multicast are replicated (`--opt multicast`).
+    /// Whether broadcast and multicast are flooded (`--opt multicast`).
     pub multicast: bool,
-    /// The counters of an encrypted network (`--opt encrypted`); `None` for a plain one.
+    /// The counters of an encrypted network (`--opt encrypted`); `None` for an unencrypted one.
     pub encrypted: Option<Arc<Ledger>>,
     /// Counts the traffic of the containers here.
     pub meter: Arc<Meter>,
@@ -297,22 +290,22 @@ pub struct Spec {
     pub ports: Vec<Port>,
     /// Endpoints of other hosts.
     pub remotes: Vec<Remote>,
-    /// Foreign VTEPs. Frames for unknown MACs go to them too, and the switch learns MACs from them.
+    /// Foreign VTEPs. Unknown unicast is flooded to them, and the switch learns MACs from them.
     pub foreign: Vec<IpAddr>,
     /// VTEPs with a path MTU below `mtu`, each with the largest inner IP packet that reaches it, in
     /// bytes. Entries of `mtu` or more have no effect.
     pub narrow: Vec<(IpAddr, u16)>,
     /// The virtual IPs of the network's services.
     pub vips: Vec<Arc<Vip>>,
-    /// The exit, if the network has one.
+    /// `None` if the network has no egress.
     pub exit: Option<Arc<Exit>>,
-    /// Whether the network will have an exit as soon as the edge process is there.
+    /// Whether the network will have egress once the edge process is ready.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
     pub published: PublishedPorts,
     /// Addresses that endpoints may use besides their own.
     pub allowed: Vec<(IpNet, Neighbor)>,
-    /// The endpoints that have such addresses at present.
+    /// The endpoints that currently hold such addresses.
     pub holders: Arc<Holders>,
 }
 
@@ -351,20 +344,19 @@ impl FromIterator<(IpAddr, PortSet)> for PublishedPorts {
     }
 }
 
-/// One network, ready for look-ups.
+/// The forwarding state of one network.
 #[derive(Debug)]
 pub struct Network {
     /// The network's identifier on the wire.
     pub vni: Vni,
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
-    /// Its subnets.
     pub subnets: Vec<Subnet>,
     /// The MAC at which the router answers, the same on every host.
     pub router_mac: Mac,
-    /// Whether broadcast and multicast are replicated.
+    /// Whether broadcast and multicast are flooded.
     pub multicast: bool,
-    /// The counters of an encrypted network; `None` for a plain one.
+    /// The counters of an encrypted network; `None` for an unencrypted one.
     pub encrypted: Option<Arc<Ledger>>,
     /// Counts the traffic of the containers here.
     pub meter: Arc<Meter>,
@@ -374,17 +366,19 @@ pub struct Network {
     pub members: Vec<IpAddr>,
     /// Foreign VTEPs, in order, each once.
     pub foreign: Vec<IpAddr>,
-    /// The exit, if the network has one.
+    /// `None` if the network has no egress.
     pub exit: Option<Arc<Exit>>,
-    /// Whether the network will have an exit as soon as the edge process is there.
+    /// Whether the network will have egress once the edge process is ready.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
     pub published: PublishedPorts,
-    /// Sorted by VTEP. Nearly always empty.
+    /// Inner path MTUs below `mtu`, sorted by VTEP. Nearly always empty.
     narrow: Vec<(IpAddr, u16)>,
-    /// `members`, for look-ups.
+    /// `members`, for lookups.
     is_member: Map<IpAddr, ()>,
+    /// The static FDB, from the cluster's tables.
     fdb: Map<Mac, Target>,
+    /// The neighbor table, from which the switch answers ARP and ND.
     neighbors: Map<IpAddr, Neighbor>,
     allowed: Allowed,
     /// Virtual IPs with their versions. Packets of known flows only need the version, without
@@ -396,7 +390,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Builds the look-up tables. If two endpoints claim an address or MAC, a local one wins, and
+    /// Builds the lookup tables. If two endpoints claim an address or MAC, a local one wins, and
     /// among equals the first.
     pub fn new(seed: u64, vni: Vni, spec: Spec) -> Network {
         let mut fdb = map::map(seed);
@@ -452,12 +446,12 @@ impl Network {
         }
     }
 
-    /// The place of the endpoint with this MAC.
+    /// FDB lookup: the TAP or VTEP of the endpoint with this MAC.
     pub fn lookup(&self, mac: Mac) -> Option<Target> {
         self.fdb.get(&mac).copied()
     }
 
-    /// The group that takes frames to this MAC, on a host with several workers.
+    /// The shard that receives frames to this MAC, on a host with several workers.
     #[inline]
     pub fn group_for(&self, mac: Mac) -> Group {
         if mac.is_multicast() || mac == self.router_mac { Group::COMMON } else { Group::of(mac) }
@@ -511,12 +505,12 @@ impl Network {
         self.can_share(ip) && is_one_host(ip) && self.allowed.may_send(ip, by)
     }
 
-    /// Whether an endpoint at this place may send from an address that is not its own.
+    /// Whether an endpoint at this TAP or VTEP may send from an address that is not its own.
     pub fn may_send_at(&self, ip: IpAddr, place: Target) -> bool {
         self.can_share(ip) && is_one_host(ip) && self.allowed.may_send_at(ip, place)
     }
 
-    /// The places of all endpoints that may have an address besides their own.
+    /// The TAPs and VTEPs of all endpoints that may have an address besides their own.
     pub fn places_of(&self, ip: IpAddr) -> Vec<Target> {
         if self.is_shared(ip) { self.allowed.places(ip) } else { Vec::new() }
     }
@@ -568,7 +562,7 @@ impl Network {
         found.map_or(self.mtu, |at| self.narrow[at].1)
     }
 
-    /// Whether the network has a way out, or will have one soon.
+    /// Whether the network has egress, or will have it soon.
     pub fn leads_out(&self) -> bool {
         self.exit.is_some() || self.awaits_exit
     }
@@ -588,7 +582,7 @@ impl Network {
         self.is_member.contains_key(&vtep)
     }
 
-    /// Whether clients outside may reach the network through this VTEP.
+    /// Whether ingress traffic may reach the network through this VTEP.
     pub fn is_entrance(&self, vtep: IpAddr) -> bool {
         let exit = self.exit.as_ref().filter(|_| !self.published.is_empty());
         exit.is_some_and(|exit| exit.hosts.contains(&vtep))
@@ -600,7 +594,7 @@ impl Network {
     }
 }
 
-/// Whether an address can be that of one host.
+/// Whether an address is a valid unicast source.
 fn is_one_host(ip: IpAddr) -> bool {
     let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || broadcast)

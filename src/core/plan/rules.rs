@@ -1,10 +1,10 @@
-//! Destinations that are closed to containers.
+//! The egress deny list: destinations that containers may not reach.
 
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
-/// Addresses at which clouds give a machine its secrets, beside the link-local ones.
+/// The addresses of cloud metadata services that are not link-local. They hand out the instance's credentials.
 const METADATA: [IpAddr; 4] = [
     IpAddr::V4(std::net::Ipv4Addr::new(100, 100, 100, 200)), // Alibaba
     IpAddr::V4(std::net::Ipv4Addr::new(168, 63, 129, 16)),   // Azure
@@ -15,14 +15,14 @@ const METADATA: [IpAddr; 4] = [
 /// The destinations outside their network that containers of this host may not reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// The subnets of the cluster's networks. Always refused.
+    /// The subnets of the cluster's networks. Always denied.
     pub subnets: Vec<IpNet>,
-    /// Where hosts of the cluster and foreign VTEPs receive data and gossip: a container could
-    /// write there in its host's name. Always refused.
+    /// The VXLAN and gossip ports of members and foreign VTEPs. After SNAT, a container's packets would seem to
+    /// come from its host. Always denied.
     pub underlay: Vec<SocketAddr>,
-    /// This host's own addresses. Refused unless allowed.
+    /// This host's own addresses. Denied unless in `allowed`.
     pub own: Vec<IpAddr>,
-    /// Where other hosts may serve metrics. Refused unless allowed.
+    /// Where other hosts may serve metrics. Denied unless in `allowed`.
     pub metrics: Vec<SocketAddr>,
     /// The destinations that `--allow-egress` opens.
     pub allowed: Vec<IpNet>,
@@ -39,23 +39,23 @@ impl Rules {
             && (allowed || !(is_near(ip) || self.own.contains(&ip) || self.metrics.contains(&to)))
     }
 
-    /// Whether an address is one of the cluster's networks'.
+    /// Whether an address is in one of the cluster's networks.
     pub fn is_inside(&self, ip: IpAddr) -> bool {
         self.subnets.iter().any(|net| net.contains(&ip))
     }
 }
 
-/// Whether an address belongs to no single host, or means this host to a socket.
+/// Whether an address is not unicast, is reserved, or means the local host to a socket.
 fn is_nobody(ip: IpAddr) -> bool {
     let special = match ip {
         IpAddr::V4(ip) => ip.is_broadcast() || ip.octets()[0] == 0 || ip.octets()[0] >= 240,
-        // Mapped and compatible IPv4 addresses.
+        // IPv4-mapped and IPv4-compatible addresses.
         IpAddr::V6(ip) => ip.to_ipv4().is_some(),
     };
     special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified()
 }
 
-/// Link-local addresses, and others at which a cloud answers this machine only.
+/// Link-local addresses and cloud metadata services.
 fn is_near(ip: IpAddr) -> bool {
     let link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),

@@ -1,18 +1,18 @@
-//! The order in which backends take new flows. Each change of a virtual IP makes a new table, and
-//! choosing a backend costs one look-up.
+//! Load-balancing tables: weighted round robin and Maglev consistent hashing. Each change of a virtual IP builds a
+//! new table, so choosing a backend costs one lookup.
 
 use std::net::IpAddr;
 
 use super::backend::Backend;
 
-/// The longest wheel, unless there are more backends. Weights are rounded to it.
+/// The longest round-robin table, unless there are more backends. Weights are scaled down to fit.
 const WHEEL: usize = 1024;
 
-/// Sizes of Maglev tables. Primes, because steps of any length then reach every entry.
+/// Sizes of Maglev tables. Prime, so that every skip visits all entries.
 const SIZES: [usize; 5] = [251, 1_021, 4_093, 16_381, 65_521];
 
-/// Entries for each backend in a Maglev table. With this many, shares are right to about 3 %, and
-/// 1,000 services with 100 backends take 8 MB.
+/// Entries per backend in a Maglev table. With this many, shares are accurate to about 3 %, and 1,000 services with
+/// 100 backends take 8 MB.
 const PLACES: usize = 32;
 
 /// A table for weighted round robin. Each usable backend has entries in proportion to its weight,
@@ -42,7 +42,7 @@ fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// The look-up table of Maglev (Eisenbud et al., NSDI 2016, section 3.4). The backends take turns
+/// The lookup table of Maglev (Eisenbud et al., NSDI 2016, section 3.4). The backends take turns
 /// as in [`wheel`], so each gets entries in proportion to its weight. In its turn, a backend takes
 /// the next free entry of its own sequence. The sequence depends on addresses only, so every host
 /// makes the same table.
@@ -62,7 +62,7 @@ pub(super) fn maglev(vip: IpAddr, backends: &[Backend], usable: &[u16]) -> Box<[
     table.into_iter().flatten().collect()
 }
 
-/// A backend's sequence of entries.
+/// A backend's permutation of the table's entries.
 struct Preference {
     place: usize,
     skip: usize,
@@ -90,8 +90,8 @@ pub(in crate::core) fn stir(seed: u64, ip: IpAddr) -> u64 {
     mix(mix(seed ^ (bits >> 64) as u64) ^ bits as u64)
 }
 
-/// The finalizer of SplitMix64 (Steele, Lea, Flood 2014), over the next number of its
-/// sequence: every bit of the input moves half of the output's.
+/// The finalizer of SplitMix64 (Steele, Lea, Flood 2014), over the next number of its sequence: each input bit
+/// flips about half of the output bits.
 pub(in crate::core) fn mix(n: u64) -> u64 {
     let n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ n >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

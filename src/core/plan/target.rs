@@ -1,4 +1,4 @@
-//! The places to which frames go.
+//! Forwarding targets: local TAPs and remote VTEPs.
 
 use std::net::IpAddr;
 
@@ -27,11 +27,9 @@ pub enum Target {
     Vtep(IpAddr),
 }
 
-/// The endpoint behind an address.
+/// An entry of the neighbor table: the endpoint behind an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Neighbor {
-    /// Where the endpoint is.
     pub target: Target,
-    /// The endpoint's MAC.
     pub mac: Mac,
 }

@@ -9,13 +9,11 @@ use super::schedule;
 /// The daemon's description of a virtual IP.
 #[derive(Clone, Debug)]
 pub struct VipSpec {
-    /// The address.
     pub ip: IpAddr,
     /// See [`Vip::version`]; never 0.
     pub version: u64,
-    /// How a backend is chosen.
     pub scheduler: Scheduler,
-    /// For how long a client keeps its backend after its last new flow.
+    /// The timeout of client affinity, counted from the client's last new flow.
     pub affinity: Option<Duration>,
     /// All backends, in any order.
     pub backends: Vec<Backend>,
@@ -24,14 +22,12 @@ pub struct VipSpec {
 /// A virtual IP of a service on one network, with the scheduler's table.
 #[derive(Debug)]
 pub struct Vip {
-    /// The address.
     pub ip: IpAddr,
     /// Changes with every change of the virtual IP, and is unique within this daemon. A flow checks
     /// its backend again when the version has changed.
     pub version: u64,
-    /// How a backend is chosen.
     pub scheduler: Scheduler,
-    /// For how long a client keeps its backend after its last new flow.
+    /// The timeout of client affinity, counted from the client's last new flow.
     pub affinity: Option<Duration>,
     /// All backends, in the order of their addresses, each once.
     pub backends: Vec<Backend>,
@@ -67,13 +63,11 @@ impl Vip {
         self.table.is_empty()
     }
 
-    /// The backend with this address.
     pub fn backend(&self, ip: IpAddr) -> Option<&Backend> {
         self.backends.binary_search_by_key(&ip, |b| b.ip).ok().map(|at| &self.backends[at])
     }
 
-    /// Goes once round the scheduler's table, starting at a position. A backend may come several
-    /// times.
+    /// Iterates once over the scheduler's table, from a position and wrapping around. A backend may come several times.
     pub(in crate::core) fn around(&self, place: u64) -> impl Iterator<Item = &Backend> {
         let start = place.checked_rem(self.table.len() as u64).unwrap_or(0) as usize;
         let (before, from) = self.table.split_at(start);
