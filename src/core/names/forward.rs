@@ -1,5 +1,5 @@
-//! Chooses upstream resolvers for forwarded questions. Resolvers are asked in order. If one does
-//! not answer, the next is asked. The number of questions is limited.
+//! DNS forwarding: chooses the upstream resolver for each query, with retries, failover and a limit on pending
+//! queries. Resolvers are tried in order.
 //!
 //! ```text
 //! begin -> next -> (send, wait until the deadline) -> heard   -> the answer
@@ -7,7 +7,7 @@
 //!           +------------------------------------------+
 //! ```
 //!
-//! The caller sends the messages, waits, and must [`end`] every question.
+//! The caller sends the messages, waits, and must [`end`] every query.
 //!
 //! [`end`]: Forwarder::end
 
@@ -21,29 +21,26 @@ use hickory_proto::rr::RecordType;
 use super::message::{Request, Transport};
 use crate::core::Now;
 
-/// Most questions that wait for upstream resolvers.
+/// The most queries that wait for upstream resolvers.
 pub const MOST_IN_FLIGHT: usize = 1024;
-/// Most waiting questions of one client. Others still get answers while one client floods.
+/// The most pending queries of one client, so that others still get answers while it floods.
 pub const MOST_OF_ONE: usize = 128;
-/// If so many clients have failures at a resolver, those whose rest is over are forgotten.
+/// Once so many clients have failures at a resolver, those whose backoff has expired are forgotten.
 pub const MOST_REMEMBERED: usize = 4096;
-/// How long one resolver has to answer.
+/// The timeout of one attempt.
 pub const PATIENCE: Duration = Duration::from_millis(1500);
-/// How long all resolvers together have. Most clients ask again after five seconds, and should get
-/// an error before that.
+/// The timeout of all attempts together. Most clients retry after five seconds, and should get an error before that.
 pub const BUDGET: Duration = Duration::from_secs(4);
-/// A resolver that failed this often in a row rests for [`REST`]. Then a single question tries it
-/// again. Failures are counted for each client, and for all together. A resolver that rests for a
-/// client gets no questions of that client, who has waited long enough, and now gets errors at
-/// once. For other clients, a resolver that has failed is only asked last: the first client may
-/// have asked for names that no resolver can answer.
+/// After this many consecutive failures, a resolver is in backoff for [`REST`]. Then a single query probes it.
+/// Failures are counted per client, and for all together. A client that has put a resolver into backoff has waited
+/// long enough: it skips the resolver, and gets errors at once. Other clients only try that resolver last, since
+/// the first one may have asked for names that no resolver can answer.
 const FAILURES: u32 = 3;
-/// How long a resolver rests after several failures in a row.
+/// The backoff of a failing resolver.
 pub const REST: Duration = Duration::from_secs(2);
-/// The port of resolvers.
 const PORT: u16 = 53;
 
-/// How often a resolver is asked the same question, since datagrams get lost.
+/// Attempts per resolver and query, since datagrams get lost.
 const ROUNDS: usize = 2;
 
 /// The length and some fields of a DNS header (RFC 1035, section 4.1.1).
@@ -54,7 +51,7 @@ const CODE: u8 = 0x0f;
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
-/// The upstream resolvers with their failures, and the waiting questions. `C` identifies clients.
+/// The upstream resolvers with their failures, and the waiting queries. `C` identifies clients.
 #[derive(Debug)]
 pub struct Forwarder<C> {
     upstreams: Vec<Upstream<C>>,
@@ -72,7 +69,7 @@ struct Upstream<C> {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Record {
-    /// Failures in a row.
+    /// Consecutive failures.
     failures: u32,
     rests_until: Now,
 }
@@ -87,7 +84,7 @@ impl Record {
         self.rests_until = now + REST;
     }
 
-    /// A question tries the resolver again. Others skip it meanwhile.
+    /// A query probes the resolver after its backoff. Others skip it meanwhile.
     fn tried(&mut self, now: Now) {
         if self.failures >= FAILURES {
             self.rests_until = now + REST;
@@ -95,17 +92,17 @@ impl Record {
     }
 }
 
-/// A question that waits for an upstream resolver.
+/// A query that waits for an upstream resolver.
 #[derive(Debug)]
 pub struct Question<C> {
     client: C,
-    /// The question with the client's id.
+    /// The query with the client's id.
     message: Vec<u8>,
     /// Length of the header and the question section.
     head: usize,
     end: Now,
-    /// The resolvers that were asked, once for each attempt. After a refusal, a resolver is listed
-    /// twice, and is not asked again.
+    /// The resolvers that were tried, once for each attempt. After an error response, a resolver is listed twice,
+    /// and is not tried again.
     tried: Vec<SocketAddr>,
     id: u16,
     /// The first error from a resolver. The client gets it if there is no better answer.
@@ -117,25 +114,23 @@ pub struct Question<C> {
 pub struct Attempt {
     /// The resolver. Answers from other addresses must be ignored.
     pub upstream: SocketAddr,
-    /// The message to send.
     pub message: Vec<u8>,
     /// After this time, call [`Forwarder::failed`].
     pub deadline: Now,
 }
 
-/// The meaning of a message that came after an [`Attempt`].
+/// What a message that arrived after an [`Attempt`] means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
     /// The answer, for the client.
     Answer(Vec<u8>),
-    /// The resolver has refused: go on with [`Forwarder::next`].
+    /// The resolver has returned an error: go on with [`Forwarder::next`].
     Next,
-    /// The message is no answer to this question: wait on.
+    /// The message does not match this query: keep waiting.
     Noise,
 }
 
 impl<C: Clone + Ord> Forwarder<C> {
-    /// Starts without resolvers.
     pub fn new() -> Forwarder<C> {
         Forwarder { upstreams: Vec::new(), waiting: BTreeMap::new(), in_flight: 0 }
     }
@@ -157,7 +152,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         self.upstreams = upstreams;
     }
 
-    /// The number of waiting questions.
+    /// The number of waiting queries.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
@@ -168,7 +163,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         self.upstreams.iter().map(|upstream| upstream.for_one.len()).sum()
     }
 
-    /// Begins a question from [`super::Verdict::Forward`]. If the client or all clients have too
+    /// Begins a query from [`super::Verdict::Forward`]. If the client or all clients have too
     /// many, the error is the answer for the client: SERVFAIL.
     pub fn begin(&mut self, now: Now, client: C, message: Vec<u8>) -> Result<Question<C>, Vec<u8>> {
         let Some(head) = head_of(&message) else { return Err(Vec::new()) };
@@ -182,7 +177,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         Ok(Question { client, message, head, end, tried, id: 0, poor: None })
     }
 
-    /// Ends a question, and makes room for others.
+    /// Ends a query, and frees its slot.
     pub fn end(&mut self, question: &Question<C>) {
         self.in_flight = self.in_flight.saturating_sub(1);
         if let Some(count) = self.waiting.get_mut(&question.client) {
@@ -193,14 +188,14 @@ impl<C: Clone + Ord> Forwarder<C> {
         }
     }
 
-    /// Chooses the next resolver. `id` must be random. `None` if no resolver or no time is left:
-    /// then the client gets [`Question::give_up`].
+    /// Chooses the next resolver. `id` must be random, against forged responses (RFC 5452). `None` if no resolver
+    /// or no time is left: then the client gets [`Question::give_up`].
     pub fn next(&mut self, now: Now, question: &mut Question<C>, id: u16) -> Option<Attempt> {
         let left = question.end.checked_sub(now).filter(|left| !left.is_zero())?;
         let asked = |u: &Upstream<C>| question.tried.iter().filter(|a| **a == u.address).count();
         let rests = |u: &Upstream<C>| u.for_one.get(&question.client).is_some_and(|r| r.rests(now));
         let fit = self.upstreams.iter_mut().filter(|u| asked(u) < ROUNDS && !rests(u));
-        // Chooses the first of the resolvers that were asked least.
+        // Of the resolvers that were tried least, the first that is not in backoff.
         let upstream = fit.min_by_key(|u| (asked(u), u.for_all.rests(now)))?;
         upstream.for_all.tried(now);
         if let Some(record) = upstream.for_one.get_mut(&question.client) {
@@ -225,14 +220,14 @@ impl<C: Clone + Ord> Forwarder<C> {
         let code = answer[3] & CODE;
         let same = answer[4..6] == [0, 1]
             && answer.get(HEADER..question.head).is_some_and(|theirs| theirs.eq_ignore_ascii_case(&asked[HEADER..]));
-        // A resolver that cannot read the question may send an error without it.
+        // A resolver that cannot parse the query may send an error without a question section.
         let error_alone = answer[4..6] == [0, 0] && code != 0;
         if !same && !error_alone {
             return Heard::Noise;
         }
         self.answered(question);
         if same {
-            // The question with the client's upper and lower case, which some clients check.
+            // Restore the client's case in the name, which some clients check (0x20 encoding).
             answer[HEADER..question.head].copy_from_slice(&asked[HEADER..]);
             answer[..2].copy_from_slice(&asked[..2]);
             if code != SERVFAIL && code != REFUSED {
@@ -240,6 +235,7 @@ impl<C: Clone + Ord> Forwarder<C> {
             }
             question.poor.get_or_insert(answer);
         }
+        // Listing the resolver again uses up its attempts.
         question.tried.extend(question.tried.last().copied());
         Heard::Next
     }
@@ -251,7 +247,7 @@ impl<C: Clone + Ord> Forwarder<C> {
         }
     }
 
-    /// Takes note that the last resolver cannot be reached, or did not answer in time.
+    /// Records that the last resolver was unreachable, or timed out.
     pub fn failed(&mut self, now: Now, question: &Question<C>) {
         if let Some(upstream) = self.asked_last(question) {
             upstream.for_all.fail(now);
@@ -275,7 +271,7 @@ impl<C: Clone + Ord> Default for Forwarder<C> {
 }
 
 impl<C> Question<C> {
-    /// Shortens an answer to the length that the client takes.
+    /// Truncates an answer to the size that the client accepts.
     pub fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
         Request::read(&self.message).map(|r| r.fit(transport, answer)).unwrap_or_default()
     }
@@ -286,13 +282,13 @@ impl<C> Question<C> {
         label > 0 && self.message.get(HEADER + 1 + label) == Some(&0)
     }
 
-    /// The answer for the client if no resolver is left: the first error from a resolver, or
-    /// SERVFAIL. A name without a dot does not exist then. Many resolvers, such as systemd-resolved, never
-    /// look for one and answer with an error, after which clients would wait or ask again.
+    /// The answer for the client if no resolver is left: the first error from a resolver, or SERVFAIL. A
+    /// single-label name gets NXDOMAIN. Many resolvers, such as systemd-resolved, never look one up and answer with
+    /// an error, after which clients would wait or retry.
     ///
     /// A refused AAAA query gets an empty answer, as in DNS64 (RFC 6147, section 5.1.2). dnsmasq without an upstream
     /// refuses AAAA for names that have only an A record. glibc then uses the A record, but musl fails the whole
-    /// look-up after five seconds.
+    /// lookup after five seconds.
     pub fn give_up(&mut self) -> Vec<u8> {
         if self.is_single_label() {
             return refuse(&self.message, ResponseCode::NXDomain);
@@ -311,7 +307,7 @@ pub fn at(ip: IpAddr) -> SocketAddr {
     SocketAddr::new(ip, PORT)
 }
 
-/// Length of the header and the question section. The name in the question is not compressed.
+/// Length of the header and the question section, whose name is not compressed.
 fn head_of(message: &[u8]) -> Option<usize> {
     let mut at = HEADER;
     loop {
@@ -325,7 +321,7 @@ fn head_of(message: &[u8]) -> Option<usize> {
     (end <= message.len()).then_some(end)
 }
 
-/// The answer to a message with only this code. Empty if the message is no question.
+/// A response with only this RCODE. Empty if the message is not a query.
 fn refuse(message: &[u8], code: ResponseCode) -> Vec<u8> {
     Request::read(message).map(|r| r.refuse(code)).unwrap_or_default()
 }

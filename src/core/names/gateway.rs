@@ -1,20 +1,18 @@
-//! DNS questions to a network's gateway, for virtual machines and programs of the host, which
-//! cannot use the resolver at 127.0.0.11. Questions and answers are whole frames with UDP
-//! datagrams. An answer never exceeds the network's MTU.
+//! DNS at a network's gateway address, for VMs and processes of the host, which cannot use the resolver at
+//! 127.0.0.11. Queries and answers are whole frames with UDP datagrams. An answer never exceeds the network's MTU.
 
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::wire::frame::{View, protocol};
 
-/// The port of DNS.
 const PORT: u16 = 53;
 const UDP_HEADER: usize = 8;
 
-/// Whether a frame to the gateway looks like a question. Only checks the headers.
+/// Whether a frame to the gateway looks like a query. Only checks the headers.
 pub fn is_question(view: &View) -> bool {
     view.protocol == protocol::UDP && !view.fragment && view.ports.1 == PORT
 }
 
-/// The UDP datagram in a question's frame, with its header.
+/// The UDP datagram in a query's frame, with its header.
 pub fn datagram<'a>(frame: &'a [u8], view: &View) -> &'a [u8] {
     let datagram = &frame[view.l4..view.end];
     // `View::parse` has checked that the length is within the packet.
@@ -22,7 +20,7 @@ pub fn datagram<'a>(frame: &'a [u8], view: &View) -> &'a [u8] {
     &datagram[..length]
 }
 
-/// The DNS message in a question's frame.
+/// The DNS message in a query's frame.
 pub fn message<'a>(frame: &'a [u8], view: &View) -> &'a [u8] {
     &datagram(frame, view)[UDP_HEADER..]
 }
@@ -33,7 +31,7 @@ pub fn room(view: &View, mtu: u16) -> u16 {
     mtu.saturating_sub(header + UDP_HEADER as u16)
 }
 
-/// Writes the frame with an answer to the question in `view`. `None` if the message is longer than
+/// Writes the frame with an answer to the query in `view`. `None` if the message is longer than
 /// a datagram can be.
 pub fn answer(view: &View, message: &[u8]) -> Option<Vec<u8>> {
     let (to, from) = view.ports;

@@ -1,20 +1,20 @@
-//! Reads questions, and writes answers.
+//! Parses DNS queries, and builds responses.
 
 use hickory_proto::op::{Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
-/// The longest question that is read, in bytes. Real questions are below 512.
+/// The longest query that is read, in bytes. Real queries are below 512.
 pub const LARGEST_QUESTION: usize = 4096;
 
 /// The longest answer over UDP inside a container, where no path MTU limits it.
 pub const LARGEST_DATAGRAM: u16 = 4096;
 
-/// The TTL of answers about the cluster, in seconds. With Docker's 600, clients would use addresses
-/// of containers that are long gone. Five seconds are still enough to save repeated questions.
+/// The TTL of answers about the cluster, in seconds. With Docker's 600, clients would use addresses of containers
+/// that are long gone. Five seconds are still enough to absorb repeated queries.
 pub const TTL: u32 = 5;
 
-/// The transport of a question and its answer.
+/// The transport of a query and its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// UDP. The answer has at most this many bytes. A longer answer is truncated (TC), and the
@@ -26,23 +26,23 @@ pub enum Transport {
     Tcp,
 }
 
-/// Most additional records in a question: an OPT record, and perhaps a signature. More could cost
-/// much time, since each record's name may be a long chain of pointers.
+/// The most additional records in a query: an OPT record, and perhaps a signature. More could cost much CPU time,
+/// since each record's name may be a long chain of compression pointers.
 const MOST_EXTRAS: u16 = 2;
 /// Every client accepts answers of this length over UDP (RFC 1035).
 const SMALLEST_LIMIT: u16 = 512;
 /// The longest answer that upstream resolvers may send over UDP, so that it is not fragmented (RFC
 /// 9715).
 const UPSTREAM_LIMIT: u16 = 1232;
-/// A header, an OPT record without options, and the type and class of a question.
+/// Bytes of a header, an OPT record without options, and QTYPE and QCLASS.
 const FIXED: usize = 12 + 11 + 4;
 /// Bytes of a record besides name and data: type, class, TTL and length.
 const RECORD: usize = 10;
-/// For this many records, the name is a pointer of two bytes. hickory-proto writes names in full
-/// after the 120th.
+/// For this many records, the name is a two-byte compression pointer. hickory-proto writes names in full after the
+/// 120th.
 const POINTERS: usize = 100;
 
-/// A client's message, as far as it could be read.
+/// A client's message, as far as it could be parsed.
 pub(super) struct Request {
     metadata: Metadata,
     query: Option<Query>,
@@ -72,7 +72,7 @@ impl Request {
         if self.metadata.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);
         }
-        // RFC 9619: a query has exactly one question.
+        // RFC 9619: QDCOUNT must be 1.
         if counts.queries != 1 {
             return Err(ResponseCode::FormErr);
         }
@@ -99,7 +99,7 @@ impl Request {
         Ok(())
     }
 
-    /// The name and the type in question, or the error code.
+    /// QNAME and QTYPE, or the error code.
     pub(super) fn question(&self) -> Result<(&Name, RecordType), ResponseCode> {
         match (&self.query, self.fault) {
             (_, Some(fault)) => Err(fault),
@@ -120,8 +120,8 @@ impl Request {
         POINTERS + rest / (name + RECORD + data)
     }
 
-    /// Writes an answer with these records for the name in question. `whole` says whether these are
-    /// all. Then `extras` are added if there is room: the client will ask for them next.
+    /// Builds a response with these records for QNAME. `whole` says whether these are all. If so, `extras` go into
+    /// the additional section if they fit: the client would ask for them next.
     pub(super) fn reply(&self, transport: Transport, data: Vec<RData>, extras: Vec<Record>, whole: bool) -> Vec<u8> {
         let mut reply = self.head(ResponseCode::NoError);
         // The client then asks again over TCP. Clients without TCP, such as musl before 1.2.4, use the
@@ -142,12 +142,12 @@ impl Request {
         encode(&reply)
     }
 
-    /// Writes an answer with only this code.
+    /// Builds a response with only this RCODE.
     pub(super) fn refuse(&self, code: ResponseCode) -> Vec<u8> {
         encode(&self.head(code))
     }
 
-    /// Writes the question for an upstream resolver. EDNS options and signatures only concern the
+    /// Writes the query for an upstream resolver. EDNS options and signatures only concern the
     /// client and this server (RFC 6891), and are not forwarded.
     pub(super) fn forwarded(&self) -> Vec<u8> {
         let mut message = Message::new(self.metadata.id, MessageType::Query, OpCode::Query);
@@ -164,8 +164,8 @@ impl Request {
         encode(&message)
     }
 
-    /// Shortens a resolver's answer that is too long for the client. Some resolvers compress no names, or ignore the
-    /// limit, and musl would read the first 512 bytes only.
+    /// Truncates a resolver's answer that is too long for the client. Some resolvers compress no names, or ignore
+    /// the limit, and musl would read the first 512 bytes only.
     pub(super) fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
         let limit = self.limit(transport);
         if answer.len() <= limit {
@@ -183,7 +183,7 @@ impl Request {
             if reply.answers.is_empty() {
                 return self.reply(transport, Vec::new(), Vec::new(), false);
             }
-            // Clients need no authorities beside answers.
+            // Drop the authority section first: clients do not need it beside answers.
             if std::mem::take(&mut reply.authorities).is_empty() {
                 reply.answers.truncate(reply.answers.len() * limit / bytes.len());
                 reply.metadata.truncation = matches!(transport, Transport::Datagram(_));
@@ -196,13 +196,13 @@ impl Request {
         reply.metadata = Metadata::response_from_request(&self.metadata);
         reply.metadata.response_code = code;
         reply.metadata.recursion_available = true;
-        // This server is the authority on the cluster's names.
+        // This server is authoritative for the cluster's names.
         reply.metadata.authoritative = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
         reply.queries.extend(self.query.clone());
         reply.edns = self.edns.as_ref().map(|theirs| {
             let mut edns = Edns::new();
             edns.set_max_payload(LARGEST_DATAGRAM);
-            // RFC 3225: copied, though nothing is signed here.
+            // RFC 3225: the DO bit is copied, though nothing is signed here.
             edns.set_dnssec_ok(theirs.flags().dnssec_ok);
             edns
         });

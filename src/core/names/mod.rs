@@ -1,27 +1,28 @@
-//! DNS for containers: answers questions about the cluster, and forwards all others.
+//! DNS and service discovery for containers: answers queries for the cluster's names, and forwards all others.
 //!
-//! [`answer`] takes the asker's [`View`] of the cluster and a DNS message. The result is the
-//! answer's bytes, or the decision to ask an upstream resolver. [`forward`] then chooses the
-//! resolver. hickory-proto implements the protocol. This module does no I/O.
+//! [`answer`] takes the client's [`View`] of the cluster and a DNS message. The result is the answer's bytes, or
+//! the decision to ask an upstream resolver. [`forward`] then chooses the resolver. hickory-proto implements the
+//! protocol. This module does no I/O.
 //!
 //! The first matching rule decides:
 //!
-//! | question | answer |
-//! | --- | --- |
-//! | a response, or less than a header | none, so that two servers never answer each other in circles |
-//! | another opcode; not one question; another class; a zone transfer | NOTIMP; FORMERR; REFUSED; REFUSED |
-//! | a name, an alias, or either with `.network` behind it, of an endpoint or a service on a network that the asker is on | its addresses, shuffled; NOERROR without data for other types; HINFO for ANY (RFC 8482) |
-//! | `tasks.` and a service's name or alias | the addresses of the endpoints that take new flows |
-//! | `_port._proto.` and a name of a service that serves there | SRV (RFC 2782) to `service.network`, or to each endpoint for `tasks.` and DNS round robin |
-//! | the reverse name of such an endpoint's or service's address | PTR to `name.network` |
-//! | any of these names below [`DOMAIN`] | the same |
-//! | anything else below [`DOMAIN`], or in a subnet of the cluster; a name that a network of the cluster has or had | NXDOMAIN; never forwarded |
-//! | anything else, from a container that is on internal networks only | NXDOMAIN |
-//! | anything else by a gateway, from an endpoint of an internal network | REFUSED, and later [`nxdomain_after_refusal`] |
-//! | anything else by a gateway, from a program of the host | REFUSED |
-//! | anything else | forwarded |
+//! 1. A response, or less than a header: no answer, so that two servers never loop.
+//! 2. Another opcode: NOTIMP. QDCOUNT other than 1: FORMERR. Another class, or a zone transfer: REFUSED.
+//! 3. The name or alias of an endpoint or a service on one of the client's networks, with or without `.network`:
+//!    its addresses, shuffled. NODATA for other types, and HINFO for ANY (RFC 8482).
+//! 4. `tasks.` and a service's name or alias: the addresses of the endpoints that take new flows.
+//! 5. `_port._proto.` and a name of a service with that port: SRV (RFC 2782) to `service.network`, or to each
+//!    endpoint for `tasks.` and DNS round robin.
+//! 6. The reverse name of such an endpoint's or service's address: PTR to `name.network`.
+//! 7. Any of these names below [`DOMAIN`]: the same.
+//! 8. Anything else below [`DOMAIN`] or in a subnet of the cluster, or a name that a network of the cluster has or
+//!    had: NXDOMAIN, never forwarded.
+//! 9. From a container that is on internal networks only: NXDOMAIN.
+//! 10. At a gateway, from an endpoint of an internal network: REFUSED, and later [`nxdomain_after_refusal`].
+//! 11. At a gateway, from a process of the host: REFUSED.
+//! 12. Anything else is forwarded.
 //!
-//! The work for each question is bounded: a question has a few kilobytes and one name, and an
+//! The work for each query is bounded: a query has a few kilobytes and one name, and an
 //! answer has at most as many records as fit.
 
 pub mod forward;
@@ -45,9 +46,8 @@ use records::{Found, any, chosen, to_name};
 use reverse::Reverse;
 pub use zone::{Entry, Known, Service, Task, View, Zone};
 
-/// The domain of all names of the cluster. Programs that look up a name without a dot only in search
-/// domains find `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so
-/// no other names are there.
+/// The domain of all names of the cluster. Programs that look up a name without a dot only in search domains find
+/// `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so no public name collides.
 pub const DOMAIN: &str = "vxmesh.internal";
 
 /// What to do with a message.
@@ -55,7 +55,7 @@ pub const DOMAIN: &str = "vxmesh.internal";
 pub enum Verdict {
     /// Send these bytes back.
     Answer(Vec<u8>),
-    /// Send this question to an upstream resolver; see [`forward::Forwarder`]. The message has the
+    /// Send this query to an upstream resolver; see [`forward::Forwarder`]. The message has the
     /// client's id.
     Forward(Vec<u8>),
     /// Send no answer.
@@ -90,7 +90,7 @@ pub fn answer(view: &View, transport: Transport, message: &[u8], seed: u64) -> V
     }
 }
 
-/// A second answer to `message`, if the first `answer` has refused to look outside.
+/// A second answer to `message`, if the first `answer` was a REFUSED for an external name.
 ///
 /// A VM may have another resolver on another network. glibc and systemd-resolved turn to that one after REFUSED, and
 /// glibc would not after NXDOMAIN. musl asks all resolvers at once, ignores REFUSED, and waits for five seconds if none
@@ -120,7 +120,7 @@ fn lookup<'a>(view: &'a View, name: &Name, kind: RecordType) -> Option<Found<'a>
     }
 }
 
-/// Looks up a name that is no reverse name.
+/// Looks up a forward name.
 fn named<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<Found<'a>> {
     if let Some(named) = view.find(key) {
         let of = |v4: bool| {
@@ -140,7 +140,7 @@ fn named<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<Found<'a>> {
 /// Looks up a reverse name in the cluster's subnets.
 fn pointer(view: &View, reverse: &Reverse, kind: RecordType) -> Found<'static> {
     let Some(ip) = reverse.address() else {
-        // A shorter name is the parent of addresses, and exists. Names below an address do not.
+        // A shorter name is an empty non-terminal, and exists. Names below an address do not.
         return if reverse.below { Found::NoName } else { Found::NoData };
     };
     match (view.name_of(ip), kind) {

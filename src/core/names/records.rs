@@ -1,4 +1,4 @@
-//! The result of a look-up, and the records that are made from it.
+//! The result of a lookup, and helpers that build resource records from it.
 
 use std::net::IpAddr;
 
@@ -9,16 +9,16 @@ use rand_core::{Rng, SeedableRng};
 
 use super::zone::Target;
 
-/// The cluster's knowledge of a name.
+/// The result of looking up a name that the cluster owns.
 pub(super) enum Found<'a> {
     /// Addresses of one family.
     Addresses(Vec<IpAddr>),
     /// The targets that serve a port.
     Targets(u16, Vec<&'a Target>),
     Record(RData),
-    /// The name exists, and has no record of this type.
+    /// NODATA: the name exists, and has no record of this type.
     NoData,
-    /// The cluster would own the name, but it does not exist.
+    /// NXDOMAIN: the cluster would own the name, but it does not exist.
     NoName,
 }
 
@@ -27,13 +27,13 @@ pub(super) fn to_name(name: &str) -> Option<Name> {
     Name::from_labels(name.split('.').map(str::as_bytes)).ok()
 }
 
-/// Answers an ANY question with a single HINFO record instead of all records (RFC 8482, section
+/// Answers an ANY query with a single HINFO record instead of all records (RFC 8482, section
 /// 4.2).
 pub(super) fn any() -> Found<'static> {
     Found::Record(RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new())))
 }
 
-/// Takes as many elements as there is room for, in random order. Returns whether these are all.
+/// A partial Fisher-Yates shuffle: takes up to `room` elements in random order. Returns whether these are all.
 pub(super) fn chosen<T>(mut all: Vec<T>, room: usize, seed: u64) -> (Vec<T>, bool) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let count = all.len();

@@ -1,5 +1,4 @@
-//! Reverse names: addresses written backwards, below in-addr.arpa (RFC 1035) and ip6.arpa (RFC
-//! 3596).
+//! Parses reverse DNS names, below in-addr.arpa (RFC 1035) and ip6.arpa (RFC 3596).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -24,7 +24,7 @@ pub(super) fn lookup<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<
     let Some(named) = view.find(rest) else { return view.is_known(rest).then_some(Found::NoName) };
     Some(match labels[..] {
         [port, protocol] => at_port(named, port, protocol, kind),
-        // `_tcp.name` exists, because names exist below it.
+        // `_tcp.name` is an empty non-terminal: it exists because names exist below it.
         [protocol] if ports(named).any(|(_, p)| p == protocol) => Found::NoData,
         _ => Found::NoName,
     })

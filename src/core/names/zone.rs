@@ -1,4 +1,4 @@
-//! The names of each network, and each asker's view of them.
+//! One DNS zone for each network, and each client's view of them (split-horizon DNS).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::wire::protocol::Protocol;
 /// An endpoint with its names and addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
-    /// The endpoint's own name, for reverse look-ups of its addresses.
+    /// The endpoint's own name, for reverse lookups of its addresses.
     pub name: &'a str,
     /// Other names of the endpoint.
     pub aliases: &'a [String],
@@ -24,7 +24,7 @@ pub struct Entry<'a> {
 /// with `tasks.` before them always have the tasks' addresses.
 #[derive(Clone, Debug)]
 pub struct Service<'a> {
-    /// The service's own name, for reverse look-ups of its virtual IPs. No endpoint or other
+    /// The service's own name, for reverse lookups of its virtual IPs. No endpoint or other
     /// service can have this name.
     pub name: &'a str,
     /// Other names of the service. Endpoints and other services may share them.
@@ -33,7 +33,6 @@ pub struct Service<'a> {
     pub vips: Option<Vec<IpAddr>>,
     /// The endpoints that take new flows.
     pub tasks: Vec<Task<'a>>,
-    /// The service's ports.
     pub ports: Vec<(u16, Protocol)>,
 }
 
@@ -44,7 +43,7 @@ pub struct Task<'a> {
     pub name: &'a str,
     /// The endpoint's addresses, of both families.
     pub addresses: &'a [IpAddr],
-    /// The endpoint's share of new flows.
+    /// The endpoint's load-balancing weight.
     pub weight: u16,
 }
 
@@ -59,8 +58,7 @@ pub struct Zone {
     pointers: BTreeMap<IpAddr, String>,
 }
 
-/// The names that each network of the cluster has or had, after the network's name. All are in lower
-/// case.
+/// The names that each network of the cluster has or had, paired with the network's name. All are in lower case.
 pub type Known = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
 
 /// The addresses and ports of a name.
@@ -74,7 +72,7 @@ pub(super) struct Named {
     exclusive: bool,
 }
 
-/// The ports of a service, and their targets.
+/// The SRV data of a service: its ports, and their targets.
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) ports: Vec<(u16, Protocol)>,
@@ -91,8 +89,8 @@ pub(super) struct Target {
 }
 
 impl Zone {
-    /// Collects the names of the network called `network`. If the network is `internal`, its
-    /// endpoints may not ask outside. If two services have one name, the first one gets it.
+    /// Collects the names of the network called `network`. If the network is `internal`, its endpoints' queries are
+    /// not forwarded. If two services have one name, the first one gets it.
     pub fn new<'a>(
         network: &str,
         internal: bool,
@@ -156,11 +154,11 @@ pub struct View {
     subnets: Arc<[IpNet]>,
     known: Known,
     place: Place,
-    /// Tried first behind names without a dot.
+    /// The search domain that is tried first for names without a dot.
     domain: Option<String>,
 }
 
-/// Where the asker is.
+/// Where the query comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Place {
     /// In a container, which has no other resolver.
@@ -168,21 +166,21 @@ enum Place {
     Container,
     /// In a container whose engine has a resolver, too.
     Engine,
-    /// Behind a gateway. A virtual machine may have more resolvers, on its other networks.
+    /// A VM that asks its gateway. It may have more resolvers, on its other networks.
     Machine,
-    /// On this host.
+    /// A process of this host.
     Host,
 }
 
 impl View {
     /// Makes a view of these networks' names. `subnets` are the subnets of all networks of the
-    /// cluster. Questions about their addresses are never forwarded.
+    /// cluster. Queries about their addresses are never forwarded.
     pub fn new(mut zones: Vec<Arc<Zone>>, subnets: Arc<[IpNet]>) -> View {
         zones.sort_by(|a, b| a.name.cmp(&b.name));
         View { zones, subnets, known: Known::default(), place: Place::Container, domain: None }
     }
 
-    /// Adds the names that are never asked outside, where somebody else may have them.
+    /// Adds the names that are never forwarded upstream, where somebody else may own them.
     pub fn knowing(self, known: Known) -> View {
         View { known, ..self }
     }
@@ -197,12 +195,12 @@ impl View {
         View { place: Place::Engine, ..self }
     }
 
-    /// The view of a virtual machine, which asks its network's gateway.
+    /// The view of a VM, which asks its network's gateway.
     pub fn of_machine(self) -> View {
         View { place: Place::Machine, ..self }
     }
 
-    /// Changes the view for a program on this host. It asks the gateway of network `own`.
+    /// Changes the view for a process of this host. It asks the gateway of network `own`.
     /// If several networks have a name, `own` comes first.
     pub fn of_host(mut self, own: &Arc<Zone>) -> View {
         self.zones.sort_by_key(|zone| !Arc::ptr_eq(zone, own));
@@ -210,9 +208,8 @@ impl View {
         self
     }
 
-    /// The answer to questions about names outside, if they are not forwarded. Questions from programs
-    /// of the host are not, because the program may be the host's own resolver, and would get its
-    /// question back.
+    /// The RCODE for external names, if they are not forwarded. Queries from processes of the host are not: the
+    /// process may be the host's own resolver, which would cause a forwarding loop.
     pub(super) fn refusal(&self) -> Option<ResponseCode> {
         let internal = self.zones.iter().all(|zone| zone.internal);
         match self.place {
@@ -243,8 +240,8 @@ impl View {
     /// Whether a network of the cluster has or had `name`, also as `tasks.name` or `name.network`.
     pub(super) fn is_known(&self, name: &str) -> bool {
         let name = name.strip_prefix("tasks.").unwrap_or(name);
-        // An alias such as `www.example.com` stands for a name outside, which others still need. An
-        // engine may have a name on another of the container's networks.
+        // An alias such as `www.example.com` shadows an external name, which other clients still need. An engine
+        // may have a name on another of the container's networks.
         let alone = !name.contains('.') && self.place != Place::Engine;
         self.known.iter().any(|(network, names)| {
             let inside = inside(name, network).is_some_and(|name| names.contains(name));
@@ -257,7 +254,7 @@ impl View {
         self.zones.iter().find_map(|zone| zone.pointers.get(&ip)).map(String::as_str)
     }
 
-    /// Whether reverse questions about these addresses are never forwarded.
+    /// Whether reverse queries about these addresses are never forwarded.
     pub(super) fn keeps(&self, net: &IpNet) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(net))
     }
