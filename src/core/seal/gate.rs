@@ -1,4 +1,4 @@
-//! Protects against floods of handshakes. Only messages that pass these checks cost X25519
+//! DoS protection for handshakes: MACs, cookies and rate limits. Only messages that pass these checks cost X25519
 //! operations.
 //!
 //! * *mac1* covers the receiver's public key and the message before it. The key for it comes from
@@ -12,8 +12,8 @@
 //!   data, so that nobody else can use or forge it. The key for this comes from the ring.
 //! * Each proven address has a rate, [`ADDRESS`], and all together have another, [`SHOWN`].
 //!
-//! Responses need no such limits. A response is only read if it has the random number of a pending
-//! initiation, and a good mac1.
+//! Responses need no such limits. A response is only read if it has the random index of a pending initiation, and a
+//! valid mac1.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,14 +38,14 @@ pub(super) const FREE: Rate = Rate::per_second(100, 100);
 pub(super) const SHOWN: Rate = Rate::per_second(200, 200);
 /// Rate of initiations from one proven address.
 const ADDRESS: Rate = Rate::per_second(5, 10);
-/// Most addresses that are remembered. Clusters are meant to have half as many nodes.
+/// The most addresses with a token bucket. Clusters are meant to have half as many nodes.
 const ADDRESSES: usize = 1_024;
 /// How long a cookie is valid.
 pub(super) const COOKIE_TIME: Now = Duration::from_secs(120);
 
-/// The keys that are derived from one key of the ring.
+/// The keys that are derived from one key of the cluster's key ring.
 pub(super) struct RingKey {
-    /// For the handshake.
+    /// The Noise pre-shared key.
     pub(super) psk: Zeroizing<[u8; 32]>,
     mac1: Zeroizing<[u8; 32]>,
     cookie: Zeroizing<[u8; 32]>,
@@ -80,7 +80,7 @@ impl RingKey {
         Some(Cookie(cookie))
     }
 
-    /// Writes the message with a cookie.
+    /// Builds a cookie reply.
     pub(super) fn tell(&self, nonce: &[u8], mac1: &[u8], receiver: [u8; 4], mut cookie: [u8; MAC]) -> Vec<u8> {
         let nonce: [u8; NONCE] = std::array::from_fn(|n| nonce[n]);
         let key = XChaCha20Poly1305::new((&*self.cookie).into());
@@ -116,17 +116,17 @@ fn finish(mac: Blake2sMac<U16>) -> [u8; MAC] {
     mac.finalize_fixed().into()
 }
 
-/// The verdict on an initiation with a good mac1.
+/// The verdict on an initiation with a valid mac1.
 pub(super) enum Verdict {
     /// Read the initiation.
     Admit,
-    /// Send this cookie message.
+    /// Send this cookie reply.
     Prove(Vec<u8>),
     /// Drop the initiation.
     Refuse,
 }
 
-/// The secret for cookies, and the rates.
+/// The cookie secret, and the rate limiters.
 pub(super) struct Gate {
     secret: Zeroizing<[u8; 32]>,
     changed: Now,
@@ -142,17 +142,17 @@ impl Gate {
         Gate { secret, changed: now, free: Now::ZERO, shown: Now::ZERO, addresses: BTreeMap::new() }
     }
 
-    /// Whether the secret must change.
+    /// Whether the secret is due for rotation.
     pub(super) fn is_old(&self, now: Now) -> bool {
         now >= self.changed + COOKIE_TIME
     }
 
-    /// Changes the secret. Earlier cookies are no longer valid.
+    /// Rotates the secret. Earlier cookies are no longer valid.
     pub(super) fn renew(&mut self, now: Now, secret: Zeroizing<[u8; 32]>) {
         (self.secret, self.changed) = (secret, now);
     }
 
-    /// Decides about an initiation with a good mac1. `nonce` must be random.
+    /// Decides about an initiation with a valid mac1. `nonce` must be random.
     pub(super) fn admit(
         &mut self,
         now: Now,
@@ -169,6 +169,7 @@ impl Gate {
             let admitted = self.take(now, source.ip()) && SHOWN.take(&mut self.shown, now, 1);
             return if admitted { Verdict::Admit } else { Verdict::Refuse };
         }
+        // The initiator's index, which the cookie reply echoes.
         let [_, _, _, _, _, i0, i1, i2, i3, ..] = *initiation else { return Verdict::Refuse };
         let mac1 = &initiation[initiation.len() - 2 * MAC..][..MAC];
         Verdict::Prove(key.tell(nonce, mac1, [i0, i1, i2, i3], *cookie.0))

@@ -1,4 +1,4 @@
-//! Handles the handshake messages that arrive.
+//! Handles incoming handshake messages: initiations, responses and cookie replies.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use super::trouble::Trouble;
 use crate::core::Now;
 use crate::core::drops::Reason;
 
-/// Why a message is dropped, and its peer, if known.
+/// The drop reason, and the peer's index in `links` if it is known.
 type Dropped = (Reason, Option<usize>);
 
 impl Seal {
@@ -72,7 +72,7 @@ impl Seal {
         self.answer(now, at, source, (ring, index), responder)
     }
 
-    /// Checks that an authentic initiation of a peer is new.
+    /// Replay check: an authentic initiation must have a higher [`Stamp`] than the peer's last one.
     fn meet(&mut self, now: Now, at: usize, source: SocketAddr, stamp: Stamp) -> Result<(), Dropped> {
         let link = &mut self.links[at];
         if link.contested {
@@ -82,8 +82,8 @@ impl Seal {
             link.stamp = Some((stamp, now));
             return Ok(());
         }
-        // The initiation is replayed, or the peer was reset to an earlier state and repeats its
-        // numbers. An answer to an initiation of this host will show which.
+        // Either a replay, or the peer was rolled back to an earlier state and repeats its stamps. Its response to
+        // an initiation of this host will show which.
         if link.is_stale(now) {
             self.begin(now, at, Some(source));
         }

@@ -1,7 +1,7 @@
-//! Sealing and opening in a group of containers.
+//! Sealing and opening in a container shard.
 //!
-//! The common group has the handshakes and the timers, and publishes a [`Keyring`]. Each other group owns its counters
-//! and replay windows, and reports its [`Usage`], because the timers follow the traffic.
+//! The common shard runs the handshakes and the timers, and publishes a [`Keyring`]. Each other shard owns its
+//! counters and replay windows, and reports its [`Usage`], because the timers depend on the traffic.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,20 +23,19 @@ const DELAY: Duration = Duration::from_millis(100);
 pub struct Opened {
     /// The VTEP of the peer whose key opened the datagram. The outer source address may differ.
     pub vtep: IpAddr,
-    /// The network.
     pub vni: Vni,
 }
 
-/// All sessions at one moment.
+/// A snapshot of all sessions.
 #[derive(Default)]
 pub struct Keyring {
-    /// By the peer's VTEP: the number of the session to seal with, and its route.
+    /// By the peer's VTEP: the local index of the session to seal with, and its route.
     pub(super) peers: Map<IpAddr, Option<(u32, Route)>>,
-    /// By this host's number: the peer's VTEP, and the keys.
+    /// By local index: the peer's VTEP, and the keys.
     pub(super) sessions: Map<u32, (IpAddr, Arc<Keys>)>,
 }
 
-/// A group's sealed, opened and dropped datagrams since the last report.
+/// A shard's sealed, opened and dropped datagrams since the last report.
 #[derive(Debug, Default)]
 pub struct Usage {
     pub(super) sessions: Vec<Use>,
@@ -60,15 +59,15 @@ impl Use {
     }
 }
 
-/// A session that the group has used.
+/// A session that the shard has used.
 struct Held {
     lanes: Lanes,
     unreported: Use,
-    /// Whether the group has opened a datagram. The first one may confirm the session.
+    /// Whether the shard has opened a datagram. The first one may confirm the session.
     confirmed: bool,
 }
 
-/// A group's part of all sessions.
+/// A shard's part of all sessions.
 pub struct GroupSeal {
     group: Group,
     keyring: Arc<Keyring>,
@@ -80,14 +79,15 @@ pub struct GroupSeal {
 }
 
 impl GroupSeal {
-    /// Starts without sessions. A host must have one value only for each group of containers.
+    /// Starts without sessions. Create only one for each container shard: a second would reuse nonces.
     pub fn new(group: Group, seed: u64) -> GroupSeal {
         assert_ne!(group, Group::COMMON, "the common group has its lanes already");
         let (held, drops) = (map(seed), map(seed));
         GroupSeal { group, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
     }
 
-    /// Uses the latest keyring, and wipes the keys that it lacks. Never go back to an earlier one.
+    /// Switches to the latest keyring, and zeroizes the keys that it lacks. Never go back to an earlier one: its
+    /// lanes would restart their counters.
     pub fn follow(&mut self, keyring: &Arc<Keyring>) {
         if Arc::ptr_eq(keyring, &self.keyring) {
             return;

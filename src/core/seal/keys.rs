@@ -1,8 +1,8 @@
-//! The keys of a session, which all groups share, and the lanes that belong to one group.
+//! The keys of a session, which all shards share, and the lanes that belong to one shard.
 //!
-//! The low four bits of a lane are the sending group. The high four bits are the *row*. The receiving group is the row,
-//! XOR the low four bits of the receiver's number for the session. Hosts of 0.1 and hosts with one worker only use row
-//! 0, so the receiver spreads such peers over its groups by the numbers that it gives them.
+//! The low four bits of a lane are the sending shard. The high four bits are the *row*. The receiving shard is the
+//! row, XOR the low four bits of the receiver's session index. Hosts of 0.1 and hosts with one worker only use row
+//! 0, so the receiver spreads such peers over its shards by the indexes that it gives them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,19 +19,18 @@ use crate::wire::vxlan::Vni;
 /// The route of a sealed datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The address.
     pub to: SocketAddr,
     /// The peer is behind NAT, and `to` is not its VTEP. The NAT only lets in datagrams from the
     /// port that the peer has sent to, so the datagram must leave from the VXLAN port itself.
     pub translated: bool,
 }
 
-/// The group that opens a datagram, on a host with several workers.
+/// The shard that opens a datagram, on a host with several workers.
 pub fn opener(header: &Header) -> Group {
     Group::numbered(usize::from(header.lane / LANES) ^ header.index as usize)
 }
 
-/// The row that leads to a group, in the session with this number of the receiver.
+/// The row that leads to a shard, in the session with this receiver index.
 fn row(group: Group, index: u32) -> u8 {
     (group.index() as u8 ^ index as u8) % LANES
 }
@@ -41,7 +40,7 @@ pub(super) struct Keys {
     pub(super) backend: Backend,
     pub(super) suite: Suite,
     pub(super) split: Split,
-    /// This host's number for the session, and the peer's.
+    /// The local session index, and the peer's.
     pub(super) indices: (u32, u32),
     /// Whether this host has several workers, and whether the peer has.
     pub(super) grouped: (bool, bool),
@@ -49,7 +48,7 @@ pub(super) struct Keys {
     pub(super) end: Now,
 }
 
-/// A group's lanes of a session. A group must make them once only, or it would use counters twice, and accept replays.
+/// A shard's lanes of a session. A shard must create them only once, or it would reuse nonces, and accept replays.
 pub(super) struct Lanes {
     pub(super) keys: Arc<Keys>,
     group: Group,
@@ -66,10 +65,10 @@ impl Lanes {
         Some(Lanes { keys, group, senders: Default::default(), receiver })
     }
 
-    /// The lane to a group of the peer.
+    /// The lane to a shard of the peer.
     pub(super) fn sender(&mut self, to: Group, route: Route) -> Option<&mut Sender> {
         let Keys { backend, suite, ref split, indices: (_, theirs), grouped, .. } = *self.keys;
-        // The receiver's kernel joins datagrams with the same source port, so rows need separate ports.
+        // UDP GRO at the receiver coalesces datagrams with the same source port, so rows need separate ports.
         let row = if grouped == (true, true) && !route.translated { row(to, theirs) } else { 0 };
         let sender = &mut self.senders[usize::from(row)];
         if sender.is_none() {
@@ -79,7 +78,7 @@ impl Lanes {
         sender.as_mut()
     }
 
-    /// Seals a datagram for a group of the peer. Returns whether a new key is needed soon.
+    /// Seals a datagram for a shard of the peer. Returns whether a rekey is due.
     pub(super) fn seal(
         &mut self,
         now: Now,
@@ -105,20 +104,20 @@ impl Lanes {
     }
 }
 
-/// Datagrams that a group has sealed in a session.
+/// Datagrams that a shard has sealed in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Spoken {
     pub(super) datagrams: u64,
     pub(super) last: Now,
-    /// Whether a new key is needed soon.
+    /// Whether a rekey is due.
     pub(super) worn: bool,
 }
 
-/// Datagrams that a group has opened in a session.
+/// Datagrams that a shard has opened in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     pub(super) datagrams: u64,
-    /// How many of the datagrams were no keepalives.
+    /// The datagrams that were not keepalives.
     pub(super) frames: u64,
     pub(super) last: Now,
     /// The source of the last one.

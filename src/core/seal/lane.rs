@@ -1,6 +1,6 @@
-//! One direction of a session.
+//! Lanes: the keys, nonce counters and replay windows of one direction of a session.
 //!
-//! Each pair of a sending and a receiving group has its own lane, with its own key, counter and replay window.
+//! Each pair of a sending and a receiving shard has its own lane, with its own key, counter and replay window.
 //! Workers therefore share neither locks nor counters. The lane's key is derived from the direction's.
 
 #[cfg(test)]
@@ -15,11 +15,10 @@ use crate::core::window;
 use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
-/// The lanes in a row: one from each sending group. A row belongs to one receiving group.
+/// The lanes in a row: one from each sending shard. A row belongs to one receiving shard.
 pub const LANES: u8 = 16;
 
-/// How late a datagram of a lane may arrive, counted in datagrams. WireGuard allows as many. At 4
-/// million datagrams a second this is 2 ms.
+/// The replay window of a lane, in datagrams: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
 pub const WINDOW: u64 = Window::SIZE;
 
 type Window = window::Window<129>;
@@ -39,8 +38,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// `secret` is the direction's key, `index` the receiver's number for the session.
-    /// `None` if the library does not have that cipher.
+    /// `secret` is the direction's key, `index` the receiver's session index. `None` if the library does not have
+    /// that cipher.
     pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>, lane: u8, index: u32) -> Option<Sender> {
         let key = backend.maker(suite)?(&lane_key(secret, lane));
         Some(Sender { key, suite, lane, index, counter: 0 })
@@ -77,7 +76,7 @@ impl Sender {
         if counter >= self.suite.reject_after() {
             return Err(Reason::SealedExpired);
         }
-        // The counter rises before the key is used, so that no number is ever used twice.
+        // The counter advances before the key is used, so that no nonce is ever used twice.
         self.counter += 1;
         *header = Header { lane: self.lane, index: self.index, counter }.bytes();
         *tag = self.key.seal(counter, header, text);
@@ -89,7 +88,7 @@ impl Sender {
         self.counter
     }
 
-    /// Whether a new key is needed soon ([`Suite::rekey_after`]).
+    /// Whether a rekey is due ([`Suite::rekey_after`]).
     pub fn is_worn(&self) -> bool {
         self.counter >= self.suite.rekey_after()
     }
@@ -145,6 +144,7 @@ impl Receiver {
         if header.counter >= self.suite.reject_after() {
             return Err(Reason::SealedExpired);
         }
+        // Only after authentication: a forged counter must not advance the window.
         lane.window.mark(header.counter);
         self.opened += 1;
         Ok(text.first_chunk().map(|word| sealed::vni(*word)))
@@ -157,7 +157,7 @@ impl Receiver {
 }
 
 impl Lane {
-    /// Called when the first datagram of a lane arrives, because most sessions use a single lane.
+    /// Created lazily with the lane's first datagram, because most sessions use a single lane.
     fn new(maker: Maker, secret: &Zeroizing<[u8; 32]>, lane: u8) -> Box<Lane> {
         Box::new(Lane { key: maker(&lane_key(secret, lane)), window: Window::seen_below(0) })
     }

@@ -1,23 +1,22 @@
-//! Encrypted sessions with other hosts, for the frames of encrypted networks.
+//! Encryption of the data plane: Noise sessions with other hosts, for the frames of encrypted networks.
 //!
-//! A [`Seal`] holds a host's sessions, and belongs to the common group.
-//! Each pair of hosts with a common encrypted network
-//! agrees on keys, which seal and open the frames between them. Without a session, no frame is
-//! sent.
+//! A [`Seal`] holds a host's sessions, and belongs to the common shard. Each pair of hosts with a common encrypted
+//! network agrees on keys, which *seal* (encrypt and authenticate) and *open* the frames between them. Without a
+//! session, no frame is sent.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! | --- | --- |
-//! | [`cipher`] | the ciphers, and the libraries that do them |
+//! | [`cipher`] | the AEAD ciphers, and the libraries that implement them |
 //! | [`lane`] | one direction of a session: keys, counters, replay windows |
-//! | noise | the handshake, Noise IKpsk2, message by message |
-//! | gate | refuses handshakes cheaply: MACs, cookies and rates |
-//! | session | the keys and numbers of one session |
-//! | keys | the lanes that one group has of a session |
-//! | keyring | how the other groups seal and open |
-//! | peer | the sessions with one host, and their timers |
-//! | handshake | handles the handshake messages that arrive |
-//! | report, trouble | the state of a session, and its problems in words |
-//! | seeds | random bytes |
+//! | `noise` | the messages of the handshake, Noise IKpsk2 |
+//! | `gate` | DoS protection: MACs, cookies and rate limits |
+//! | `session` | the keys, indexes and lifetime of one session |
+//! | `keys` | one shard's lanes of a session |
+//! | `keyring` | how the container shards seal and open |
+//! | `peer` | the sessions with one host, and their timers |
+//! | `handshake` | handles incoming handshake messages |
+//! | `report`, `trouble` | the status of a session, and why a handshake failed |
+//! | `seeds` | a forward-secure random generator |
 //!
 //! Handshakes and sealed frames use the VXLAN port ([`sealed`](crate::wire::sealed)).
 
@@ -88,7 +87,7 @@ pub struct Config {
     pub private: Zeroizing<[u8; 32]>,
     /// The other members.
     pub peers: Vec<Peer>,
-    /// All accepted keys of the cluster's ring, by number.
+    /// All accepted keys of the cluster's key ring, by number.
     pub keys: BTreeMap<u32, Secret>,
     /// The number of the ring key for new handshakes.
     pub primary: u32,
@@ -99,7 +98,6 @@ pub struct Config {
 /// A datagram to send from the VXLAN port itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
-    /// The destination.
     pub to: SocketAddr,
     /// The UDP payload.
     pub bytes: Vec<u8>,
@@ -110,15 +108,14 @@ pub struct Seal {
     kind: Kind,
     offer: Offer,
     generation: u64,
-    /// The number of this host's last initiation.
+    /// The counter in this host's last initiation.
     count: u64,
     seeds: Seeds,
     gate: Gate,
     shared: Option<Shared>,
     /// Sorted by the peers' ids.
     links: Vec<Link>,
-    /// Indexes in `links` by the peer's VTEP, the peer's public key, and this host's number for a
-    /// session.
+    /// Positions in `links` by the peer's VTEP, the peer's public key, and the local session index.
     by_vtep: Map<IpAddr, usize>,
     by_public: Map<[u8; 32], usize>,
     by_index: Map<u32, usize>,
@@ -128,7 +125,7 @@ pub struct Seal {
     exchanges: u64,
     /// Whether the last keyring is outdated.
     changed: bool,
-    /// The last frame that the timers have followed, unless anything else has touched them since.
+    /// The last frame that has updated the timers, unless anything else has touched them since.
     last_frame: Option<(Now, Frame)>,
 }
 
@@ -178,10 +175,10 @@ impl Seal {
         *self = Seal::new(now, self.kind.grouped, self.offer.clone(), generation, seed);
     }
 
-    /// Follows the cluster's tables. If a peer was removed or has another key, its sessions end at
-    /// once. If a peer is no longer wanted, its session is not renewed. A new primary ring key
-    /// renews all sessions. If several members claim one VTEP, only the single wanted one keeps its
-    /// session. If several of them are wanted, none has a session.
+    /// Applies the cluster's tables. If a peer was removed or has another key, its sessions end at once. If a peer
+    /// is no longer wanted, its session is not rekeyed. A new primary ring key rekeys all sessions. If several
+    /// members claim one VTEP, only the single wanted one keeps its session. If several of them are wanted, none
+    /// has a session.
     pub fn configure(&mut self, now: Now, config: Config) {
         let pair = Pair::new(config.private.clone());
         if self.shared.as_ref().is_some_and(|shared| shared.pair.public != pair.public) {
@@ -213,7 +210,7 @@ impl Seal {
         (self.wake, self.last_frame) = (Some(now), None);
     }
 
-    /// Rebuilds the look-up tables.
+    /// Rebuilds the lookup tables.
     fn index(&mut self) {
         self.by_vtep.clear();
         self.by_public.clear();
@@ -230,7 +227,7 @@ impl Seal {
         }
     }
 
-    /// Seals `datagram` for a peer's group: [`HEADROOM`](crate::wire::sealed::HEADROOM) bytes, the
+    /// Seals `datagram` for a peer's shard: [`HEADROOM`](crate::wire::sealed::HEADROOM) bytes, the
     /// frame, and [`TAG`](crate::wire::sealed::TAG) bytes. Says where to send it.
     ///
     /// # Errors
@@ -291,7 +288,7 @@ impl Seal {
         }
     }
 
-    /// Takes note of what another group has sealed, opened and dropped.
+    /// Accounts for what another shard has sealed, opened and dropped.
     pub fn note(&mut self, now: Now, usage: Usage) {
         for Use { vtep, index, spoken, heard } in usage.sessions {
             let Some(&at) = self.by_vtep.get(&vtep) else { continue };
@@ -310,7 +307,7 @@ impl Seal {
         }
     }
 
-    /// The keys for the other groups, if they have changed. Publish the keys before sending [`Seal::output`], which
+    /// The keys for the other shards, if they have changed. Publish the keys before sending [`Seal::output`], which
     /// tells peers to use them.
     pub fn take_keyring(&mut self) -> Option<Keyring> {
         if !std::mem::take(&mut self.changed) {
@@ -407,8 +404,8 @@ impl Seal {
         self.settle(at);
     }
 
-    /// Returns an unused number for a session with a peer. The low bits choose the group of row 0, and must stay the same
-    /// for the peer: otherwise its frames could overtake each other when the keys change.
+    /// Returns an unused session index for a peer. The low bits choose the shard of row 0, and must stay the same
+    /// for the peer: otherwise a rekey could reorder its frames.
     fn number(&mut self, at: usize) -> u32 {
         let group = 1 + u32::from(self.links[at].peer.public[0]) % (Group::COUNT as u32 - 1);
         loop {
@@ -420,7 +417,7 @@ impl Seal {
         }
     }
 
-    /// Forgets the numbers of ended sessions, and updates the next timer.
+    /// Forgets the indexes of ended sessions, and updates the next timer.
     fn settle(&mut self, at: usize) {
         self.last_frame = None;
         let link = &mut self.links[at];

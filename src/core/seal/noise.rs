@@ -1,7 +1,7 @@
 //! The handshake: `Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s`, prologue `vxmesh data 1`.
 //!
-//! All messages have fixed lengths, and no answer is longer than the question. Numbers are
-//! big-endian.
+//! All messages have fixed lengths, and no reply is longer than its request, so there is no amplification. Numbers
+//! are big-endian.
 //!
 //! ```text
 //! initiation, 161 bytes
@@ -48,7 +48,7 @@ pub(super) const MAC: usize = 16;
 const HEADER: usize = 9;
 const KEY: usize = 32;
 const TAG: usize = 16;
-/// Most suites in a message.
+/// The most suites in a message.
 const ROOM: usize = 8;
 /// The sender receives in all rows of [lanes](super::keys).
 const GROUPED: u8 = 0x80;
@@ -74,7 +74,6 @@ pub(super) const SEALED: usize = MAC + TAG;
 /// A host's X25519 key pair.
 pub(super) struct Pair {
     private: Zeroizing<[u8; KEY]>,
-    /// Its public half.
     pub(super) public: [u8; KEY],
 }
 
@@ -85,7 +84,7 @@ impl Pair {
     }
 }
 
-/// The parts of a message that are not encrypted.
+/// The plaintext parts of a handshake message.
 pub(super) enum Message<'a> {
     /// The first message.
     Initiation { ring: u32, index: u32, noise: &'a [u8] },
@@ -117,7 +116,7 @@ impl Message<'_> {
     }
 }
 
-/// Rises with each initiation of a host, also across restarts.
+/// Rises with each initiation of a host, also across restarts. Prevents replay without a wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Stamp {
     pub(super) generation: u64,
@@ -146,7 +145,7 @@ pub(super) struct Reply {
     pub(super) grouped: bool,
 }
 
-/// The keys of a session, one for each direction.
+/// The keys of a session, one for each direction: the result of Noise's `Split()`.
 pub(super) struct Split {
     pub(super) sending: Zeroizing<[u8; KEY]>,
     pub(super) receiving: Zeroizing<[u8; KEY]>,
@@ -195,7 +194,6 @@ pub(super) struct Responder {
     state: Box<HandshakeState>,
     /// The sender's public key. The caller must check that it is a member's.
     pub(super) peer: [u8; KEY],
-    /// The content of the initiation.
     pub(super) hello: Hello,
 }
 

@@ -1,11 +1,11 @@
-//! The sessions with one host, and the timers that renew them.
+//! The sessions with one peer, and their rekey, retransmit and keepalive timers.
 //!
 //! There are three kinds of sessions:
 //!
 //! * *current*: seals and opens datagrams.
-//! * *others*: a few that only open datagrams. These are earlier sessions, whose last datagrams may
-//!   still be on their way, and sessions that the peer has started. The latter may become current
-//!   with the first datagram, because only then it is certain that the peer has the keys.
+//! * *others*: a few that only open datagrams. These are earlier sessions, whose last datagrams may still be in
+//!   flight, and sessions that the peer has initiated. The latter may become current with their first datagram,
+//!   which confirms that the peer has the keys.
 //! * *pending*: this host has sent an initiation, and waits for the response.
 //!
 //! Two handshakes can cross each other, and then both hosts have two sessions. Both hosts then use
@@ -30,24 +30,22 @@ use crate::core::group::Group;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
-/// Delay before an unanswered initiation is repeated. The delay doubles each time, up to sixteen
-/// times as long.
+/// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
 const RETRY: Now = Duration::from_secs(1);
-/// The host that started a session sends a keepalive, and repeats it after this time until the peer
-/// sends a datagram in the session. The delay doubles each time. After [`PAUSE`] the host starts a
-/// new handshake, since the peer may have restarted right after its response.
+/// The initiator sends a keepalive to confirm a session, and repeats it after this time, with exponential backoff,
+/// until the peer sends a datagram in the session. After [`PAUSE`] it starts a new handshake, since the peer may
+/// have restarted right after its response.
 const REPEAT: Now = Duration::from_secs(1);
-/// How long this host waits for the first datagram in a session that the peer has started. Then
-/// this host starts its own.
+/// How long the responder waits for the first datagram in a session before it initiates its own.
 const CONFIRM: Now = Duration::from_secs(3);
-/// Shortest time between two initiations that datagrams have triggered.
+/// The shortest time between two initiations that datagrams have triggered (WireGuard's REKEY_TIMEOUT).
 const PAUSE: Now = Duration::from_secs(5);
-/// A host that has received frames and has sent none sends a keepalive after this time.
+/// A host that has received frames and has sent none sends a keepalive after this time (WireGuard's KEEPALIVE_TIMEOUT).
 const KEEPALIVE: Now = Duration::from_secs(10);
 /// A host that has sent frames and has received none starts a new handshake after this time.
 const DEAF: Now = Duration::from_secs(15);
-/// Time between keepalives through NAT, which forgets silent connections. Frames do not replace
-/// these keepalives, because frames may leave from other ports.
+/// The interval of keepalives that hold a NAT mapping open. Frames do not replace these keepalives, because frames
+/// may leave from other ports.
 const TRANSLATED: Now = Duration::from_secs(25);
 /// Most sessions that only open datagrams. There is usually one. If responses are lost, the peer
 /// repeats its initiation, and each makes a session.
@@ -58,11 +56,9 @@ pub(super) const ANSWERS: u32 = 4;
 /// Another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The node's id.
     pub node: NodeId,
     /// The node's X25519 public key.
     pub public: [u8; 32],
-    /// The node's VTEP.
     pub vtep: IpAddr,
     /// Whether a session is needed, because both hosts have endpoints on one encrypted network.
     pub wanted: bool,
@@ -71,7 +67,7 @@ pub struct Peer {
 /// An initiation without a response so far.
 pub(super) struct Pending {
     pub(super) initiator: Initiator,
-    /// This host's number for the future session.
+    /// The local index of the future session.
     pub(super) index: u32,
     /// The number of the ring key in the initiation.
     pub(super) ring: u32,
@@ -81,14 +77,14 @@ pub(super) struct Pending {
     pub(super) forged: u32,
 }
 
-/// A series of sessions without a break.
+/// An unbroken series of sessions.
 #[derive(Clone, Copy)]
 pub(super) struct Row {
     pub(super) since: Now,
     pub(super) handshakes: u64,
 }
 
-/// One other host.
+/// The sessions and timers of one peer.
 pub(super) struct Link {
     pub(super) peer: Peer,
     /// The address and port of the peer's VTEP.
@@ -109,11 +105,15 @@ pub(super) struct Link {
     begun: Option<Now>,
     /// Initiations since the last session.
     pub(super) attempts: u32,
+    /// The passive keepalive: see [`KEEPALIVE`].
     keepalive_at: Option<Now>,
+    /// The initiator's next confirming keepalive: see [`REPEAT`].
     repeat_at: Option<Now>,
+    /// When the lack of replies triggers a handshake: see [`DEAF`].
     deaf_at: Option<Now>,
+    /// The next NAT keepalive: see [`TRANSLATED`].
     alive_at: Option<Now>,
-    /// When the last frame was sealed, and when the last datagram was opened. Groups report both late, in any order.
+    /// When the last frame was sealed, and when the last datagram was opened. Shards report both late, in any order.
     spoken_at: Now,
     heard_at: Now,
     /// Another address that the peer was heard from. This host has sent an initiation there,
@@ -128,7 +128,7 @@ pub(super) struct Link {
     pub(super) sealed: u64,
     pub(super) opened: u64,
     pub(super) drops: BTreeMap<&'static str, u64>,
-    /// Numbers of ended sessions.
+    /// The local indexes of ended sessions.
     pub(super) retired: Vec<u32>,
     /// Whether a session is new, or has become the current one.
     pub(super) changed: bool,
@@ -168,8 +168,8 @@ impl Link {
         }
     }
 
-    /// Follows the cluster's tables. If this host has the higher public key, it waits for `delay`,
-    /// so that the peer starts first.
+    /// Applies the cluster's tables. If this host has the higher public key, it waits for `delay`, so that the peer
+    /// initiates first.
     pub(super) fn follow(&mut self, now: Now, peer: Peer, home: SocketAddr, delay: Now) {
         let moved = home != self.home;
         if moved {
@@ -219,7 +219,7 @@ impl Link {
         self.current.iter().chain(&self.others)
     }
 
-    /// This host's numbers for all sessions with the peer.
+    /// The local indexes of all sessions with the peer.
     pub(super) fn indices(&self) -> impl Iterator<Item = u32> {
         self.sessions().map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
     }
@@ -291,8 +291,8 @@ impl Link {
         settled && known && self.is_rested(now)
     }
 
-    /// Takes note that an initiation was sent, or could not be made, and sets the time of the next
-    /// attempt.
+    /// Records that an initiation was sent, or could not be made, and schedules the retransmission with backoff and
+    /// jitter.
     pub(super) fn begun(&mut self, now: Now, pending: Option<Pending>) {
         let jitter = pending.as_ref().map_or(0, |pending| pending.index % 256);
         let wait = RETRY * (1 << self.attempts.min(4));
@@ -339,7 +339,7 @@ impl Link {
         self.keep(session);
     }
 
-    /// Seals a datagram of the common group for a group of the peer. Also returns whether a new key is needed soon.
+    /// Seals a datagram of the common shard for a shard of the peer. Also returns whether a rekey is due.
     pub(super) fn seal(&mut self, now: Now, to: Group, vni: Vni, datagram: &mut [u8]) -> Result<(Route, bool), Reason> {
         let route = self.route();
         let session = self.current.as_mut().ok_or(Reason::NoSession)?;
@@ -347,7 +347,7 @@ impl Link {
         Ok((route, worn))
     }
 
-    /// Takes note of sealed frames.
+    /// Updates counters and timers for sealed frames.
     pub(super) fn note_spoken(&mut self, now: Now, Spoken { datagrams, last, worn }: Spoken) {
         if worn {
             self.hurry(now);
@@ -360,14 +360,15 @@ impl Link {
         }
     }
 
-    /// Opens a datagram for the common group in one of the sessions.
+    /// Opens a datagram for the common shard in one of the sessions.
     pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
         let mut sessions = self.current.iter_mut().chain(&mut self.others);
         let session = sessions.find(|session| session.terms.index == header.index);
         session.ok_or(Reason::SealedUnknownKey)?.lanes.open(now, header, datagram)
     }
 
-    /// Takes note of datagrams that were opened in a session. Returns an address if a handshake should go there.
+    /// Updates counters and timers for datagrams that were opened in a session. Returns an address if a handshake
+    /// should go there.
     pub(super) fn note_heard(&mut self, now: Now, index: u32, heard: Heard) -> Option<SocketAddr> {
         let Heard { datagrams, frames, last, source } = heard;
         self.opened += datagrams;
@@ -387,8 +388,8 @@ impl Link {
         self.elsewhere(now, source.ip())
     }
 
-    /// If a datagram came from a new address, the peer may have moved. Returns that address once,
-    /// for a handshake. Only the IP address counts, since frames leave from many ports.
+    /// Roaming: if a datagram came from a new address, the peer may have moved. Returns that address once, for a
+    /// handshake. Only the IP address counts, since frames leave from many ports.
     fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<SocketAddr> {
         let elsewhere = source != self.route.ip() && self.probed != Some(source);
         if !elsewhere || !self.is_rested(now) {

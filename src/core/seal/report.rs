@@ -1,4 +1,4 @@
-//! Reports the state of a session for people.
+//! The status of each peer's session, for users.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,9 @@ use crate::core::cluster::entry::NodeId;
 /// How long a failure is reported. Handshakes are repeated more often.
 const RECENT: Now = Duration::from_secs(40);
 
-/// The state of the session with one peer, for people.
+/// The status of the session with one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionReport {
-    /// The peer.
     pub node: NodeId,
     /// The current session.
     pub session: Option<Established>,
@@ -32,13 +31,12 @@ pub struct SessionReport {
 /// A session in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Established {
-    /// The cipher.
     pub suite: Suite,
-    /// Time since a session has existed without a break.
+    /// How long there has been a session without interruption.
     pub age: Now,
     /// Time since the last handshake.
     pub handshake: Now,
-    /// Handshakes in that time.
+    /// Handshakes during `age`.
     pub handshakes: u64,
 }
 

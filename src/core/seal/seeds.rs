@@ -1,4 +1,4 @@
-//! Derives random bytes from a single seed.
+//! A forward-secure random generator: a hash ratchet over one seed.
 
 use zeroize::Zeroizing;
 
@@ -14,14 +14,12 @@ impl Seeds {
         Seeds(Zeroizing::new(seed))
     }
 
-    /// Returns new random bytes.
     pub(super) fn draw(&mut self) -> Zeroizing<[u8; 32]> {
         let drawn = derive(&self.0, "vxmesh data random");
         self.0 = derive(&self.0, "vxmesh data next seed");
         drawn
     }
 
-    /// Returns a random number.
     pub(super) fn number(&mut self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = *self.draw();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])

@@ -10,9 +10,9 @@ use super::noise::Split;
 use crate::core::Now;
 use crate::core::group::Group;
 
-/// The host that started a session replaces it after this time.
+/// The initiator rekeys after this time.
 pub(super) const REKEY_AFTER: Now = Duration::from_secs(120);
-/// The other host replaces the session this much later, if the first one has not.
+/// The responder rekeys this much later, if the initiator has not.
 const REKEY_GRACE: Now = Duration::from_secs(15);
 /// Nothing is sealed or opened with a session after this time.
 pub(super) const REJECT_AFTER: Now = Duration::from_secs(180);
@@ -20,20 +20,20 @@ pub(super) const REJECT_AFTER: Now = Duration::from_secs(180);
 /// Keys for both directions, agreed on by two hosts.
 pub(super) struct Session {
     pub(super) suite: Suite,
-    /// The common group's lanes.
+    /// The common shard's lanes.
     pub(super) lanes: Lanes,
     pub(super) terms: Terms,
 }
 
 /// The properties of a session, except its keys.
 pub(super) struct Terms {
-    /// This host's number for the session. The peer writes it into its datagrams.
+    /// The local session index. The peer writes it into its datagrams.
     pub(super) index: u32,
-    /// The peer's number for the session.
+    /// The peer's session index.
     pub(super) theirs: u32,
     /// The number of the ring key in the handshake.
     pub(super) ring: u32,
-    /// Whether this host started the handshake.
+    /// Whether this host is the initiator.
     pub(super) ours: bool,
     /// When the handshake began on this host.
     pub(super) began: Now,
@@ -94,8 +94,8 @@ impl Session {
         if self.terms.ours { Duration::ZERO } else { REKEY_GRACE + self.jitter() }
     }
 
-    /// Up to four seconds. Without a random delay, two hosts that once start at the same time would
-    /// do so for ever. The index is random.
+    /// Up to four seconds. Without jitter, two hosts whose handshakes once cross would stay synchronized. The index
+    /// is random.
     fn jitter(&self) -> Now {
         Duration::from_millis(u64::from(self.terms.index % 4_096))
     }

@@ -1,4 +1,4 @@
-//! Explains why there is no session.
+//! Handshake failures, and their messages for users.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -55,7 +55,7 @@ impl Trouble {
 pub(super) fn contested(vtep: IpAddr) -> String {
     format!(
         "another member claims the VTEP {vtep} or the key of this one, and nothing is sealed for \
-         either: remove the one that is no more"
+         either: remove the node that no longer exists"
     )
 }
 

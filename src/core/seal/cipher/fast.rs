@@ -1,8 +1,8 @@
 //! ChaCha20-Poly1305 and AES-256-GCM by the ring crate.
 //!
-//! ring does not wipe its keys, so [`Wiped`] does. A key is a plain value without pointers to other
-//! secrets: an array of words (the ChaCha20 key, or AES round keys and the table for GHASH), and a
-//! reference to the static algorithm.
+//! ring does not zeroize its keys, so [`Wiped`] does. A key is a plain value without pointers to other secrets: an
+//! array of words (the ChaCha20 key, or AES round keys and the table for GHASH), and a reference to the static
+//! algorithm.
 
 use ring::aead::{AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;

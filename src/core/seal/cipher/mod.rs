@@ -1,5 +1,4 @@
-//! The ciphers that frames are sealed with: authenticated encryption with
-//! associated data (RFC 5116), by one of two backends.
+//! The AEAD ciphers (RFC 5116) that seal frames, and the two backends that implement them.
 
 mod aead;
 mod aegis;
@@ -13,7 +12,7 @@ use zeroize::Zeroizing;
 
 pub use self::aead::Aead;
 
-/// A cipher.
+/// A cipher suite. The discriminant is its number in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Suite {
@@ -29,7 +28,6 @@ impl Suite {
     /// All, by number.
     pub const ALL: &[Suite] = &[Suite::ChaCha20Poly1305, Suite::Aes256Gcm, Suite::Aegis256X2];
 
-    /// The name that people know.
     pub fn name(self) -> &'static str {
         match self {
             Suite::ChaCha20Poly1305 => "ChaCha20-Poly1305",
@@ -75,9 +73,9 @@ impl Suite {
 /// The library that implements the ciphers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
-    /// The chacha20poly1305 crate: pure Rust, for every machine.
+    /// The chacha20poly1305 crate: pure Rust, for every CPU.
     Portable,
-    /// The ring crate: assembler, several times as fast, and AES-GCM. The aegis crate adds AEGIS.
+    /// The ring crate: assembly, several times as fast, and AES-GCM. The aegis crate adds AEGIS.
     Ring,
 }
 

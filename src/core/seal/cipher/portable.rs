@@ -1,4 +1,4 @@
-//! ChaCha20-Poly1305 by the chacha20poly1305 crate, whose keys wipe themselves.
+//! ChaCha20-Poly1305 by the chacha20poly1305 crate, whose keys zeroize themselves.
 
 use chacha20poly1305::{AeadInOut, ChaCha20Poly1305, KeyInit, Tag};
 use zeroize::Zeroizing;

@@ -1,4 +1,4 @@
-//! Overwrites a value when it is dropped, for keys of libraries that do not do so themselves.
+//! Zeroizes a value on drop, for keys of libraries that do not do so themselves.
 //!
 //! Moving a value leaves a copy at its old place, which no library can overwrite. A key is
 //! therefore put into a box at once, and stays there. The only copies are on the stack, until later
@@ -13,14 +13,12 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 pub(super) struct Wiped<T>(MaybeUninit<T>);
 
 impl<T> Wiped<T> {
-    /// Wraps a value.
     pub(super) fn new(value: T) -> Self {
         // A value that owns other memory would have to be dropped first.
         const { assert!(!mem::needs_drop::<T>()) }
         Wiped(MaybeUninit::new(value))
     }
 
-    /// The value.
     pub(super) fn get(&self) -> &T {
         // SAFETY: `new` always initializes the value. Only `drop` overwrites it, and there can
         // be no reference then.

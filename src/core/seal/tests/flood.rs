@@ -116,47 +116,47 @@ impl Door {
 
 #[test]
 fn a_crowd_has_to_show_its_addresses() {
-    let mut door = Door::new();
-    assert_eq!(door.crowd(), FREE.burst as usize);
-    let bytes = door.shown(strange(1));
-    assert!(matches!(door.knock(strange(1), &bytes), Verdict::Admit));
+    let mut rig = Door::new();
+    assert_eq!(rig.crowd(), FREE.burst as usize);
+    let bytes = rig.shown(strange(1));
+    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
     // The cookie proves nothing for another address, another port or another message.
     let port = SocketAddr::new(strange(1).ip(), 9);
     let mut other = bytes.clone();
     other[20] ^= 1;
     for (source, bytes) in [(strange(2), &bytes), (port, &bytes), (strange(1), &other)] {
-        assert!(matches!(door.knock(source, bytes), Verdict::Prove(_)));
+        assert!(matches!(rig.knock(source, bytes), Verdict::Prove(_)));
     }
     // One address has a burst, and then a rate.
-    let admitted = (0..100).filter(|_| matches!(door.knock(strange(1), &bytes), Verdict::Admit));
+    let admitted = (0..100).filter(|_| matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
     assert_eq!(admitted.count(), 9);
-    assert!(matches!(door.knock(strange(1), &bytes), Verdict::Refuse));
-    door.now = millis(210);
-    assert!(door.crowd() <= 21);
-    assert!(matches!(door.knock(strange(1), &bytes), Verdict::Admit));
-    assert!(matches!(door.knock(strange(1), &bytes), Verdict::Refuse));
+    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Refuse));
+    rig.now = millis(210);
+    assert!(rig.crowd() <= 21);
+    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
+    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Refuse));
     // With another secret, the cookie is invalid.
-    assert!(!door.gate.is_old(COOKIE_TIME - millis(1)) && door.gate.is_old(COOKIE_TIME));
-    door.gate.renew(COOKIE_TIME, Zeroizing::new([2; 32]));
-    assert!(matches!(door.knock(strange(1), &bytes), Verdict::Prove(_)));
+    assert!(!rig.gate.is_old(COOKIE_TIME - millis(1)) && rig.gate.is_old(COOKIE_TIME));
+    rig.gate.renew(COOKIE_TIME, Zeroizing::new([2; 32]));
+    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Prove(_)));
 }
 
 #[test]
 fn all_shown_addresses_together_have_a_limit() {
-    let mut door = Door::new();
-    door.crowd();
+    let mut rig = Door::new();
+    rig.crowd();
     let mut admitted = 0;
     for n in 0..3_000 {
-        let bytes = door.shown(strange(n));
-        admitted += usize::from(matches!(door.knock(strange(n), &bytes), Verdict::Admit));
+        let bytes = rig.shown(strange(n));
+        admitted += usize::from(matches!(rig.knock(strange(n), &bytes), Verdict::Admit));
     }
     assert_eq!(admitted, SHOWN.burst as usize);
-    assert!(door.gate.addresses() <= 1_024);
-    door.now = seconds(100);
-    door.crowd();
-    let bytes = door.shown(strange(5_000));
-    assert!(matches!(door.knock(strange(5_000), &bytes), Verdict::Admit), "the old are forgotten");
-    assert!(door.gate.addresses() <= 1_024);
+    assert!(rig.gate.addresses() <= 1_024);
+    rig.now = seconds(100);
+    rig.crowd();
+    let bytes = rig.shown(strange(5_000));
+    assert!(matches!(rig.knock(strange(5_000), &bytes), Verdict::Admit), "the old are forgotten");
+    assert!(rig.gate.addresses() <= 1_024);
 }
 
 #[test]

@@ -100,10 +100,10 @@ fn what_is_sealed_is_opened() {
 #[test]
 fn nothing_of_the_frame_or_its_network_can_be_read() {
     for mut ends in every_ends() {
-        let clear = b"sixteen bytes or more of a payload that everybody knows";
-        let (one, two) = (ends.seal(clear), ends.seal(clear));
+        let plaintext = b"sixteen bytes or more of a payload that everybody knows";
+        let (one, two) = (ends.seal(plaintext), ends.seal(plaintext));
         let word = sealed::word(network());
-        for part in clear.chunks_exact(4).chain([&word[..]]) {
+        for part in plaintext.chunks_exact(4).chain([&word[..]]) {
             for sealed in [&one, &two] {
                 assert!(!sealed.windows(4).any(|bytes| bytes == part), "{}", ends.what);
             }
