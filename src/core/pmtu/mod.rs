@@ -1,17 +1,20 @@
-//! Finds the path MTU to each peer by sending probes (RFC 8899: packetization layer path MTU
-//! discovery for datagram transports).
+//! Path MTU discovery to each peer by probing (DPLPMTUD, RFC 8899).
 //!
-//! Only answers count, because ICMP errors may be filtered or forged. A probe is a packet of a
-//! chosen size that must not be fragmented. The peer answers with a small packet. [`Prober`]
-//! decides which probes to send, and when. The prober has no socket and no clock.
+//! Only acknowledged probes count, because ICMP errors may be filtered or forged. A probe is a packet of a chosen
+//! size that must not be fragmented. The peer answers with a small packet. [`Prober`] decides which probes to send,
+//! and when. It has no socket and no clock.
 //!
-//! | state | probed size | after an answer | after a loss |
-//! | --- | --- | --- | --- |
-//! | search | the ceiling, then sizes between the confirmed and the refused one | that size is confirmed | after [`MAX_PROBES`]: a smaller one, or the search ends |
-//! | rest, then raise after [`Prober::check`] if the confirmed size is below the ceiling | the ceiling, once | the ceiling is confirmed | confirm |
-//! | rest, then confirm after [`Prober::check`] | the confirmed size, once | rest | base |
-//! | base | a size that fits every path | doubt; after an earlier doubt: search, since the path MTU has shrunk | base again, with growing delays; after [`MAX_PROBES`] the peer is silent |
-//! | doubt | the confirmed size | rest | after [`MAX_PROBES`], including the one before the doubt: base |
+//! * *Search* probes the ceiling, then sizes between the confirmed and the refused one. An answer confirms that
+//!   size. After [`MAX_PROBES`] losses, a smaller size follows, or the search ends in *rest*.
+//! * *Raise* follows [`Prober::check`] in *rest* if the confirmed size is below the ceiling. It probes the ceiling
+//!   once. An answer confirms the ceiling, and a loss leads to *confirm*.
+//! * *Confirm* otherwise follows [`Prober::check`] in *rest*. It probes the confirmed size once. An answer leads to
+//!   *rest*, and a loss to *base*.
+//! * *Base* probes a size that fits every path, to tell a black hole from a dead peer. An answer leads to *doubt*,
+//!   or after an earlier doubt to *search*, since the path MTU has shrunk. Lost probes are repeated with
+//!   exponential backoff. After [`MAX_PROBES`], the peer is silent.
+//! * *Doubt* probes the confirmed size. An answer leads to *rest*. [`MAX_PROBES`] losses, including the one before
+//!   the doubt, lead to *base*.
 //!
 //! A silent peer keeps its confirmed size, because silence does not show whether the path MTU has
 //! changed. When the peer answers again, the prober confirms the size again, then searches for a
@@ -49,7 +52,7 @@ pub struct Settings {
     /// How often the prober looks for a larger size, if the confirmed one is below the ceiling
     /// (PMTU_RAISE_TIMER).
     pub raise: Duration,
-    /// The longest time between two probes to a peer that does not answer.
+    /// The longest backoff between two probes to an unresponsive peer.
     pub patience: Duration,
 }
 
@@ -64,14 +67,13 @@ impl Default for Settings {
     }
 }
 
-/// A packet to send.
+/// A probe to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Probe<K> {
-    /// The peer.
     pub to: K,
     /// How long the IP packet must be, in bytes.
     pub size: u16,
-    /// A number that the answer must repeat.
+    /// The answer must echo it.
     pub nonce: u64,
 }
 
@@ -82,7 +84,7 @@ pub struct Prober<K> {
     peers: BTreeMap<K, Peer>,
     output: VecDeque<Probe<K>>,
     changed: BTreeMap<K, u16>,
-    /// Makes nonces that hosts without the probe cannot guess.
+    /// Makes nonces that an off-path attacker cannot guess.
     nonces: ChaCha8Rng,
 }
 
@@ -128,7 +130,7 @@ enum State {
 /// Whether a peer answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The peer was not probed for long enough.
+    /// The peer has not been probed for long enough to tell.
     Unknown,
     /// The peer answers, with this round-trip time.
     Answers(Duration),
@@ -144,8 +146,7 @@ impl Standing {
 }
 
 impl<K: Copy + Ord> Prober<K> {
-    /// Makes a prober without peers. The numbers of probes follow from `seed`, which must be random and
-    /// secret.
+    /// Makes a prober without peers. The nonces follow from `seed`, which must be random and secret.
     pub fn new(settings: Settings, seed: u64) -> Prober<K> {
         Prober {
             settings,
@@ -189,7 +190,7 @@ impl<K: Copy + Ord> Prober<K> {
         self.probe(now, id, state, size);
     }
 
-    /// Forgets a peer, with its probes and news.
+    /// Forgets a peer, with its queued probes and changes.
     pub fn forget(&mut self, id: K) {
         self.peers.remove(&id);
         self.changed.remove(&id);
@@ -375,6 +376,7 @@ impl<K: Copy + Ord> Prober<K> {
         peer.sent = peer.sent.saturating_add(1);
         peer.sent_at = now;
         peer.waits.get_or_insert(now);
+        // Exponential backoff, once the peer counts as silent.
         let doublings = peer.sent.saturating_sub(MAX_PROBES).min(16);
         let wait = self.settings.timeout * (1 << doublings);
         peer.due = Some(now + wait.min(self.settings.patience.max(self.settings.timeout)));
@@ -389,8 +391,8 @@ impl Peer {
     }
 }
 
-/// The next size to probe between one that passes and one that does not. Prefers the middle one of
-/// the common sizes. `None` if no size is left.
+/// Bisects between a size that passes and one that does not, over the common sizes first. `None` if no size is
+/// left.
 fn between(passes: u16, refused: u16) -> Option<u16> {
     let from = PLAUSIBLE.partition_point(|size| *size <= passes);
     let to = PLAUSIBLE.partition_point(|size| *size < refused);
