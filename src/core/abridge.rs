@@ -1,16 +1,16 @@
-//! Shortens error messages. They quote their input, which can have megabytes, and end up in terminals and logs.
+//! Truncates error messages. They quote their input, which can be megabytes long, and end up in terminals and logs.
 
-/// Longer than any name, and than the paths that people use.
+/// In bytes. Longer than any name, and than the paths that people use.
 const MAX_WORD: usize = 300;
 const MAX_MESSAGE: usize = 2000;
 
-/// Cuts the middle out of overlong words, then out of an overlong message, whose end says what to do.
+/// Elides the middle of overlong words, then of an overlong message. The end stays because it says what to do.
 pub fn abridge(message: &str) -> String {
     let words = message.split_inclusive(char::is_whitespace);
     cut(&words.map(|word| cut(word, MAX_WORD, 40)).collect::<String>(), MAX_MESSAGE, 300)
 }
 
-/// Keeps about `kept` bytes at each end of a text that has more than `max`.
+/// Keeps about `kept` bytes at each end of a text that is longer than `max`.
 fn cut(text: &str, max: usize, kept: usize) -> String {
     if text.len() <= max {
         return text.to_owned();

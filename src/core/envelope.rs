@@ -1,5 +1,4 @@
-//! Frames that a host writes itself: Ethernet and IP headers around a message of
-//! ICMP, TCP or UDP.
+//! Builds frames that the host itself originates: Ethernet and IP headers around an ICMP, TCP or UDP message.
 
 use std::net::IpAddr;
 
@@ -12,26 +11,24 @@ use crate::wire::checksum;
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
-/// Hop limit of a host's own packets, except those of neighbour discovery.
+/// Hop limit of the host's own packets, except those of neighbor discovery.
 pub const HOP_LIMIT: u8 = 64;
 
 const UDP_HEADER: usize = 8;
 
-/// The addresses of a message that a host sends itself.
+/// The Ethernet and IP header fields of a frame that the host originates.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope {
-    /// The sender.
     pub from: (Mac, IpAddr),
-    /// The receiver.
     pub to: (Mac, IpAddr),
     /// TTL or hop limit.
     pub hop_limit: u8,
 }
 
 impl Envelope {
-    /// Writes the frame into `out`, and replaces the old content. The message is given in pieces.
-    /// The checksum, two bytes at `sum_at`, must be 0 and is computed here. If the message has more
-    /// than 65,515 bytes, or the addresses are of two families, the frame is empty.
+    /// Replaces the content of `out` with the frame. `message` is a gather list, whose two-byte checksum field at
+    /// `sum_at` must be 0 and is computed here. `out` stays empty if the message exceeds 65,515 bytes, or if the
+    /// address families differ.
     pub fn write(&self, out: &mut Vec<u8>, protocol: u8, message: &[&[u8]], sum_at: usize) {
         let len = message.iter().map(|piece| piece.len()).sum();
         out.clear();
@@ -58,6 +55,7 @@ impl Envelope {
             _ => return,
         };
         let pseudo = match protocol {
+            // Unlike ICMPv6, TCP and UDP, ICMPv4 has no pseudo-header in its checksum.
             protocol::ICMP => 0,
             _ => checksum::pseudo_header(&out[addresses..], protocol, len),
         };
@@ -69,16 +67,16 @@ impl Envelope {
         }
     }
 
-    /// As [`Envelope::write`], for a UDP datagram. `ports` are the sender's and the receiver's.
+    /// As [`Envelope::write`], for a UDP datagram. `ports` are source and destination.
     pub fn write_datagram(&self, out: &mut Vec<u8>, ports: (u16, u16), message: &[u8]) {
-        // `write` leaves out what is longer than a datagram can be.
+        // The cast truncates only for messages that `write` rejects.
         let length = (UDP_HEADER + message.len()) as u16;
         let header = [ports.0, ports.1, length, 0].map(u16::to_be_bytes).concat();
         self.write(out, protocol::UDP, &[&header, message], 6);
     }
 }
 
-/// Writes an Ethernet header into `out`, and nothing else.
+/// Replaces the content of `out` with an Ethernet header.
 pub fn ethernet(out: &mut Vec<u8>, from: Mac, to: Mac, ethertype: EthernetProtocol) {
     out.clear();
     out.resize(View::L3, 0);

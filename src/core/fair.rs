@@ -1,10 +1,8 @@
-//! Decides which frames are dropped while the host cannot keep up.
+//! Active queue management under overload: approximate fair dropping, with CoDel's notion of a standing queue.
 //!
-//! Frames from all other hosts wait in one queue, first in, first out. A flood from one
-//! container would delay everybody's frames. If frames wait too long for a while, each
-//! sender gets a share of the frames in a window, and only senders above the share lose
-//! frames. A dropped frame costs far less than a delivered one, and the queue drains.
-//! (Approximate fair dropping, with CoDel's notion of a standing queue.)
+//! Frames from all other hosts wait in one FIFO queue, so a flood from one container would delay everybody's
+//! frames. While the queueing delay stays above its target, each sender gets a quota of frames per window, and only
+//! senders above the quota lose frames. Dropping a frame costs far less than delivering it, so the queue drains.
 
 use std::hash::Hash;
 use std::time::Duration;
@@ -12,30 +10,30 @@ use std::time::Duration;
 use super::Now;
 use super::map::{self, Map};
 
-/// Frames may wait this long. One stream of bulk TCP keeps a queue of 4 to 6 ms, and a worker
-/// without a core for some milliseconds finds a longer queue.
+/// The target queueing delay. One bulk TCP stream keeps a queue of 4 to 6 ms, and a worker that was descheduled for
+/// some milliseconds finds a longer one.
 const PATIENCE: Duration = Duration::from_millis(10);
-/// How often the share is adapted.
+/// How often the quota is adapted.
 const WINDOW: Duration = Duration::from_millis(5);
-/// The smallest share, in frames a window: 6,400 a second.
+/// The smallest quota, in frames per window: 6,400 a second.
 const LEAST: u32 = 32;
 
-/// The shares of a queue's senders.
+/// The per-sender quotas of one queue.
 #[derive(Debug)]
 pub struct FairShare<K> {
-    /// Frames that one sender may have in a window; `None` while there is no overload.
+    /// The quota, in frames per sender and window; `None` while there is no overload.
     share: Option<u32>,
     /// The frames of each sender in this window. Empty while there is no overload.
     taken: Map<K, u32>,
     /// The largest number in `taken`.
     most: u32,
-    /// The shortest time that a frame has waited in this window.
+    /// The minimum queueing delay in this window. As in CoDel, a burst that drains does not raise it.
     waited: Duration,
     window_ends: Now,
 }
 
 impl<K: Hash + Eq> FairShare<K> {
-    /// Starts without limits. `seed` keys the look-ups.
+    /// Starts without limits. `seed` keys the hash table.
     pub fn new(seed: u64) -> FairShare<K> {
         let (waited, window_ends) = (Duration::MAX, Now::ZERO);
         FairShare { share: None, taken: map::map(seed), most: 0, waited, window_ends }
@@ -61,8 +59,7 @@ impl<K: Hash + Eq> FairShare<K> {
         admitted
     }
 
-    /// Notes how long the newest of the frames just taken from the queue has waited; zero if the
-    /// queue is empty.
+    /// Records the queueing delay of the newest frame just dequeued; zero if the queue is empty.
     pub fn note(&mut self, now: Now, waited: Duration) {
         self.waited = self.waited.min(waited);
         if now < self.window_ends {
@@ -77,12 +74,12 @@ impl<K: Hash + Eq> FairShare<K> {
 
     fn next_share(&self, late: bool) -> Option<u32> {
         match self.share {
-            // The first window only shows how much the senders have.
+            // The first window only measures the senders' rates.
             None => late.then_some(u32::MAX),
             // A lone sender delays only itself.
             Some(u32::MAX) if self.taken.len() < 2 => None,
             Some(share) if late => Some((share.min(self.most) / 4 * 3).max(LEAST)),
-            // All senders are far below the share.
+            // All senders are far below the quota.
             Some(share) if self.most < share / 2 => None,
             Some(share) => Some(share.saturating_add(share / 8)),
         }

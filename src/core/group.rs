@@ -1,61 +1,62 @@
-//! A host divides containers into groups, and the groups among workers.
+//! Sharding: a host divides its containers into shards, and the shards among its worker threads.
 //!
-//! A container's group follows from its MAC, so other hosts know the group too. Senders name the group in a plain
-//! datagram's source port, and in a sealed datagram's lane. The kernel then gives the datagram to the group's socket. If a
-//! sender
-//! names another group, the frame only takes a longer way.
+//! A container's shard follows from its MAC, so other hosts know it too. Senders encode the shard in a VXLAN
+//! datagram's source port, or in a sealed datagram's lane, and the kernel steers the datagram to that shard's
+//! socket. A frame that names the wrong shard still arrives, after a hand-off between shards.
 
 use std::time::Duration;
 
 use crate::wire::mac::Mac;
 
-/// One of 15 groups of containers, or the common group.
+/// Identifies one of the 15 container shards, or the common shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Group(u8);
 
-/// A value for each group.
+/// A value for each shard.
 pub type ByGroup<T> = [T; Group::COUNT];
 
-/// More workers would have no group.
+/// More workers would have no shard.
 pub const MOST_WORKERS: usize = Group::COUNT - 1;
 
 impl Group {
-    /// Has the outside, the gateways, broadcasts and handshakes. With one worker, this group has everything.
+    /// Handles egress and ingress, the gateways, broadcasts and handshakes. With one worker, this shard handles
+    /// everything.
     pub const COMMON: Group = Group(0);
-    /// The number of groups, with the common one.
+    /// Including the common shard.
     pub const COUNT: usize = 16;
 
-    /// The group of a container. Neighbours in a subnet differ, and so do the first containers of neighbouring subnets.
+    /// The shard of a container. Adjacent addresses land in different shards, and so do the first containers of
+    /// adjacent subnets.
     #[inline]
     pub fn of(Mac([.., a, b, c]): Mac) -> Group {
         let sum = usize::from(a) + usize::from(b) + usize::from(c);
         Group::numbered(1 + sum % (Group::COUNT - 1))
     }
 
-    /// The group that the lowest four bits name.
+    /// The shard that the lowest four bits name.
     #[inline]
     pub const fn numbered(number: usize) -> Group {
         Group((number % Group::COUNT) as u8)
     }
 
-    /// The group's number, below [`Group::COUNT`].
+    /// Below [`Group::COUNT`].
     #[inline]
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 
-    /// All groups, the common one first.
+    /// All shards, the common one first.
     pub fn all() -> impl Iterator<Item = Group> {
         (0..Group::COUNT).map(Group::numbered)
     }
 
-    /// The groups of containers.
+    /// All shards but the common one.
     pub fn of_containers() -> impl Iterator<Item = Group> {
         Group::all().skip(1)
     }
 }
 
-/// The default number of workers. Most cores stay for the containers.
+/// The default number of workers. Most cores are left to the containers.
 pub fn workers_for(cores: usize) -> usize {
     match cores {
         0..=3 => 1,
@@ -63,14 +64,14 @@ pub fn workers_for(cores: usize) -> usize {
     }
 }
 
-/// A worker that is busy for longer in a second gives a group away.
+/// A worker with more busy time per second gives a shard away.
 const BUSY: Duration = Duration::from_millis(900);
-/// A worker that is busy for less in a second takes a group.
+/// A worker with less busy time per second accepts a shard.
 const IDLE: Duration = Duration::from_millis(500);
-/// The least relief that is worth a move.
+/// The smallest drop in peak load that justifies moving a shard.
 const WORTH: Duration = Duration::from_millis(50);
 
-/// Which worker serves which group of containers.
+/// Maps container shards to workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     workers: usize,
@@ -78,18 +79,17 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Deals the groups out in turn. `workers` must not be 0.
+    /// Assigns the shards round-robin. `workers` must not be 0.
     pub fn new(workers: usize) -> Roster {
         Roster { workers, homes: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
     }
 
-    /// Gives a group to a worker.
     pub fn assign(&mut self, group: Group, worker: usize) {
         self.homes[group.index()] = worker % self.workers;
     }
 
-    /// The worker of a group. `stuck` has, for each worker, the group that holds it up. Free workers serve its other
-    /// groups meanwhile.
+    /// The worker that serves a shard. `stuck` has, for each worker, the shard that stalls it. Free workers serve a
+    /// stalled worker's other shards meanwhile.
     pub fn worker(&self, group: Group, stuck: &[Option<Group>]) -> usize {
         let home = self.homes[group.index()];
         let holder = stuck.iter().position(|held| *held == Some(group));
@@ -101,8 +101,8 @@ impl Roster {
         }
     }
 
-    /// Moves at most one group from a busy worker to an idle one. `loads` are the times that the groups have taken in the
-    /// last second.
+    /// Rebalances: moves at most one shard from a busy worker to the idlest. `loads` are the shards' busy times in
+    /// the last second.
     pub fn relieve(&mut self, loads: &ByGroup<Duration>) {
         let homes = self.homes;
         let groups = |worker| Group::of_containers().filter(move |g| homes[g.index()] == worker);
@@ -111,6 +111,7 @@ impl Roster {
         let Some((low, idle)) = idlest.filter(|(low, _)| *low < IDLE) else { return };
         let reliefs = Group::of_containers().filter_map(|group| {
             let (high, own) = (load(self.homes[group.index()]), loads[group.index()]);
+            // How much the larger of the two workers' loads would fall.
             let relief = high.checked_sub((high - own).max(low + own))?;
             (high > BUSY && relief >= WORTH).then_some((relief, group))
         });
@@ -140,7 +141,7 @@ mod tests {
         assert_eq!([1, 3, 4, 7, 8, 12, 16, 32, 256].map(workers_for), [1, 1, 2, 2, 2, 3, 4, 8, 8]);
     }
 
-    /// The groups that move under these loads in milliseconds, which begin with group 1.
+    /// The shards that move under these loads in milliseconds, which begin with shard 1.
     fn moved(workers: usize, millis: &[u64]) -> Vec<(usize, usize)> {
         let mut loads = [Duration::ZERO; Group::COUNT];
         loads[1..].iter_mut().zip(millis).for_each(|(to, n)| *to = Duration::from_millis(*n));

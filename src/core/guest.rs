@@ -1,7 +1,7 @@
-//! Virtual machines that were restored from a snapshot.
+//! 1:1 NAT of MAC and IPv4 address, for VMs that were restored from a snapshot.
 //!
-//! Inside, all copies of a machine have the addresses of the saved one. Outside, each copy
-//! has the addresses of its endpoint.
+//! Inside, all clones of a VM have the addresses of the saved one. On the network, each clone has the addresses of
+//! its endpoint.
 
 use std::cell::Cell;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,10 +14,10 @@ use crate::wire::quote::Quote;
 use crate::wire::readdress::{Side, is_partial, readdress, readdress_error};
 use crate::wire::vnet::{self, Header, Offload};
 
-/// Where an ARP message for IPv4 has its MACs and addresses: the sender's, and the target's.
+/// The offsets of MAC and IPv4 address in an ARP frame: the sender's, then the target's.
 const ARP: [(usize, usize); 2] = [(22, 28), (32, 38)];
 
-/// A virtual machine's MAC and IPv4 address.
+/// A VM's MAC and IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct GuestAddress {
@@ -27,23 +27,23 @@ pub struct GuestAddress {
     pub ip: Ipv4Addr,
 }
 
-/// Translates a machine's addresses.
+/// Translates between a VM's own addresses and its endpoint's.
 #[derive(Debug)]
 pub struct Guest {
     inside: GuestAddress,
     outside: GuestAddress,
-    /// The address with which the machine has sent last. A machine that has asked for an address since its
-    /// restore uses the endpoint's. `None` after a start of the daemon.
+    /// The VM's last source address. A VM that has asked DHCP for an address since its restore uses the endpoint's.
+    /// `None` after a start of the daemon.
     uses: Cell<Option<Ipv4Addr>>,
 }
 
 impl Guest {
-    /// `outside` are the addresses of the machine's endpoint.
+    /// `outside` are the addresses of the VM's endpoint.
     pub fn new(inside: GuestAddress, outside: GuestAddress) -> Guest {
         Guest { inside, outside, uses: Cell::new(None) }
     }
 
-    /// Translates a frame from the machine.
+    /// SNAT for a frame from the VM.
     pub fn leave(&self, header: [u8; vnet::LEN], frame: &mut [u8]) {
         let Ok(view) = View::parse(frame) else { return };
         if view.src == self.inside.mac {
@@ -56,13 +56,14 @@ impl Guest {
         self.replace(header, frame, &view, Side::Source, (self.inside, self.outside));
     }
 
-    /// The addresses for which frames must enter. The machine drops those for an address that it does not have.
+    /// The addresses to deliver a frame to: both, until the VM has sent. The VM drops the copy for an address that
+    /// it does not have.
     pub fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
         let both = [self.inside.ip, self.outside.ip];
         both.into_iter().filter(|ip| self.uses.get().is_none_or(|used| used == *ip))
     }
 
-    /// Translates a frame to the machine, which has the address `ip`.
+    /// DNAT for a frame to the VM, which has the address `ip`.
     pub fn enter(&self, header: [u8; vnet::LEN], frame: &mut [u8], ip: Ipv4Addr) {
         let Ok(view) = View::parse(frame) else { return };
         if view.dst == self.outside.mac {
@@ -72,7 +73,7 @@ impl Guest {
         self.replace(header, frame, &view, Side::Destination, (self.outside, inside));
     }
 
-    /// Replaces the machine's addresses above Ethernet. The machine is on this side of the packet.
+    /// Rewrites the VM's addresses above Ethernet. `side` is the VM's side of the packet.
     fn replace(
         &self,
         header: [u8; vnet::LEN],
@@ -105,9 +106,9 @@ impl Guest {
     }
 }
 
-/// Replaces the client's address in a DHCP message, so that a lease from before the snapshot goes on.
+/// Rewrites the client's address in a DHCP message, so that a lease from before the snapshot stays valid.
 fn replace_in_lease(frame: &mut [u8], view: &View, old: Ipv4Addr, new: Ipv4Addr) {
-    /// Where the message has the addresses `ciaddr` and `yiaddr` (RFC 2131, section 2).
+    /// The offsets of `ciaddr` and `yiaddr` (RFC 2131, section 2).
     const CLIENT: [usize; 2] = [12, 16];
     if view.protocol != protocol::UDP || !matches!(view.ports, (67, 68) | (68, 67)) {
         return;
@@ -115,7 +116,7 @@ fn replace_in_lease(frame: &mut [u8], view: &View, old: Ipv4Addr, new: Ipv4Addr)
     for at in CLIENT.map(|at| view.payload + at) {
         if let Some(ip) = frame[..view.end].get_mut(at..at + 4).filter(|ip| **ip == old.octets()) {
             ip.copy_from_slice(&new.octets());
-            // There is no checksum any more, which IPv4 allows.
+            // A UDP checksum of 0 means none, which IPv4 allows (RFC 768).
             frame[view.l4 + 6..view.l4 + 8].fill(0);
         }
     }
@@ -164,7 +165,7 @@ mod tests {
         assert!(is_sound(&frame));
     }
 
-    /// After a restart of the daemon, nobody knows which address the machine uses.
+    /// After a restart of the daemon, nobody knows which address the VM uses.
     #[test]
     fn frames_enter_for_both_addresses_until_the_machine_has_sent() {
         let guest = Guest::new(address(1), address(9));

@@ -1,9 +1,8 @@
-//! Decides when backends are tested, and which state follows.
+//! Health checks of service backends: when each is due, and which state follows from its result.
 //!
-//! A new backend is tested at once, then at its interval. While its state is unknown, tests are at
-//! most a second apart, so that clients do not wait long for the first healthy backend. One success
-//! makes a backend [`Ready`], as many failures in a row as the service allows make it
-//! [`Unhealthy`].
+//! A new backend is checked at once, then at its interval. While its state is unknown, checks are at most a second
+//! apart, so that clients do not wait long for the first healthy backend. One success makes a backend [`Ready`],
+//! and `retries` consecutive failures make it [`Unhealthy`].
 //!
 //! ```text
 //! follow -> due -> start -> (test, within the timeout) -> heard -> a new standing
@@ -22,31 +21,27 @@ use super::tables::{Health, Probe};
 /// The longest interval while the state of a backend is unknown.
 const FIRST_TESTS: Duration = Duration::from_secs(1);
 
-/// All tests of a host's backends. `K` identifies a backend.
+/// Schedules the health checks of a host's backends. `K` identifies a backend.
 #[derive(Debug)]
 pub struct Tests<K> {
     all: BTreeMap<K, Test>,
 }
 
-/// One backend.
 #[derive(Debug)]
 struct Test {
     health: Health,
     standing: Standing,
-    /// Failures in a row.
+    /// Consecutive failures.
     failures: u8,
     due: Now,
     running: bool,
 }
 
-/// A test to be made now.
+/// A health check to run now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt<K> {
-    /// The backend.
     pub backend: K,
-    /// The test.
     pub probe: Probe,
-    /// The time after which the test has failed.
     pub timeout: Duration,
 }
 
@@ -57,25 +52,24 @@ impl<K> Default for Tests<K> {
 }
 
 impl<K: Clone + Ord> Tests<K> {
-    /// Replaces the list of backends, each with its test and its state.
+    /// Replaces the list of backends, each with its health check and its state.
     pub fn follow(&mut self, now: Now, backends: impl IntoIterator<Item = (K, Health, Standing)>) {
         let mut before = std::mem::take(&mut self.all);
         for (backend, health, standing) in backends {
             let test = match before.remove(&backend) {
                 Some(known) if known.health == health => Test { standing, ..known },
-                // The result of a running test does not count for the new one.
+                // The result of a running check does not count for a changed one.
                 _ => Test { health, standing, failures: 0, due: now, running: false },
             };
             self.all.insert(backend, test);
         }
     }
 
-    /// When the next test is due.
     pub fn due(&self) -> Option<Now> {
         self.all.values().filter(|t| !t.running).map(|t| t.due).min()
     }
 
-    /// Starts the tests that are due. Pass each result to [`heard`](Tests::heard).
+    /// Starts the checks that are due. Pass each result to [`heard`](Tests::heard).
     pub fn start(&mut self, now: Now) -> Vec<Attempt<K>> {
         let due = self.all.iter_mut().filter(|(_, t)| !t.running && t.due <= now);
         due.map(|(backend, test)| {
@@ -87,7 +81,7 @@ impl<K: Clone + Ord> Tests<K> {
         .collect()
     }
 
-    /// Takes the result of a test. Returns the backend's new state if it changes.
+    /// Records the result of a check. Returns the backend's new state if it changes.
     pub fn heard(&mut self, attempt: &Attempt<K>, well: bool) -> Option<Standing> {
         let test = self.all.get_mut(&attempt.backend)?;
         if !test.running || test.health.probe != attempt.probe {

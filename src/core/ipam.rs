@@ -1,19 +1,20 @@
-//! Subnets and the addresses in them, in 128-bit arithmetic for both families.
+//! IPAM arithmetic: address pools and their reserved addresses, as 128-bit numbers for both families.
+//!
+//! `core::node::allocation` assigns the addresses, from the ranges that `core::cluster::allocate` finds free.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// A subnet of a network and how addresses are handed out from it.
+/// An IPAM pool: a subnet of a network, and the range that addresses are allocated from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// The subnet, without host bits.
     pub net: IpNet,
-    /// The router's address in it, never handed out.
+    /// Never allocated.
     pub gateway: IpAddr,
-    /// The part that addresses are chosen from; all of the subnet if `None`. Users may ask for
-    /// addresses outside the part.
+    /// The allocation range (`--ip-range`); the whole subnet if `None`. Users may ask for addresses outside it.
     pub range: Option<IpNet>,
 }
 
@@ -23,13 +24,12 @@ impl Pool {
         [self.net.network(), self.net.broadcast(), self.gateway].into_iter().filter(|ip| self.reserved(*ip).is_some())
     }
 
-    /// The part that addresses are chosen from.
+    /// The range that addresses are allocated from.
     pub fn part(&self) -> IpNet {
         self.range.unwrap_or(self.net)
     }
 
-    /// Why no endpoint can have an address of the subnet: the address is the subnet's own, its
-    /// broadcast address (IPv4 only) or the gateway's.
+    /// Why an address cannot be allocated: it is the network address, the broadcast address (IPv4 only) or the gateway.
     pub fn reserved(&self, ip: IpAddr) -> Option<&'static str> {
         if ip == self.net.network() {
             Some("the subnet's own address")

@@ -1,10 +1,10 @@
-//! Counters of the traffic on one encrypted network.
+//! Counters of sealed and plaintext traffic on one encrypted network.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::group::{ByGroup, Group};
 
-/// Counters of one encrypted network. Each group writes its own, and readers get the sums.
+/// Counters of one encrypted network. Each shard writes its own, and readers get the sums.
 ///
 /// Datagrams are counted just before the kernel gets them, and frames just before a TAP gets them.
 /// `clear_sent` and `clear_accepted` therefore show whether the earlier checks have failed. Both
@@ -12,7 +12,7 @@ use super::group::{ByGroup, Group};
 #[derive(Debug, Default)]
 pub struct Ledger(ByGroup<Page>);
 
-/// A group's counters, in a separate cache line.
+/// One shard's counters, on their own cache line to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Page {
@@ -29,18 +29,18 @@ macro_rules! lines {
         impl Ledger {
             $($(#[doc = $doc])+
             pub fn $count(&self, by: Group, n: u64) {
-                // One writer: a load and a store without a locked instruction.
+                // Single writer: a load and a store avoid the cost of an atomic read-modify-write.
                 let own = &self.0[by.index()].$name;
                 own.store(own.load(Relaxed).wrapping_add(n), Relaxed);
             })+
 
-            /// The current numbers.
+            /// Sums the shards' counters.
             pub fn read(&self) -> Reading {
                 Reading { $($name: self.0.iter().map(|page| page.$name.load(Relaxed)).sum(),)+ }
             }
         }
 
-        /// The numbers of a [`Ledger`] at one time.
+        /// A snapshot of a [`Ledger`].
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Reading {
             $($(#[doc = $doc])+ pub $name: u64,)+
@@ -53,11 +53,11 @@ lines! {
     count_sealed => sealed,
     /// Frames that arrived encrypted and went to a container.
     count_opened => opened,
-    /// Plain frames of this network from the underlay, all dropped.
+    /// Plaintext frames of this network from the underlay, all dropped.
     count_clear_refused => clear_refused,
-    /// Plain datagrams of this network, dropped just before sending.
+    /// Plaintext datagrams of this network, dropped just before sending.
     count_clear_sent => clear_sent,
-    /// Plain frames of this network, dropped just before delivery to a container.
+    /// Plaintext frames of this network, dropped just before delivery to a container.
     count_clear_accepted => clear_accepted,
 }
 

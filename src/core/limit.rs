@@ -1,4 +1,4 @@
-//! Token buckets.
+//! Rate limiting with token buckets.
 
 use std::hash::Hash;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::core::Now;
 use crate::core::map::{self, Map};
 
-/// How fast a bucket fills, and how much it holds.
+/// The refill rate and the burst size of a token bucket.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Rate {
     interval: Duration,
@@ -14,14 +14,12 @@ pub(in crate::core) struct Rate {
 }
 
 impl Rate {
-    /// `tokens` a second, and a bucket that holds `burst` of them.
     pub(in crate::core) const fn per_second(tokens: u32, burst: u32) -> Rate {
         Rate { interval: Duration::from_nanos(1_000_000_000 / tokens as u64), burst }
     }
 
-    /// Takes tokens from the bucket that is full again at `full_at`. Returns `false`, and takes
-    /// none, if the bucket holds fewer. More tokens than the bucket can ever hold count as a full
-    /// bucket.
+    /// Takes tokens from the bucket that is full again at `full_at`. Returns `false`, and takes none, if the bucket
+    /// holds fewer. A request above the burst size costs a full bucket.
     #[inline(always)]
     pub(in crate::core) fn take(&self, full_at: &mut Now, now: Now, tokens: u32) -> bool {
         let tokens = tokens.min(self.burst);
@@ -34,7 +32,7 @@ impl Rate {
     }
 }
 
-/// One bucket for each key, full at first.
+/// One token bucket for each key, initially full.
 ///
 /// A bucket is stored as the time at which it will be full again (the generic cell rate algorithm).
 /// Buckets need no timer, and a time in the past means the same as no bucket.

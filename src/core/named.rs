@@ -1,4 +1,4 @@
-/// Declares an enum together with the names that users see, so that none can be missing.
+/// Declares an enum together with its variants' user-facing names, so that none can be missing.
 macro_rules! named {
     ($(#[$meta:meta])* $vis:vis enum $of:ident {
         $($(#[$about:meta])* $variant:ident = $name:literal,)+

@@ -1,21 +1,18 @@
-//! Counters of packets and bytes, for networks and peers.
+//! Packet and byte counters for networks and peers.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::group::{ByGroup, Group};
 
-/// A number of packets, and the bytes in them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
-    /// Packets. A super-frame counts as the packets that it stands for.
+    /// A GSO super-frame counts as its segments.
     pub packets: u64,
-    /// Bytes.
     pub bytes: u64,
 }
 
 impl Volume {
-    /// Some packets with this many bytes.
     pub fn new(packets: usize, bytes: usize) -> Volume {
         Volume { packets: packets as u64, bytes: bytes as u64 }
     }
@@ -28,7 +25,6 @@ impl AddAssign for Volume {
     }
 }
 
-/// Both directions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Sent by this host, or by its containers.
@@ -56,11 +52,11 @@ impl AddAssign for Traffic {
     }
 }
 
-/// Counts the traffic of local containers on a network. Each group writes its own counters, and readers get the sums.
+/// Counts the traffic of local containers on a network. Each shard writes its own counters, and readers get the sums.
 #[derive(Debug, Default)]
 pub struct Meter(ByGroup<Counts>);
 
-/// A group's counters, in a separate cache line.
+/// One shard's counters, on their own cache line to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Counts {
@@ -85,7 +81,7 @@ impl Meter {
         self.0[by.index()].received.add(volume);
     }
 
-    /// The present numbers.
+    /// Sums the shards' counters.
     pub fn read(&self) -> Traffic {
         let mut sum = Traffic::default();
         for Counts { sent, received } in &self.0 {
@@ -96,7 +92,7 @@ impl Meter {
 }
 
 impl Count {
-    /// One writer: a load and a store without a locked instruction.
+    /// Single writer: a load and a store avoid the cost of an atomic read-modify-write.
     fn add(&self, more: Volume) {
         let mut sum = self.read();
         sum += more;

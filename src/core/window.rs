@@ -1,5 +1,5 @@
-//! Replay protection: remembers which counters of one sender's key have been seen. Each of the
-//! latest counters has a bit in a ring of blocks (RFC 6479).
+//! Anti-replay window: remembers which counters were seen under one sender's key, as a bitmap in a ring of blocks
+//! (RFC 6479).
 
 /// Counters in a block.
 const BLOCK: u64 = u64::BITS as u64;
@@ -31,7 +31,7 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
 
     /// Whether a counter has not been seen. Counters that are too old to tell count as seen.
     pub fn is_fresh(&self, counter: u64) -> bool {
-        // The blocks after that of the highest seen counter hold bits of counters from long ago.
+        // Blocks past that of the highest seen counter still hold bits from the ring's previous lap.
         let begun = counter / BLOCK < self.next.div_ceil(BLOCK);
         !begun || self.next.saturating_sub(counter) <= Self::SIZE && self.seen[Self::place(counter)] & bit(counter) == 0
     }
@@ -40,6 +40,7 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
     pub fn mark(&mut self, counter: u64) -> bool {
         let fresh = self.is_fresh(counter);
         if fresh {
+            // Clear the blocks that the window advances into.
             let unbegun = self.next.div_ceil(BLOCK)..=counter / BLOCK;
             unbegun.take(BLOCKS).for_each(|block| self.seen[Self::place(block * BLOCK)] = 0);
             self.next = self.next.max(counter.saturating_add(1));
@@ -48,7 +49,7 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
         fresh
     }
 
-    /// The block of a counter.
+    /// The index of a counter's block in the ring.
     fn place(counter: u64) -> usize {
         (counter / BLOCK % BLOCKS as u64) as usize
     }
