@@ -1,17 +1,15 @@
 //! The Internet checksum (RFC 1071) and its incremental form (RFC 1624).
 //!
-//! Sums are kept as wide, unfolded numbers: [`sum`] each piece, add the pieces, [`fold`] the
-//! result, and take its complement for the wire.
+//! Sums are kept as wide, unfolded numbers: [`sum`] each slice, add the sums, [`fold`] the result, and take its
+//! complement for the wire.
 
 use super::{get16, put16};
 
-/// Sum of the big-endian 16-bit words of `data`, unfolded; an odd last byte
-/// counts as the high half of a word. Pieces may be added together if all but
-/// the last have an even length.
+/// Sum of the big-endian 16-bit words of `data`, unfolded; an odd last byte counts as the high half of a word. The sums
+/// of slices may be added if all but the last have an even length.
 pub fn sum(data: &[u8]) -> u64 {
-    // The machine reads words in its own byte order, and the result is swapped once. The
-    // one's-complement sum allows this (RFC 1071, 2(B)). Wider words are also allowed, so two are
-    // added at once (2(C)).
+    // Words are read in native byte order, and the result is swapped once. The one's-complement sum allows this
+    // (RFC 1071, 2(B)). Wider words are also allowed, so two are added at once (2(C)).
     let (blocks, rest) = data.as_chunks::<64>();
     let (quads, rest) = rest.as_chunks::<4>();
     let (pairs, last) = rest.as_chunks::<2>();
@@ -127,7 +125,11 @@ mod tests {
         }
 
         #[test]
-        fn update_equals_a_new_sum(mut data in proptest::collection::vec(any::<u8>(), 2..64), at in 0usize..31, new: u16) {
+        fn update_equals_a_new_sum(
+            mut data in proptest::collection::vec(any::<u8>(), 2..64),
+            at in 0usize..31,
+            new: u16
+        ) {
             data.truncate(data.len() & !1);
             let at = at * 2 % data.len();
             let before = !fold(sum(&data));

@@ -1,9 +1,9 @@
-//! Joins frames of a flow into a super-frame (GRO), for the frames inside the tunnel.
+//! GRO (generic receive offload): coalesces inner TCP or UDP frames of a flow into a super-frame.
 //!
-//! A super-frame only keeps the headers of its first frame. Frames are therefore joined only if all
-//! their headers are equal, except for lengths, checksums, and fields that advance from segment to
-//! segment. A receiver cannot tell the difference. The checksum of a super-frame is partial, and
-//! nobody verifies it later. Complete checksums are therefore verified here.
+//! A super-frame only keeps the headers of its first frame. Frames are therefore coalesced only if all their headers
+//! are equal, except for lengths, checksums, and fields that advance from segment to segment. A receiver cannot tell
+//! the difference. The checksum of a super-frame is partial, and nobody verifies it later. Complete checksums are
+//! therefore verified here.
 //!
 //! With [`GroFlow::allow_big_tcp`], a TCP super-frame grows past 64 KiB. Its IP header then has the length 0, and only
 //! the kernel can read it: [`View::parse`] does not.
@@ -14,17 +14,17 @@ use super::partial;
 use super::vnet::{Kind, Offload};
 use super::{checksum, get16, put16};
 
-/// The most frames that are joined into one, as many as Linux segments for UDP.
+/// The most frames in one super-frame: as many as every Linux with UDP GSO segments.
 pub const MAX_SEGMENTS: usize = 64;
 
 /// The longest super-frame, in bytes of IP packet.
 pub(crate) const MAX_PACKET: usize = 65_535;
-/// The same for BIG TCP: eight super-frames of a sender. A TAP puts a frame into at most 17 pieces of memory
+/// The same for BIG TCP: eight super-frames of a sender. A TAP puts a frame into at most 17 page fragments
 /// (MAX_SKB_FRAGS) of 32 KiB, and needs up to three smaller ones for the remainder.
 pub(crate) const MAX_BIG_PACKET: usize = 500_000;
-/// The most frames that BIG TCP joins. writev(2) takes 1,024 pieces.
+/// The most frames in one BIG TCP super-frame. writev(2) takes 1,024 iovecs (IOV_MAX).
 const MAX_BIG_SEGMENTS: usize = 512;
-/// BIG TCP needs segments of this many payload bytes, so that the work of a container that forwards, and cuts the
+/// BIG TCP needs segments of this many payload bytes, so that the work of a container that forwards, and segments the
 /// frame again, stays in proportion to the bytes.
 const MIN_BIG_SEGMENT: usize = 1000;
 /// IPv6 without extension headers, and full TCP options.
@@ -35,12 +35,12 @@ const MAX_HEADERS: usize = View::L3 + 40 + 60;
 pub enum Checksum {
     /// The checksum is complete, and must be verified.
     Complete,
-    /// The checksum is not finished.
+    /// The field has only the sum of the pseudo-header.
     Partial,
 }
 
 impl Checksum {
-    /// `None` if the frame needs other work. Such a frame cannot be joined.
+    /// `None` if the frame needs other offloads. Such a frame cannot be coalesced.
     pub fn of(offload: Offload, view: &View) -> Option<Checksum> {
         if offload == Offload::NONE {
             return Some(Checksum::Complete);
@@ -53,12 +53,11 @@ impl Checksum {
 /// The result of [`GroFlow::append`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Append {
-    /// The frame was joined, and the flow can take more.
+    /// The frame was appended, and the flow can take more.
     Joined,
-    /// The frame was joined, and the flow is complete.
+    /// The frame was appended, and the flow is complete.
     Last,
-    /// The frame was not joined. To keep the flow in order, write the joined frames before this
-    /// one.
+    /// The frame was not appended. To keep the flow in order, write the super-frame before this frame.
     No,
 }
 
@@ -84,10 +83,9 @@ pub struct GroFlow {
 }
 
 impl GroFlow {
-    /// Starts with a first frame. `None` if the frame cannot be joined with others. Only
-    /// unfragmented TCP data without PSH or FIN, and UDP with a checksum, can be joined. The IP
-    /// header must have no options or extension headers, and complete checksums must be correct.
-    /// `view` and `checksum` must be of this `frame`.
+    /// Starts with a first frame. `None` if the frame cannot be coalesced. Only unfragmented TCP data without PSH or
+    /// FIN, and UDP with a checksum, can be. The IP header must have no options or extension headers, and complete
+    /// checksums must be correct. `view` and `checksum` must be of this `frame`.
     pub fn start(frame: &[u8], view: &View, checksum: Checksum) -> Option<GroFlow> {
         let first = Segment::read(frame, view)?;
         if first.flags != 0 || !is_correct(frame, view, checksum) {
@@ -110,7 +108,8 @@ impl GroFlow {
     }
 
     /// Lets a flow of full-sized TCP segments grow past 64 KiB, and past PSH and short segments, with which each
-    /// super-frame of the sender may end. If the result is cut again, it has the same bytes in other segments.
+    /// super-frame of the sender may end. If the result is segmented again, it has the same bytes, with other
+    /// boundaries.
     pub fn allow_big_tcp(&mut self) {
         self.big_tcp = self.first.kind == Kind::Tcp && self.size >= MIN_BIG_SEGMENT;
     }
@@ -246,8 +245,8 @@ struct Segment {
 }
 
 impl Segment {
-    /// `None` if the frame can never be joined: it has IP options or no payload, TCP flags such as
-    /// SYN, or a UDP header without a checksum or with another length than the packet's.
+    /// `None` if the frame can never be coalesced: it has IP options or no payload, TCP flags such as SYN, or a UDP
+    /// header without a checksum or with another length than the packet's.
     #[inline(always)]
     fn read(frame: &[u8], view: &View) -> Option<Segment> {
         let kind = Kind::of(view)?;
@@ -281,8 +280,8 @@ impl Segment {
     }
 }
 
-/// Returns the sequence number, FIN and PSH. Segments with CWR are not joined, because RFC 3168 and
-/// AccECN treat such super-frames differently.
+/// Returns the sequence number, FIN and PSH. Segments with CWR are not coalesced, because RFC 3168 and AccECN treat
+/// such super-frames differently.
 fn read_tcp(tcp: &[u8]) -> Option<(Option<u32>, u8)> {
     let sequence = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
     let flags = tcp[13];
@@ -316,10 +315,10 @@ const fn without(mut mask: Headers, at: usize, len: usize) -> Headers {
     mask
 }
 
-/// Whether the checksum of the IPv4 header, which has no options, is right, and the transport's if it is there.
+/// Verifies the checksum of an IPv4 header without options, and the transport's if it is complete.
 #[inline(always)]
 fn is_correct(frame: &[u8], view: &View, checksum: Checksum) -> bool {
-    // A right sum is all ones in either byte order.
+    // A correct sum is all ones in either byte order.
     let (words, _) = frame[View::L3..View::L3 + 20].as_chunks();
     let sum = words.iter().map(|word| u64::from(u32::from_ne_bytes(*word))).sum();
     (view.net == Net::V6 || checksum::fold(sum) == 0xffff)

@@ -1,4 +1,4 @@
-//! Echo requests as raw ICMP sockets send them, and their answers (RFC 792, RFC 4443).
+//! Ping: ICMP echo requests and replies as raw sockets send and receive them (RFC 792, RFC 4443).
 
 use super::checksum;
 
@@ -26,7 +26,7 @@ pub fn message(v6: bool, received: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Whether a message answers a request: all but type and checksum is the same.
+/// Whether a message is the echo reply to `request`: all but type and checksum is the same.
 pub fn answers(v6: bool, message: &[u8], request: &[u8]) -> bool {
     let kind = if v6 { 129 } else { 0 };
     message.first() == Some(&kind) && message.get(4..) == request.get(4..)

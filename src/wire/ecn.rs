@@ -1,4 +1,4 @@
-//! Congestion marks across a tunnel, RFC 6040 (normal mode).
+//! ECN (explicit congestion notification) across a tunnel: RFC 6040, normal mode.
 
 use super::checksum;
 use super::frame::{Net, View};
@@ -7,7 +7,7 @@ use super::frame::{Net, View};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Ecn {
-    /// The transport does not know ECN.
+    /// The transport is not ECN capable.
     NotEct = 0,
     /// ECN capable, codepoint 1.
     Ect1 = 1,
@@ -29,8 +29,7 @@ impl Ecn {
     }
 }
 
-/// The outer header has a congestion mark that the inner packet's transport would not understand;
-/// RFC 6040 section 4.2 says to drop it.
+/// The outer header is marked CE, and the inner packet is Not-ECT. RFC 6040 section 4.2 says to drop it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CongestionLost;
 

@@ -1,4 +1,4 @@
-//! Parses an Ethernet frame once.
+//! Parses the Ethernet, ARP, IPv4, IPv6, TCP and UDP headers of a frame, once.
 //!
 //! [`View::parse`] checks all lengths. Later code can therefore index the frame by the view's
 //! offsets without further checks.
@@ -14,7 +14,7 @@ pub const IPV4: u16 = 0x0800;
 pub const ARP: u16 = 0x0806;
 /// EtherType of IPv6.
 pub const IPV6: u16 = 0x86dd;
-/// Every path carries IPv6 packets of this many bytes (RFC 8200 section 5).
+/// The minimum MTU of IPv6 (RFC 8200 section 5).
 pub const SMALLEST_MTU_V6: u16 = 1280;
 
 /// IP protocol numbers that the data path knows.
@@ -45,7 +45,7 @@ pub mod tcp {
     pub const PSH: u8 = 0x08;
     /// The acknowledgement number is valid.
     pub const ACK: u8 = 0x10;
-    /// The sender has seen a congestion mark (RFC 3168).
+    /// ECN-Echo (RFC 3168).
     pub const ECE: u8 = 0x40;
 }
 
@@ -107,7 +107,7 @@ pub struct View {
     pub end: usize,
 }
 
-/// The position of a fragment in its packet.
+/// The position of an IP fragment in its packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// The identification, the same in all fragments of a packet.
@@ -133,6 +133,7 @@ impl View {
     pub fn parse(frame: &[u8]) -> Result<View, Error> {
         let (header, _) = frame.split_first_chunk::<{ View::L3 }>().ok_or(Error::Malformed)?;
         let ethertype = u16::from_be_bytes([header[12], header[13]]);
+        // Below 0x0600 the field is an IEEE 802.3 length. The others are the TPIDs of VLAN tags.
         if ethertype < 0x0600 || matches!(ethertype, 0x8100 | 0x88a8 | 0x9100) {
             return Err(Error::NotEthernetII);
         }
@@ -225,6 +226,7 @@ impl View {
     #[inline(always)]
     fn arp(&mut self, frame: &[u8]) -> Result<(), Error> {
         let (arp, _) = frame[View::L3..].split_first_chunk::<28>().ok_or(Error::Malformed)?;
+        // Hardware type Ethernet, protocol type IPv4, and their address lengths.
         if arp[..6] != [0, 1, 8, 0, 6, 4] {
             return Err(Error::Malformed);
         }
@@ -280,6 +282,7 @@ impl View {
         let mut at = View::L3 + 40;
         self.protocol = first;
         for _ in 0..=8 {
+            // 0: hop-by-hop, 43: routing, 60: destination options, 51: AH, 44: fragment.
             let len = match self.protocol {
                 0 | 43 | 60 => 8 + 8 * usize::from(*frame[..self.end].get(at + 1).ok_or(Error::Malformed)?),
                 51 => 8 + 4 * usize::from(*frame[..self.end].get(at + 1).ok_or(Error::Malformed)?),

@@ -1,8 +1,7 @@
-//! Cuts a super-frame into frames that fit the path MTU.
+//! Software GSO (TSO and USO): segments a TCP or UDP super-frame into frames that fit the path MTU.
 //!
-//! The super-frame does not change. [`Split::write`] copies a segment. [`Split::segment`] only
-//! writes the segment's headers, and returns the place of its payload, for callers that write both
-//! with one gathering system call.
+//! The super-frame does not change. [`Split::write`] copies a segment. [`Split::segment`] only writes the segment's
+//! headers, and returns the place of its payload, for callers that gather both with writev(2).
 
 use std::ops::Range;
 
@@ -31,9 +30,8 @@ pub struct Split<'a> {
 }
 
 impl<'a> Split<'a> {
-    /// `view` must be of this `frame`. The checksum must be partial (see [`vnet`](super::vnet)).
-    /// `None` if it cannot be cut: no payload, another transport than `gso` says, a fragment, or
-    /// headers longer than [`MAX_HEADERS`].
+    /// `view` must be of this `frame`. The checksum must be partial (see [`vnet`](super::vnet)). `None` if it cannot be
+    /// segmented: no payload, another transport than `gso` says, a fragment, or headers longer than [`MAX_HEADERS`].
     pub fn new(frame: &'a [u8], view: &'a View, gso: Gso) -> Option<Split<'a>> {
         let can_be_cut =
             Kind::of(view) == Some(gso.kind) && gso.size > 0 && view.payload < view.end && view.payload <= MAX_HEADERS;
@@ -63,8 +61,10 @@ impl<'a> Split<'a> {
         self.view.end.min(self.view.payload + usize::from(self.gso.size))
     }
 
-    /// Writes segment `i`, complete, to the start of `out` and returns its length in
-    /// bytes. Panics if `out` is shorter than [`Split::segment_len`].
+    /// Writes segment `i`, with its payload, to the start of `out`, and returns its length in bytes.
+    ///
+    /// # Panics
+    /// If `out` is shorter than [`Split::segment_len`].
     pub fn write(&self, i: usize, out: &mut [u8]) -> usize {
         let payload = self.payload(i);
         let end = self.view.payload + payload.len();
@@ -81,9 +81,12 @@ impl<'a> Split<'a> {
         start..self.view.end.min(start + size)
     }
 
-    /// Writes the headers of segment `i` to the first [`Split::headers_len`] bytes of `headers`,
-    /// all checksums complete, and returns the place of its payload in the super-frame. Panics if
-    /// `headers` is too short.
+    /// Writes the headers of segment `i` to the first [`Split::headers_len`] bytes of `headers`, and returns the place
+    /// of its payload in the super-frame. The checksums are complete, unless [`Split::with_partial_checksums`] was
+    /// called.
+    ///
+    /// # Panics
+    /// If `headers` is too short.
     pub fn segment(&self, i: usize, headers: &mut [u8]) -> Range<usize> {
         let view = self.view;
         let payload = self.payload(i);

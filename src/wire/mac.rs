@@ -1,4 +1,4 @@
-//! Ethernet addresses.
+//! MAC addresses.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};

@@ -1,29 +1,46 @@
-//! Reads and writes packet formats. All functions work on slices, and have no state and no clock.
-//! No input causes a panic.
+//! Packet formats: parsers and writers for Ethernet, IP, VXLAN and the virtio-net header, with checksums, GSO, GRO and
+//! NAT.
+//!
+//! # Contracts
+//!
+//! * There is no I/O, no clock and no randomness. Functions work on the caller's slices, and rewrite them in place.
+//! * Bytes from the network are untrusted, and no content of theirs causes a panic. Malformed input yields `None` or an
+//!   error.
+//! * [`frame::View::parse`] checks all lengths once, and later functions index by its offsets without checking again. A
+//!   function that takes a frame and a [`frame::View`] needs the view of that same frame. With another one, it may
+//!   panic or write a wrong packet.
+//! * In the same way, a [`vnet::Offload`] must come from [`vnet::Header::check`], from [`partial::adopt`], or be built
+//!   from the frame's view.
+//! * Offsets count from the first byte of the Ethernet frame. An MTU is in bytes of IP packet.
+//! * Parsing does not verify checksums. A transport checksum is either *complete* or *partial* (see [`vnet`]), and
+//!   functions that rewrite TCP or UDP headers must be told which.
+//! * A *super-frame* is a GSO frame: one set of headers with the payload of many segments. Its checksum is always
+//!   partial.
+//!
+//! # Modules
 //!
 //! | module | what it reads or writes | from |
 //! | --- | --- | --- |
-//! | [`mac`] | Ethernet addresses | IEEE 802 |
+//! | [`mac`] | MAC addresses | IEEE 802 |
 //! | [`frame`] | one Ethernet frame, parsed once into a [`frame::View`] | IEEE 802.3, RFC 791, 8200 |
 //! | [`protocol`] | transport protocols, by name | – |
-//! | [`vxlan`] | the eight bytes in front of a frame on UDP 4789 | RFC 7348 |
+//! | [`vxlan`] | the VXLAN header | RFC 7348 |
 //! | [`sealed`] | encrypted frames, and other datagrams on the VXLAN port | – |
 //! | [`verify`] | frames with which `network verify` checks an encrypted network | – |
-//! | [`vnet`] | the ten bytes in front of a frame on a TAP | virtio 1.2, 5.1.6 |
-//! | [`checksum`] | Internet checksums, whole, partial and incremental | RFC 1071, 1624 |
-//! | [`mss`] | the segment size in a TCP SYN, lowered to fit the path MTU | RFC 9293, 6691 |
+//! | [`vnet`] | the virtio-net header in front of a frame on a TAP | virtio 1.2, 5.1.6 |
+//! | [`checksum`] | Internet checksums: whole, partial and incremental | RFC 1071, 1624 |
+//! | [`mss`] | MSS clamping in TCP SYNs | RFC 9293, 6691 |
 //! | [`echo`] | pings as raw sockets send and receive them | RFC 792, 4443 |
-//! | [`ecn`] | congestion marks across a tunnel's ends | RFC 6040 |
-//! | [`gso`] | a super-frame cut into frames that fit the path | – |
-//! | [`ufo`] | a virtual machine's long datagram cut into fragments | RFC 791, 8200 |
-//! | [`coalesce`] | frames of a flow joined into a super-frame (GRO) | – |
+//! | [`ecn`] | ECN marks across a tunnel | RFC 6040 |
+//! | [`gso`] | GSO: segments a super-frame | – |
+//! | [`ufo`] | UFO: fragments a VM's long UDP datagram | RFC 791, 8200 |
+//! | [`coalesce`] | GRO: coalesces the frames of a flow into a super-frame | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
-//! | [`readdress`] | address translation, with incremental checksums | RFC 1624 |
+//! | [`readdress`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
 //! | [`pcapng`] | capture files | draft-ietf-opsawg-pcapng |
-//! | [`partial`] | received frames with unfinished checksums or segmentation | – |
+//! | [`partial`] | received frames whose checksum or segmentation offload never ran | – |
 //!
-//! Containers and strangers choose the bytes that reach this module, so every parser has a fuzz
-//! target under `fuzz/`.
+//! Containers and other hosts choose the bytes that reach this module, so the parsers are fuzzed: see `fuzz/`.
 
 pub mod checksum;
 pub mod coalesce;

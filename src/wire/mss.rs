@@ -1,4 +1,4 @@
-//! Lowers the maximum segment size in TCP SYNs to fit the path MTU.
+//! MSS clamping: lowers the maximum segment size in TCP SYNs to fit the path MTU.
 //!
 //! Both ends of a connection send segments no longer than the other's SYN says (RFC 9293, section
 //! 3.7.1). If a router lowers that size, no first segment is lost on a path with a small MTU (RFC

@@ -1,8 +1,8 @@
-//! Finds frames whose sender left work to an offload that never ran.
+//! Recognizes received frames whose checksum or segmentation offload never ran.
 //!
-//! A Linux vxlan device over veth (two hosts that are namespaces of one machine) sends inner
-//! super-frames whole and leaves inner checksums partial, since no hardware ever sees them.
-//! [`adopt`] detects both, so that the frame can be written to a TAP with the right offload.
+//! A Linux vxlan device over veth (two hosts that are namespaces of one kernel) sends inner super-frames whole and
+//! leaves inner checksums partial, since no NIC ever sees them. [`adopt`] detects both, so that the frame can be
+//! written to a TAP with the right offload.
 //!
 //! Nodes leave TCP checksums partial on purpose: the outer UDP checksum or the AEAD tag covers the same bytes.
 
@@ -20,7 +20,7 @@ use super::{checksum, get16, put16};
 ///   super-frame is complete, it is verified, and made partial in `frame`.
 /// - All other frames are complete. Their payload is not read.
 ///
-/// `None` if the frame is longer than `mtu` and cannot be cut. `view` must be of this `frame`.
+/// `None` if the frame is longer than `mtu` and cannot be segmented. `view` must be of this `frame`.
 pub fn adopt(frame: &mut [u8], view: &View, mtu: u16, hint: Option<u16>) -> Option<Offload> {
     let fits = view.end - View::L3 <= usize::from(mtu);
     let Some(kind) = Kind::of(view) else { return fits.then_some(Offload::NONE) };

@@ -1,4 +1,4 @@
-//! Writes the blocks of a capture file for tcpdump and Wireshark (draft-ietf-opsawg-pcapng). A file is a header, and then
+//! Writes pcapng capture files for tcpdump and Wireshark (draft-ietf-opsawg-pcapng). A file is a [`header`], and then
 //! any other blocks.
 
 use std::net::IpAddr;
@@ -15,10 +15,10 @@ const APPLICATION: u16 = 4;
 
 const BYTE_ORDER: u32 = 0x1a2b_3c4d;
 const ETHERNET: u16 = 1;
-/// More than any super-frame.
+/// More than any captured super-frame.
 const LONGEST: u32 = 256 << 10;
 
-/// The beginning of a file with one interface.
+/// The Section Header Block and the Interface Description Block of a file with one interface.
 pub fn header(application: &str, interface: &str) -> Vec<u8> {
     // Version 1.0, and a section of unknown length.
     let section = [&BYTE_ORDER.to_le_bytes()[..], &[1, 0, 0, 0], &[0xff; 8]].concat();
@@ -27,7 +27,7 @@ pub fn header(application: &str, interface: &str) -> Vec<u8> {
     [section, block(INTERFACE, &link, &[(INTERFACE_NAME, interface.as_bytes())])].concat()
 }
 
-/// The name of an address, for all packets that follow.
+/// A Name Resolution Block: the name of an address, for all packets that follow.
 pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
     let (kind, address) = match ip {
         IpAddr::V4(ip) => (1, ip.octets().to_vec()),
@@ -37,7 +37,7 @@ pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
     block(NAMES, &[], &[(kind, &[&address, name.as_bytes(), &[0]].concat())])
 }
 
-/// A frame that the interface has sent or received, at a time since 1970.
+/// An Enhanced Packet Block: a frame that the interface has sent or received, at a Unix time in microseconds.
 pub fn packet(microseconds: u64, is_sent: bool, frame: &[u8], comment: &str) -> Vec<u8> {
     let len = frame.len() as u32;
     let head = [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);

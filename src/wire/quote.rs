@@ -29,6 +29,7 @@ impl Quote {
     pub fn read(frame: &[u8], view: &View) -> Option<Quote> {
         let message = frame.get(view.l4..view.end).filter(|_| !view.fragment)?;
         let kind = *message.first()?;
+        // Destination unreachable, time exceeded and parameter problem; also source quench, or packet too big.
         let quotes = match (view.net, view.protocol) {
             (Net::V4, protocol::ICMP) => matches!(kind, 3 | 4 | 11 | 12),
             (Net::V6, protocol::ICMPV6) => matches!(kind, 1..=4),
@@ -60,6 +61,7 @@ impl Quote {
         let (mut next, mut at) = (ip[6], 40);
         for _ in 0..=8 {
             let header = packet.get(at..)?.first_chunk::<8>();
+            // 0: hop-by-hop, 43: routing, 60: destination options; 44: fragment, of which only the first has ports.
             let len = match (next, header) {
                 (0 | 43 | 60, Some(header)) => 8 + 8 * usize::from(header[1]),
                 (44, Some(header)) if get16(header, 2) & 0xfff8 == 0 => 8,

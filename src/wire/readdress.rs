@@ -1,5 +1,5 @@
-//! Changes addresses in a packet, and updates its checksums incrementally (RFC 1624). The payload
-//! is not read, so a super-frame costs as little as a small packet.
+//! NAT rewriting (SNAT and DNAT): replaces addresses and ports in a packet, and updates its checksums incrementally
+//! (RFC 1624). The payload is not read, so a super-frame costs as little as a small packet.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -82,7 +82,7 @@ pub fn readdress_quoted(frame: &mut [u8], view: &View, quote: &Quote, side: Side
     put16(frame, field, checksum::update(get16(frame, field), before, after));
 }
 
-/// Replaces both ends of the packet that an ICMP error quotes.
+/// Replaces both addresses and ports in the packet that an ICMP error quotes.
 pub fn translate_quoted(frame: &mut [u8], view: &View, quote: &Quote, (source, destination): (SocketAddr, SocketAddr)) {
     readdress_quoted(frame, view, quote, Side::Source, source.ip());
     readdress_quoted(frame, view, quote, Side::Destination, destination.ip());

@@ -1,5 +1,5 @@
-//! Datagrams on the VXLAN port besides VXLAN: sealed frames, the handshakes that make their keys,
-//! and path probes.
+//! The wire format of encrypted networks: sealed (AEAD) frames, the handshakes that make their keys, and path probes.
+//! All share the VXLAN port.
 //!
 //! The first byte is the type. Bit 3 is always clear: VXLAN has its I flag there, so hosts that
 //! only know VXLAN drop these datagrams (RFC 7348 section 5).
@@ -51,7 +51,7 @@ pub fn is_sealed(datagram: &[u8]) -> bool {
 /// The unencrypted header of a sealed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The receiving and the sending group, with four bits each. Each lane has its own key and counter.
+    /// The receiving and the sending shard, with four bits each. Each lane has its own key and counter.
     pub lane: u8,
     /// The receiver's number for the session.
     pub index: u32,

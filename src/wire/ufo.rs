@@ -1,17 +1,17 @@
-//! Cuts a UDP datagram into IP fragments. Virtual machines with Linux before 4.14 leave this work, and the checksum, to
-//! their network card (UDP fragmentation offload, virtio 1.2, section 5.1.6.2).
+//! UFO (UDP fragmentation offload, virtio 1.2, section 5.1.6.2): splits a UDP datagram into IP fragments. VMs with
+//! Linux before 4.14 leave this work, and the checksum, to their NIC.
 
 use super::frame::{Net, View, protocol};
 use super::vnet::Kind;
 use super::{checksum, put16};
 
-/// The number of IPv6's fragment header.
+/// The Next Header value of IPv6's fragment header.
 const FRAGMENT: u8 = 44;
 /// The least data in a fragment but the last, in bytes. Long headers must not make thousands of fragments.
 const LEAST: usize = 256;
 
-/// Completes a datagram's checksum, and returns frames with packets of at most `mtu` bytes. `id` identifies the fragments
-/// of IPv6. `None` if the frame is no UDP datagram, or its headers cannot be repeated in each fragment.
+/// Completes a datagram's checksum, and returns frames with packets of at most `mtu` bytes. `id` identifies the
+/// fragments of IPv6. `None` if the frame is no UDP datagram, or its headers cannot be repeated in each fragment.
 pub fn cut(frame: &mut [u8], mtu: u16, id: u32) -> Option<Vec<Vec<u8>>> {
     let view = View::parse(frame).ok().filter(|view| Kind::of(view) == Some(Kind::Udp))?;
     let length = view.end - view.l4;
@@ -36,7 +36,7 @@ fn headers(frame: &[u8], view: &View, id: u32) -> Option<Vec<u8>> {
     let mut headers = frame[..view.l4].to_vec();
     if view.net == Net::V6 {
         let (mut next, mut end) = (View::L3 + 6, View::L3 + 40);
-        // Options for each hop, and for the destination (RFC 8200, section 4.5).
+        // Hop-by-hop and destination options stay in front of the fragment header (RFC 8200, section 4.5).
         while matches!(headers[next], 0 | 60) {
             (next, end) = (end, end + 8 + 8 * usize::from(headers[end + 1]));
         }

@@ -4,10 +4,10 @@
 //! [`Header::check`] refuses headers whose offsets do not fit the frame. `hdr_len` is never used.
 //!
 //! ## Checksum states
-//! A frame inside the program is in one of two states. *Complete*: every checksum is final
-//! ([`Offload::checksum`] is `None`). *Partial*: the transport's checksum field only has the sum of
-//! the pseudo-header. The sender to a wire must complete it, unless the receiver
-//! [adopts](super::partial::adopt) it. A super-frame ([`Offload::gso`]) is always partial.
+//! A frame inside vxmesh is in one of two states. *Complete*: every checksum is final ([`Offload::checksum`] is
+//! `None`). *Partial* (the kernel's CHECKSUM_PARTIAL): the transport's checksum field only has the sum of the
+//! pseudo-header. The sender to a wire must complete it, unless the receiver [adopts](super::partial::adopt) it. A
+//! super-frame ([`Offload::gso`]) is always partial.
 
 use super::checksum;
 use super::frame::{Net, View, protocol};
@@ -29,7 +29,7 @@ const GSO_TCPV6: u8 = 4;
 const GSO_UDP_L4: u8 = 5;
 const GSO_ECN: u8 = 0x80;
 
-/// The header's fields as the kernel wrote them.
+/// The fields of `struct virtio_net_hdr`, unchecked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     flags: u8,
@@ -49,7 +49,7 @@ pub struct Mismatch;
 pub struct Offload {
     /// The checksum to complete, if any.
     pub checksum: Option<Partial>,
-    /// How to cut the frame, if it is a super-frame.
+    /// How to segment the frame, if it is a super-frame.
     pub gso: Option<Gso>,
 }
 
@@ -63,7 +63,7 @@ pub struct Partial {
     pub offset: u16,
 }
 
-/// How a super-frame is to be cut.
+/// How a super-frame is to be segmented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gso {
     /// TCP or UDP.
@@ -104,7 +104,7 @@ impl Kind {
 impl Header {
     /// Reads the bytes before a frame.
     pub fn from_bytes(b: [u8; LEN]) -> Header {
-        // The legacy header is in the machine's own byte order.
+        // The legacy header is in native byte order.
         let field = |at: usize| u16::from_ne_bytes([b[at], b[at + 1]]);
         Header {
             flags: b[0],
