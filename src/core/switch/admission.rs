@@ -1,4 +1,4 @@
-//! The proof that a VTEP may send frames of a network, and in which encapsulation.
+//! Admission: the proof that a VTEP may send frames of a VNI, and in which encapsulation.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::wire::vxlan::Vni;
 pub struct Admission<'a> {
     pub(super) network: &'a Network,
     pub(super) vtep: IpAddr,
-    /// The VTEP was added by hand, and the switch learns addresses from it.
+    /// The VTEP is no cluster member but was added by hand. The FDB learns from its frames.
     pub(super) foreign: bool,
     /// The largest inner IP packet that reaches the VTEP.
     pub(super) mtu: u16,
@@ -20,19 +20,16 @@ pub struct Admission<'a> {
 /// How a frame crosses the underlay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encap {
-    /// Plain VXLAN.
     Plain,
     /// Encrypted and authenticated: the sender is certain.
     Sealed,
 }
 
 impl<'a> Admission<'a> {
-    /// The network.
     pub fn network(&self) -> &'a Network {
         self.network
     }
 
-    /// The VTEP that may send.
     pub fn vtep(&self) -> IpAddr {
         self.vtep
     }

@@ -1,5 +1,5 @@
-//! Tells virtual machines of IPv6: router advertisements (RFC 4861, section 4.2) name the router, the subnets and the
-//! MTU. Addresses come by DHCPv6, because they are those in the plan.
+//! IPv6 router advertisements for VMs (RFC 4861, section 4.2): the default router, the prefixes and the MTU. There is
+//! no SLAAC: addresses come by DHCPv6, because they must be those in the plan.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -12,11 +12,11 @@ use crate::core::envelope::Envelope;
 use crate::core::plan::Network;
 use crate::wire::frame::View;
 
-/// For how many seconds the router can be used: the most that RFC 4861 allows.
+/// In seconds: the most that RFC 4861 allows.
 const ROUTER_LIFETIME: u16 = 9000;
-/// Addresses and other settings come by DHCPv6.
+/// The M and O flags: addresses and other settings come by DHCPv6.
 const MANAGED_AND_OTHER: u8 = 0xc0;
-/// The subnet's hosts are reached directly. Hosts do not make addresses of their own from the prefix.
+/// The L flag of a prefix. The A flag stays clear, so there is no SLAAC.
 const ON_LINK: u8 = 0x80;
 const FOREVER: [u8; 4] = [0xff; 4];
 
@@ -42,20 +42,24 @@ pub(super) fn write(out: &mut Vec<u8>, network: &Network, view: &View) {
     let router: IpAddr = network.router_mac.link_local().into();
     let from = (network.router_mac, router);
     let envelope = Envelope { from, to: (view.src, to), hop_limit: 255 };
+    // A lifetime of 0 says that this is no default router.
     let [high, low] = if network.leads_out() { ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
     let rest = [64, MANAGED_AND_OTHER, high, low];
     icmp::write(out, &envelope, (v6::ROUTER_ADVERTISEMENT, 0), rest, &options(network));
 }
 
-/// The rest of an advertisement: two timers that hosts choose themselves, and the options.
+/// The rest of an advertisement: Reachable Time and Retrans Timer, both unspecified, and the options.
 fn options(network: &Network) -> Vec<u8> {
     let mut out = vec![0; 8];
+    // Options begin with their type, and their length in units of 8 bytes. 1: Source Link-Layer Address.
     out.extend([1, 1]);
     out.extend(network.router_mac.0);
+    // 5: MTU.
     out.extend([5, 1, 0, 0]);
     out.extend(u32::from(network.mtu).to_be_bytes());
     for subnet in &network.subnets {
         if let IpNet::V6(net) = subnet.net {
+            // 3: Prefix Information, with valid and preferred lifetime.
             out.extend([3, 4, net.prefix_len(), ON_LINK]);
             out.extend([FOREVER, FOREVER, [0; 4]].concat());
             out.extend(net.network().octets());

@@ -1,4 +1,4 @@
-//! The question to the switch, and its answer.
+//! The switch's input and output: a frame's context, and the verdict.
 
 use std::net::IpAddr;
 
@@ -27,11 +27,11 @@ pub enum Verdict {
     Tunnel(IpAddr),
     /// Send a copy to each of [`Switch::targets`](super::Switch::targets).
     Flood,
-    /// The switch of the common group must decide. The frame is unchanged.
+    /// The switch of the common shard must decide. The frame is unchanged.
     Common,
     /// The frame is the answer to a frame of `network verify`.
     Verified,
-    /// The frame is a DNS question to the gateway; see [`crate::core::names::gateway`].
+    /// The frame is a DNS query to the gateway; see [`crate::core::names::gateway`].
     Question,
     /// Send [`Switch::reply`](super::Switch::reply) to the sender, and drop the frame. If there is a reason, count it.
     Reply(Option<Reason>),
@@ -100,7 +100,7 @@ impl<'a> Arrival<'a> {
         }
     }
 
-    /// Whether an unfragmented datagram has a partial checksum, a correct one, or none.
+    /// Whether an unfragmented UDP datagram has a partial checksum, a correct one, or none.
     pub(super) fn udp_is_sound(&self, frame: &[u8]) -> bool {
         let view = self.view;
         let datagram = gateway::datagram(frame, view);
@@ -111,7 +111,7 @@ impl<'a> Arrival<'a> {
         checksum::fold(pseudo + checksum::sum(datagram)) == 0xffff
     }
 
-    /// The addresses of the router's answer from `source` to the sender.
+    /// The headers of the router's reply from `source` to the sender.
     pub(super) fn answer_from(&self, source: IpAddr) -> Envelope {
         let to = (self.view.src, self.view.source);
         Envelope { from: (self.network.router_mac, source), to, hop_limit: HOP_LIMIT }

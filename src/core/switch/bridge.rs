@@ -1,4 +1,4 @@
-//! Forwards unicast frames by their MAC.
+//! L2 forwarding: looks up a unicast frame's destination MAC in the plan and the FDB.
 
 use super::arrival::{Arrival, Verdict};
 use super::inside::Inside;

@@ -1,6 +1,6 @@
-//! Answers DHCP (RFC 2131), by which an unchanged image of a virtual machine gets its address.
+//! A DHCP server (RFC 2131), by which an unmodified VM image gets its address.
 //!
-//! The addresses are those in the plan. The switch remembers no leases.
+//! The server is stateless: it offers the address in the plan, and keeps no leases.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -16,23 +16,23 @@ use crate::wire::frame::{View, protocol};
 
 /// The ports of client and server.
 const PORTS: (u16, u16) = (68, 67);
-/// The time for which a client may use its address without another question, in seconds.
+/// Lease time, in seconds.
 const LEASE: u32 = 3600;
-/// The option with the client's domain (RFC 2132, section 3.17). systemd-resolved looks up names without
-/// a dot only there.
+/// The option with the client's domain (RFC 2132, section 3.17). systemd-resolved looks up single-label names only
+/// there.
 const DOMAIN_NAME: u8 = 15;
-/// The option with the MTU (RFC 2132, section 5.1).
+/// RFC 2132, section 5.1.
 const MTU: u8 = 26;
-/// The option with static routes (RFC 3442).
+/// RFC 3442.
 const CLASSLESS_ROUTES: u8 = 121;
 
-/// Whether a frame looks like a question. Only checks the headers.
+/// Whether a frame goes from the DHCP client port to the server port.
 pub(super) fn is_question(view: &View) -> bool {
     view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS
 }
 
 impl Inside {
-    /// Answers an endpoint that asks for its address. `None` if the frame asks for nothing that this switch has.
+    /// Answers a DHCPDISCOVER or DHCPREQUEST. `None` for other frames, and if there is no address to offer.
     pub(super) fn lease(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
         let Arrival { network, view, offload, .. } = arrival;
         if !is_question(view) || view.src != port.mac || offload.gso.is_some() {
@@ -50,7 +50,7 @@ impl Inside {
     }
 }
 
-/// Returns the answer's addresses and its message.
+/// Returns the reply's headers and its message.
 fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, Vec<u8>)> {
     let packet = DhcpPacket::new_checked(message).ok()?;
     let asked = DhcpRepr::parse(&packet).ok()?;
@@ -66,7 +66,7 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
     let message_type = match asked.message_type {
         DhcpMessageType::Discover => DhcpMessageType::Offer,
         DhcpMessageType::Request if wanted == own => DhcpMessageType::Ack,
-        // The client knows an address from another network.
+        // The client has a lease from another network.
         DhcpMessageType::Request => DhcpMessageType::Nak,
         _ => return None,
     };
@@ -75,7 +75,7 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
         vec![DhcpOption { kind: DOMAIN_NAME, data: DOMAIN.as_bytes() }, DhcpOption { kind: MTU, data: &mtu }];
     // Without a default route, the client needs one for each other subnet.
     let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
-    // Clients join the parts of a long option (RFC 3396).
+    // Clients concatenate the parts of a long option (RFC 3396).
     let parts = routes.chunks(u8::MAX.into());
     options.extend(parts.map(|data| DhcpOption { kind: CLASSLESS_ROUTES, data }));
     let has_lease = message_type != DhcpMessageType::Nak;

@@ -1,4 +1,4 @@
-//! Answers DHCPv6 (RFC 8415), by which virtual machines get their IPv6 addresses.
+//! A stateless DHCPv6 server (RFC 8415): offers a VM the IPv6 address in the plan, and keeps no leases.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -13,10 +13,10 @@ use crate::wire::mac::Mac;
 
 /// The ports of client and server.
 const PORTS: (u16, u16) = (546, 547);
-/// The time for which a client may use its address without another question, in seconds.
+/// The preferred and the valid lifetime of an address, in seconds.
 const LEASE: u32 = 3600;
 
-/// Kinds of messages.
+/// Message types.
 mod message {
     pub(super) const SOLICIT: u8 = 1;
     pub(super) const ADVERTISE: u8 = 2;
@@ -28,7 +28,7 @@ mod message {
     pub(super) const INFORMATION_REQUEST: u8 = 11;
 }
 
-/// Kinds of options.
+/// Option codes.
 mod option {
     pub(super) const CLIENT: u16 = 1;
     pub(super) const SERVER: u16 = 2;
@@ -40,11 +40,11 @@ mod option {
     pub(super) const DOMAINS: u16 = 24;
 }
 
-/// The status that makes a client ask for another address.
+/// The status code that makes a client ask for another address.
 const NOT_ON_LINK: [u8; 2] = [0, 4];
 
 impl Inside {
-    /// Answers an endpoint that asks for its IPv6 address. `None` if the frame asks for nothing that this switch has.
+    /// Answers a DHCPv6 client. `None` for other frames, and if there is no address to offer.
     pub(super) fn lease_v6(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
         let Arrival { network, view, from, offload, .. } = arrival;
         let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS;
@@ -57,7 +57,8 @@ impl Inside {
         }
         let envelope = arrival.answer_from(network.router_mac.link_local().into());
         envelope.write_datagram(&mut self.replies.frame, (PORTS.1, PORTS.0), &message);
-        // The client forgets its router if no advertisement comes for hours.
+        // The client's default route expires with the router lifetime, so each renewal also sends a router
+        // advertisement.
         let mut advertisement = Vec::new();
         advertise::write(&mut advertisement, network, view);
         self.notices.push(Notice { vni: network.vni, target: from, frame: advertisement });
@@ -89,6 +90,7 @@ fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
     if find(options, option::RAPID_COMMIT).is_some() {
         put(&mut out, option::RAPID_COMMIT, &[]);
     }
+    // An IA_NA has 12 bytes of IAID, T1 and T2 before its own options.
     let wanted = find(options, option::ADDRESSES).and_then(|wanted| wanted.split_at_checked(12));
     if let Some((interface, wanted)) = wanted {
         let known = find(wanted, option::ADDRESS);
@@ -105,22 +107,22 @@ fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The content of the option with a client's address. `id` is the client's number for its interface.
+/// The content of an IA_NA option. `id` is the client's IAID.
 fn addresses(id: &[u8], own: Ipv6Addr) -> Vec<u8> {
-    // The client chooses when it renews the lease.
+    // T1 and T2 are 0: the client chooses when it renews.
     let mut out = [id, &[0; 8]].concat();
     let lease = LEASE.to_be_bytes();
     put(&mut out, option::ADDRESS, &[&own.octets()[..], &lease, &lease].concat());
     out
 }
 
-/// The domain of the cluster's names, as in a DNS message.
+/// The domain search list, in DNS wire format.
 fn search_list() -> Vec<u8> {
     let labels = DOMAIN.split('.').chain([""]);
     labels.flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()).collect()
 }
 
-/// The server's identifier, made from its MAC (RFC 8415, section 11.4).
+/// The server's DUID-LL (RFC 8415, section 11.4).
 fn server(mac: Mac) -> Vec<u8> {
     [&[0, 3, 0, 1][..], &mac.0].concat()
 }

@@ -1,4 +1,4 @@
-//! Broadcast and multicast: who gets a copy of a frame, and how many frames may be copied.
+//! Flooding of broadcast, unknown unicast and multicast (BUM) by head-end replication, with rate limits.
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, Seen, v6};
@@ -19,7 +19,7 @@ const BROADCASTS: Rate = Rate::per_second(bounds::NETWORK_BROADCAST_RATE, 1000);
 /// containers.
 const OWN_BROADCASTS: Rate = Rate::per_second(bounds::CONTAINER_BROADCAST_RATE, 500);
 
-/// Chooses the receivers of copies.
+/// Chooses the targets of a flooded frame.
 pub(super) struct Flood {
     /// The receivers of the last flooded frame.
     pub(super) targets: Vec<Target>,
@@ -112,7 +112,7 @@ impl Flood {
     }
 }
 
-/// Whether a frame is a multicast listener report. IPv6 hosts send these unasked.
+/// Whether a frame is MLD, which every IPv6 host sends on its own.
 fn is_mld(frame: &[u8], view: &View) -> bool {
     let kinds = [v6::MLD_QUERY, v6::MLD_REPORT, v6::MLD_DONE, v6::MLD2_REPORT];
     view.net == Net::V6 && kinds.iter().any(|kind| icmp::seen(frame, view) == Seen::Type(*kind))

@@ -1,4 +1,4 @@
-//! The timers of flows, and what the daemon asks about flows through virtual IPs.
+//! The daemon's interface to the load balancer's conntrack table: timers, counters, draining, save and restore.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl Switch {
         self.translator(plan, now).ask_lost();
     }
 
-    /// How often a MAC or address behind a foreign VTEP was not learned, for lack of room.
+    /// How often the FDB has refused an entry, because its VTEP had too many.
     pub fn fdb_refused(&self) -> u64 {
         self.inside.learned.refused
     }
@@ -43,8 +43,7 @@ impl Switch {
         self.inside.balancer.stats()
     }
 
-    /// The number of open flows to these backends, which will soon be detached. Silent flows of
-    /// datagrams are ended.
+    /// The number of open flows to these backends, which are being drained. Idle datagram flows are ended.
     pub fn flows(&mut self, vni: Vni, backends: &[IpAddr]) -> u64 {
         let live = self.inside.balancer.live(vni, backends);
         if live > 0 {
@@ -53,7 +52,7 @@ impl Switch {
         live
     }
 
-    /// The backend that a container's connection has got, if it has not called the backend itself.
+    /// The backend that the load balancer has chosen for a container's connection. `None` for a direct connection.
     pub fn backend_of(&self, Owner { vni, .. }: Owner, key: &Key) -> Option<IpAddr> {
         self.inside.balancer.backend_of(vni, key.protocol(), key.ends())
     }
@@ -74,7 +73,6 @@ impl Switch {
         self.inside.balancer.save_with(&return_paths, scope, self.outside.port(), now)
     }
 
-    /// What there is to save.
     #[inline]
     pub fn flow_tally(&self) -> FlowTally {
         let (tracked, serial) = self.inside.balancer.tracked();

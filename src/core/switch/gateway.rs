@@ -1,4 +1,4 @@
-//! Answers at the router's own addresses.
+//! Local delivery to the gateway's addresses: ping, DNS and DHCP.
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError, Seen};
@@ -10,8 +10,8 @@ use crate::core::plan::{PortId, Target};
 use crate::wire::frame::protocol;
 
 impl Inside {
-    /// Handles a packet to one of the router's own addresses. The router answers ping and DNS
-    /// questions over UDP, and nothing else.
+    /// Handles a packet to one of the router's own addresses. The router answers ping, DNS over UDP and DHCP, and
+    /// nothing else.
     pub(super) fn at_router(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
         let (network, view) = (arrival.network, arrival.view);
         if let Target::Port(port) = arrival.from {
@@ -45,10 +45,10 @@ impl Inside {
         self.answer_ping(arrival, message)
     }
 
-    /// Answers an echo request to the router or to a virtual IP that comes in fragments.
+    /// Answers a fragmented echo request to the router or to a virtual IP.
     fn answer_long_ping(&mut self, arrival: Arrival, frame: &[u8]) -> Verdict {
         match self.pings.put_together(arrival, frame, usize::from(u16::MAX)) {
-            // A container's kernel takes packets that are longer than its MTU.
+            // The reply is not fragmented: a container's kernel accepts packets above its MTU.
             Ok(message) if icmp::checksum_ok(frame, arrival.view, &message) => self.answer_ping(arrival, &message),
             Ok(_) => Verdict::Drop(arrival.malformed()),
             Err(verdict) => verdict,
@@ -69,7 +69,7 @@ impl Inside {
         Verdict::Reply(None)
     }
 
-    /// A container asks the gateway for a name.
+    /// Checks and rate-limits a container's DNS query to the gateway.
     fn question(&mut self, arrival: Arrival, port: PortId, frame: &[u8]) -> Verdict {
         let Arrival { offload, now, .. } = arrival;
         if offload.gso.is_some() {

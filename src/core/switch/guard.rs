@@ -1,4 +1,5 @@
-//! Refuses frames and ARP or ND messages with forged source addresses.
+//! Anti-spoofing: checks the source MAC and IP of each frame (source guard), and what ARP and ND messages claim (ARP
+//! inspection).
 
 use std::net::IpAddr;
 
@@ -78,7 +79,7 @@ pub(super) fn vtep(admission: Admission, frame: &[u8], view: &View) -> Result<Op
     Ok(message)
 }
 
-/// The question of another host's router: which endpoint has a shared address. Every member may ask.
+/// Another host's ARP request or neighbor solicitation for a shared address, sent by its router. Every member may ask.
 fn question_of_router(network: &Network, frame: &[u8], view: &View) -> Option<Message> {
     if view.src != network.router_mac || !view.dst.is_multicast() {
         return None;
@@ -102,7 +103,7 @@ fn member_source(network: &Network, vtep: IpAddr, frame: &[u8], view: &View) -> 
     let home = Target::Vtep(vtep);
     let ip = matches!(view.net, Net::V4 | Net::V6);
     let routed = ip && view.src == network.router_mac;
-    // Honest IP and ARP frames need only this look-up.
+    // The fast path: legitimate IP and ARP frames need only this lookup.
     if view.net != Net::Other
         && let Some(owner) = network.neighbor(view.source)
         && owner.target == home

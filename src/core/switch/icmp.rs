@@ -1,4 +1,4 @@
-//! Reads ICMP types, and writes the router's ICMP messages (RFC 792, 1122, 1191, 4443).
+//! ICMP and ICMPv6: classifies messages, and writes the router's errors and echo replies (RFC 792, 1122, 1191, 4443).
 
 use std::net::IpAddr;
 
@@ -82,6 +82,7 @@ fn behind_fragment_header(bytes: &[u8], view: &View) -> Seen {
     let mut next = view.protocol;
     let mut at = 0;
     for _ in 0..8 {
+        // 0: hop-by-hop, 43: routing, 60: destination options; 51: AH, whose length counts words.
         let unit = match next {
             0 | 43 | 60 => 8,
             51 => 4,

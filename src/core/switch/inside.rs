@@ -1,4 +1,4 @@
-//! The switch's state for frames within networks, and the last step of each unicast frame.
+//! The switch's state for traffic within overlay networks, and the last step of each unicast frame.
 
 use std::net::IpAddr;
 
@@ -23,11 +23,11 @@ use crate::wire::mac::Mac;
 use crate::wire::mss;
 use crate::wire::readdress::is_partial;
 
-/// DNS questions to the gateway from one container. No resolver sends as many, and a single
+/// DNS queries to the gateway from one container. No resolver sends as many, and a single
 /// container cannot keep the daemon busy.
 const QUESTIONS: Rate = Rate::per_second(bounds::GATEWAY_QUERY_RATE, 1000);
 
-/// Bridge, router and services of all networks. Knows nothing of the outside.
+/// Bridge, router and load balancer of all networks. Knows nothing of NAT to the outside.
 pub(super) struct Inside {
     pub(super) group: Group,
     pub(super) learned: Learned,
@@ -60,21 +60,21 @@ impl Inside {
         }
     }
 
-    /// Whether another switch has the outside, the gateways and the broadcasts.
+    /// Whether this is a container shard, which leaves NAT, the gateways and flooding to the common shard.
     #[inline]
     pub(super) fn defers(&self) -> bool {
         self.group != Group::COMMON
     }
 
-    /// Finds the place of a MAC: first in the plan, then among the learned ones.
+    /// The FDB lookup: the port or VTEP of a MAC, from the plan, or else from the learned entries.
     #[inline]
     pub(super) fn locate(&self, network: &Network, mac: Mac, now: Now) -> Option<Target> {
         let learned = || self.learned.vtep_of(network, mac, now).map(Target::Vtep);
         network.lookup(mac).or_else(learned)
     }
 
-    /// Forwards a frame. Refuses a frame that would return to its sender, go from one tunnel into
-    /// another, or exceed the path MTU.
+    /// Forwards a frame. Refuses a frame that would return to its sender, go from one tunnel into another (split
+    /// horizon), or exceed the path MTU.
     #[inline(always)] // a call would copy all of `Arrival`
     pub(super) fn forward(&mut self, arrival: Arrival, frame: &mut [u8], to: Target) -> Verdict {
         match (arrival.from, to) {
@@ -85,8 +85,8 @@ impl Inside {
         }
     }
 
-    /// Forwards a container's frame to a VTEP, if it fits the path MTU. If the path MTU is below
-    /// the network's, this lowers the MSS in SYNs, so that new connections fit from the start.
+    /// Forwards a container's frame to a VTEP, if it fits the path MTU. If the path MTU is below the network's, clamps
+    /// the MSS in SYNs, so that new connections fit from the start.
     #[inline]
     fn tunnel(&mut self, arrival: Arrival, frame: &mut [u8], vtep: IpAddr) -> Verdict {
         let Arrival { network, view, offload, .. } = arrival;

@@ -1,5 +1,8 @@
-//! Learns from foreign VTEPs: the VTEP of each MAC, and the MAC of each address. The switch learns
-//! nothing else from traffic. Each group has a copy of all entries.
+//! The FDB (forwarding database): MAC learning from foreign VTEPs, and the router's neighbor table for the hosts behind
+//! them.
+//!
+//! The switch learns nothing else from traffic: the plan has the cluster's own endpoints. Each shard has a copy of all
+//! entries.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -15,8 +18,7 @@ use crate::core::plan::{Network, Plan};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-/// How long an entry lives after its last frame. Kernel bridges and vxlan devices use the same
-/// time.
+/// How long an entry lives after its last frame: the default ageing time of kernel bridges and vxlan devices.
 const AGE: Duration = Duration::from_secs(300);
 
 /// Most entries of one network and VTEP. A noisy VTEP can neither fill the memory nor replace the
@@ -27,10 +29,10 @@ const LIMIT: usize = bounds::MAX_FDB_ENTRIES;
 /// stay cheap.
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// An entry that stays the same is told to the other groups no more often than this.
+/// An unchanged entry is sent to the other shards no more often than this.
 const RETELL: Duration = Duration::from_secs(10);
 
-/// What a foreign VTEP's frame has shown.
+/// What a foreign VTEP's frame has shown: a MAC behind the VTEP, and perhaps its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lesson {
     pub(super) vni: Vni,
@@ -39,12 +41,12 @@ pub struct Lesson {
     ip: Option<IpAddr>,
 }
 
-/// All learned entries.
+/// The FDB and the neighbor table of each network.
 #[derive(Debug)]
 pub(super) struct Learned {
     seed: u64,
     segments: Map<Vni, Segment>,
-    /// News for the other groups, if there are such.
+    /// Updates for the other shards. `None` with one worker.
     pub(super) lessons: Option<Vec<Lesson>>,
     /// How often a VTEP had too many entries for a new one.
     pub(super) refused: u64,
@@ -79,8 +81,8 @@ impl Learned {
         Some(mac)
     }
 
-    /// Learns from a foreign VTEP's frame, which the guard has passed. Returns the sender's address if its MAC was
-    /// unknown, or another one.
+    /// Learns from a foreign VTEP's frame, which the guard has passed. Returns the sender's address if its MAC is new
+    /// or has changed.
     pub(super) fn note(
         &mut self,
         plan: &Plan,
@@ -102,7 +104,7 @@ impl Learned {
         moved
     }
 
-    /// Returns whether the lesson is worth telling.
+    /// Returns whether the other shards need the update.
     pub(super) fn learn(&mut self, plan: &Plan, network: &Network, now: Now, lesson: Lesson) -> bool {
         let Lesson { vni, vtep, mac, ip } = lesson;
         if !self.segments.contains_key(&vni) {
@@ -123,7 +125,7 @@ impl Learned {
     }
 }
 
-/// Entries that expire, with a limit for each VTEP.
+/// Ageing entries, with a quota for each VTEP.
 #[derive(Debug)]
 struct Table<K, V> {
     entries: Map<K, Entry<V>>,
@@ -156,8 +158,8 @@ impl<K: Hash + Eq, V: Copy + Eq> Table<K, V> {
         Some((entry.value, entry.vtep))
     }
 
-    /// Adds or refreshes an entry. If the entry belonged to another VTEP, it moves to this one.
-    /// Nothing is added if the VTEP has too many entries. Returns whether the entry is worth telling.
+    /// Adds or refreshes an entry. If the entry belonged to another VTEP, it moves to this one. Nothing is added if the
+    /// VTEP has too many entries. Returns whether the other shards need an update.
     fn put(&mut self, network: &Network, key: K, value: V, vtep: IpAddr, now: Now) -> bool {
         if let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.vtep == vtep) {
             let news = entry.value != value || now >= entry.told + RETELL;

@@ -1,7 +1,7 @@
-//! Decides where each frame goes.
+//! The virtual switch and router: decides where each frame goes.
 //!
-//! The data plane asks a [`Switch`] about each frame. The switch decides from the [`Plan`]. The
-//! switch's own state is what it has learned from foreign VTEPs, its rate limits, and flows.
+//! The data plane asks a [`Switch`] about each frame. The switch decides from the [`Plan`]. Its own state is the FDB of
+//! foreign VTEPs, rate limits, and the conntrack tables of load balancing and NAT.
 //!
 //! # Contracts
 //!
@@ -14,43 +14,41 @@
 //! * Frames, reports, plans and ticks leave [`Switch::notices`] and [`Outside::take_orders`]. Both grow
 //!   until they are taken. Send the orders before the frames.
 //!
-//! # Groups
+//! # Shards
 //!
 //! With one worker, one switch decides everything. Otherwise each [`Group`] has a switch, with the flows and the limits
-//! of its own containers. Two groups work together as two hosts do:
+//! of its own containers. Two shards work together as two hosts do:
 //!
-//! * The sender's switch decides where a frame goes. If the receiver belongs to another group, that group's switch must
+//! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
 //!   see the frame too ([`Switch::from_group`]). Any switch can decide about a frame from a VTEP.
-//! * After [`Verdict::Common`], ask the common group's switch the same question.
+//! * After [`Verdict::Common`], give the same frame to the common shard's switch.
 //! * Give [`Switch::take_lessons`] to all other switches.
 //!
 //! # Parts
 //!
-//! The switch has two halves. `Inside` forwards frames within networks, and knows nothing of the other
-//! half. [`Outside`] translates packets that leave or enter a network. This file chooses between them.
+//! The switch has two halves. `Inside` forwards frames within networks, and knows nothing of the other half.
+//! [`Outside`] does NAT for egress and ingress. This file chooses between them.
 //!
 //! | file | what is in it |
 //! | --- | --- |
-//! | arrival | a frame's origin, and the verdict |
-//! | admission | the proof that a VTEP may send frames of a network |
-//! | guard | refuses forged source addresses |
-//! | inside, bridge | the state of `Inside`; unicast frames by their MAC |
-//! | flood | broadcast and multicast, and their rates |
-//! | dhcp, dhcpv6 | tells virtual machines their addresses |
-//! | advertise | tells virtual machines the router and the subnets of IPv6 |
-//! | neighbor, resolve | ARP and ND: the messages, and answers from the plan |
-//! | shared | addresses that several containers may have, and who has them |
-//! | waiting | ARP and ND requests that the next plan may answer |
-//! | moved | tells containers that an address has got another MAC |
-//! | router, gateway | routes between subnets, and answers at the gateway's addresses |
-//! | outside | the edge process, clients outside, and programs of this host |
+//! | arrival | a frame's context, and the verdict |
+//! | admission | the proof that a VTEP may send frames of a VNI |
+//! | guard | anti-spoofing |
+//! | overlay, bridge | the state of `Inside`; L2 forwarding |
+//! | fdb | the FDB: MACs and addresses learned from foreign VTEPs |
+//! | flood | broadcast, unknown unicast and multicast, and their rate limits |
+//! | neighbor, arp_proxy | ARP and ND: the messages, and replies from the plan |
+//! | pending_neighbors | ARP and ND requests that the next plan may answer |
+//! | gratuitous_arp | announces an address's new MAC |
+//! | shared_addresses | floating addresses, and which container holds them |
+//! | router, gateway | routing between subnets; ping and DNS at the gateway |
+//! | dhcp, dhcpv6, router_advert | address configuration for VMs |
+//! | services, flows | load balancing: DNAT for virtual IPs; the flows' timers |
+//! | nat | egress, ingress, and programs of this host |
+//! | replies, icmp | ICMP errors and TCP resets, and their rate limits |
+//! | reassembly | reassembles fragmented pings |
 //! | refusals | reports containers whose packets are dropped because of an address |
-//! | pieces | reassembles long pings |
-//! | services, flows | virtual IPs: translates packets to backends, and replies; the flows' timers |
-//! | replies | ICMP errors and resets, and their rates |
-//! | icmp | reads ICMP types, and writes the router's ICMP messages |
-//! | learn | learns MACs and addresses behind foreign VTEPs |
-//! | verify | answers frames of `vxmesh network verify` |
+//! | verify | answers `vxmesh network verify` |
 //!
 //! A frame from a container passes these steps: guard, ARP and ND, broadcast and multicast, router,
 //! FDB. A frame from another host passes the same steps, with two differences: the frame never goes
@@ -110,10 +108,10 @@ pub use outside::Outside;
 use outside::Translator;
 pub use refusals::RefusedPacket;
 
-/// The forwarding state of one group.
+/// The forwarding state of one shard.
 pub struct Switch {
     inside: Inside,
-    /// The state of connections between containers and the outside.
+    /// The NAT state of connections between containers and the outside.
     pub outside: Outside,
 }
 
@@ -123,9 +121,9 @@ impl Switch {
         Switch { inside: Inside::new(seed), outside: Outside::new(seed) }
     }
 
-    /// The switch of one among several groups. All of them count their flows in `flows`.
+    /// The switch of one among several shards. All of them count their flows in `flows`.
     pub fn of_group(seed: u64, group: Group, flows: FlowCount) -> Switch {
-        // With one seed, all groups would begin with the same backend.
+        // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ group.index() as u64);
         switch.inside.group = group;
         switch.outside.share(&flows.udp_egress, seed);
@@ -134,7 +132,7 @@ impl Switch {
         switch
     }
 
-    /// Takes note of a new plan. [`Switch::notices`] may then have frames to send.
+    /// Applies a new plan. [`Switch::notices`] may then have frames to send.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
         let Inside { balancer, waiting, heard, notices, group, .. } = &mut self.inside;
         balancer.replan(plan);
@@ -176,7 +174,7 @@ impl Switch {
         let arrival = Arrival { plan, network, now, from: Target::Port(port.id), view, offload };
         let message = match guard::port(network, port, frame, view) {
             Ok(message) => message,
-            // A client that asks for its address has none yet.
+            // A DHCP client has no address yet.
             Err(Reason::GuardIp) if dhcp::is_question(view) => {
                 let leased = self.inside.lease(arrival, port, frame);
                 return leased.unwrap_or(Verdict::Drop(Reason::GuardIp));
@@ -192,7 +190,7 @@ impl Switch {
                 let leased = self.inside.lease(arrival, port, frame);
                 let leased = leased.or_else(|| self.inside.lease_v6(arrival, port, frame));
                 match leased.unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame)) {
-                    // The common group knows the rate of the whole network.
+                    // The common shard has the rate limit of the whole network.
                     Verdict::Flood if self.inside.defers() => Verdict::Common,
                     verdict => verdict,
                 }
@@ -202,7 +200,7 @@ impl Switch {
         }
     }
 
-    /// Handles a frame that another group's switch has sent to `port`. Returns whether to deliver the frame.
+    /// Handles a frame that another shard's switch has sent to `port`. Returns whether to deliver the frame.
     pub fn from_group(
         &mut self,
         plan: &Plan,
@@ -222,12 +220,12 @@ impl Switch {
         passes
     }
 
-    /// Takes what this switch has learned from foreign VTEPs since the last call.
+    /// Takes the FDB updates for the other shards since the last call.
     pub fn take_lessons(&mut self) -> Vec<Lesson> {
         self.inside.learned.lessons.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Learns what another group's switch has learned.
+    /// Applies another shard's FDB update.
     pub fn learn(&mut self, plan: &Plan, now: Now, lesson: Lesson) {
         if let Some(network) = plan.network(lesson.vni) {
             self.inside.learned.learn(plan, network, now, lesson);
@@ -327,8 +325,8 @@ impl Switch {
         self.inside.route(arrival, frame, vip)
     }
 
-    /// Handles a backend's refusal. `None` for other frames, and if the client must hear of the
-    /// refusal.
+    /// Handles a backend's refusal: a TCP RST or an ICMP error. `None` for other frames, and if the refusal must reach
+    /// the client.
     #[inline]
     fn heed_refusal(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
         let Arrival { network, view, .. } = arrival;
@@ -343,7 +341,7 @@ impl Switch {
         if known { self.try_another(arrival, frame) } else { None }
     }
 
-    /// Sends the refused packet to another backend. The client's host chooses it.
+    /// Retries the refused packet at another backend. The client's host chooses it.
     #[cold]
     #[inline(never)]
     fn try_another(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
@@ -362,7 +360,7 @@ impl Switch {
         Some(Verdict::Consumed)
     }
 
-    /// The door to the outside.
+    /// Borrows both halves for one call into NAT.
     #[inline]
     fn translator<'a>(&'a mut self, plan: &'a Plan, now: Now) -> Translator<'a> {
         Translator { outside: &mut self.outside, inside: &mut self.inside, plan, now }
@@ -379,7 +377,7 @@ impl Switch {
         self.inside.refusals.take()
     }
 
-    /// The answer to the last frame, after [`Verdict::Reply`].
+    /// The reply to the last frame, after [`Verdict::Reply`].
     pub fn reply(&self) -> &[u8] {
         &self.inside.replies.frame
     }
@@ -399,7 +397,7 @@ impl Switch {
         matches!(verdict, Verdict::Reply(_))
     }
 
-    /// The receivers of copies, after [`Verdict::Flood`].
+    /// The targets of the last frame, after [`Verdict::Flood`].
     pub fn targets(&self) -> &[Target] {
         &self.inside.flood.targets
     }

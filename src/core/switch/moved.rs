@@ -1,8 +1,8 @@
-//! Tells containers that an address has got another MAC.
+//! Gratuitous ARP and unsolicited neighbor advertisements, when an address gets another MAC.
 //!
-//! An address may go from a container to another one, to a service, or back. Kernels that know the old
-//! MAC would send there for up to 48 seconds. The switch answers all ARP and ND requests, so it knows
-//! which MACs containers have heard, and corrects them with the plan that changes one.
+//! An address may move from one container to another, to a service, or back. A stale neighbor cache entry would send
+//! traffic to the old MAC for up to 48 seconds. The switch answers all ARP and ND requests, so it knows which MACs
+//! containers have cached, and corrects them with the plan that changes one.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -19,21 +19,20 @@ use crate::wire::vxlan::Vni;
 /// Most addresses that are remembered. Half of them may have no owner at the moment.
 const MOST: usize = 65_536;
 
-/// The MACs that containers have heard.
+/// The MACs that the switch has given out in ARP and ND replies.
 #[derive(Debug, Default)]
 pub(super) struct Heard {
     macs: BTreeMap<(Vni, IpAddr), Mac>,
 }
 
 impl Heard {
-    /// Takes note of an answer.
     pub(super) fn note(&mut self, vni: Vni, ip: IpAddr, mac: Mac) {
         if self.macs.len() < MOST || self.macs.contains_key(&(vni, ip)) {
             self.macs.insert((vni, ip), mac);
         }
     }
 
-    /// Corrects what containers have heard, if the plan differs.
+    /// Announces each address whose MAC differs in this plan.
     pub(super) fn correct(&mut self, plan: &Plan, group: Group, notices: &mut Vec<Notice>) {
         let roomy = self.macs.len() < MOST / 2;
         self.macs.retain(|(vni, ip), mac| {
@@ -47,8 +46,8 @@ impl Heard {
     }
 }
 
-/// Sends an address's MAC to the group's containers in the network. Foreign VTEPs hear it from the host of
-/// the endpoint. The common group stands for all containers.
+/// Announces an address's MAC to the shard's containers in the network; from the common shard, to all containers.
+/// Foreign VTEPs get the announcement from the endpoint's host.
 pub(super) fn tell(notices: &mut Vec<Notice>, network: &Network, group: Group, ip: IpAddr, mac: Mac, router: bool) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));

@@ -11,7 +11,6 @@ use crate::core::plan::Network;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
-/// The kind of an ARP or ND message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// An ARP request or a neighbor solicitation.
@@ -22,7 +21,6 @@ pub(super) enum Kind {
     RouterSolicitation,
 }
 
-/// An ARP or ND message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub(super) kind: Kind,
@@ -172,7 +170,7 @@ pub(super) fn write_answer(out: &mut Vec<u8>, view: &View, message: &Message, ow
     }
 }
 
-/// An ARP announcement (RFC 5227 section 3), or an unsolicited neighbor advertisement.
+/// A gratuitous ARP (RFC 5227 section 3), or an unsolicited neighbor advertisement.
 pub(super) fn announcement(ip: IpAddr, mac: Mac, router: bool) -> Vec<u8> {
     let mut frame = Vec::new();
     match ip {
@@ -182,7 +180,7 @@ pub(super) fn announcement(ip: IpAddr, mac: Mac, router: bool) -> Vec<u8> {
     frame
 }
 
-/// The router's question for the MAC of an address.
+/// The router's ARP request or neighbor solicitation for an address.
 pub(super) fn question(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     let mac = network.router_mac;
@@ -205,7 +203,7 @@ pub(super) fn question(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
     Some(frame)
 }
 
-/// Writes an ARP request to all neighbors.
+/// Writes a broadcast ARP request.
 fn write_request(out: &mut Vec<u8>, sender: (Mac, Ipv4Addr), target: Ipv4Addr) {
     write_arp(out, ArpOperation::Request, sender, (Mac([0; 6]), target), Mac::BROADCAST);
 }

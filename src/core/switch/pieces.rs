@@ -1,4 +1,4 @@
-//! Reassembles echo requests. The router answers them, and the edge process sends its own instead.
+//! IP reassembly, for echo requests only. The router answers them, and the edge process sends its own instead.
 
 use super::arrival::{Arrival, Verdict};
 use crate::core::balance::Key;
@@ -6,7 +6,7 @@ use crate::core::drops::Reason;
 use crate::core::map::{self, Map};
 use crate::core::plan::Target;
 
-/// The first part of an echo request, one for each container.
+/// At most one incomplete echo request for each container.
 pub(super) struct Pings(Map<Target, (Key, Vec<u8>)>);
 
 impl Pings {
@@ -14,10 +14,9 @@ impl Pings {
         Pings(map::map(seed))
     }
 
-    /// Adds a fragment to a container's ICMP message. Returns the message after the last fragment,
-    /// and otherwise the fragment's verdict.
-    /// The fragments must arrive in order, as the container's kernel sends them. Messages of more than
-    /// `longest` bytes are dropped.
+    /// Adds a fragment to a container's ICMP message. Returns the message after the last fragment, and otherwise the
+    /// fragment's verdict. The fragments must arrive in order, as the container's kernel sends them. Messages of more
+    /// than `longest` bytes are dropped.
     pub(super) fn put_together(&mut self, arrival: Arrival, frame: &[u8], longest: usize) -> Result<Vec<u8>, Verdict> {
         let Arrival { view, from, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return Err(Verdict::Consumed) };

@@ -16,11 +16,9 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// A container's dropped packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedPacket {
-    /// The container's TAP.
     pub port: PortId,
     /// The address outside, or the one that the container has used and may not have.
     pub address: IpAddr,
-    /// The drop reason.
     pub reason: Reason,
 }
 
@@ -48,7 +46,7 @@ impl Refusals {
         self.news.push(RefusedPacket { port, address, reason });
     }
 
-    /// Drops a container's frame from an address that is not its own, and reports the container.
+    /// Drops a container's frame with a spoofed source address, and reports the container.
     #[cold]
     pub(super) fn forged(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
         let view = arrival.view;

@@ -1,4 +1,4 @@
-//! The switch's reply to the sender of a frame, and the rates of such replies.
+//! ICMP errors and TCP resets to the sender of a frame, and their rate limits.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,7 +20,7 @@ const REPLIES: Rate = Rate::per_second(100, 50);
 /// refused at once. A reset is smaller than the packet that it answers.
 const RESETS: Rate = Rate::per_second(5000, 1000);
 
-/// Writes replies within each sender's rates.
+/// Writes replies within each sender's rate limits.
 pub(super) struct Replies {
     /// The last reply.
     pub(super) frame: Vec<u8>,

@@ -1,5 +1,5 @@
-//! Answers ARP (RFC 826) and neighbor discovery (RFC 4861) from the plan. The cluster's hosts never
-//! flood such messages to each other.
+//! ARP and ND suppression: answers ARP (RFC 826) and neighbor discovery (RFC 4861) from the plan, as a proxy. The
+//! cluster's hosts never flood such messages to each other.
 
 use std::net::IpAddr;
 
@@ -48,8 +48,8 @@ impl Inside {
 
     /// Learns from a foreign VTEP's frame, and tells this host's containers if the sender's address has a new MAC.
     ///
-    /// On a cable, they would see the new MAC in the sender's request or announcement. Here the switch consumes both.
-    /// An unknown address counts as changed: containers keep their ARP entries over a restart of the daemon.
+    /// On a real LAN, they would see the new MAC in the sender's request or announcement. Here the switch consumes
+    /// both. An unknown address counts as changed: containers keep their ARP entries over a restart of the daemon.
     pub(super) fn learn_foreign(&mut self, arrival: Arrival, vtep: IpAddr, message: Option<&Message>) {
         let Arrival { plan, network, now, view, .. } = arrival;
         let Some(ip) = self.learned.note(plan, network, now, (vtep, view.src), message) else {
@@ -86,7 +86,7 @@ impl Inside {
         Verdict::Reply(None)
     }
 
-    /// Forwards a container's announcement to foreign VTEPs. The cluster already knows the address.
+    /// Forwards a container's gratuitous ARP or ND to foreign VTEPs. The cluster already knows the address.
     fn announce(&mut self, network: &Network) -> Verdict {
         if network.foreign.is_empty() { Verdict::Consumed } else { self.flood.foreign(network) }
     }

@@ -1,4 +1,4 @@
-//! The network's router: forwards packets between subnets.
+//! L3 forwarding between the subnets of a network.
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{IcmpError, is_link_local};
@@ -40,7 +40,7 @@ impl Inside {
         verdict
     }
 
-    /// The MAC and the place of the destination.
+    /// The destination's MAC, and its port or VTEP.
     #[inline]
     fn next_hop(&self, arrival: Arrival) -> Option<(Mac, Target)> {
         let Arrival { network, now, .. } = arrival;

@@ -1,4 +1,5 @@
-//! Translates packets to virtual IPs for their backends, replies back, and ICMP errors about both.
+//! Load balancing on the data path: DNAT from a virtual IP to a backend, the reverse for replies, and both for ICMP
+//! errors.
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError};
@@ -13,7 +14,7 @@ use crate::wire::readdress::{Side, readdress, translate, translate_quoted};
 use crate::wire::vxlan::Vni;
 
 impl Inside {
-    /// Forwards a packet to a virtual IP to its backend.
+    /// Forwards a packet for a virtual IP to its backend.
     #[inline]
     pub(super) fn balance(&mut self, arrival: Arrival, frame: &mut [u8], versioned: (u64, &Vip)) -> Verdict {
         if is_icmp(arrival.view) {
@@ -22,7 +23,7 @@ impl Inside {
         self.call(arrival, frame, Called { service: Some(versioned), behind: None })
     }
 
-    /// Forwards a client's packet to the endpoint that it has called, or to a backend of the service.
+    /// Forwards a client's packet to the endpoint that it is addressed to, or to a backend of the service.
     pub(super) fn call(&mut self, arrival: Arrival, frame: &mut [u8], called: Called) -> Verdict {
         let Target::Port(port) = arrival.from else {
             // Only the client's host can translate the replies, and a foreign VTEP does not.
@@ -118,8 +119,8 @@ impl Inside {
         }
     }
 
-    /// Gives a backend's reply to a container of this host the ends that the container knows. ICMP
-    /// errors get those of the quoted packet's sender.
+    /// Reverse NAT: gives a backend's reply to a container of this host the addresses and ports that the container
+    /// expects. ICMP errors get those of the quoted packet's sender.
     #[inline(never)]
     pub(super) fn restore(&mut self, arrival: Arrival, frame: &mut [u8]) {
         let Arrival { network, view, .. } = arrival;
@@ -189,14 +190,14 @@ pub(super) fn readdress_both(arrival: Arrival, frame: &mut [u8], (source, destin
     }
 }
 
-/// Gives an ICMP error and the packet that it quotes the ends that the packet's sender knows.
+/// Rewrites an ICMP error and its quoted packet to the addresses and ports that the packet's sender knows.
 fn readdress_error(frame: &mut [u8], view: &View, quote: &Quote, sent: Ends) {
     translate_quoted(frame, view, quote, sent);
     readdress(frame, view, false, Side::Source, sent.1.ip());
     readdress(frame, view, false, Side::Destination, sent.0.ip());
 }
 
-/// Sends a packet back to its container, which is client and backend.
+/// Hairpin NAT: sends a packet back to its container, which is both client and backend.
 pub(super) fn turn_back(arrival: Arrival, frame: &mut [u8], ends: Ends) -> Verdict {
     readdress_both(arrival, frame, ends);
     frame[..6].copy_from_slice(&arrival.view.src.0);

@@ -1,7 +1,7 @@
-//! Addresses that several containers may have (`attach --allow-address`).
+//! Floating addresses, which several containers may hold (`attach --allow-address`).
 //!
-//! The hosts do not answer for such an address. ARP and ND messages pass between containers as on a
-//! cable, also to other hosts, and each switch hears in them which container has the address.
+//! The hosts do not proxy ARP or ND for such an address. The messages pass between containers as on a real LAN, also to
+//! other hosts, and each switch snoops them to learn which container holds the address.
 
 use super::arrival::{Arrival, Verdict};
 use super::bridge::deliver;
@@ -65,8 +65,8 @@ impl Inside {
         Some(Verdict::Flood)
     }
 
-    /// Asks the containers for the destination's holder. The sender's next packet arrives then.
-    /// The questions are notices. `false` if nobody may have the address.
+    /// Sends an ARP request or neighbor solicitation, as notices, to the containers that may hold the destination. The
+    /// sender's next packet then arrives. `false` if nobody may hold the address.
     pub(super) fn ask_for_holder(&mut self, arrival: Arrival) -> bool {
         let (network, ip) = (arrival.network, arrival.view.destination);
         let places = network.places_of(ip);
@@ -81,7 +81,7 @@ impl Inside {
     }
 }
 
-/// Whether a message tells all neighbors who has an address, without being asked.
+/// Whether a message is a gratuitous ARP or an unsolicited neighbor advertisement.
 fn is_announcement(view: &View, message: &Message) -> bool {
     view.dst.is_multicast() && (message.kind == Kind::Reply || message.sender == message.target)
 }

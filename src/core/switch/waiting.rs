@@ -24,7 +24,6 @@ const KEPT: Duration = Duration::from_secs(1);
 /// subnet cannot fill the memory.
 const EACH: usize = 8;
 
-/// A request without an answer.
 #[derive(Debug)]
 struct Question {
     vni: Vni,
@@ -33,7 +32,7 @@ struct Question {
     asked: Now,
 }
 
-/// Requests without an answer, by container.
+/// Unanswered requests, by container.
 #[derive(Debug)]
 pub(super) struct Waiting {
     questions: Map<PortId, VecDeque<Question>>,
@@ -44,7 +43,6 @@ impl Waiting {
         Waiting { questions: map::map(seed) }
     }
 
-    /// Keeps a container's request.
     pub(super) fn keep(&mut self, arrival: Arrival, port: &Port, message: &Message) {
         let Arrival { network, view, now, .. } = arrival;
         let questions = self.questions.entry(port.id).or_default();
