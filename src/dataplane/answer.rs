@@ -1,7 +1,8 @@
-//! Answers of the worker.
+//! A shard's reply to a command, and who may block on it.
 //!
-//! The worker may need long for one, because containers can keep it busy. A waiting thread must therefore hold no lock
-//! that others need, and must not be the daemon's runtime. In builds for tests, [`NoWaiting`] checks both rules.
+//! A reply may take long, because containers can keep the worker busy. A thread that blocks on one must therefore hold
+//! no lock that others need, and must not run the daemon's async runtime. In debug builds, [`NoWaiting`] checks both
+//! rules.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -12,17 +13,17 @@ use crossbeam::channel::{Receiver, RecvTimeoutError};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
-    /// How many [`NoWaiting`] the thread has.
+    /// The number of live [`NoWaiting`] guards on this thread.
     static FORBIDDEN: Cell<usize> = const { Cell::new(0) };
 }
 
-/// An answer that may still be on its way.
+/// The receiving end of a shard's reply.
 #[derive(Debug)]
 #[must_use = "wait for it where no lock is held"]
 pub struct Answer<T>(pub(super) Receiver<T>);
 
 impl<T: Default> Answer<T> {
-    /// Waits for the answer. The answer of a worker that has ended is the default.
+    /// Blocks until the reply arrives. Returns the default if the worker has ended.
     pub fn wait(self) -> T {
         assert_may_wait();
         self.0.recv().unwrap_or_default()
@@ -30,7 +31,7 @@ impl<T: Default> Answer<T> {
 }
 
 impl<T> Answer<T> {
-    /// Waits for the answer, until `gives_up` says so or the worker has ended.
+    /// Blocks until the reply arrives, `gives_up` returns true, or the worker has ended.
     pub(super) fn wait_unless(self, gives_up: impl Fn() -> bool) -> Option<T> {
         assert_may_wait();
         loop {
@@ -46,12 +47,11 @@ fn assert_may_wait() {
     debug_assert_eq!(FORBIDDEN.get(), 0, "this thread waits for the worker, and holds a lock or runs all tasks");
 }
 
-/// While a thread has this value, it must not wait for the worker. A test build panics if it does.
+/// While this guard lives, its thread must not block on a worker. A debug build panics if it does.
 #[derive(Debug)]
 pub struct NoWaiting(PhantomData<*const ()>);
 
 impl NoWaiting {
-    /// Forbids the calling thread to wait.
     pub fn begin() -> NoWaiting {
         FORBIDDEN.set(FORBIDDEN.get() + 1);
         NoWaiting(PhantomData)

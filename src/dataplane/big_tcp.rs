@@ -1,8 +1,8 @@
-//! Finds out whether the kernel takes TCP super-frames above 64 KiB from a TAP (BIG TCP).
+//! BIG TCP: probes whether the kernel accepts TCP super-frames above 64 KiB from a TAP.
 //!
-//! No flag announces this, and a successful write proves nothing: a kernel whose TAPs have room for such a frame may
-//! still drop it in the IP layer. So one is sent to a closed port. The reset acknowledges as many bytes as TCP has seen
-//! (RFC 9293 section 3.10.7.1).
+//! No feature flag announces this, and a successful write proves nothing: a kernel whose TAPs accept such a frame may
+//! still drop it in the IP layer. The probe therefore sends one to a closed port. The RST acknowledges as many bytes as
+//! TCP has seen (RFC 9293 section 3.10.7.1).
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ use crate::wire::coalesce::MAX_BIG_PACKET;
 use crate::wire::frame::{Net, View, protocol, tcp};
 use crate::wire::vnet::{Kind, Offload};
 
-/// The kernel usually answers within the write. With RPS another core does, which may be busy.
+/// The kernel usually sends the RST within the write. With RPS another CPU does, which may be busy.
 const RESET_TIMEOUT_MS: u16 = 2000;
 const SEGMENT: u16 = 1200;
 
@@ -39,7 +39,8 @@ pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
     let refused =
         |why: &dyn std::fmt::Display| io::Error::other(format!("a packet of {MAX_BIG_PACKET} bytes is refused: {why}"));
     let big = send(tap, envelope, MAX_BIG_PACKET).map_err(|e| refused(&e))?;
-    // A flow keeps its order, so the reset for an ordinary frame ends the wait for the first one.
+    // A flow is not reordered. If the big frame was dropped, the RST for this ordinary one arrives first, and saves the
+    // timeout.
     send(tap, envelope, 2 * usize::from(SEGMENT))?;
     match next_reset(tap, envelope)? {
         acknowledged if acknowledged == big => Ok(()),
@@ -49,8 +50,9 @@ pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
 
 /// Writes a super-frame with an IP packet of `len` bytes, and with sequence number 0. Returns the bytes of its payload.
 fn send(tap: &Tap, envelope: &Envelope, len: usize) -> io::Result<usize> {
-    // Without the ACK flag, since the reset would not acknowledge anything otherwise.
+    // No ACK flag: the RST for a segment with ACK acknowledges nothing.
     let mut header = [0; 20];
+    // From port 9 to port 9 (discard), with a data offset of five words.
     (header[1], header[3], header[12]) = (9, 9, 5 << 4);
     let mut frame = Vec::new();
     envelope.write(&mut frame, protocol::TCP, &[&header], Kind::Tcp.checksum_offset());
@@ -63,8 +65,8 @@ fn send(tap: &Tap, envelope: &Envelope, len: usize) -> io::Result<usize> {
     Ok(frame.len() - view.payload)
 }
 
-/// The acknowledgement number of the next reset to the envelope's sender. Skips other frames, such as multicast reports
-/// and the last reset of the probe before.
+/// The acknowledgement number of the next RST to the envelope's sender. Skips other frames, such as MLD reports and the
+/// last RST of the previous probe.
 fn next_reset(tap: &Tap, envelope: &Envelope) -> io::Result<usize> {
     let mut slot = [0; 2048];
     loop {

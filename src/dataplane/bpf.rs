@@ -1,4 +1,4 @@
-//! bpf(2): small programs that the kernel runs, and their maps.
+//! A minimal eBPF loader on top of bpf(2): programs, maps and links.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -7,45 +7,42 @@ use std::sync::Once;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// One instruction, as in linux/bpf.h.
+/// `struct bpf_insn` of linux/bpf.h.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct Instruction {
     code: u8,
-    /// Destination in the low, source in the high four bits.
+    /// `dst_reg` in the low four bits, `src_reg` in the high four.
     registers: u8,
     offset: i16,
     value: i32,
 }
 
 pub(crate) const fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instruction {
-    // On big-endian machines the two halves of the byte are swapped.
+    // These are C bit-fields, whose order is reversed on big-endian CPUs.
     let registers = if cfg!(target_endian = "big") { to << 4 | from } else { from << 4 | to };
     Instruction { code, registers, offset, value }
 }
 
-/// The part of `union bpf_attr` that makes a map.
+/// The part of `union bpf_attr` for BPF_MAP_CREATE.
 #[repr(C)]
 pub(crate) struct NewMap {
-    /// A number of `enum bpf_map_type`.
+    /// `enum bpf_map_type`.
     pub(crate) kind: u32,
-    /// Bytes of a key.
     pub(crate) key_size: u32,
-    /// Bytes of a value.
     pub(crate) value_size: u32,
-    /// The most values.
+    /// `max_entries`.
     pub(crate) entries: u32,
     /// `BPF_F_…`.
     pub(crate) flags: u32,
 }
 
-/// Makes a map.
 pub(crate) fn make_map(map: &NewMap) -> io::Result<OwnedFd> {
     const MAP_CREATE: libc::c_int = 0;
     new_descriptor(MAP_CREATE, map)
 }
 
-/// Puts a socket into a map of sockets.
+/// Stores a socket's descriptor in a sockmap.
 pub(crate) fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io::Result<()> {
     const MAP_UPDATE_ELEM: libc::c_int = 2;
     #[repr(C)]
@@ -62,21 +59,20 @@ pub(crate) fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io:
     call(MAP_UPDATE_ELEM, &Update { map, padding: 0, key, value, flags: 0 }).map(drop)
 }
 
-/// A kind of program: `enum bpf_prog_type`, and the `enum bpf_attach_type` that it is made for.
+/// An `enum bpf_prog_type`, and its `expected_attach_type`.
 #[derive(Clone, Copy)]
 pub(crate) struct Kind(pub(crate) u32, pub(crate) u32);
 
-/// Loads a program.
 pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
-    /// The part of `union bpf_attr` that loads a program.
+    /// The part of `union bpf_attr` for BPF_PROG_LOAD.
     #[repr(C)]
     struct NewProgram {
         kind: u32,
         count: u32,
         instructions: u64,
         license: u64,
-        /// The log, the kernel's version, flags, a name and an interface.
+        /// From `log_level` to `prog_ifindex`.
         unused: [u32; 11],
         place: u32,
     }
@@ -93,7 +89,7 @@ pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Resu
     )
 }
 
-/// Attaches a program to a network namespace, until the returned descriptor is closed.
+/// Attaches a program to a network namespace with a BPF link. Closing the returned descriptor detaches it.
 pub(crate) fn attach(Kind(_, place): Kind, program: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     const LINK_CREATE: libc::c_int = 28;
     new_descriptor(LINK_CREATE, &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0])

@@ -1,10 +1,9 @@
-//! Limits the bytes that a container can queue in the kernel for the worker.
+//! A byte limit for a TAP's transmit queue, enforced by an eBPF filter (TUNSETFILTEREBPF).
 //!
-//! A TAP's ring is limited in frames only. A frame may be a super-frame of 64 KiB, so a ring that
-//! is long enough for bursts of small frames would hold 260 MB. The limit in bytes is a BPF program
-//! of twelve instructions, which the kernel runs for each frame that the container sends. The
-//! program counts the queued bytes, and the worker counts the bytes that it has read. Both counters
-//! are in one shared page.
+//! `txqueuelen` limits a TAP's ring in frames only. A frame may be a super-frame of 64 KiB, so a ring that is long
+//! enough for bursts of small frames could pin 260 MB of kernel memory. The kernel runs the filter, of twelve
+//! instructions, on each frame that the container sends. The filter counts the bytes that it has queued, and the worker
+//! those that it has read. Both counters are in one mmap'ed array map.
 //!
 //! Equal counters also show that the ring is empty, which saves the last `read` of a batch.
 
@@ -19,17 +18,16 @@ use super::bpf::{self, Instruction, Kind, NewMap, op};
 use super::fallback::Feature;
 use crate::core::Now;
 
-/// Bytes that may wait, with [`OVERHEAD`] for each frame.
+/// Bytes that may be queued, counting [`OVERHEAD`] for each frame.
 const LIMIT: i32 = 24 << 20;
-/// Overhead of the kernel for each frame, in bytes.
+/// Bytes charged to each frame for the kernel's own memory.
 const OVERHEAD: i32 = 1024;
-/// The kind of program that a TAP takes.
+/// BPF_PROG_TYPE_SOCKET_FILTER, the type that TUNSETFILTEREBPF takes.
 const SOCKET_FILTER: Kind = Kind(1, 0);
 /// In place of a program's descriptor: detaches the TAP's program.
 const NO_PROGRAM: RawFd = -1;
 
-/// A counter in the shared page. It only rises. Each counter has its own cache line, since two
-/// processors write them.
+/// A monotonic counter in the shared page. Each has its own cache line, since different CPUs write them.
 #[repr(C, align(64))]
 struct Counter(AtomicU64);
 
@@ -41,8 +39,8 @@ struct Shared {
     read: Counter,
 }
 
-/// Whether the counters can tell that the ring is empty. Making them equal may count a frame that is still on its way
-/// into the ring. They must therefore have agreed with the ring for a while since.
+/// Whether equal counters prove that the ring is empty. Resynchronizing them may count a frame that has passed the
+/// filter but is not in the ring yet, so they are trusted only after they have agreed with the ring for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Accuracy {
     Unknown,
@@ -51,10 +49,10 @@ enum Accuracy {
 }
 
 impl Accuracy {
-    /// Longer than any frame is on its way.
+    /// Longer than any frame takes from the filter to the ring.
     const PROOF: Duration = Duration::from_millis(500);
 
-    /// Takes note of a read that has found the ring empty.
+    /// The state after a read has found the ring empty. `agree`: the counters were equal.
     fn after(self, now: Now, agree: bool) -> Accuracy {
         match self {
             _ if !agree => Accuracy::Unknown,
@@ -96,8 +94,9 @@ impl Budget {
         Ok(budget)
     }
 
-    /// Counts frames that were read, with their bytes. `empty`: when a read has found no frame. The kernel has then
-    /// dropped all queued frames that were not read, so the counters are made equal.
+    /// Counts frames that were read, with their bytes. `empty` is the time of a read that returned EAGAIN, if one did.
+    /// Frames that the filter has counted and the worker has not were then dropped by the kernel, so the counters are
+    /// resynchronized.
     pub(super) fn note(&self, frames: usize, bytes: usize, empty: Option<Now>) {
         let Shared { queued, read } = self.shared();
         let mut after = self.read_after(frames, bytes);
@@ -167,7 +166,7 @@ fn make_map() -> io::Result<OwnedFd> {
 
 fn map_page(map: &OwnedFd) -> io::Result<NonNull<Shared>> {
     let (access, shared) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
-    // SAFETY: a new mapping of the map's only value, where the kernel likes.
+    // SAFETY: a new mapping of the map's only value, at an address that the kernel chooses.
     let page = unsafe { libc::mmap(ptr::null_mut(), size_of::<Shared>(), access, shared, map.as_raw_fd(), 0) };
     match NonNull::new(page.cast()).filter(|_| page != libc::MAP_FAILED) {
         Some(page) => Ok(page),

@@ -1,11 +1,10 @@
-//! Waits for events: by busy polling while frames follow each other closely, by sleeping otherwise.
+//! Adaptive busy polling: spins on epoll while frames follow each other closely, and sleeps otherwise.
 //!
-//! An idle core halts, and takes tens of microseconds to wake up, especially in a virtual machine.
-//! A request and its answer pass two daemons each, so four such delays make up about half of a
-//! round trip. If the last wait was short, the worker therefore polls without sleeping for up to
-//! [`CLOSE`]. Between polls the worker yields the core. If it does not get the core back soon,
-//! other threads need the core, and the worker sleeps instead: a thread that yields on a busy core
-//! runs later than a thread that is woken.
+//! An idle CPU halts, and takes tens of microseconds to wake up, especially in a VM. A request and its response pass
+//! two daemons each, so four such wake-ups make up about half of the round-trip latency. If the last wait was short,
+//! the worker therefore spins for up to [`CLOSE`], with sched_yield(2) between polls. If it does not get the CPU back
+//! soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later than one
+//! that is woken.
 
 use std::io;
 use std::thread;
@@ -15,9 +14,9 @@ use mio::{Events, Poll};
 
 /// A wait up to this long is short. After a short wait, the next one polls for as long.
 const CLOSE: Duration = Duration::from_micros(100);
-/// If `yield_now` takes longer than this, another thread needs the core.
+/// If `yield_now` takes longer than this, the CPU is contended.
 const ABSENCE: Duration = Duration::from_millis(1);
-/// No busy polling for this long after another thread needed the core.
+/// No busy polling for this long after contention.
 const CROWDED: Duration = Duration::from_millis(100);
 
 /// Decides from the last waits whether to poll or to sleep.
@@ -25,7 +24,7 @@ const CROWDED: Duration = Duration::from_millis(100);
 pub(super) struct BusyPoll {
     /// Whether the last wait was short.
     close: bool,
-    /// Other threads need the core until then.
+    /// The end of the backoff after contention.
     crowded: Option<Instant>,
 }
 
@@ -71,7 +70,6 @@ impl BusyPoll {
         self.close && self.crowded.is_none_or(|until| now >= until)
     }
 
-    /// Takes note of how long `yield_now` took.
     fn note_absence(&mut self, now: Instant, length: Duration) {
         if length > ABSENCE {
             self.crowded = Some(now + CROWDED);

@@ -1,7 +1,7 @@
-//! Copies of one container's frames, for `vxmesh capture`.
+//! Packet capture: copies of one container's frames, for `vxmesh capture`.
 //!
-//! The copies are made at the TAP, and are therefore in clear. The group that decides about a container's frame
-//! copies it, and the container's own group copies the frames to it.
+//! The copies are made at the TAP, so they are plaintext on encrypted networks too. The shard that switches a frame
+//! from the container copies it; the container's own shard copies the frames to it.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -17,10 +17,9 @@ use crate::core::plan::{Plan, PortId};
 
 /// Most bytes that wait for a capture's reader. Further frames are only counted.
 const ROOM: usize = 8 << 20;
-/// A frame counts as this many bytes more.
+/// Bytes charged to each queued frame beyond its length.
 const OVERHEAD: usize = 128;
 
-/// The copy of a frame.
 #[derive(Clone, Debug)]
 pub struct Captured {
     /// When the worker had the frame.
@@ -43,7 +42,6 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// An empty queue for the frames of a container.
     pub fn new(owner: Owner) -> Capture {
         Capture { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
     }
@@ -77,11 +75,11 @@ impl Capture {
     }
 }
 
-/// The captures that a group feeds.
+/// The captures that a shard feeds.
 #[derive(Default)]
 pub(super) struct Captures {
     pub(super) all: Vec<Arc<Capture>>,
-    /// A container's frame from before the switch has rewritten it.
+    /// A container's frame as it was before the switch rewrote it.
     held: Vec<u8>,
 }
 
@@ -91,7 +89,7 @@ impl Captures {
         !self.all.is_empty()
     }
 
-    /// Whether a capture has this TAP's frames.
+    /// Whether this TAP is being captured.
     pub(super) fn watch(&self, plan: &Plan, port: PortId) -> bool {
         self.are_on() && self.of(plan, port).next().is_some()
     }
@@ -102,7 +100,7 @@ impl Captures {
         self.of(plan, port).for_each(|capture| capture.put(Way::Received, None, frame));
     }
 
-    /// Keeps a container's frame until [`Captures::sent`].
+    /// Saves a container's frame until [`Captures::sent`] knows the verdict.
     #[cold]
     pub(super) fn hold(&mut self, plan: &Plan, port: PortId, frame: &[u8]) {
         self.held.clear();
@@ -111,7 +109,7 @@ impl Captures {
         }
     }
 
-    /// Copies the frame that is kept.
+    /// Queues the saved frame, with its drop reason.
     #[cold]
     pub(super) fn sent(&self, plan: &Plan, port: PortId, dropped: Option<Reason>) {
         let frame = [IoSlice::new(&self.held)];

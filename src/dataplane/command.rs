@@ -1,8 +1,8 @@
-//! What the daemon and a group tell each other. Each group has a queue of commands, and all share one of events.
+//! Commands from the daemon to the shards, and events back. Each shard has a command queue; all share one event queue.
 //!
-//! A queue of commands has no limit of its own, and stays short also while its worker stands still: who asks a question
-//! waits for the answer, DNS answers follow from the worker's own turns, and peers, which other hosts can change at
-//! will, take one place ([`PendingPeers`]). The other commands follow from what an administrator does.
+//! A command queue is unbounded, but stays short even while its worker is stalled: a caller that expects a reply waits
+//! for it, DNS responses follow from the worker's own turns, and peer updates, which other hosts can trigger at will,
+//! collapse into one entry ([`PendingPeers`]). All other commands follow from what an administrator does.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) type Left = (Vec<u8>, Vec<(PortId, Tap)>);
 /// The latest peers that the worker has not taken yet.
 pub(super) type PendingPeers = AtomicCell<Option<Box<seal::Config>>>;
 
-/// News for the daemon.
+/// From a shard to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The port's interface is gone: somebody deleted it or its namespace. No worker
@@ -51,7 +51,7 @@ pub enum Event {
     Refused(RefusedPacket),
 }
 
-/// Orders from the daemon.
+/// From the daemon to a shard.
 pub(super) enum Command {
     /// Serve this TAP.
     Add(PortId, Tap),
@@ -61,25 +61,25 @@ pub(super) enum Command {
     VmStats(PortId, channel::Sender<Option<(u64, u64)>>),
     /// Make sessions with these hosts.
     SetPeers(Arc<PendingPeers>),
-    /// Receive with this socket, and send with the others.
+    /// Switch to this receiving socket and these sending sockets.
     Rebind(Arc<Socket>, Arc<SourcePorts>),
     /// Forget all sessions and keys.
     RenewKeys(u64, Zeroizing<[u8; 32]>),
     /// Send a frame of a network to a VTEP.
     Send(IpAddr, Vni, Vec<u8>),
-    /// Send returned frames of `network verify` to this channel.
+    /// Send replies to `network verify` to this channel.
     Hear(channel::Sender<Vec<u8>>),
-    /// Send DNS questions to this channel.
+    /// Send DNS queries to this channel.
     Questions(mpsc::Sender<(PortId, Vec<u8>)>),
-    /// Send other hosts' probes to this channel.
+    /// Send other hosts' path probes to this channel.
     Probes(mpsc::Sender<Vec<u8>>),
     /// Send the reports about connections to this channel.
     Reports(mpsc::Sender<Vec<Report>>),
-    /// List some connections from this place on.
+    /// List the next page of connections.
     Connections(Cursor, channel::Sender<(Vec<Connection>, Option<Cursor>)>),
     /// Feed these captures, and no others.
     Capture(Vec<Arc<Capture>>),
-    /// Join TCP past 64 KiB in these address families.
+    /// Coalesce TCP past 64 KiB in these address families.
     BigTcp(BigTcp),
     /// Write a frame to a TAP.
     Answer(PortId, Vec<u8>),
@@ -97,10 +97,10 @@ pub(super) enum Command {
     RestoreFlows(Vec<u8>, Duration, channel::Sender<(usize, bool)>),
     /// Use this socket to the edge process, or none.
     SetEdge(Option<Link>),
-    /// Read neither TAPs nor sockets any more. Frames of other groups still pass.
+    /// Read neither TAPs nor sockets any more. Frames of other shards still pass.
     Halt(channel::Sender<()>),
-    /// Forward the last frames of other groups, serialize all flows, give all TAPs back, and end.
+    /// Forward the last frames of other shards, serialize all flows, give all TAPs back, and end.
     End(channel::Sender<Left>),
-    /// End.
+    /// End without saving anything.
     Stop,
 }

@@ -1,8 +1,8 @@
-//! Counters of traffic and of dropped frames.
+//! Traffic and drop counters, the source of the data plane's metrics.
 //!
-//! Each group has its own counters, so counting needs no locked instruction. Any thread may sum them at
-//! any time. Bytes divided by calls show whether the fast paths are taken: tens of KiB where
-//! super-frames pass, one frame's length where they do not.
+//! Each shard has its own counters, so counting needs no atomic read-modify-write. Any thread may sum them at any time.
+//! Bytes divided by system calls show whether the offloads work: tens of KiB with GSO and GRO, one frame's length
+//! without.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
@@ -11,17 +11,17 @@ use crate::core::edge::message::Shortage;
 use crate::core::plan::PortId;
 use crate::core::switch::FlowTally;
 
-/// A number that one thread counts up and any thread reads.
+/// A counter with a single writer and any number of readers.
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
 
 impl Counter {
-    /// Only the group's worker may call this.
+    /// Only the shard's worker may call this.
     pub(super) fn add(&self, n: usize) {
         self.0.store(self.0.load(Relaxed).wrapping_add(n as u64), Relaxed);
     }
 
-    /// Only the group's worker may call this.
+    /// Only the shard's worker may call this.
     pub(super) fn set(&self, n: u64) {
         self.0.store(n, Relaxed);
     }
@@ -38,7 +38,7 @@ struct Drops {
     ports: [LatestPort; Reason::ALL.len()],
 }
 
-/// A TAP that a worker names, until the daemon takes it. Holds the number plus one.
+/// The last TAP that a worker has recorded, until the daemon takes it. Holds the port's number plus one; 0 is none.
 #[derive(Debug, Default)]
 pub(super) struct LatestPort(AtomicU32);
 
@@ -61,13 +61,14 @@ impl Default for Drops {
     }
 }
 
-/// The kernel's own count.
+/// Counted by the kernel (SO_MEMINFO).
 const SOCKET_OVERFLOW: &str = "socket_overflow";
 
-/// Declares the counters, their explanations and their names in one place.
+/// Declares the counters. A counter's doc comment becomes the help text of its metric.
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// The counters of one group. They share no cache line with other data. Processors fetch two lines at once.
+        /// The counters of one shard. Aligned to 128 bytes against false sharing, since CPUs prefetch cache lines in
+        /// pairs.
         #[derive(Debug, Default)]
         #[repr(align(128))]
         pub(super) struct Counters {
@@ -79,7 +80,7 @@ macro_rules! counters {
             flow_tally: [Counter; 3],
         }
 
-        /// The name and the explanation of each traffic counter.
+        /// The name and the help text of each traffic counter.
         pub const TRAFFIC: &[(&str, &str)] = &[
             $((stringify!($name), concat!($($doc),+)),)+
             (SOCKET_OVERFLOW, "Datagrams that the kernel dropped because the receive socket was full."),
@@ -118,17 +119,17 @@ counters! {
     tap_big_writes,
     /// Bytes of super-frames of more than 64 KiB written to TAPs.
     tap_big_write_bytes,
-    /// Super-frames of more than 64 KiB that were cut, because the kernel had no contiguous memory for them.
+    /// Super-frames of more than 64 KiB that were segmented, because the kernel had no contiguous memory for them.
     tap_big_refused,
     /// Frames that went from one TAP of this host to another.
     local_frames,
     /// Bytes of frames that went from one TAP of this host to another.
     local_bytes,
-    /// Frames that one group of containers has handed to another, on a host with several workers.
+    /// Frames that one shard has handed to another, on a host with several workers.
     handed_frames,
-    /// Bytes of frames that one group of containers has handed to another.
+    /// Bytes of frames that one shard has handed to another.
     handed_bytes,
-    /// Moves of a group of containers to another worker.
+    /// Moves of a shard to another worker.
     groups_moved,
     /// Messages sent to the underlay, segmented or not.
     udp_sends,
@@ -142,24 +143,23 @@ counters! {
     udp_gso_send_bytes,
     /// Messages to the underlay that the kernel would not segment.
     udp_gso_refused,
-    /// Messages received from the underlay, joined or not.
+    /// Messages received from the underlay, coalesced or not.
     udp_receives,
     /// Bytes of messages received from the underlay.
     udp_receive_bytes,
     /// Datagrams received from the underlay.
     udp_datagrams_in,
-    /// Messages from the underlay that the kernel had joined (UDP_GRO), or that a kernel VTEP
-    /// sent as a super-frame.
+    /// Messages from the underlay that the kernel had coalesced (UDP_GRO), or that a kernel VTEP sent as a super-frame.
     udp_gro_receives,
-    /// Bytes of joined messages from the underlay.
+    /// Bytes of coalesced messages from the underlay.
     udp_gro_receive_bytes,
-    /// Flows through virtual IPs that are not over.
+    /// Open flows through virtual IPs.
     flows_active,
     /// Flows through virtual IPs that began.
     flows_made,
-    /// Flows through virtual IPs whose time was up.
+    /// Flows through virtual IPs that timed out.
     flows_expired,
-    /// Flows through virtual IPs that made room for others before their time was up.
+    /// Flows through virtual IPs that were evicted for new ones before their timeout.
     flows_evicted,
     /// Flows through virtual IPs that were reset because their backend is gone.
     flows_reset,
@@ -167,7 +167,7 @@ counters! {
     flows_moved,
     /// Attempts to note the return path of a connection, from another host or a program of this one, in a full table.
     flows_without_return_path,
-    /// MACs and addresses behind foreign VTEPs that were not learned, because the VTEP has too many.
+    /// MACs and addresses behind foreign VTEPs that were not learned, because the VTEP has too many FDB entries.
     fdb_refused,
     /// DNS queries to a gateway that were dropped, because too many waited for the daemon.
     names_queue_overflow,
@@ -183,7 +183,7 @@ counters! {
     outside_in_udp,
     /// New connections from outside that were refused, since they look like others.
     outside_in_refused,
-    /// Connections between containers and the outside that are not over.
+    /// Open connections between containers and the outside.
     outside_open,
     /// Messages to the edge process that were dropped, because too many waited.
     outside_orders_lost,
@@ -204,7 +204,6 @@ counters! {
 }
 
 impl Counters {
-    /// Counts a dropped frame.
     pub(super) fn dropped(&self, reason: Reason) {
         self.dropped_many(reason, 1);
     }
@@ -232,12 +231,11 @@ impl Counters {
         }
     }
 
-    /// Counts dropped frames.
     pub(super) fn dropped_many(&self, reason: Reason, frames: usize) {
         self.drops.frames[reason as usize].add(frames);
     }
 
-    /// Only the group's worker may call this.
+    /// Only the shard's worker may call this.
     pub(super) fn set_flow_tally(&self, tally: FlowTally) {
         let [tracked, flow_serial, return_path_serial] = &self.flow_tally;
         tracked.set(tally.tracked);
@@ -245,7 +243,7 @@ impl Counters {
         return_path_serial.set(tally.return_path_serial);
     }
 
-    /// Adds this group's tally to that of others.
+    /// Adds this shard's tally to that of others.
     pub(super) fn add_flow_tally(&self, sum: FlowTally) -> FlowTally {
         let [tracked, flow_serial, return_path_serial] = &self.flow_tally;
         FlowTally {
@@ -271,7 +269,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Adds the numbers of another group.
+    /// Adds the numbers of another shard.
     pub(super) fn plus(mut self, other: Snapshot) -> Snapshot {
         let own = self.traffic.iter_mut().map(|(_, n)| n).chain(&mut self.drops);
         let more = other.traffic.iter().map(|(_, n)| n).chain(&other.drops);

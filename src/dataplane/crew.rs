@@ -1,8 +1,8 @@
-//! Moves groups between workers.
+//! The worker pool: schedules shards on worker threads, and rebalances them.
 //!
-//! A group moves when its epoll leaves one worker's epoll, and enters another's. The old worker need not take part, so
-//! groups also get away from a worker that a container holds up in a system call. A shard's mutex only hands the shard
-//! over: no worker ever waits for it.
+//! A shard's epoll descriptor is nested in its worker's epoll, and moving the shard registers it with another worker's.
+//! The old worker takes no part in that, so shards also escape from a worker that a container blocks in a system call.
+//! A shard's mutex only transfers ownership: workers use `try_lock`, and never wait for it.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -22,12 +22,12 @@ use super::shared::Shared;
 use crate::core::Now;
 use crate::core::group::{Group, Roster};
 
-/// Ends a worker. All other tokens are the numbers of groups.
+/// Ends a worker. All other tokens are shard indices.
 pub(super) const STOP: Token = Token(usize::MAX);
-/// A worker whose turn lasts for this long is held up. The mover looks as often, while frames pass.
+/// A worker whose turn lasts this long counts as blocked. While frames pass, the mover thread checks at this interval.
 const HELD_UP: Duration = Duration::from_millis(10);
 
-/// A group of containers.
+/// A container shard, and the worker that it is assigned to.
 struct Slot {
     /// `None` after the shard's end.
     shard: Mutex<Option<Shard>>,
@@ -40,13 +40,13 @@ struct Slot {
 struct Member {
     poll: Registry,
     stop: Waker,
-    /// The start of the present turn in microseconds, and the group in the lowest four bits. 0 between turns.
+    /// The start of the current turn in microseconds, above the shard's index in the lowest four bits. 0 between turns.
     turn: AtomicU64,
 }
 
 pub(super) struct Crew {
     pub(super) shared: Arc<Shared>,
-    /// From group 1 on.
+    /// From shard 1 on: the common shard has its own thread.
     slots: Vec<CachePadded<Slot>>,
     members: Vec<CachePadded<Member>>,
     /// Workers never take this lock.
@@ -57,7 +57,7 @@ pub(super) struct Crew {
 }
 
 impl Crew {
-    /// Deals out the shards of all groups of containers. `polls` are the workers'.
+    /// Distributes the container shards over the workers, whose epolls are `polls`.
     pub(super) fn new(shared: Arc<Shared>, shards: Vec<Shard>, polls: &[Poll], mover: &Parker) -> io::Result<Crew> {
         let roster = Roster::new(polls.len());
         let (mut members, mut slots) = (Vec::new(), Vec::new());
@@ -80,14 +80,14 @@ impl Crew {
         &self.slots[group.index() - 1]
     }
 
-    /// Lets a worker give a group its turn, unless the group has moved. Returns when the worker must call again.
+    /// Lets a worker give a shard its turn, unless the shard has moved. Returns when the worker must call again.
     pub(super) fn serve(&self, worker: usize, group: Group, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
         let (slot, member) = (self.slot(group), &self.members[worker]);
         let is_ours = || {
             fence(SeqCst);
             slot.worker.load(SeqCst) == worker
         };
-        // If the worker before is still in its turn, it rings afterwards.
+        // If the previous owner still holds the lock, it wakes us on release (see below).
         let mut shard = is_ours().then(|| slot.shard.try_lock())?.ok()?;
         member.turn.store((self.shared.now().as_micros() as u64) << 4 | group.index() as u64, Relaxed);
         self.mover.unpark();
@@ -101,7 +101,7 @@ impl Crew {
         due
     }
 
-    /// Moves groups from busy workers and from those that are held up, until [`Crew::stop`].
+    /// The mover thread: takes shards away from overloaded and from blocked workers, until [`Crew::stop`].
     pub(super) fn run_mover(&self, parker: &Parker) {
         let mut relieved = 0;
         while !self.ended.load(SeqCst) {
@@ -113,13 +113,14 @@ impl Crew {
                     roster.relieve(&self.shared.last_loads());
                 }
             });
+            // An idle host has no timer running here: the next turn of any worker unparks the mover.
             if is_idle {
                 parker.park();
             }
         }
     }
 
-    /// Changes the roster, and moves each group to its worker.
+    /// Edits the assignment, and moves each shard to its worker.
     pub(super) fn change(&self, change: impl FnOnce(&mut Roster)) {
         let mut roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut roster);
@@ -128,10 +129,10 @@ impl Crew {
         for group in Group::of_containers() {
             let slot = self.slot(group);
             let (from, to) = (slot.worker.load(SeqCst), roster.worker(group, &stuck));
-            // If the kernel is out of memory, the group stays.
+            // If epoll_ctl(2) fails for lack of memory, the shard stays where it is.
             if from != to && self.members[to].watch(group, slot).is_ok() {
                 slot.worker.store(to, SeqCst);
-                // Fails only if the group is not polled.
+                // Fails only if the shard is not registered.
                 let _ = self.members[from].poll.deregister(&mut SourceFd(&slot.poll.as_raw_fd()));
                 self.shared.mailbox(group).ring();
                 self.moves.fetch_add(1, Relaxed);
@@ -139,19 +140,19 @@ impl Crew {
         }
     }
 
-    /// The worker of a group of containers, counted from 0.
+    /// The worker of a container shard, counted from 0.
     pub(super) fn worker_of(&self, group: Group) -> usize {
         self.slot(group).worker.load(SeqCst)
     }
 
-    /// The groups of each worker.
+    /// The shards of each worker.
     pub(super) fn groups(&self) -> Vec<Vec<Group>> {
         let mut groups = vec![Vec::new(); self.members.len()];
         Group::of_containers().for_each(|g| groups[self.worker_of(g)].push(g));
         groups
     }
 
-    /// How often a group has moved.
+    /// The number of shard moves so far.
     pub(super) fn moves(&self) -> u64 {
         self.moves.load(Relaxed)
     }
@@ -166,7 +167,7 @@ impl Crew {
 }
 
 impl Member {
-    /// Makes the events of a group wake this worker.
+    /// Adds the shard's epoll to this worker's.
     fn watch(&self, group: Group, slot: &Slot) -> io::Result<()> {
         let fd = slot.poll.as_raw_fd();
         self.poll.register(&mut SourceFd(&fd), Token(group.index()), Interest::READABLE)

@@ -1,7 +1,8 @@
-//! Encapsulates the frames of a batch. Each frame is copied behind its outer header, one datagram
-//! behind the other, so that the kernel can take many datagrams as one piece of memory. Gathering
-//! them from many pieces would take longer than this copy. The original frame stays as it was, for
-//! an ICMP error if the datagram is too big.
+//! Encapsulation: writes the VXLAN or sealed datagrams of a batch.
+//!
+//! Each frame is copied behind its outer header, one datagram after the other, so that a UDP_SEGMENT message is one
+//! contiguous buffer. Gathering it from many iovecs would take longer than this copy. The original frame stays intact,
+//! for an ICMP error if the datagram exceeds the path MTU.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -22,7 +23,6 @@ const FULL: usize = 5 << 18;
 
 /// The sessions, and the datagrams of one batch.
 pub(super) struct Datagrams {
-    /// The sessions with other hosts.
     pub(super) sessions: Sessions,
     pub(super) memory: Vec<u8>,
     /// Where the next datagram is written.
@@ -34,13 +34,12 @@ pub(super) struct Datagrams {
 pub(super) struct Tunnel {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
-    /// The other host's VTEP.
     pub(super) vtep: IpAddr,
-    /// The group that takes the frame, if the receiver has several workers.
+    /// The shard that takes the frame, if the receiver has several workers.
     pub(super) group: Group,
 }
 
-/// Datagrams that have been written.
+/// The place and the route of encapsulated datagrams.
 pub(super) struct Written {
     /// The argument for [`Datagrams::bytes`].
     pub(super) range: Range<usize>,
@@ -55,7 +54,6 @@ impl Datagrams {
         Datagrams { sessions, memory: Vec::new(), at: 0 }
     }
 
-    /// Forgets all datagrams.
     pub(super) fn clear(&mut self) {
         self.at = 0;
     }
@@ -70,7 +68,7 @@ impl Datagrams {
         &self.memory[range]
     }
 
-    /// Writes the datagram of a frame that needs no cutting.
+    /// Encapsulates a frame that needs no segmentation.
     pub(super) fn frame(&mut self, now: Now, tunnel: Tunnel, frame: &[u8]) -> Result<Written, Reason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + frame.len() + tail;
@@ -82,7 +80,7 @@ impl Datagrams {
         Ok(Written { range, size, route })
     }
 
-    /// Writes the datagrams of all segments of a super-frame.
+    /// Segments a super-frame, and encapsulates each segment.
     pub(super) fn segments(&mut self, now: Now, tunnel: Tunnel, split: &Split<'_>) -> Result<Written, Reason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + split.segment_len() + tail;
@@ -109,7 +107,7 @@ impl Datagrams {
     }
 }
 
-/// Bytes that the encapsulation adds before and behind a frame.
+/// The encapsulation's headroom and tailroom, in bytes.
 fn margins(encap: Encap) -> (usize, usize) {
     match encap {
         Encap::Plain => (vxlan::LEN, 0),

@@ -1,4 +1,5 @@
-//! The socket to the edge process, which belongs to the common group.
+//! The control socket to the edge process, the socket proxy for egress and published ports. It belongs to the common
+//! shard.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -27,7 +28,7 @@ impl Link {
     /// Takes a socket, and the reports that were already read from it.
     ///
     /// # Errors
-    /// The kernel's, if the socket cannot be made non-blocking.
+    /// If the socket cannot be made non-blocking.
     pub fn new(socket: Socket, early: Vec<Report>) -> io::Result<Link> {
         socket.set_nonblocking(true)?;
         let (waiting, buffer) = (VecDeque::new(), vec![0; message::MAX]);
@@ -52,7 +53,7 @@ impl Link {
         lost + usize::from(!self.put(message))
     }
 
-    /// Returns `false` if too many messages wait.
+    /// Sends or queues a message. Returns `false` if the backlog is full.
     fn put(&mut self, message: Vec<u8>) -> bool {
         if message.is_empty() || message.len() > message::MAX {
             return true;

@@ -1,12 +1,11 @@
-//! Kernel features that vxmesh can do without, and those that this process has found missing.
+//! Optional kernel features, their fallbacks, and those that this process has found missing.
 //!
-//! Each feature is tried, never derived from the kernel's version: distributions backport features, and sandboxes
+//! Each feature is probed, never derived from the kernel's version: distributions backport features, and sandboxes
 //! refuse them. `status --all` and `doctor` show the list. docs/kernels.md has the same table.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
 
-/// A kernel feature with a fallback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Feature {
     ReuseportSteering,

@@ -1,8 +1,7 @@
-//! Joins frames of a flow before writing to a TAP (GRO).
+//! Software GRO: coalesces the frames of a flow into one write to a TAP.
 //!
-//! Up to [`FLOWS`] flows are open at a time. All are written at the end of the batch, so no frame
-//! waits for later ones. A frame that does not continue its flow makes the joined frames leave
-//! first, so each flow keeps its order.
+//! Up to [`FLOWS`] flows are open at a time. All are flushed at the end of the batch, so no frame waits for later ones.
+//! A frame that does not continue its flow flushes the flow first, so nothing is reordered.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -16,7 +15,6 @@ use crate::wire::frame::View;
 use crate::wire::vnet::{Kind, Offload};
 use crate::wire::vxlan;
 
-/// Most flows that are open at a time.
 const FLOWS: usize = 8;
 
 /// The open flows.
@@ -40,7 +38,7 @@ struct Open {
 }
 
 impl Gro {
-    /// Send the next frame through the parser and the switch, not the fast path.
+    /// Makes the next frame go through the parser and the switch, not the fast path.
     pub(super) fn forget_last(&mut self) {
         self.last = None;
     }

@@ -1,4 +1,4 @@
-//! Remembers for each VTEP whether the kernel segments datagrams to it, and the path MTU.
+//! A cache for each VTEP: whether UDP GSO (UDP_SEGMENT) works to it, and the path MTU.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,15 +9,15 @@ use std::time::Duration;
 use crate::core::Now;
 use crate::wire::vxlan;
 
-/// How long after a refusal the fast path is tried again.
+/// The backoff after the kernel has refused an offload.
 pub(super) const RETRY: Duration = Duration::from_secs(60);
 /// Most destinations that are remembered. Others are tried each time.
 const MOST: usize = 1024;
 
-/// The last refusal of UDP_SEGMENT, as a sentence for people.
+/// The last refusal of UDP_SEGMENT, as a message for `status`.
 pub(super) type GsoTrouble = Arc<Mutex<Option<String>>>;
 
-/// A group's knowledge of its destinations.
+/// One for each shard.
 #[derive(Debug)]
 pub(super) struct GsoPaths {
     /// UDP_SEGMENT is never used.
@@ -44,8 +44,7 @@ impl GsoPaths {
         !self.refused.contains_key(&to)
     }
 
-    /// Takes note that the kernel refused to segment datagrams to this VTEP, and sent them one by
-    /// one.
+    /// Records that UDP_SEGMENT has failed for this VTEP, while single datagrams have passed.
     pub(super) fn refuse(&mut self, to: IpAddr, now: Now, error: &io::Error) {
         if self.refused.len() < MOST {
             self.refused.insert(to, now + RETRY);

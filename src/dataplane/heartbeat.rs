@@ -1,11 +1,11 @@
-//! Detects a group that gets no turns: its worker is stuck in a system call, loops, or has ended.
+//! The watchdog's heartbeat: detects a shard whose worker is stuck in a system call, loops, or has ended.
 //!
-//! The daemon checks each group once a second, and wakes it. Missed checks are counted instead of time, because the
-//! clock also runs while the whole machine is paused.
+//! The daemon checks each shard once a second, and wakes it. Missed checks are counted instead of time, because the
+//! clock also runs while the whole host is paused.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-/// A group is stalled after this many checks in a row without a turn: 3 to 4 s after its last one.
+/// A shard is stalled after this many checks in a row without a turn: 3 to 4 s after its last one.
 const MAX_MISSED_CHECKS: u32 = 3;
 
 #[derive(Debug, Default)]
@@ -16,12 +16,12 @@ pub(super) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Counts a finished turn. Only the group's worker may call this.
+    /// Counts a finished turn. Only the shard's worker may call this.
     pub(super) fn beat(&self) {
         self.turns.store(self.turns.load(Relaxed).wrapping_add(1), Relaxed);
     }
 
-    /// Only one thread may call this. Wake the group afterwards, or an idle one would seem stalled.
+    /// Only one thread may call this. Wake the shard afterwards, or an idle one would seem stalled.
     pub(super) fn check(&self) {
         let turns = self.turns.load(Relaxed);
         let has_missed = turns == self.turns_at_check.load(Relaxed);
@@ -30,7 +30,7 @@ impl Heartbeat {
         self.turns_at_check.store(turns, Relaxed);
     }
 
-    /// Ends with the group's next turn, not with the next check.
+    /// A stall ends with the shard's next turn, not only with the next check.
     pub(super) fn is_stalled(&self) -> bool {
         self.missed_checks.load(Relaxed) >= MAX_MISSED_CHECKS
             && self.turns.load(Relaxed) == self.turns_at_check.load(Relaxed)

@@ -1,4 +1,4 @@
-//! How many datagrams the kernel has joined in a received message.
+//! Finds the datagram boundaries in a message that UDP_GRO has coalesced.
 
 use crate::wire::frame::{self, View};
 use crate::wire::{sealed, vxlan};
@@ -6,10 +6,9 @@ use crate::wire::{sealed, vxlan};
 /// Returns the length of each datagram in a received message. For a UDP super-frame of a kernel VTEP, also
 /// the payload size of the inner datagrams.
 ///
-/// The UDP_GRO control message usually has the size of the joined datagrams. If a kernel VTEP on
-/// this machine sent a super-frame whole, the control message has the size of the inner datagrams
-/// instead. The function detects this by the inner IP header, which then has the length of the
-/// whole message.
+/// The UDP_GRO control message usually has the size of the coalesced datagrams. If a kernel VTEP in another namespace
+/// of this host sent a super-frame unsegmented, it has the size of the inner datagrams instead. The inner IP header
+/// tells the two apart: it then has the length of the whole message.
 pub(super) fn layout(message: &[u8], gro_size: Option<usize>) -> (usize, Option<u16>) {
     match gro_size {
         Some(size) if !sealed::is_sealed(message) && is_one_frame(message, size) => {

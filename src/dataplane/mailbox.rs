@@ -1,8 +1,7 @@
-//! Frames that wait for a group. Any worker may add some, and only the group's worker takes them.
+//! A shard's inbound queues, for frames from other shards. Any worker may push; only the shard's worker pops.
 //!
-//! Sources are spread over 64 queues, and the worker serves the queues in turn. A flood fills its own queue. A flow always
-//! takes
-//! the same queue, whichever workers have the two groups, so its frames stay in order.
+//! Sources are spread over 64 bounded queues, which are served round-robin, so a flood fills only its own queue. A flow
+//! always takes the same queue, whichever workers have the two shards, so it is never reordered.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,20 +24,20 @@ use crate::wire::mac::Mac;
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
-/// The token of a mailbox in its group's epoll.
+/// The token of the mailbox's waker in the shard's epoll.
 pub(super) const BELL: Token = Token(usize::MAX);
 
 const QUEUES: usize = u64::BITS as usize;
-/// A frame counts as this many bytes more, for its label.
+/// Bytes charged to each frame beyond its length, for its label.
 const OVERHEAD: usize = 256;
-/// A queue's guaranteed room in bytes, and the amount for a turn.
+/// The bytes guaranteed to each queue, and its round-robin quantum.
 const SHARE: usize = 256 << 10;
 /// Most bytes of a queue: more than the window of a TCP stream.
 const QUEUE: usize = 8 << 20;
-/// If all queues together have this many bytes, each only gets its share.
+/// Above this many bytes in all queues together, each is limited to [`SHARE`].
 const TOTAL: usize = 24 << 20;
 
-/// A container's TAP. Another container may get the TAP's number while a frame waits.
+/// A container's TAP, with the container's identity: the port's number may be reused while a frame is queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) port: PortId,
@@ -61,20 +60,20 @@ impl Address {
     }
 }
 
-/// What the receiving group must do with some bytes.
+/// What the receiving shard must do with a frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Label {
     /// Write a frame to one of its containers.
     ToPort(Address, Offload),
-    /// Decide about a container's frame.
+    /// Switch a container's frame.
     FromPort(Address, Offload),
-    /// Decide about a VTEP's frame. The number is the segment size of a kernel's UDP super-frame.
+    /// Switch a VTEP's frame. The number is the segment size of a kernel VTEP's UDP super-frame.
     FromVtep(Tunnel, Option<u16>),
-    /// Open a datagram from this source, which has come to another group's socket.
+    /// Decrypt a datagram from this source, which has arrived at another shard's socket.
     Sealed(SocketAddr, Ecn),
-    /// Learn this. There are no bytes.
+    /// Add an entry to the FDB. There is no frame.
     Lesson(Lesson),
-    /// Note that the common group has dropped a container's packet. There are no bytes.
+    /// Record that the common shard has dropped a container's packet. There is no frame.
     Dropped(Address, Key, Reason),
 }
 
@@ -92,12 +91,12 @@ impl Parcel {
     }
 }
 
-/// The queue for the frames of one source.
+/// The index of the queue that a source of frames uses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Source(usize);
 
 impl Source {
-    /// A group's socket, mailbox and timers.
+    /// A shard's socket, mailbox and timers.
     pub(super) fn group(group: Group) -> Source {
         Source(group.index())
     }
@@ -117,27 +116,27 @@ struct Queue {
 #[derive(Debug)]
 pub(super) struct Mailbox {
     queues: Vec<Queue>,
-    /// A bit for each queue that may have parcels.
+    /// A bit for each queue that may be non-empty.
     filled: AtomicU64,
     weight: AtomicUsize,
     bell: Waker,
 }
 
 impl Mailbox {
-    /// `poll` is the group's.
+    /// `poll` is the shard's.
     pub(super) fn new(poll: &Poll) -> io::Result<Mailbox> {
         let bell = Waker::new(poll.registry(), BELL)?;
         let queues = (0..QUEUES).map(|_| Queue::default()).collect();
         Ok(Mailbox { queues, filled: 0.into(), weight: 0.into(), bell })
     }
 
-    /// Gives the group a turn.
+    /// Wakes the shard.
     pub(super) fn ring(&self) {
-        // Fails only if the group has ended.
+        // Fails only if the shard has ended.
         let _ = self.bell.wake();
     }
 
-    /// Whether a source may add another parcel.
+    /// Whether a source may push another batch.
     pub(super) fn has_room(&self, Source(at): Source) -> bool {
         let own = self.queues[at].weight.load(Relaxed);
         own < SHARE || own < QUEUE && self.weight.load(Relaxed) < TOTAL
@@ -147,17 +146,18 @@ impl Mailbox {
         self.weight.fetch_add(parcel.weight(), Relaxed);
         self.queues[at].weight.fetch_add(parcel.weight(), Relaxed);
         self.queues[at].parcels.push(parcel);
+        // If any bit was set, the shard is awake, or has been woken.
         if self.filled.fetch_or(1 << at, SeqCst) == 0 {
             self.ring();
         }
     }
 
-    /// Whether the group must call [`Mailbox::take`] again before it sleeps.
+    /// Whether the shard must call [`Mailbox::take`] again before it sleeps.
     pub(super) fn is_filled(&self) -> bool {
         self.filled.load(SeqCst) != 0
     }
 
-    /// Takes a share from each queue.
+    /// Takes one quantum from each queue.
     pub(super) fn take(&self, into: &mut VecDeque<Parcel>) {
         let filled = self.filled.swap(0, SeqCst);
         for (at, queue) in self.queues.iter().enumerate().filter(|(at, _)| filled >> at & 1 == 1) {

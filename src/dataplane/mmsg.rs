@@ -1,5 +1,4 @@
-//! Sends and receives many datagrams with one system call: sendmmsg with UDP_SEGMENT, recvmmsg with
-//! UDP_GRO. No pointer outlives its system call.
+//! Batched UDP I/O: sendmmsg(2) with UDP_SEGMENT (GSO), recvmmsg(2) with UDP_GRO. No pointer outlives its system call.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -22,9 +21,8 @@ pub(super) const RECEIVE_BATCH: usize = 16;
 pub(super) struct Message<'a> {
     /// Index of the sending socket.
     pub(super) sender: usize,
-    /// The destination.
     pub(super) to: SocketAddr,
-    /// The outer header's congestion mark.
+    /// The outer header's ECN mark.
     pub(super) ecn: Ecn,
     /// The datagrams, one behind the other.
     pub(super) bytes: &'a [u8],
@@ -32,12 +30,11 @@ pub(super) struct Message<'a> {
     pub(super) size: usize,
     /// The caller's number for the first datagram; the others count up from it.
     pub(super) first: usize,
-    /// Whether datagrams that are too big for the path may leave in fragments.
+    /// Whether the kernel may fragment datagrams above the path MTU.
     pub(super) fragments: bool,
 }
 
 impl<'a> Message<'a> {
-    /// The number of datagrams.
     pub(super) fn datagrams(&self) -> usize {
         self.bytes.len().div_ceil(self.size)
     }
@@ -49,8 +46,7 @@ impl<'a> Message<'a> {
     }
 }
 
-/// A control message with up to one word of data. The kernel pads control messages to words, so it
-/// can read and write an array of this type.
+/// A cmsg with up to one word of data. CMSG_ALIGN pads to words, so an array of this type is a valid control buffer.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Control {
@@ -80,8 +76,7 @@ impl Control {
     }
 }
 
-/// Hands messages to the kernel in one call. Returns how many the kernel took. An error concerns
-/// the first message.
+/// sendmmsg(2). Returns how many messages the kernel took. An error concerns the first message.
 pub(super) fn send(socket: &Socket, messages: &[Message<'_>]) -> io::Result<usize> {
     if let [message] = messages {
         return send_one(socket, message).map(|()| 1);
@@ -100,14 +95,13 @@ pub(super) fn send(socket: &Socket, messages: &[Message<'_>]) -> io::Result<usiz
             (if used == 0 { ptr::null_mut() } else { control }, used),
         ));
     }
-    // SAFETY: `headers` point to names, pieces and controls that outlive the
-    // call and do not move (`controls` was allocated for all of them); IoSlice
-    // has the layout of iovec; sendmsg only reads what they point to.
+    // SAFETY: `headers` point to names, iovecs and controls that outlive the call and do not move (`controls` was
+    // allocated for all of them); IoSlice has the layout of iovec; sendmsg only reads what they point to.
     let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), headers.as_mut_ptr(), headers.len() as libc::c_uint, 0) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
-/// Sends a request, an answer or an acknowledgement without the four allocations of a list.
+/// sendmsg(2) for a lone request, response or ACK, without the four allocations that sendmmsg needs.
 fn send_one(socket: &Socket, message: &Message<'_>) -> io::Result<()> {
     let (name, mut piece) = (SockAddr::from(message.to), IoSlice::new(message.bytes));
     let (mut controls, used) = send_control(message);
@@ -116,7 +110,7 @@ fn send_one(socket: &Socket, message: &Message<'_>) -> io::Result<()> {
         ((&raw mut piece).cast(), 1),
         (if used == 0 { ptr::null_mut() } else { controls.as_mut_ptr() }, used),
     );
-    // SAFETY: `header` points to a name, a piece and controls that outlive the call; IoSlice has the layout of iovec;
+    // SAFETY: `header` points to a name, an iovec and controls that outlive the call; IoSlice has the layout of iovec;
     // sendmsg only reads what they point to.
     let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header.msg_hdr, 0) };
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -157,7 +151,7 @@ fn header(
     header
 }
 
-/// The messages of one receive call.
+/// The buffers and results of one recvmmsg(2).
 pub(super) struct Inbox {
     /// The messages' bytes; [`Arrival::range`] says which.
     pub(super) memory: Vec<u8>,
@@ -166,16 +160,16 @@ pub(super) struct Inbox {
     arrivals: Vec<Arrival>,
 }
 
-/// One received message: a datagram, or several that the kernel has joined.
+/// One received message: a datagram, or several that UDP_GRO has coalesced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
     /// The message's place in [`Inbox::memory`].
     pub(super) range: Range<usize>,
-    /// The sender's address and port.
     pub(super) source: SocketAddr,
-    /// The outer header's congestion mark.
+    /// The outer header's ECN mark.
     pub(super) ecn: Ecn,
-    /// The size of each joined datagram but the last, as the kernel reports it.
+    /// The UDP_GRO control message: the size of each datagram but the last. The kernel sends none for a single
+    /// datagram.
     pub(super) gro_size: Option<usize>,
 }
 
@@ -205,8 +199,7 @@ impl Inbox {
                 (self.controls[i].as_mut_ptr(), self.controls[i].len()),
             )
         });
-        // SAFETY: each header points to its own name, piece of SLOT bytes and two controls,
-        // which outlive the call.
+        // SAFETY: each header points to its own name, iovec of `SLOT` bytes and two controls, which outlive the call.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),

@@ -1,39 +1,41 @@
-//! Hot I/O: worker threads carry batches of frames between TAPs and UDP sockets.
+//! The data plane: worker threads move batches of frames between TAPs and the underlay's UDP sockets.
 //! [`crate::core::switch`] decides where each frame goes.
 //!
-//! The daemon starts the workers ([`Dataplane::start`]), publishes plans in the shared
-//! [`ArcSwap`], sends commands and receives events. All state belongs to a [`Group`]. With one worker, the common group
-//! has everything. With several workers, the common group has a separate thread, and the workers share the other groups.
+//! The daemon starts the workers ([`Dataplane::start`]), publishes plans in a shared [`ArcSwap`](arc_swap::ArcSwap),
+//! sends commands and receives events. All state belongs to a shard. With one worker, the common shard has everything.
+//! With several, the common shard has its own thread, and the workers share the container shards.
+//!
+//! A *super-frame* is a GSO frame: one set of headers with the payload of many segments. A *turn* is one run of a shard
+//! on a worker, and a *batch* what the turn reads from one source.
 //!
 //! | file | what is in it |
 //! | --- | --- |
-//! | [`tap`] | TAP devices, fast and plain |
-//! | packet | the interface of a virtual machine's TAP |
-//! | [`monitor`] | a virtual machine's TAP, served at a unix socket |
-//! | read_ahead | many small frames from a TAP at once |
-//! | budget | how many bytes a container can have waiting in its TAP |
-//! | udp, steering | the underlay's sockets, and which one gets a datagram |
-//! | source_ports | the sending sockets, which give way to published and reserved ports |
-//! | fallback | kernel features that are missing, and what happens instead |
-//! | mmsg | recvmmsg with UDP_GRO, sendmmsg with UDP_SEGMENT |
-//! | command, answer | what the daemon and a group tell each other, and who may wait for that |
-//! | shard, shared | what a group owns, and what all groups share |
+//! | handle | [`Dataplane`], the daemon's interface to the workers |
+//! | command, reply | commands and events, and who may block on a reply |
+//! | shard, shared | what a shard owns, and what all shards share |
 //! | worker, busy_poll | the threads, and how they wait |
-//! | crew | moves groups between workers |
-//! | heartbeat | detects a worker that stands still |
-//! | post, mailbox | frames from one group to another |
+//! | worker_pool | schedules shards on workers |
+//! | heartbeat | detects a stalled worker |
+//! | handoff, mailbox | frames from one shard to another |
 //! | forwarder | reads a batch, asks the switch, writes the frames |
-//! | layout | how many datagrams the kernel has joined |
-//! | flows | the age of flows that the next daemon takes over |
-//! | outbox | frames for other hosts: memory, queue, messages |
-//! | datagrams, sessions | the frames encapsulated, plain or sealed |
-//! | sender, gso_paths | sends messages, and remembers which ones the kernel refused |
-//! | ports, gro | frames for TAPs: coalescing, checksums, fallbacks |
-//! | big_tcp | whether the kernel takes TCP super-frames above 64 KiB |
-//! | capture | copies of one container's frames |
-//! | stalls | which containers take long to receive |
-//! | [`edge`] | the socket to the edge process |
-//! | peers, [`counters`] | traffic by VTEP, traffic in total, dropped frames |
+//! | [`tap`] | TAP devices, with and without offloads |
+//! | packet_socket | the AF_PACKET socket on a VM's TAP |
+//! | [`monitor`] | a VM's TAP, served at a unix socket |
+//! | read_ahead | batched reads from a TAP, by io_uring |
+//! | queue_limit, bpf | the byte limit of a TAP's queue, and its eBPF loader |
+//! | ports, gro | writes to TAPs: GRO, checksums, software fallbacks |
+//! | big_tcp | probes for BIG TCP |
+//! | stalls | detects containers that receive slowly |
+//! | capture | packet capture |
+//! | udp, steering | the underlay's sockets, and SO_REUSEPORT steering between them |
+//! | source_ports | the sending sockets, which give way to published and reserved ports |
+//! | mmsg, gro_layout | sendmmsg with UDP_SEGMENT; recvmmsg with UDP_GRO, and the datagrams in a message |
+//! | outbox | the transmit queue to other hosts |
+//! | encap, sessions | encapsulation, as VXLAN or sealed |
+//! | sender, gso_paths | sends messages; falls back where UDP GSO fails |
+//! | fallback | missing kernel features, and what happens instead |
+//! | [`edge`] | the control socket to the edge process |
+//! | peer_traffic, [`counters`] | traffic by VTEP, traffic in total, drops |
 
 mod answer;
 pub(crate) mod big_tcp;
@@ -119,7 +121,6 @@ use source_ports::SourcePorts;
 use tap::Tap;
 use udp::Underlay;
 
-/// How to run the data plane.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This host's VTEP: VXLAN is sent from and received at this address.
@@ -141,10 +142,10 @@ pub struct Config {
     pub workers: usize,
 }
 
-/// A thread that carries frames.
+/// A worker thread, for `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerState {
-    /// The worker's number, from 1 on. `None` for the thread of the common group, beside several workers.
+    /// The worker's number, from 1 on. `None` for the thread of the common shard, beside several workers.
     pub number: Option<usize>,
     /// For how long the thread has worked in the last second.
     pub busy: Duration,
@@ -157,32 +158,29 @@ pub struct WorkerState {
 pub struct OffloadState {
     /// `udp-gso`, `udp-gro`, or the name of something else that is missing.
     pub name: &'static str,
-    /// Whether it is in use.
     pub active: bool,
     /// Why not; empty if the offload works.
     pub reason: String,
 }
 
-/// Probes of other hosts in the queue to the daemon. More are lost.
+/// Capacities of the queues to the daemon. What does not fit is lost.
 const PROBES: usize = 256;
-/// DNS questions in the queue to the daemon. More are lost.
 const QUESTIONS: usize = 1024;
-/// Lists of reports in the queue to the daemon. Each group makes one a second. More are lost.
+/// Each shard sends one list of reports a second.
 const REPORTS: usize = 64;
-/// Events in the queue to the daemon. More are lost.
 const EVENTS: usize = 4096;
 
 /// The running data plane. Dropping it stops the workers.
 pub struct Dataplane {
     shared: Arc<Shared>,
-    /// By group.
+    /// By shard index.
     doors: Vec<Door>,
     /// `None` with one worker.
     crew: Option<Arc<Crew>>,
     threads: Vec<JoinHandle<()>>,
-    /// The group that has each TAP.
+    /// The shard that has each TAP.
     ports: Mutex<BTreeMap<PortId, Group>>,
-    /// The VXLAN port. With `seed`, [`Dataplane::rebind`] needs it again.
+    /// The VXLAN port. [`Dataplane::rebind`] needs it again, and `seed`.
     port: u16,
     seed: u64,
     source_ports: ArcSwap<SourcePorts>,
@@ -191,17 +189,18 @@ pub struct Dataplane {
     gso_refused: GsoTrouble,
     no_gro: Option<String>,
     pending_peers: ArcSwap<PendingPeers>,
-    /// The latest answer, which stands in while the worker is stalled.
+    /// The last reply, which stands in while the worker is stalled.
     last_sessions: ArcSwap<Vec<seal::SessionReport>>,
 }
 
-/// What the daemon has of a group.
+/// The daemon's handle to one shard.
 struct Door {
-    /// Never makes a sender wait, since some hold the state's lock. See [`command`] for its bound.
+    /// Unbounded, since some senders hold the state's lock and must not block. [`crate::dataplane::command`] says why
+    /// it stays short.
     commands: channel::Sender<Command>,
     counters: Arc<Counters>,
     receiver: ArcSwap<Socket>,
-    /// The latest answer, which stands in while the worker is stalled.
+    /// The last reply, which stands in while the worker is stalled.
     last_traffic: ArcSwap<Vec<(IpAddr, Traffic)>>,
 }
 
@@ -210,8 +209,7 @@ impl Dataplane {
     /// worker waits for it: when the channel is full, events are lost.
     ///
     /// # Errors
-    /// A sentence, if the port is taken, the address is not this host's, or the
-    /// system is out of descriptors or threads.
+    /// If the port is taken, or the process is out of descriptors or threads.
     pub fn start(config: Config, plan: Arc<ArcSwap<Plan>>) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
         let workers = config.workers.min(MOST_WORKERS);
         let underlay = Underlay::bind(config.vtep, config.port, config.seed, workers > 1)?;
@@ -243,7 +241,7 @@ impl Dataplane {
         Ok((plane, heard))
     }
 
-    /// Makes the next group's shard, and the door to it.
+    /// Creates the next shard, and the handle to it.
     fn add_group(
         &mut self,
         poll: Poll,
@@ -345,7 +343,7 @@ impl Dataplane {
     /// Ends all sessions, and derives the keys of new ones from another secret. Call
     /// [`Dataplane::set_peers`] afterwards.
     pub fn renew_keys(&self, generation: u64, secret: Zeroizing<[u8; 32]>) {
-        // The next peers must not overtake the renewal in a command that still waits.
+        // A later `set_peers` must not overtake the renewal by way of a `SetPeers` that is still queued.
         self.pending_peers.store(Arc::default());
         self.command(Command::RenewKeys(generation, secret));
     }
@@ -356,16 +354,16 @@ impl Dataplane {
         self.command(Command::Send(to, vni, frame));
     }
 
-    /// Returns a new channel for returned frames of `network verify`, which replaces the one
-    /// before. Frames that do not fit are lost.
+    /// Returns a new channel for replies to `network verify`, which replaces the previous one. Frames that do not fit
+    /// are lost.
     pub fn hear(&self) -> channel::Receiver<Vec<u8>> {
         let (tell, told) = channel::bounded(EVENTS);
         self.command(Command::Hear(tell));
         told
     }
 
-    /// Returns a new channel for DNS questions to a gateway, each with its port. The new channel
-    /// replaces the one before. Questions that do not fit are lost.
+    /// Returns a new channel for DNS queries to a gateway, each with its port, which replaces the previous one. Queries
+    /// that do not fit are lost.
     pub fn questions(&self) -> mpsc::Receiver<(PortId, Vec<u8>)> {
         let (tell, told) = mpsc::channel(QUESTIONS);
         self.command(Command::Questions(tell));
@@ -409,7 +407,7 @@ impl Dataplane {
         self.shared.groups().for_each(|group| self.tell(group, Command::BigTcp(families)));
     }
 
-    /// The workers' time.
+    /// The workers' monotonic clock.
     pub fn now(&self) -> Now {
         self.shared.now()
     }
@@ -419,8 +417,8 @@ impl Dataplane {
         self.command(Command::Answer(id, frame));
     }
 
-    /// The state of all sessions with other hosts. Waits for the common group, unless it is stalled. The other
-    /// groups' numbers may be a tenth of a second old.
+    /// The state of all sessions with other hosts. Waits for the common shard, unless it is stalled. The other
+    /// shards' numbers may be a tenth of a second old.
     pub fn sessions(&self) -> Vec<seal::SessionReport> {
         self.query(Group::COMMON, Command::Sessions, &self.last_sessions)().to_vec()
     }
@@ -461,13 +459,13 @@ impl Dataplane {
         flows::dated(&join_saved(parts), SystemTime::now())
     }
 
-    /// What there is to save. Does not wait for the workers.
+    /// How many flows there are to save, and whether they have changed. Does not wait for the workers.
     pub fn flow_tally(&self) -> FlowTally {
         self.doors.iter().fold(FlowTally::default(), |sum, door| door.counters.add_flow_tally(sum))
     }
 
-    /// Takes over the flows that the daemon before has saved. Call this before the first TAP is added. `group_of` finds
-    /// a client's group. Returns the number of flows, and whether all could be read.
+    /// Restores the flows that the previous daemon has saved. Call this before the first TAP is added. `group_of` finds
+    /// a client's shard. Returns the number of flows, and whether all could be read.
     pub fn restore_flows(&self, saved: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (usize, bool) {
         let Some((saved, elapsed)) = flows::undated(saved, SystemTime::now()) else {
             return (0, saved.is_empty());
@@ -486,18 +484,17 @@ impl Dataplane {
     /// the next daemon would not know the connections that begin meanwhile.
     pub fn end(&self) -> Left {
         self.ask_all(Command::Halt);
-        // The common group ends first, because its last frames go to the others.
+        // The common shard ends first, because its last frames go to the others.
         let left = self.shared.groups().map(|group| self.ask(group, Command::End).wait());
         let (flows, taps): (Vec<_>, Vec<_>) = left.unzip();
         (flows::dated(&join_saved(flows), SystemTime::now()), taps.into_iter().flatten().collect())
     }
 
-    /// Gives a group of containers to a worker, counted from 0. The group moves again if that worker gets too busy.
+    /// Gives a container shard to a worker, counted from 0. The shard moves again if that worker gets too busy.
     pub fn assign(&self, group: Group, worker: usize) {
         self.crew.iter().for_each(|crew| crew.change(|roster| roster.assign(group, worker)));
     }
 
-    /// The threads that carry frames.
     pub fn workers(&self) -> Vec<WorkerState> {
         let (loads, ports) = (self.shared.last_loads(), self.ports());
         let state = |number, groups: &[Group]| WorkerState {
@@ -510,13 +507,13 @@ impl Dataplane {
         workers.chain([state(None, &[Group::COMMON])]).collect()
     }
 
-    /// Checks that each group has had a turn since the last call, and wakes it. Call this once a second.
+    /// Checks that each shard has had a turn since the last call, and wakes it. Call this once a second.
     pub(crate) fn check_workers(&self) {
         self.shared.groups().for_each(|group| self.shared.heartbeats[group.index()].check());
         self.shared.ring_all();
     }
 
-    /// The threads that stand still, numbered as in [`WorkerState::number`].
+    /// The stalled threads, numbered as in [`WorkerState::number`].
     pub(crate) fn stalled_workers(&self) -> Vec<Option<usize>> {
         let stalled = self.shared.groups().filter(|group| self.shared.is_stalled(*group));
         let worker = |group| match &self.crew {
@@ -526,19 +523,18 @@ impl Dataplane {
         stalled.map(worker).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Sets the socket to the edge process; `None` if there is none. The switch forgets the flows
-    /// of the edge process before.
+    /// Sets the socket to the edge process; `None` if there is none. The switch forgets the flows of the previous one.
     pub fn set_edge(&self, link: Option<edge::Link>) {
         self.command(Command::SetEdge(link));
     }
 
-    /// Wakes the workers after a new plan. Without this call, a group would see the plan only
+    /// Wakes the workers after a new plan. Without this call, a shard would see the plan only
     /// with the next frame, and flows whose backends are gone would wait for one.
     pub fn replan(&self) {
         self.shared.ring_all();
     }
 
-    /// All counters as they are now.
+    /// The sums over all shards.
     pub fn counters(&self) -> Snapshot {
         let of_crew = Counters::default();
         of_crew.groups_moved.set(self.crew.as_deref().map_or(0, Crew::moves));
@@ -546,7 +542,7 @@ impl Dataplane {
         self.doors.iter().map(of_group).fold(of_crew.snapshot(0), Snapshot::plus)
     }
 
-    /// For each group, a container's TAP that had more frames than a batch takes, since the last call.
+    /// For each shard, a container's TAP that had more frames than a batch takes, since the last call.
     pub(crate) fn take_backlogged_ports(&self) -> Vec<PortId> {
         self.doors.iter().filter_map(|door| door.counters.backlogged.take()).collect()
     }
@@ -559,7 +555,7 @@ impl Dataplane {
 
     /// A TAP at which a frame was dropped for this reason since the last call.
     pub(crate) fn take_dropping_port(&self, reason: Reason) -> Option<PortId> {
-        // Takes from every group, so that none names an old port later.
+        // Takes from every shard, so that none names an old port later.
         self.doors.iter().filter_map(|door| door.counters.take_dropping_port(reason)).max()
     }
 
@@ -584,8 +580,8 @@ impl Dataplane {
         all
     }
 
-    /// Asks for numbers that `status` and the metrics show. The result waits for the answer. If the group is
-    /// stalled, it returns the `last` answer, so that no counter seems to fall to 0.
+    /// Requests numbers for `status` and the metrics. The returned closure waits for the reply. If the shard is
+    /// stalled, it returns the `last` reply, so that no counter seems to fall to 0.
     fn query<'a, T>(
         &'a self,
         group: Group,
@@ -613,13 +609,13 @@ impl Dataplane {
         Answer(told)
     }
 
-    /// Gives the common group a command.
+    /// Sends a command to the common shard.
     fn command(&self, command: Command) {
         self.tell(Group::COMMON, command);
     }
 
     fn tell(&self, group: Group, command: Command) {
-        // Fails only if the group has ended. Then the command has no purpose.
+        // Fails only if the shard has ended. Then the command has no purpose.
         let _ = self.doors[group.index()].commands.send(command);
         self.shared.mailbox(group).ring();
     }
@@ -640,8 +636,8 @@ impl Drop for Dataplane {
     }
 }
 
-/// Uses each optional feature of the underlay's sockets once, so that [`fallback`] knows the missing ones. Call this in
-/// an empty network namespace.
+/// Probes each optional feature of the underlay's sockets, so that [`fallback`](super::fallback) knows the missing
+/// ones. Call this in an empty network namespace.
 pub(crate) fn try_underlay() {
     gso_unsupported();
     if let Ok(underlay) = Underlay::bind([0; 4].into(), 0, 0, true) {
@@ -649,7 +645,7 @@ pub(crate) fn try_underlay() {
     }
 }
 
-/// As [`try_underlay`], for io_uring.
+/// Probes io_uring reads on a TAP, so that [`fallback`](super::fallback) knows if they are missing.
 pub(crate) fn try_read_ahead(tap: &Tap) {
     read_ahead::ReadAhead::default().fetch(tap, 1);
 }
@@ -681,7 +677,7 @@ mod tests {
         Dataplane::start(config, plan).unwrap().0
     }
 
-    /// Keeps a group's worker in its turn until the answer is taken.
+    /// Keeps a shard's worker in its turn until the answer is taken.
     fn hold_up(plane: &Dataplane, group: Group) -> channel::Receiver<Vec<u8>> {
         let (tell, told) = channel::bounded(0);
         plane.tell(group, Command::SaveFlows(SaveScope::ALL, tell));

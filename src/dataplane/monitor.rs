@@ -1,6 +1,6 @@
-//! Stands between a TAP and virtual machines that speak to a unix socket, as QEMU's `-netdev stream` and libkrun do.
+//! Bridges a TAP to a VMM that uses a unix stream socket, as QEMU's `-netdev stream` and libkrun do.
 //!
-//! To the TAP, this is the machine's monitor. At the socket, each frame comes after its length: four bytes, big endian.
+//! To the TAP, this process is the VMM. On the socket, each frame follows its length: four bytes, big endian.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
@@ -16,21 +16,20 @@ use crate::wire::vnet;
 
 /// The largest frame, with its Ethernet header.
 const LARGEST: usize = 65_535 + 18;
-/// The machine gets frames together until they have this many bytes.
+/// Frames to the VM are written together until they have this many bytes.
 const BATCH: usize = 64 << 10;
 
-/// The result of [`wait`].
 #[derive(PartialEq, Eq)]
 enum Ready {
     /// The TAP has frames.
     Frames,
-    /// Somebody connects, or the machine is gone.
+    /// A VMM connects, or has closed its connection.
     Socket,
     /// The TAP was deleted.
     TapGone,
 }
 
-/// The machine's end of a TAP.
+/// The VMM's end of a TAP.
 #[derive(Debug)]
 pub struct Monitor(File);
 
@@ -40,14 +39,14 @@ impl Monitor {
         Ok(Monitor(open_as_monitor(name)?))
     }
 
-    /// Serves machines, one after the other, until the TAP is deleted.
+    /// Serves one VMM after the other, until the TAP is deleted.
     pub fn serve(&self, listener: &UnixListener) -> io::Result<()> {
         let Monitor(tap) = self;
         let mut unread = vec![0; vnet::LEN + LARGEST];
         loop {
             match wait(tap, listener.as_fd(), PollFlags::POLLIN)? {
                 Ready::TapGone => return Ok(()),
-                // The machine is off, so its frames are lost.
+                // The VM is off, so its frames are dropped.
                 Ready::Frames => while (&*tap).read(&mut unread).is_ok() {},
                 Ready::Socket => connect(tap, &listener.accept()?.0),
             }
@@ -55,7 +54,7 @@ impl Monitor {
     }
 }
 
-/// Moves frames until the machine or the TAP is gone.
+/// Relays frames until the VMM or the TAP is gone.
 fn connect(tap: &File, machine: &UnixStream) {
     thread::scope(|scope| {
         scope.spawn(|| end(machine, from_machine(machine, tap)));
@@ -72,7 +71,7 @@ fn end(machine: &UnixStream, result: io::Result<()>) {
     }
 }
 
-/// Whether an error only says that the machine has gone.
+/// Whether an error only says that the VMM has closed the connection.
 fn is_over(error: &io::Error) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
@@ -98,6 +97,7 @@ fn from_machine(machine: &UnixStream, mut tap: &File) -> io::Result<()> {
 fn to_machine(mut tap: &File, mut machine: &UnixStream) -> io::Result<()> {
     let mut frame = vec![0; vnet::LEN + LARGEST];
     let mut batch = Vec::with_capacity(BATCH + LARGEST);
+    // poll(2) reports POLLHUP even if no events are requested.
     while wait(tap, machine.as_fd(), PollFlags::empty())? == Ready::Frames {
         batch.clear();
         while batch.len() < BATCH

@@ -1,9 +1,8 @@
-//! A group's frames on their way to other VTEPs.
+//! A shard's transmit queue to other VTEPs: segmentation, source port hashing, and batching for UDP GSO.
 //!
-//! Frames are read straight into the outbox's memory, and copied into datagrams in [`Datagrams`].
-//! All datagrams leave at the end of the batch, because the kernel needs less time for many
-//! messages in one call. A super-frame is cut into datagrams at once, so that the next frame is
-//! read into memory that is still in the cache. Small frames of equal size to a VTEP leave as one
+//! Frames are read straight into the outbox's memory, and encapsulated into [`Datagrams`]. All datagrams leave at the
+//! end of the batch, in as few sendmmsg calls as possible. A super-frame is segmented at once, so that the next frame
+//! is read into memory that is still in the cache. Small frames of equal size to a VTEP leave as one UDP_SEGMENT
 //! message, also across flows ([`arrange`]).
 
 #[cfg(test)]
@@ -54,11 +53,10 @@ const SHARED: usize = 2;
 pub(super) struct OutFrame<'a> {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
-    /// The group that takes the frame at a host with several workers.
+    /// The shard that takes the frame at a host with several workers.
     pub(super) group: Group,
-    /// The TAP that the frame was read from. `None` for frames that no container sent.
+    /// The TAP that the frame was read from. `None` for locally generated frames.
     pub(super) port: Option<PortId>,
-    /// The frame's length in bytes.
     pub(super) len: usize,
     pub(super) view: &'a View,
     pub(super) offload: &'a Offload,
@@ -81,7 +79,7 @@ pub(super) struct Outbox {
     /// The encapsulated frames, and the encrypted sessions.
     pub(super) datagrams: Datagrams,
     pub(super) peers: PeerTraffic,
-    /// The outbox's group. `None` on a host with one worker.
+    /// The outbox's shard. `None` on a host with one worker.
     group: Option<Group>,
     hash: FixedState,
     /// Holds the frames as they were read.
@@ -210,7 +208,8 @@ impl Outbox {
         let frame = self.range(len);
         if let Some(partial) = offload.checksum {
             let bytes = &mut self.memory[frame.clone()];
-            // Like the segments of super-frames, or the receiver could not join this one with them.
+            // The checksum stays partial, as in the segments of super-frames. Otherwise the receiver could not coalesce
+            // this frame with them.
             let stays = is_partial(offload, view)
                 && may_stay_partial(bytes, view)
                 && to.iter().all(|vtep| plan.takes_partial_checksums(out.vni, *vtep));
@@ -286,7 +285,6 @@ impl Outbox {
         self.ready = ready;
     }
 
-    /// Encapsulates the queued frames.
     fn encapsulate(&mut self, plan: &Plan, now: Now) -> Vec<Ready> {
         let mut ready = std::mem::take(&mut self.ready);
         for (queued, q) in self.queue.iter().enumerate() {
@@ -303,7 +301,7 @@ impl Outbox {
         ready
     }
 
-    /// Sends the queue, and then cuts the super-frame in the slot into datagrams.
+    /// Sends the queue, to keep the order, and then segments the super-frame in the slot.
     fn send_super(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, gso: Gso, to: &[IpAddr]) {
         let start = self.at + Tap::HEADROOM;
         if !self.queue.is_empty() {
@@ -323,8 +321,7 @@ impl Outbox {
         }
     }
 
-    /// Cuts the super-frame at `start` into datagrams. An error has the reason, and how many
-    /// segments are lost.
+    /// Segments and encapsulates the super-frame at `start`. An error has the reason, and how many segments are lost.
     fn cut(
         &mut self,
         plan: &Plan,
@@ -406,8 +403,8 @@ impl<'a> OutFrame<'a> {
     }
 }
 
-/// Counts frames of encrypted networks that are about to leave. As a second safeguard, refuses a
-/// plain datagram whose VXLAN header names an encrypted network.
+/// Counts frames of encrypted networks that are about to leave. As a second safeguard, refuses a plaintext datagram
+/// whose VXLAN header names an encrypted network.
 fn check(
     plan: &Plan,
     datagrams: &Datagrams,
@@ -431,7 +428,7 @@ fn check(
     Ok(written)
 }
 
-/// The sending socket and the destination address.
+/// The sending socket and the destination address. To a peer behind NAT, datagrams leave from the VXLAN port.
 fn way(sender: &Sender, route: Option<Route>, number: usize, vtep: IpAddr) -> (usize, SocketAddr) {
     match route {
         Some(Route { translated: true, to }) => (VXLAN_PORT, to),
@@ -453,8 +450,8 @@ fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<Too
     Some(TooBig { port: port?, frame, mtu: mtu? })
 }
 
-/// Whether a frame of `len` bytes must reach every host, also over a path that is too narrow for it:
-/// IPv6 has no smaller packets (RFC 8200 section 5).
+/// Whether the outer packet must be fragmented if the path MTU is too small for a frame of `len` bytes. No ICMP error
+/// makes an IPv6 sender go below 1,280 bytes (RFC 8200 section 5).
 fn needs_fragments(view: &View, len: usize) -> bool {
     view.net == Net::V6 && len <= View::L3 + usize::from(SMALLEST_MTU_V6)
 }
@@ -463,14 +460,14 @@ fn needs_fragments(view: &View, len: usize) -> bool {
 /// their data comes in super-frames, each of which is a message of its own. Most other frames are
 /// small, and can only leave as one message if they share a source port.
 ///
-/// A host with several workers names the receiving group, `to`, by the source port.
+/// A host with several workers names the receiving shard, `to`, by the source port.
 fn sender_of(hash: u64, view: &View, to: Option<Group>) -> usize {
     let ports = if view.protocol == protocol::TCP { SENDERS } else { SHARED };
     let way = (hash % ports as u64) as usize;
     to.map_or(way, |group| way % WAYS * Group::COUNT + group.index())
 }
 
-/// [`View::flow`] in two numbers, which are hashed with one multiplication. Flows may share a value.
+/// [`View::flow`] packed into two words, which are hashed with one multiplication. Flows may collide.
 #[inline(always)]
 fn flow_of(view: &View) -> (u64, u64) {
     let bits = |ip| match ip {

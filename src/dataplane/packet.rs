@@ -1,12 +1,13 @@
-//! The interface of a TAP that a virtual machine's monitor has open.
+//! The AF_PACKET socket on a TAP that a VMM has open.
 //!
-//! A TAP has two ends: the monitor's descriptor, and the interface in the kernel. The daemon is at the interface, with
-//! a packet socket that passes super-frames with virtio headers, as a TAP's descriptor does. The kernel's own IP stack
-//! is at the interface, too: [`Netlink::isolate`](crate::host::netlink::Netlink::isolate) keeps the machine away from
-//! it.
+//! A TAP has two ends: the VMM's descriptor, and the interface in the kernel. The daemon is at the interface, with a
+//! packet socket that passes super-frames with virtio headers (PACKET_VNET_HDR), as a TAP's descriptor does. The host's
+//! IP stack is at the interface, too: [`Netlink::isolate`](crate::host::netlink::Netlink::isolate) keeps the VM away
+//! from it.
 //!
-//! The kernel takes long datagrams from a monitor (UFO), but cannot write a virtio header for them. A read fails with
-//! EINVAL, and loses the datagram. The daemon therefore peeks before each read, and reads such a datagram without a header.
+//! The kernel accepts UFO datagrams from a VMM, but cannot write a virtio header for them: the read fails with EINVAL,
+//! and loses the datagram. The daemon therefore peeks (MSG_PEEK) before each read, and reads such a datagram without a
+//! header.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,7 +27,7 @@ const RECEIVE_BUFFER: libc::c_int = 8 << 20;
 /// The longest frame: Ethernet, the header of IPv6, and its longest payload.
 const LONGEST: usize = View::L3 + 40 + 65_535;
 
-/// The daemon's end of a machine's TAP.
+/// The daemon's end of a VM's TAP.
 #[derive(Debug)]
 pub(super) struct Interface {
     pub(super) socket: Socket,
@@ -64,13 +65,14 @@ impl Interface {
         (result == 0).then(|| (stats.tp_packets.wrapping_sub(stats.tp_drops).into(), stats.tp_drops.into()))
     }
 
-    /// Takes the next frame, and keeps its fragments for the next reads. Returns `false` if the frame cannot be cut.
+    /// Reads the next frame without a virtio header, and keeps its IP fragments for the next reads. Returns `false` if
+    /// the frame cannot be fragmented.
     pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
         let mut frame = vec![0; LONGEST];
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 0)?;
         let length = (&self.socket).read(&mut frame);
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
-        // The size that the machine has chosen for the path is lost with the header.
+        // The VM's path MTU (`gso_size`) is lost with the header.
         let mtu = mtu.min(SMALLEST_MTU_V6);
         let id = getrandom::u32().map_err(io::Error::other)?;
         let Some(fragments) = ufo::cut(&mut frame[..length?], mtu, id) else { return Ok(false) };
@@ -92,13 +94,14 @@ pub(super) fn open(name: &str) -> io::Result<Interface> {
     Ok(Interface::from(OwnedFd::from(socket)))
 }
 
-/// Keeps frames on their way to the machine out of the socket.
+/// Keeps frames to the VM out of the socket.
 fn ignore_outgoing(socket: &Socket) -> io::Result<()> {
     use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, SKF_AD_OFF, SKF_AD_PKTTYPE};
     if set(socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1).is_ok() {
         return Ok(());
     }
-    // The option came with Linux 4.20. A filter does the same, after the kernel has cloned the frame.
+    // PACKET_IGNORE_OUTGOING came with Linux 4.20. A socket filter does the same, after the kernel has cloned the
+    // frame.
     let op = |code: u32, k, if_false| SockFilter::new(code as u16, 0, if_false, k);
     socket.attach_filter(&[
         op(BPF_LD | BPF_ABS, (SKF_AD_OFF + SKF_AD_PKTTYPE).cast_unsigned(), 0),
@@ -108,7 +111,7 @@ fn ignore_outgoing(socket: &Socket) -> io::Result<()> {
     ])
 }
 
-/// The address of all frames at an interface.
+/// The `sockaddr_ll` for ETH_P_ALL on an interface.
 fn everything_at(index: u32) -> io::Result<SockAddr> {
     // SAFETY: the storage is zeroed, larger than sockaddr_ll and aligned for it. The length is that of the type.
     let (_, address) = unsafe {

@@ -1,4 +1,4 @@
-//! Datagrams that this host exchanges with each VTEP, counted once for each message.
+//! Traffic counters for each VTEP, updated once for each message.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use crate::core::traffic::{Traffic, Volume};
 /// its address must not fill the memory.
 const MOST: usize = 10_000;
 
-/// A group's own table.
+/// One for each shard.
 pub(super) struct PeerTraffic(Map<IpAddr, Traffic>);
 
 impl PeerTraffic {
@@ -17,12 +17,11 @@ impl PeerTraffic {
         PeerTraffic(map(seed))
     }
 
-    /// Counts datagrams to a VTEP.
     pub(super) fn count_sent(&mut self, to: IpAddr, volume: Volume) {
         self.of(to).sent += volume;
     }
 
-    /// Counts datagrams from a VTEP that may send them.
+    /// Call this for admitted VTEPs only, or strangers could fill the table.
     pub(super) fn count_received(&mut self, from: IpAddr, volume: Volume) {
         self.of(from).received += volume;
     }

@@ -1,4 +1,6 @@
-//! The TAPs of a group. Only the group's worker writes to them: frames for other groups' TAPs go by [`Post`].
+//! Writes to a shard's TAPs, with software GSO and checksums where a TAP lacks the offload.
+//!
+//! Only the shard's worker writes to its TAPs: frames for other shards' TAPs go through [`Post`].
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -23,7 +25,6 @@ use crate::wire::frame::{Net, View};
 use crate::wire::gso::{MAX_HEADERS, Split};
 use crate::wire::vnet::{self, Gso, Offload};
 
-/// One TAP.
 struct Port {
     id: PortId,
     tap: Tap,
@@ -31,13 +32,13 @@ struct Port {
     stalls: Stalls,
 }
 
-/// The kinds of super-frames that the kernel has refused, such as UDP before Linux 6.2. Software splits such frames
+/// The kinds of super-frames that the kernel has refused, such as UDP before Linux 6.2. They are segmented in software
 /// until the given time.
 #[derive(Default)]
 struct Refused {
     tcp: Option<Now>,
     udp: Option<Now>,
-    /// Meanwhile, TCP is joined up to 64 KiB.
+    /// Until then, TCP is coalesced up to 64 KiB only.
     big_tcp: Now,
 }
 
@@ -90,18 +91,15 @@ impl Ports {
         self.ports[slot] = Some(Box::new(Port { id, tap, refused: Refused::default(), stalls }));
     }
 
-    /// Removes a TAP, and returns it.
     pub(super) fn remove(&mut self, id: PortId) -> Option<Tap> {
         self.ports.get_mut(id.0 as usize)?.take().map(|port| port.tap)
     }
 
-    /// Removes all TAPs.
     pub(super) fn take_all(&mut self) -> Vec<(PortId, Tap)> {
         let ports = std::mem::take(&mut self.ports).into_iter().zip(0..);
         ports.filter_map(|(port, id)| Some((PortId(id), port?.tap))).collect()
     }
 
-    /// The TAP of this number.
     pub(super) fn tap(&self, id: PortId) -> Option<&Tap> {
         self.ports.get(id.0 as usize)?.as_ref().map(|port| &port.tap)
     }
@@ -125,14 +123,15 @@ impl Ports {
         }
     }
 
-    /// Whether frames of this kind should be joined for this TAP. Another group cuts them again if it must.
+    /// Whether frames of this kind should be coalesced for this TAP. True for another shard's TAP: that shard segments
+    /// them again if it must.
     pub(super) fn takes_super_frames(&mut self, id: PortId, kind: vnet::Kind, now: Now) -> bool {
         self.get_mut(id).is_none_or(|port| port.takes_super_frames(kind, now))
     }
 
-    /// Whether TCP may be joined past 64 KiB for this TAP. Only the kernel's own stack reads such frames: a VM, the
-    /// reader of a capture and another group would find no length in them. A slow container's thread gets no longer
-    /// pieces of work either.
+    /// Whether TCP may be coalesced past 64 KiB for this TAP. Only the kernel's own stack reads such frames: a VM, the
+    /// reader of a capture and another shard would find the IP length 0. A slow container's NAPI thread gets no bigger
+    /// frames either.
     pub(super) fn takes_big_tcp(&self, id: PortId, net: Net, now: Now) -> bool {
         let Some(Some(port)) = self.ports.get(id.0 as usize) else { return false };
         self.big_tcp.has(net)
@@ -165,8 +164,8 @@ impl Ports {
         self.watch.note(id, &mut port.stalls, start, frame.len());
     }
 
-    /// Writes joined frames to a TAP as one super-frame. `pieces` are the first frame, and the
-    /// payloads of the others.
+    /// Writes coalesced frames to a TAP as one super-frame. `pieces` are the first frame, and the payloads of the
+    /// others.
     pub(super) fn deliver_joined(
         &mut self,
         now: Now,
@@ -192,7 +191,7 @@ impl Ports {
         self.watch.note(id, &mut port.stalls, start, end);
     }
 
-    /// Counts and captures a frame to a TAP of this group. The first piece has the headers.
+    /// Counts and captures a frame to a TAP of this shard. The first iovec has the headers.
     #[inline(always)]
     fn observe(&mut self, now: Now, port: PortId, pieces: &[IoSlice<'_>], view: &View, volume: Volume) {
         let (Some(_), [frame, ..]) = (self.tap(port), pieces) else { return };
@@ -215,8 +214,8 @@ impl Port {
     fn takes_super_frames(&mut self, kind: vnet::Kind, now: Now) -> bool {
         match self.tap.kind() {
             TapKind::Plain => false,
-            // The kernel handles 64 frames of a slow container without interruption. A UDP
-            // super-frame would count as one, and take it as long as 64.
+            // One NAPI poll handles 64 frames of a slow container without interruption. A UDP super-frame would count
+            // as one, and take as long as 64.
             TapKind::Threaded if kind == vnet::Kind::Udp => false,
             _ => !self.refused.has(kind, now),
         }
@@ -238,7 +237,7 @@ impl Port {
         let bytes = frame.iter().map(|s| s.len()).sum();
         let is_big = bytes > View::L3 + coalesce::MAX_PACKET;
         match self.put(&offload.header(view).to_bytes(), frame) {
-            // The frame needs pieces of 32 KiB, for which the kernel does not compact its memory.
+            // The frame needs contiguous blocks of 32 KiB, and the kernel does not compact memory for them.
             Err(e) if is_big && matches!(e.raw_os_error(), Some(libc::ENOBUFS | libc::ENOMEM)) => {
                 counters.tap_big_refused.add(1);
                 self.refused.big_tcp = now + RETRY;

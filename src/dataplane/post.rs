@@ -1,4 +1,5 @@
-//! A group's frames for other groups. The frames of a batch are copied into parcels, which leave when the batch ends.
+//! Hands frames to other shards. They are copied into one buffer for each receiver, which goes to its mailbox when the
+//! batch ends.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -15,19 +16,19 @@ use crate::core::group::{ByGroup, Group};
 use crate::core::plan::{Plan, PortId};
 use crate::wire::vnet::Offload;
 
-/// The memory of a parcel: room for two of the longest frames.
+/// Bytes of a buffer: two of the longest frames fit.
 const BLOCK: usize = 129 << 10;
-/// A shorter parcel is copied once more. Otherwise a waiting parcel would keep a whole block.
+/// Less than this is copied once more. Otherwise a few queued bytes would pin a whole block.
 const SHORT: usize = BLOCK / 4;
-/// Most blocks that a worker keeps for later parcels.
+/// Most blocks that a worker keeps for reuse.
 const KEPT: usize = 64;
 
-/// A worker's memory for parcels.
+/// A worker's buffers for frames to other shards.
 #[derive(Default)]
 pub(super) struct Drafts {
-    /// By the receiving group.
+    /// By the receiving shard.
     parcels: ByGroup<Parcel>,
-    /// Blocks that have been sent, the oldest first. A block is free again when its receiver has dropped the parcel.
+    /// Blocks that have been sent, the oldest first. A block is free again when its receiver has dropped the frames.
     sent: VecDeque<BytesMut>,
 }
 
@@ -35,12 +36,12 @@ pub(super) struct Post {
     group: Group,
     shared: Arc<Shared>,
     counters: Arc<Counters>,
-    /// The plan by which the group decides.
+    /// The shard's current plan.
     pub(super) plan: Arc<Plan>,
     /// Where the frames of this batch come from.
     pub(super) source: Source,
     pub(super) drafts: Box<Drafts>,
-    /// A bit for each group with a draft.
+    /// A bit for each shard that has unsent frames.
     begun: u16,
 }
 
@@ -50,7 +51,7 @@ impl Post {
         Post { group, shared, counters, plan, source, drafts: Box::default(), begun: 0 }
     }
 
-    /// Sends a frame to a TAP that the group does not have.
+    /// Sends a frame to a TAP that the shard does not have.
     pub(super) fn deliver(&mut self, port: PortId, frame: &[IoSlice<'_>], offload: Offload) {
         let is_elsewhere = |to: &Address| self.shared.is_grouped() && to.group() != self.group;
         match Address::of(&self.plan, port).filter(is_elsewhere) {
@@ -59,7 +60,7 @@ impl Post {
         }
     }
 
-    /// Adds a frame to the parcel for a group.
+    /// Queues a frame for another shard.
     pub(super) fn put(&mut self, to: Group, label: Label, frame: &[IoSlice<'_>]) {
         let len = frame.iter().map(|piece| piece.len()).sum();
         if self.drafts.parcels[to.index()].bytes.len() + len > BLOCK {
@@ -101,7 +102,7 @@ impl Post {
     }
 }
 
-/// The bytes of a draft, for another worker.
+/// Takes the bytes out of a buffer, for another worker.
 fn pack(draft: &mut BytesMut, sent: &mut VecDeque<BytesMut>) -> BytesMut {
     if draft.len() < SHORT {
         return BytesMut::from(&draft[..]);

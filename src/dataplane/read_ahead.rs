@@ -1,8 +1,8 @@
-//! Reads many small frames from a TAP with one system call, by io_uring. Each worker has its own ring.
+//! Batched reads from a TAP with io_uring. Each worker has its own ring.
 //!
-//! A TAP gives one frame to each `read`, and for small frames the system call costs more than the frame. Sandboxes often
-//! forbid io_uring, and TAPs of older kernels refuse reads that must not wait. The first use shows this, and the worker
-//! then stays with `read`.
+//! A TAP returns one frame for each read(2), and for small frames the system call costs more than the frame. Sandboxes
+//! often forbid io_uring, and TAPs of older kernels refuse RWF_NOWAIT. The first use shows this, and the worker then
+//! stays with read(2).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use super::tap::Tap;
 
 /// Most frames of one call.
 const FRAMES: usize = 32;
-/// Room for the longest frame. The odd size spreads the frames over the cache.
+/// Fits the longest frame. The odd size spreads the slots over the cache sets.
 const SLOT: usize = (1 << 16) + 320;
 
 #[derive(Default)]
@@ -56,7 +56,8 @@ impl ReadAhead {
         };
         let mut queue = ring.submission();
         for (n, slot) in (0..).zip(self.memory.chunks_exact_mut(SLOT).take(count)) {
-            // The kernel does such reads within the call, one after the other, so the frames keep their order.
+            // With RWF_NOWAIT the kernel does the reads within the call, one after the other, so the frames keep their
+            // order.
             let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), SLOT as u32).rw_flags(libc::RWF_NOWAIT);
             // SAFETY: each read has a slot of its own. The memory is not touched until all reads are complete, and is
             // never freed if one is missing.

@@ -1,4 +1,4 @@
-//! Sends messages to other hosts, and handles the kernel's refusals.
+//! Sends messages to other hosts, and handles send errors: falls back from UDP GSO, fragments, or counts the drop.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,23 +15,22 @@ use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::wire::ecn::Ecn;
 
-/// Every kernel with UDP_SEGMENT takes this many segments.
+/// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
 const MAX_SEGMENTS: usize = 64;
 /// The longest UDP payload over IPv4.
 const MAX_BYTES: usize = 65_507;
 
-/// The result of sending messages.
 #[derive(Default)]
 struct Outcome {
-    /// How many the kernel took.
+    /// Messages that the kernel took.
     sent: usize,
-    /// The numbers of datagrams that are too big for the path.
+    /// The numbers of datagrams above the path MTU.
     too_big: Vec<usize>,
 }
 
-/// A group's sending half of the underlay.
+/// A shard's sending half of the underlay.
 pub(super) struct Sender {
-    /// One socket for each source port. All groups share them.
+    /// One socket for each source port. All shards share them.
     sockets: Arc<SourcePorts>,
     /// The socket at the VXLAN port.
     receiver: Arc<Socket>,
@@ -87,9 +86,8 @@ impl Sender {
         self.paths.inner_mtu(to, now, || udp::path_mtu(address))
     }
 
-    /// Sends all messages in order. Neighbours from one socket share a system call. Counts the
-    /// datagrams that the kernel refuses, and returns the numbers ([`Message::first`]) of those
-    /// that are too big for the path.
+    /// Sends all messages in order. Neighbours from one socket share a system call. Counts the datagrams that the
+    /// kernel refuses, and returns the numbers ([`Message::first`]) of those above the path MTU.
     pub(super) fn send(&mut self, now: Now, messages: &[Message<'_>]) -> Vec<usize> {
         self.transmit(now, messages).too_big
     }
@@ -107,7 +105,7 @@ impl Sender {
                     rest = &rest[sent..];
                     forgiven = false;
                 }
-                // The error does not concern this message: a signal came, or an ICMP error for an
+                // The error does not concern this message: EINTR is a signal, and ECONNREFUSED an ICMP error for an
                 // earlier message.
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && !forgiven => {
@@ -123,8 +121,8 @@ impl Sender {
         outcome
     }
 
-    /// Sends a refused message in another way, or counts it as dropped. Returns the numbers of the
-    /// datagrams that are too big for the path.
+    /// Sends a refused message in another way, or counts it as dropped. Returns the numbers of the datagrams above the
+    /// path MTU.
     fn refused(&mut self, now: Now, message: &Message<'_>, error: &io::Error) -> Vec<usize> {
         if message.datagrams() > 1 && is_about_segmentation(error) {
             return self.send_alone(now, message, error);
@@ -140,7 +138,7 @@ impl Sender {
         }
     }
 
-    /// Lets the kernel cut a datagram into fragments. `false` if it refuses.
+    /// Sends a datagram with fragmentation allowed. `false` if the kernel refuses.
     fn send_in_fragments(&self, message: &Message<'_>) -> bool {
         let ip = message.to.ip();
         let attempt = |socket: &Socket| {
@@ -148,9 +146,9 @@ impl Sender {
             mmsg::send(socket, std::slice::from_ref(message))
         };
         let sent = self.with_socket(message.sender, |socket| {
-            // Another worker may set the socket's option back between the two calls.
+            // The socket is shared: another worker may restore IP_MTU_DISCOVER between setsockopt and sendmsg.
             let sent = (0..4).any(|_| attempt(socket).is_ok());
-            // The kernel has taken the same options before.
+            // Cannot fail: the socket has had these options before.
             let _ = udp::fragment(socket, ip, false);
             sent
         });

@@ -1,4 +1,4 @@
-//! A group's part of the encrypted sessions. The common group owns handshakes and timers. Each group owns its lanes.
+//! A shard's part of the encrypted sessions. The common shard owns handshakes and timers. Each shard owns its lanes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,7 +29,7 @@ impl Sessions {
         }
     }
 
-    /// Opens a sealed frame, or handles a handshake or a keepalive.
+    /// Decrypts a sealed frame, or handles a handshake or a keepalive.
     pub(super) fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<Opened>, Reason> {
         match self {
             Sessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),

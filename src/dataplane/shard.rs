@@ -1,10 +1,12 @@
-//! Everything that one group owns: TAPs, a socket, a switch, lanes, and an epoll for all of its sources.
+//! A shard: one partition of the data plane's state, with its TAPs, receiving socket, switch and lanes, and an epoll
+//! for them.
 //!
 //! One worker at a time gives a shard its turns. Between two turns, another worker can take over, and no frame is lost
-//! or overtaken: all waiting frames are in queues of the shard.
+//! or reordered: all waiting frames are in queues of the shard.
 //!
-//! Readiness is edge-triggered, so the shard remembers which sources are ready, and reads one batch from each in turn
-//! until all are empty. A batch never waits for more frames, and ends when all of its frames are written.
+//! epoll is edge-triggered here, so the shard remembers which sources are ready, and reads one batch from each,
+//! round-robin, until all are drained. A batch never waits for more frames, and ends when all of its frames are
+//! written.
 
 use std::collections::VecDeque;
 use std::io;
@@ -34,7 +36,7 @@ const UNDERLAY: Token = Token(usize::MAX - 1);
 /// The socket to the edge process. All other tokens are the numbers of ports.
 const EDGE: Token = Token(usize::MAX - 2);
 
-/// After this time, a turn begins no other batch, because other groups may wait.
+/// After this time, a turn begins no other batch, because other shards may wait.
 const TURN: Duration = Duration::from_millis(1);
 
 pub(super) struct Shard {
@@ -58,7 +60,7 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Fails if the socket cannot be polled.
+    /// Fails if the socket cannot be registered with epoll.
     pub(super) fn new(
         forwarder: Forwarder,
         poll: Poll,
@@ -86,7 +88,7 @@ impl Shard {
         })
     }
 
-    /// Takes note of events of [`Shard::poll`].
+    /// Marks the sources that [`Shard::poll`] has reported as ready.
     pub(super) fn note(&mut self, polled: &Events) {
         for event in polled {
             match event.token() {
@@ -104,7 +106,7 @@ impl Shard {
         if can_read || self.forwarder.has_mail() { Some(Now::ZERO) } else { self.forwarder.due() }
     }
 
-    /// Obeys commands, runs timers, and forwards a batch from each source. Breaks when the shard has ended.
+    /// Executes commands, runs timers, and forwards a batch from each source. Breaks when the shard has ended.
     pub(super) fn turn(&mut self) -> ControlFlow<()> {
         self.forwarder.collect();
         // A command needs the plan from before it, and a plan needs the commands from before it.
@@ -155,13 +157,13 @@ impl Shard {
                 Batch::Dry => {}
                 Batch::Gone => self.lose(id),
             }
-            // Other hosts and groups get every other batch, however many containers send.
+            // Other hosts and shards get every other batch, however many containers send.
             now = self.receive(plan, self.now());
         }
         now
     }
 
-    /// Forwards a batch from other groups, and one from the underlay. Returns the time afterwards.
+    /// Forwards a batch from other shards, and one from the underlay. Returns the time afterwards.
     fn receive(&mut self, plan: &Plan, mut now: Now) -> Now {
         if self.forwarder.has_parcels() {
             self.forwarder.unpack(plan);
@@ -184,7 +186,7 @@ impl Shard {
         }
     }
 
-    /// Tells the daemon the news of a turn.
+    /// Passes the turn's events, DNS queries, probes and reports to the daemon.
     fn report(&mut self) {
         for port in self.forwarder.ports.watch.take_slow() {
             self.tell(Event::PortSlow(port));
@@ -196,7 +198,7 @@ impl Shard {
             self.tell(Event::EdgeFull(full));
         }
         for answer in std::mem::take(&mut self.forwarder.verified) {
-            // `network verify` repeats frames without an answer.
+            // If the queue is full, `network verify` retries.
             let _ = self.listener.as_ref().map(|listener| listener.try_send(answer));
         }
         for question in std::mem::take(&mut self.forwarder.questions) {
@@ -205,7 +207,7 @@ impl Shard {
             }
         }
         for probe in std::mem::take(&mut self.forwarder.probes) {
-            // The sender repeats a probe without an answer.
+            // If the queue is full, the sender repeats its probe.
             let _ = self.prober.as_ref().map(|prober| prober.try_send(probe));
         }
         let reports = self.forwarder.ports.connections.take_reports();
@@ -242,7 +244,7 @@ impl Shard {
             Command::BigTcp(families) => forwarder.ports.big_tcp = families,
             Command::Answer(port, frame) => forwarder.ports.answer(now, port, &frame),
             Command::Sessions(asker) => {
-                // All groups must have a session's keys before the report shows the session.
+                // All shards must have a session's keys before the report shows the session.
                 forwarder.converse(now);
                 answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
             }
@@ -285,12 +287,12 @@ impl Shard {
 
     fn rebind(&mut self, receiver: Arc<Socket>, senders: Arc<SourcePorts>) {
         let before = self.receiver.as_raw_fd();
-        // Fails only if the socket is not polled.
+        // Fails only if the socket is not registered.
         let _ = self.poll.registry().deregister(&mut SourceFd(&before));
         let fd = receiver.as_raw_fd();
         let mut source = SourceFd(&fd);
         if let Err(e) = self.poll.registry().register(&mut source, UNDERLAY, Interest::READABLE) {
-            tracing::error!("other hosts cannot be heard: {e}");
+            tracing::error!("cannot register the VXLAN socket with epoll: {e}");
         }
         self.forwarder.outbox.sender.rebind(receiver.clone(), senders);
         (self.receiver, self.receiver_ready) = (receiver, true);
@@ -303,7 +305,7 @@ impl Shard {
         let Some(fd) = self.forwarder.edge.as_ref().map(Link::as_raw_fd) else { return };
         let interest = Interest::READABLE | Interest::WRITABLE;
         if let Err(e) = self.poll.registry().register(&mut SourceFd(&fd), EDGE, interest) {
-            tracing::error!("the edge cannot be heard: {e}");
+            tracing::error!("cannot register the edge process's socket with epoll: {e}");
         }
         // Reports that arrived before the registration cause no event.
         self.edge_ready = true;
@@ -328,17 +330,16 @@ impl Shard {
                 self.mark_ready(id);
             }
             Err(e) => {
-                tracing::error!("port {} cannot be served: {e}", id.0);
+                tracing::error!("cannot register the TAP of port {} with epoll: {e}", id.0);
                 self.tell(Event::PortGone(id));
             }
         }
     }
 
-    /// Takes out the TAP of a port, if there is one.
     fn remove(&mut self, id: PortId) -> Option<Tap> {
         let tap = self.forwarder.remove(self.now(), id)?;
-        // Closing the TAP does not end its polling if another process has a duplicate descriptor.
-        // Deregistering fails only if the TAP is not polled.
+        // close(2) does not remove a TAP from epoll while another process has a duplicate descriptor. Deregistering
+        // fails only if the TAP is not registered.
         let _ = self.poll.registry().deregister(&mut SourceFd(&tap.as_raw_fd()));
         Some(tap)
     }
@@ -350,12 +351,12 @@ impl Shard {
 
     fn tell(&self, event: Event) {
         if let Err(e) = self.events.try_send(event) {
-            tracing::error!("nobody hears that {:?}", e.into_inner());
+            tracing::error!("cannot pass the event {:?} to the daemon: its queue is full or closed", e.into_inner());
         }
     }
 }
 
 fn answer<T>(asker: &channel::Sender<T>, value: T) {
-    // An error means that the asker no longer waits.
+    // An error means that the caller no longer waits.
     let _ = asker.send(value);
 }

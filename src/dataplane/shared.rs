@@ -1,4 +1,4 @@
-//! All that the groups share. Nothing here has a lock.
+//! The lock-free state that all shards share.
 
 use std::io;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::core::group::{ByGroup, Group};
 use crate::core::plan::Plan;
 use crate::core::seal::{Keyring, Usage};
 
-/// Reports of each group that may wait for the common one. A group makes about ten a second.
+/// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const REPORTS: usize = 64;
 
 pub(super) struct Shared {
     started: Instant,
     pub(super) plan: Arc<ArcSwap<Plan>>,
-    /// Only the common group writes this.
+    /// Only the common shard writes this.
     pub(super) keyring: ArcSwap<Keyring>,
-    /// Only the common group reads this.
+    /// Only the common shard reads this.
     pub(super) usage: ArrayQueue<Usage>,
-    /// One for each group. With one worker, there is only the common group.
+    /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: ByGroup<CachePadded<Load>>,
     pub(super) heartbeats: ByGroup<CachePadded<Heartbeat>>,
@@ -36,7 +36,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// `polls` has the epoll of each group.
+    /// `polls` has the epoll of each shard.
     pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll]) -> io::Result<Shared> {
         let mailboxes = polls.iter().map(|poll| Ok(Mailbox::new(poll)?.into()));
         Ok(Shared {
@@ -51,7 +51,7 @@ impl Shared {
         })
     }
 
-    /// The time of all groups.
+    /// The monotonic clock of all shards.
     pub(super) fn now(&self) -> Now {
         self.started.elapsed()
     }
@@ -61,12 +61,11 @@ impl Shared {
         self.mailboxes.len() > 1
     }
 
-    /// The groups of this host.
     pub(super) fn groups(&self) -> impl Iterator<Item = Group> + use<> {
         Group::all().take(self.mailboxes.len())
     }
 
-    /// Panics for a group that this host does not have.
+    /// Panics for a shard that this host does not have.
     pub(super) fn mailbox(&self, group: Group) -> &Mailbox {
         &self.mailboxes[group.index()]
     }
@@ -75,25 +74,25 @@ impl Shared {
         self.heartbeats[group.index()].is_stalled()
     }
 
-    /// Gives each group a turn.
+    /// Wakes every shard.
     pub(super) fn ring_all(&self) {
         self.mailboxes.iter().for_each(|mailbox| mailbox.ring());
     }
 
-    /// The time that each group has taken in the last whole second.
+    /// The time that each shard has taken in the last whole second.
     pub(super) fn last_loads(&self) -> ByGroup<Duration> {
         let second = self.now().as_secs().wrapping_sub(1);
         self.loads.each_ref().map(|load| load.of(second))
     }
 }
 
-/// The time that a group's turns have taken in an even and in an odd second. Each number has the second in its high
+/// The time that a shard's turns have taken in an even and in an odd second. Each number has the second in its high
 /// half, and nanoseconds in its low half.
 #[derive(Debug, Default)]
 pub(super) struct Load([AtomicU64; 2]);
 
 impl Load {
-    /// Only the group's worker may call this.
+    /// Only the shard's worker may call this.
     pub(super) fn add(&self, began: Now, ended: Now) {
         let second = ended.as_secs();
         let sum = (self.of(second) + (ended - began)).min(Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! The sockets that send VXLAN, each from its own source port.
+//! The sockets that send VXLAN, one for each outer UDP source port.
 //!
 //! Any port will do, so every other use of a port wins: a published port, and one in `ip_local_reserved_ports`. The
 //! socket then moves to another port while the workers go on sending. Without any free port, its flows leave from the
@@ -32,13 +32,13 @@ const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// Makes a socket that is ready to send from an address.
 type Bind = fn(SocketAddr) -> io::Result<Socket>;
 
-/// The sending sockets of one VTEP. All groups share them, so a flow keeps its source port.
+/// The sending sockets of one VTEP. All shards share them, so a flow keeps its source port.
 #[derive(Debug)]
 pub(super) struct SourcePorts {
     vtep: IpAddr,
     seed: u64,
     bind: Bind,
-    /// A port has the same lowest four bits as its index: they name the receiving group.
+    /// A port has the same lowest four bits as its index: they name the receiving shard.
     slots: Box<[ArcSwapOption<Bound>]>,
 }
 
@@ -99,7 +99,8 @@ impl SourcePorts {
         let (all, first) = (self.slots.len(), RANGES[1].start());
         (missing > 0).then(|| {
             format!(
-                "{missing} of {all} source ports are missing, since UDP ports from {first} on are published, reserved or taken: their flows leave from the VXLAN port"
+                "{missing} of {all} source ports are missing, since UDP ports from {first} on are published, reserved \
+                 or taken: their flows leave from the VXLAN port"
             )
         })
     }

@@ -1,9 +1,8 @@
 //! Finds containers that receive slowly.
 //!
-//! A write to a TAP runs the container's network stack within the worker's system call. No other
-//! method is as fast, but a container can make its stack slow, and then all other containers wait.
-//! The worker therefore measures each write. For a slow container the kernel receives in a thread
-//! (`daemon::napi`).
+//! A write to a TAP runs the container's network stack within the worker's system call. No other method is as fast, but
+//! a container can make its stack slow, and then all other containers wait (head-of-line blocking). The worker
+//! therefore times each write. A slow container is switched to threaded NAPI (`daemon::napi`).
 //!
 //! [`Stalls`] belong to a TAP, and the [`Stopwatch`] to a worker.
 
@@ -22,7 +21,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Writes may keep the worker for this long in one turn.
 const TURN: Duration = Duration::from_millis(1);
 
-/// The thread's processor time costs a system call. Unless there has been a stall within [`WINDOW`], a reading may be
+/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`WINDOW`], a reading may be
 /// this old.
 const FRESH: Duration = Duration::from_millis(5);
 
@@ -39,7 +38,7 @@ impl Stalls {
         Stalls { since: now, total: Duration::ZERO, reported: false }
     }
 
-    /// Takes note of a stall. `true` once, when the container has become a slow one.
+    /// Records a stall. `true` once, when the container has become slow.
     fn note(&mut self, now: Instant, took: Duration) -> bool {
         if now - self.since > WINDOW + took {
             *self = Stalls { since: now - took, total: Duration::ZERO, ..*self };
@@ -56,17 +55,16 @@ impl Stalls {
 pub(super) struct Stopwatch {
     /// How long the writes of this turn have taken.
     spent: Duration,
-    /// The last reading of the thread's processor time, and when it was taken.
+    /// The last reading of the thread's CPU time, and when it was taken.
     reading: Option<(Duration, Now)>,
     /// When the turn began.
     began: Now,
-    /// Each turn takes a reading until then.
+    /// Until then, each turn reads the CPU time.
     wary: Now,
     slow: Vec<PortId>,
 }
 
 impl Stopwatch {
-    /// Starts a turn.
     pub(super) fn start_turn(&mut self, now: Now) {
         (self.spent, self.began) = (Duration::ZERO, now);
         if now < self.wary || self.reading.is_none_or(|(_, at)| now > at + FRESH) {
@@ -74,15 +72,14 @@ impl Stopwatch {
         }
     }
 
-    /// Takes note of a write of `bytes` that began at `start` and has just ended.
+    /// Records a write of `bytes` that began at `start` and has just ended.
     #[inline]
     pub(super) fn note(&mut self, id: PortId, stalls: &mut Stalls, start: Instant, bytes: usize) {
         let now = Instant::now();
         let took = now - start;
         self.spent += took;
         if is_stall(took, bytes) {
-            // On a busy host, the thread also waits for a processor. Waiting does not count against
-            // the container.
+            // On a busy host, the thread may have been preempted. Only CPU time counts against the container.
             let (reading, at) = self.reading.unwrap_or_default();
             let worked = busy().saturating_sub(reading + self.began.saturating_sub(at));
             self.wary = self.began + took + WINDOW;
@@ -108,7 +105,7 @@ fn is_stall(took: Duration, bytes: usize) -> bool {
     took >= STALL && took >= STALL * (bytes >> 16) as u32
 }
 
-/// Processor time of this thread.
+/// CLOCK_THREAD_CPUTIME_ID.
 fn busy() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

@@ -1,16 +1,16 @@
-//! Makes the kernel give each datagram to the socket of its group.
+//! Receive steering: SO_ATTACH_REUSEPORT_CBPF makes the kernel deliver each datagram to the socket of its shard.
 //!
-//! | datagram | group |
+//! | datagram | shard |
 //! | --- | --- |
 //! | VXLAN | the lowest four bits of the source port |
 //! | a sealed frame | [`opener`](crate::core::seal::opener) |
 //! | a handshake or a probe | the common one |
 //!
-//! The inner MAC would name the group more often, but the kernel steers a whole message by its first datagram. If a
-//! sender mixes receivers in a message, frames of one flow would then take two ways, and overtake each other. The source
-//! port is the same for a message, and for a flow.
+//! The inner MAC would name the right shard more often, but the kernel steers a whole GRO message by its first
+//! datagram. If a sender mixed receivers in a message, frames of one flow would take two paths, and be reordered. The
+//! source port is the same for a message, and for a flow.
 //!
-//! The program is classic BPF, which needs no privilege. It never changes: a group takes its socket to another worker.
+//! The program is classic BPF, which needs no privilege. It never changes: a shard takes its socket to another worker.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,8 +24,8 @@ use socket2::Socket;
 
 use crate::wire::sealed;
 
-/// Attaches the program to the sockets that share the port of `first`. The sockets must have been bound in the order of
-/// their groups.
+/// Attaches the program to the SO_REUSEPORT sockets that share the port of `first`. The program returns a socket's
+/// index, so they must have been bound in the order of their shards.
 pub(super) fn attach(first: &Socket, vtep: IpAddr) -> io::Result<()> {
     let jump = |code: u32, k: u32, jt, jf| sock_filter { code: code as u16, jt, jf, k };
     let op = |code, k| jump(code, k, 0, 0);

@@ -1,4 +1,4 @@
-//! TAP devices: the fast kind and the plain kind.
+//! TAP devices: *fast* ones with offloads (TSO, USO, checksum), *plain* ones without, and those of VMs.
 //!
 //! The fast kind needs IFF_VNET_HDR and TUNSETOFFLOAD, with which super-frames of up to 64 KiB pass
 //! without checksums. No crate sets these options, so this module opens the TAP by ioctl. The plain
@@ -39,11 +39,11 @@ enum Device {
     Machine(Box<packet::Interface>),
 }
 
-/// The libc crate lacks this constant.
+/// From linux/if_tun.h; the libc crate lacks it.
 const IFF_NAPI: libc::c_int = 0x0010;
 
-/// Bytes that may wait in the kernel on their way into a slow container, with the kernel's own
-/// overhead. A write beyond this limit fails at once with `EAGAIN`.
+/// TUNSETSNDBUF: bytes that may wait in the kernel on their way into a slow container, with the kernel's own overhead.
+/// A write beyond this limit fails at once with `EAGAIN`.
 const SEND_BUFFER: libc::c_int = 2 << 20;
 
 /// A frame of up to this many bytes is copied behind its virtio header: write(2) is cheaper than writev(2) by more than
@@ -88,8 +88,8 @@ impl Tap {
         Ok((Tap::of(kind, device, budget), lack))
     }
 
-    /// Goes on with a TAP that another process had open. `None` for a plain one, which the tun-tap crate only opens by its
-    /// name.
+    /// Adopts the descriptor of a TAP that another process had open. `None` for a plain one, which the tun-tap crate
+    /// only opens by its name.
     pub fn resume(file: OwnedFd, kind: TapKind) -> Option<Tap> {
         let device = match kind {
             TapKind::Fast | TapKind::Threaded => Device::Fast(file.into()),
@@ -103,9 +103,8 @@ impl Tap {
         Some(Tap::of(kind, device, budget))
     }
 
-    /// Makes a TAP that a virtual machine's monitor can open by its name, and that stays until it is deleted. Other
-    /// users than `owner`, or else the daemon's, need CAP_NET_ADMIN to open the TAP. The kernel refuses a monitor that
-    /// differs from `multi_queue`.
+    /// Creates a persistent TAP that a VMM can open by its name. Users other than `owner`, or else the daemon's, need
+    /// CAP_NET_ADMIN to open it. The kernel refuses a VMM whose IFF_MULTI_QUEUE differs from `multi_queue`.
     pub fn make_for_machine(name: &str, owner: Option<u32>, multi_queue: bool) -> io::Result<()> {
         let flags = if multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
         let made = open_with_header(name, flags).and_then(|file| {
@@ -116,21 +115,21 @@ impl Tap {
         made.map_err(|e| explain(name, TapKind::Machine, &e))
     }
 
-    /// Translates the addresses of a virtual machine that was restored from a snapshot.
+    /// Translates the addresses of a VM that was restored from a snapshot.
     pub fn translate(self, guest: Guest) -> Tap {
         Tap { guest: Some(guest), ..self }
     }
 
     /// Frames that the interface may keep for the worker (`txqueuelen`).
     ///
-    /// If other threads use its core, the worker may wait for some milliseconds, while a container
-    /// sends thousands of small frames. Without a limit in bytes, only this number bounds the queue.
-    /// Each frame may then have 64 KiB, and 400 frames are 26 MB.
+    /// If other threads use its CPU, the worker may wait for some milliseconds, while a container sends thousands of
+    /// small frames. Without the BPF byte limit, only this number bounds the queue. Each frame may then have 64 KiB,
+    /// and 400 frames are 26 MB.
     pub fn queue(&self) -> u32 {
         if self.budget.is_some() { 4000 } else { 400 }
     }
 
-    /// Takes note of a batch of frames that were read. `empty`: when a read has found no frame.
+    /// Credits a batch that was read to the byte limit. `empty` is the time of a read that returned EAGAIN, if one did.
     pub(super) fn note_read(&self, frames: usize, bytes: usize, empty: Option<Now>) {
         if let Some(budget) = &self.budget {
             budget.note(frames, bytes, empty);
@@ -148,7 +147,7 @@ impl Tap {
         end.take_stats()
     }
 
-    /// Sets whether the device outlives its descriptors.
+    /// TUNSETPERSIST: sets whether the device outlives its descriptors.
     pub fn persist(&self, yes: bool) -> io::Result<()> {
         if self.kind == TapKind::Machine {
             // The interface is persistent from the beginning, and nobody's descriptor keeps it.
@@ -158,7 +157,6 @@ impl Tap {
         check(unsafe { libc::ioctl(self.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(yes)) })
     }
 
-    /// Its kind.
     pub fn kind(&self) -> TapKind {
         self.kind
     }
@@ -203,8 +201,8 @@ impl Tap {
         Ok(header_and_frame.read(slot)?.saturating_sub(Tap::HEADROOM))
     }
 
-    /// Cuts a virtual machine's long datagram into fragments, which the next reads return. Returns `false` if the frame
-    /// is dropped. An error means that the device is gone.
+    /// Fragments a VM's UFO datagram; the next reads return the fragments. Returns `false` if the frame is dropped. An
+    /// error means that the device is gone.
     #[cold]
     pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
         match &self.device {
@@ -213,7 +211,7 @@ impl Tap {
         }
     }
 
-    /// Writes a frame. The first piece is the virtio header, which a plain TAP ignores.
+    /// Writes a frame. The first iovec is the virtio header, which a plain TAP ignores.
     ///
     /// # Errors
     /// `EINVAL` if the kernel does not take such a super-frame, `EIO` if the interface is down,
@@ -276,7 +274,6 @@ impl AsRawFd for Device {
     }
 }
 
-/// Joins the pieces.
 pub(super) fn concat(pieces: &[IoSlice<'_>]) -> Vec<u8> {
     let mut whole = Vec::with_capacity(pieces.iter().map(|piece| piece.len()).sum());
     pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
@@ -291,11 +288,10 @@ fn open_plain(name: &str) -> io::Result<tun_tap::Iface> {
     Ok(iface)
 }
 
-/// Opens the other end of a virtual machine's TAP, as the machine's monitor does. Frames have a virtio header, but no
-/// work is left to offloads.
+/// Opens the other end of a VM's TAP, as a VMM does. Frames have a virtio header, but all offloads are off.
 pub(super) fn open_as_monitor(name: &str) -> io::Result<File> {
     let opened = open_with_header(name, 0).and_then(|file| {
-        // An earlier monitor may have left offloads on.
+        // An earlier VMM may have left offloads on.
         set_offload(&file, 0)?;
         Ok(file)
     });
@@ -340,16 +336,16 @@ fn attach(file: &File, name: &str, more: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
-/// Gives the device to a user, or else to the daemon's. Without an owner, any user can open a persistent TAP by its
-/// name while the daemon is away.
+/// TUNSETOWNER, to `owner` or else the daemon's user. Without an owner, any user can open a persistent TAP by its name
+/// while the daemon is away.
 fn give(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
     let user = libc::c_ulong::from(owner.unwrap_or(nix::unistd::geteuid().as_raw()));
     // SAFETY: TUNSETOWNER takes its argument by value; the descriptor is open.
     check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOWNER, user) })
 }
 
-/// Turns on all offloads that the kernel has, and returns a sentence about missing ones. The
-/// setting belongs to the device, so each open must repeat it.
+/// TUNSETOFFLOAD: turns on all offloads that the kernel has, and returns a sentence about missing ones. The setting
+/// belongs to the device, so each open must repeat it.
 fn offload(file: &File) -> io::Result<Option<String>> {
     const TSO: libc::c_uint = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     const USO: libc::c_uint = libc::TUN_F_USO4 | libc::TUN_F_USO6;

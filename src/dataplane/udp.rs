@@ -1,13 +1,11 @@
-//! The underlay's sockets.
+//! The underlay's UDP sockets, and their options.
 //!
-//! One socket receives at the VTEP's address and the VXLAN port. The socket is never connected,
-//! because peers vary their source port. A pool of sockets sends, each from its own port.
-//! RFC 7348 section 5 recommends to derive the source port from the inner flow, so
-//! that routers and NICs spread flows. UDP_SEGMENT only works with the socket's own source port, so
-//! each port has a socket.
+//! One socket receives at the VTEP's address and the VXLAN port. It is never connected, because peers vary their source
+//! port. A pool of sockets sends. RFC 7348 section 5 recommends to hash the inner flow into the source port, so that
+//! ECMP and RSS spread flows. UDP_SEGMENT only works with the socket's own source port, so each port has a socket.
 //!
-//! With several workers, each group owns a receiving socket ([`steering`](super::steering)). All groups share the sending
-//! ones ([`source_ports`](super::source_ports)).
+//! With several workers, each shard owns a receiving socket ([`steering`](super::steering)). All shards share the
+//! sending ones ([`source_ports`](super::source_ports)).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,30 +23,30 @@ use crate::core::group::Group;
 
 /// How many source ports a host with one worker uses.
 pub(super) const SENDERS: usize = 16;
-/// How many source ports a host with several workers uses for each receiving group.
+/// How many source ports a host with several workers uses for each receiving shard.
 pub(super) const WAYS: usize = 4;
-/// The sending socket that has the VXLAN port itself.
+/// The index of the sending socket that has the VXLAN port itself: the receiving one.
 pub(super) const VXLAN_PORT: usize = usize::MAX;
-/// Room for some hundred joined datagrams of 64 KiB. This is as much as others can send at full
-/// speed while the worker waits for its core.
+/// SO_RCVBUF and SO_SNDBUF: some hundred GRO messages of 64 KiB. This is as much as others can send at full speed while
+/// the worker waits for its CPU.
 const BUFFER: libc::c_int = 16 << 20;
 
-/// Returns when the last read datagram arrived. The libc crate lacks this constant.
+/// Returns the timestamp of the last datagram read. The libc crate lacks this constant.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
-/// Accepts datagrams over IPv6 without a checksum. The libc crate lacks this constant.
+/// Accepts a zero UDP checksum over IPv6. The libc crate lacks this constant.
 const UDP_NO_CHECK6_RX: libc::c_int = 102;
 
 /// All sockets of one VTEP.
 #[derive(Debug)]
 pub(super) struct Underlay {
-    /// Receive VXLAN, one for each group.
+    /// Receive VXLAN, one for each shard.
     pub(super) receivers: Vec<Arc<Socket>>,
     /// Send VXLAN.
     pub(super) senders: Arc<SourcePorts>,
     /// Sends probes to the VXLAN ports of other hosts. It is one socket.
     pub(super) prober: Arc<SourcePorts>,
-    /// Why the kernel does not join received datagrams. `None` if it does.
+    /// Why UDP_GRO is off. `None` if it is on.
     pub(super) no_gro: Option<String>,
 }
 
@@ -124,7 +122,7 @@ pub(super) fn overflow(receiver: &Socket) -> u64 {
     info[libc::SK_MEMINFO_DROPS as usize].into()
 }
 
-/// Why the kernel cannot segment datagrams. `None` if it can.
+/// Why the kernel has no UDP GSO. `None` if it has.
 ///
 /// Only the socket option tells. Before Linux 4.18, sendmsg ignores the control message UDP_SEGMENT without an error,
 /// and a whole burst leaves as one datagram.
@@ -135,7 +133,7 @@ pub(crate) fn gso_unsupported() -> Option<String> {
     Some(format!("the kernel does not segment datagrams (UDP_SEGMENT): {error}"))
 }
 
-/// How long the last read datagram had waited in the receive socket.
+/// The queueing delay of the last datagram read.
 pub(super) fn waited(receiver: &Socket) -> Duration {
     // SAFETY: timespec is two integers for which 0 is a value.
     let mut stamp: libc::timespec = unsafe { std::mem::zeroed() };
@@ -149,8 +147,7 @@ pub(super) fn waited(receiver: &Socket) -> Duration {
     now.saturating_sub(arrived)
 }
 
-/// The largest IP packet that reaches a VTEP. The kernel knows it from the route and from ICMP
-/// errors of routers.
+/// The kernel's path MTU to a VTEP (IP_MTU), which it knows from the route and from ICMP errors.
 pub(super) fn path_mtu(vtep: SocketAddr) -> io::Result<u16> {
     // The kernel reports the MTU of connected sockets only.
     let probe = Socket::new(Domain::for_address(vtep), Type::DGRAM, None)?;
@@ -168,7 +165,8 @@ fn socket(at: SocketAddr) -> io::Result<Socket> {
 fn unbound(at: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(at), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_nonblocking(true)?;
-    // The daemon may start before the host has its address. IP_FREEBIND holds for IPv6 too; IPV6_FREEBIND needs Linux 4.15.
+    // The daemon may start before the host has its address. IP_FREEBIND holds for IPv6 too; IPV6_FREEBIND needs Linux
+    // 4.15.
     socket.set_freebind_v4(true)?;
     if at.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -196,9 +194,8 @@ fn set_sending(socket: &Socket, vtep: IpAddr) -> io::Result<()> {
     fragment(socket, vtep, false)
 }
 
-/// Lets the kernel cut datagrams that are too big for the path into fragments, or refuse them. Refused
-/// ones are the rule: the container gets an ICMP error. IPv6 has a smallest packet size, below which no
-/// error helps. `ip` must be of the socket's family.
+/// Allows fragmentation of datagrams above the path MTU, or makes them fail with EMSGSIZE. Failing is the rule: the
+/// container gets an ICMP error. That does not help below IPv6's minimum MTU. `ip` must be of the socket's family.
 pub(super) fn fragment(socket: &Socket, ip: IpAddr, may: bool) -> io::Result<()> {
     set_discovery(socket, ip, if may { libc::IP_PMTUDISC_WANT } else { libc::IP_PMTUDISC_DO })
 }
@@ -209,7 +206,7 @@ pub fn never_fragment(socket: &Socket, ip: IpAddr) -> io::Result<()> {
     set_discovery(socket, ip, libc::IP_PMTUDISC_PROBE)
 }
 
-/// Sets the mode of path MTU discovery. IPv6 has the same numbers for the modes as IPv4.
+/// Sets IP_MTU_DISCOVER or IPV6_MTU_DISCOVER, whose modes have the same numbers.
 fn set_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<()> {
     if ip.is_ipv4() {
         return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
@@ -218,15 +215,15 @@ fn set_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<(
     set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, (mode != libc::IP_PMTUDISC_WANT).into())
 }
 
-/// Sets a buffer's size: beyond the host's limit if the process has the right, otherwise up to the
-/// limit. A smaller buffer works too.
+/// Sets a buffer's size: beyond `net.core.rmem_max` or `wmem_max` with CAP_NET_ADMIN, otherwise up to that limit. A
+/// smaller buffer works too.
 fn set_buffer(socket: &Socket, force: libc::c_int, plain: libc::c_int) {
     if set(socket, libc::SOL_SOCKET, force, BUFFER).is_err() {
         let _ = set(socket, libc::SOL_SOCKET, plain, BUFFER);
     }
 }
 
-/// Sets an option that is one int.
+/// setsockopt(2) with an int.
 pub(super) fn set(socket: &Socket, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     // SAFETY: the kernel reads one int from the pointer, which outlives the call.
     let result = unsafe {

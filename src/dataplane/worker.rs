@@ -1,4 +1,4 @@
-//! The threads that carry frames. A worker owns only its memory and its way to wait. All state is in the [`Shard`]s.
+//! The worker threads. A worker owns only its buffers and its epoll. All state is in the [`Shard`]s.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::shared::Shared;
 use crate::core::Now;
 use crate::core::group::{ByGroup, Group};
 
-/// Most events of one call.
+/// Most events of one epoll_wait(2).
 const EVENTS: usize = 256;
 
-/// Starts the thread of the common group. With one worker, this thread is the worker.
+/// Starts the thread of the common shard. With one worker, this thread is the worker.
 pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     let shared = shard.forwarder.shared.clone();
     let name = if shared.is_grouped() { "vxmesh-common" } else { "vxmesh-worker" };
@@ -31,7 +31,7 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     })
 }
 
-/// Starts the workers for the groups of containers, and the thread that moves groups. `threads` gets all of them.
+/// Starts the workers for the container shards, and the thread that moves shards. `threads` gets all of them.
 pub(super) fn start_crew(
     shared: Arc<Shared>,
     mut shards: Vec<Shard>,
@@ -57,7 +57,7 @@ pub(super) fn start_crew(
     Ok(crew)
 }
 
-/// Gives a worker's groups their turns.
+/// Gives a worker's shards their turns.
 fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
     let mut waiting = Waiting::new(crew.shared.clone());
     let mut due: ByGroup<Option<Now>> = Default::default();
@@ -86,7 +86,7 @@ fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
     }
 }
 
-/// A thread's way to wait.
+/// A thread's state for waiting on an epoll.
 struct Waiting {
     shared: Arc<Shared>,
     busy_poll: BusyPoll,
@@ -106,7 +106,8 @@ impl Waiting {
         failure.inspect(|e| tracing::error!("the data plane cannot wait for frames: {e}")).is_none()
     }
 
-    /// Gives a shard all events of its own epoll. The worker's epoll tells of them once only.
+    /// Drains the shard's own epoll. The worker's epoll is edge-triggered, and does not report the remaining events
+    /// again.
     fn take_events(&mut self, shard: &mut Shard) {
         while self.wait(Some(Duration::ZERO), &mut shard.poll) {
             shard.note(&self.polled);

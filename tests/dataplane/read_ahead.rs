@@ -6,8 +6,8 @@ use super::*;
 
 const DATAGRAMS: u16 = 2000;
 
-/// Lets datagrams of many sizes wait in a TAP, and checks that they arrive in order at a container of the same host. Writing
-/// them takes so long that batches end early. Returns how many were read ahead.
+/// Lets datagrams of many sizes wait in a TAP, and checks that they arrive in order at a container of the same host.
+/// Writing them takes so long that batches end early. Returns how many were read ahead.
 fn burst() -> u64 {
     let (host, here) = (Netns::new("host"), IpAddr::from([127, 0, 0, 1]));
     let [a, b] = [2, 17].map(Container::new);

@@ -1,4 +1,4 @@
-//! Frames from the group's mailbox.
+//! Frames that other shards have handed to this one, through its mailbox.
 
 use bytes::Buf;
 
@@ -17,7 +17,8 @@ use crate::wire::frame::View;
 const BYTES: usize = 384 << 10;
 
 impl Forwarder {
-    /// Takes the next parcels. Call [`Forwarder::refresh`] afterwards: their senders may have had a later plan.
+    /// Takes the next batches from the mailbox. Call [`Forwarder::refresh`] afterwards: their senders may have used a
+    /// newer plan.
     pub(crate) fn collect(&mut self) {
         let mailbox = self.shared.mailbox(self.group);
         if self.parcels.is_empty() && mailbox.is_filled() {
@@ -25,7 +26,7 @@ impl Forwarder {
         }
     }
 
-    /// Whether frames of other groups wait.
+    /// Whether frames of other shards wait.
     pub(crate) fn has_mail(&self) -> bool {
         self.has_parcels() || self.shared.mailbox(self.group).is_filled()
     }
@@ -35,7 +36,7 @@ impl Forwarder {
         !self.parcels.is_empty()
     }
 
-    /// Forwards one batch from the collected parcels.
+    /// Forwards one turn's worth of the collected frames.
     pub(crate) fn unpack(&mut self, plan: &Plan) {
         let Some(mut parcel) = self.parcels.pop_front() else { return };
         let (now, mut admitted) = (self.shared.now(), None);
@@ -62,7 +63,7 @@ impl Forwarder {
         self.flush(plan, now);
     }
 
-    /// Does what the label says. The inbox's memory is free from `at` on.
+    /// Handles one frame as its label says. The inbox's memory is free from `at` on.
     fn take_labelled<'a>(
         &mut self,
         plan: &'a Plan,
@@ -89,7 +90,7 @@ impl Forwarder {
             }
             Label::FromVtep(tunnel, hint) => {
                 self.inbox.memory[range.clone()].copy_from_slice(frame);
-                // The frame has got the outer header's congestion mark already.
+                // The first shard has already applied the outer ECN mark.
                 let inner = Inner { tunnel, range, ecn: Ecn::NotEct, hint };
                 self.take_frame(plan, now, inner, admitted)?;
             }
@@ -97,7 +98,7 @@ impl Forwarder {
                 self.inbox.memory[range.clone()].copy_from_slice(frame);
                 let arrival = Arrival { range, source, ecn, gro_size: None };
                 self.take_message(plan, now, &arrival, frame.len(), None);
-                // The next frame must not be joined to this one without a verdict of its own.
+                // The next frame must get its own verdict, and not take the GRO fast path behind this one.
                 *admitted = None;
             }
             Label::Lesson(lesson) => self.switch.learn(plan, now, lesson),

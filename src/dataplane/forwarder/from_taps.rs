@@ -1,4 +1,4 @@
-//! Frames from the group's TAPs.
+//! The transmit path: frames from the shard's TAPs.
 
 use std::io::{self, IoSlice};
 
@@ -16,9 +16,9 @@ use crate::dataplane::ports::payload;
 use crate::wire::frame::{self, View};
 use crate::wire::vnet::{Header, Offload};
 
-/// After this many frames, a batch reads as many ahead as it has had.
+/// From this many frames on, a batch reads ahead with io_uring, as many frames as it has had so far.
 const BURST: usize = 4;
-/// The longest mean length of frames that are read ahead. Each is copied once more.
+/// Reading ahead costs one more copy, so it stops above this mean frame length.
 const SMALL: usize = 1600;
 
 impl Forwarder {
@@ -33,7 +33,8 @@ impl Forwarder {
                 break Batch::More;
             }
             let Some(tap) = self.ports.tap(id) else { break Batch::Dry };
-            // In longer batches, one more read costs less than a look at the sender's counter for each frame.
+            // Saves the read that would return EAGAIN. In longer batches, that read costs less than loading the BPF
+            // filter's counter for each frame.
             if (1..=2).contains(&frames) && tap.is_empty_after(frames, bytes) {
                 break Batch::Dry;
             }
@@ -58,6 +59,7 @@ impl Forwarder {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
                     frames += 1;
+                    // EINVAL: the next frame of a VM is a UFO datagram, which its packet socket cannot describe.
                     match tap.cut_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
                         Ok(true) => {}
                         Ok(false) => self.counters.dropped(Reason::BadOffload),
@@ -145,7 +147,7 @@ impl Forwarder {
                 let network = self.switch.outside.entered().and_then(|vni| plan.network(vni));
                 let Some(network) = network else { return };
                 let out = OutFrame::new(network, None, frame, view, &offload);
-                // The receiver's common group must remember the way back.
+                // The receiver's common shard must record the return path.
                 let out = OutFrame { group: Group::COMMON, ..out };
                 self.outbox.send(plan, now, &out, &[to]);
             }
@@ -161,7 +163,7 @@ impl Forwarder {
         }
     }
 
-    /// Counts the frame in the outbox's slot as dropped, and tells its connection why.
+    /// Counts the frame in the outbox's slot as dropped, and records the reason with its connection.
     #[cold]
     fn note_drop(&mut self, plan: &Plan, id: PortId, len: usize, view: &View, reason: Reason) {
         self.counters.dropped_at(reason, id);

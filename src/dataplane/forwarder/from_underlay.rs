@@ -1,4 +1,4 @@
-//! Datagrams from the group's socket.
+//! The receive path: decapsulates VXLAN and sealed datagrams from the shard's socket.
 
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -26,13 +26,13 @@ use crate::wire::frame::View;
 use crate::wire::partial::adopt;
 use crate::wire::{sealed, vxlan};
 
-/// Only a receive queue that has not been empty for this long is asked how old its packets are:
-/// after the first such question, the kernel reads the clock for each packet.
+/// The queueing delay is measured (SIOCGSTAMPNS) only if the socket has not been empty for this long: after the first
+/// such ioctl, the kernel timestamps every packet.
 const BURST: Duration = Duration::from_millis(50);
 
-/// The frame in a datagram.
+/// A decapsulated frame.
 pub(super) struct Inner {
-    /// The VTEP is the outer source address of a plain datagram, or the peer whose key opened a sealed one.
+    /// The VTEP is the outer source address of a plain datagram, or the peer whose key decrypted a sealed one.
     pub(super) tunnel: Tunnel,
     /// The frame's place in the inbox's memory.
     pub(super) range: Range<usize>,
@@ -48,7 +48,7 @@ impl Forwarder {
         self.ports.watch.start_turn(now);
         while datagrams < TURN_FRAMES && bytes < TURN_BYTES && !self.ports.watch.is_over() {
             let received = self.inbox.receive(socket).unwrap_or(0);
-            // The common group may just have made the session of these datagrams.
+            // The common shard may just have finished the handshake for these datagrams.
             self.follow_keys();
             self.take_in(plan, now, received, (&mut datagrams, &mut bytes));
             if received < RECEIVE_BATCH {
@@ -110,8 +110,9 @@ impl Forwarder {
         }
     }
 
-    /// Takes the datagrams that continue the flow of the one just forwarded, in one loop, and counts them once. That
-    /// is nearly all of a bulk stream. Returns their bytes. Sealed datagrams are opened one by one.
+    /// The GRO fast path: coalesces the datagrams that continue the flow of the one just forwarded, in one loop, and
+    /// counts them once. That is nearly all of a bulk stream. Returns their bytes. Sealed datagrams do not take this
+    /// path.
     #[inline(always)]
     fn take_run(
         &mut self,
@@ -212,8 +213,8 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Removes the outer headers, and returns the frame's place. `None` if the datagram was a handshake or a probe, or if
-    /// another group must open it.
+    /// Removes the outer headers, and returns the frame's place. `None` if the datagram was a handshake or a probe, or
+    /// if another shard must decrypt it.
     fn decapsulate(
         &mut self,
         now: Now,
@@ -254,8 +255,8 @@ fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<Admi
     })
 }
 
-/// Counts a frame of `len` bytes that is about to reach a container. Refuses a plain frame of an
-/// encrypted network.
+/// Counts a frame of `len` bytes that is about to reach a container. As a second safeguard behind the admission,
+/// refuses a plaintext frame of an encrypted network.
 fn count_delivery(network: &Network, tunnel: Tunnel, len: usize) -> Result<(), Reason> {
     let Tunnel { encap, group, .. } = tunnel;
     match (&network.encrypted, encap) {

@@ -1,12 +1,11 @@
-//! Forwards batches of frames: reads a frame, parses it once, asks the switch for a verdict, and
-//! writes the frame.
+//! The forwarding loop: reads a batch of frames, parses each once, asks the switch for a verdict, and writes the frame.
 //!
 //! | from | to a TAP of this host | to another VTEP |
 //! | --- | --- | --- |
-//! | a TAP | super-frames as they are, small frames of a flow joined | super-frames cut into datagrams of one message |
-//! | the underlay | frames of a flow joined into a super-frame | – |
+//! | a TAP | super-frames as they are, small frames of a flow coalesced (GRO) | super-frames segmented (GSO) into one message |
+//! | the underlay | frames of a flow coalesced into a super-frame (GRO) | – |
 //!
-//! Each group owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`Buffers`]).
+//! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`Buffers`]).
 
 mod from_groups;
 mod from_taps;
@@ -54,13 +53,13 @@ const TURN_BYTES: usize = 1 << 20;
 pub(super) enum Batch {
     /// There may be more to read.
     More,
-    /// Nothing is left.
+    /// The source is drained.
     Dry,
     /// The interface was deleted.
     Gone,
 }
 
-/// A worker's memory. Each group borrows the memory in turn, which keeps the core's cache warm.
+/// A worker's buffers. Each shard borrows them for its turn, which keeps the CPU's cache warm.
 #[derive(Default)]
 pub(super) struct Buffers {
     received: Vec<u8>,
@@ -68,36 +67,34 @@ pub(super) struct Buffers {
     encapsulated: Vec<u8>,
     ahead: ReadAhead,
     drafts: Box<Drafts>,
-    /// Knows the processor time of the worker's thread.
+    /// Belongs to the worker, because it reads its thread's CPU time.
     watch: Stopwatch,
 }
 
-/// The switch and all that it moves frames between.
+/// A shard's switch, with the TAPs, sockets and queues that it moves frames between.
 pub(super) struct Forwarder {
     pub(super) group: Group,
     pub(super) shared: Arc<Shared>,
-    /// Frames of other groups that have been taken from the mailbox.
+    /// Frames of other shards that have been taken from the mailbox.
     parcels: VecDeque<Parcel>,
-    /// The TAPs.
     pub(super) ports: Ports,
-    /// Decides where frames go.
     pub(super) switch: Switch,
     ahead: ReadAhead,
     inbox: Inbox,
-    /// Joins frames from other hosts. The frames lie in the inbox's memory.
+    /// For frames from other hosts, which lie in the inbox's memory.
     gro: Gro,
-    /// Joins frames between TAPs of this host. The frames lie in the outbox's memory.
+    /// For frames between TAPs of this host, which lie in the outbox's memory.
     local_gro: Gro,
     pub(super) outbox: Outbox,
-    /// Answers to frames of `network verify`.
+    /// Replies to `network verify`.
     pub(super) verified: Vec<Vec<u8>>,
-    /// Questions for DNS, each with its TAP.
+    /// DNS queries to a gateway, each with its TAP.
     pub(super) questions: Vec<(PortId, Vec<u8>)>,
-    /// Probes from other hosts.
+    /// Path probes from other hosts.
     pub(super) probes: Vec<Vec<u8>>,
     /// The socket to the edge process.
     pub(super) edge: Option<Link>,
-    /// Shares the worker between the containers of other hosts under overload.
+    /// Under overload, shares the worker fairly between the containers of other hosts.
     fair: FairShare<(Vni, IpAddr)>,
     /// When the underlay's socket was last empty.
     dry_at: Now,
@@ -149,7 +146,7 @@ impl Forwarder {
         mem::swap(&mut self.ports.watch, &mut buffers.watch);
     }
 
-    /// The sessions with other hosts, if this is the common group.
+    /// The sessions with other hosts, if this is the common shard.
     pub(super) fn seal(&mut self) -> Option<&mut Seal> {
         match &mut self.outbox.datagrams.sessions {
             Sessions::Common(seal) => Some(seal),
@@ -157,14 +154,14 @@ impl Forwarder {
         }
     }
 
-    /// Takes the common group's latest keys.
+    /// Takes the common shard's latest keys.
     fn follow_keys(&mut self) {
         if let Sessions::OfGroup(seal) = &mut self.outbox.datagrams.sessions {
             seal.follow(&self.shared.keyring.load());
         }
     }
 
-    /// Runs the timers of the encrypted sessions, and sends their messages to hosts and groups.
+    /// Runs the timers of the encrypted sessions, and sends their messages to hosts and shards.
     pub(super) fn converse(&mut self, now: Now) {
         let Forwarder { shared, outbox, .. } = self;
         match &mut outbox.datagrams.sessions {
@@ -175,7 +172,7 @@ impl Forwarder {
                 seal.tick(now);
                 if let Some(keyring) = shared.is_grouped().then(|| seal.take_keyring()).flatten() {
                     shared.keyring.store(Arc::new(keyring));
-                    // Idle groups must wipe old keys too.
+                    // Idle shards must wipe old keys too.
                     shared.ring_all();
                 }
                 while let Some(datagram) = seal.output() {
@@ -213,7 +210,7 @@ impl Forwarder {
         plan
     }
 
-    /// Takes out a TAP, and ends the records of its connections.
+    /// Removes a TAP, and closes the records of its connections.
     pub(super) fn remove(&mut self, now: Now, id: PortId) -> Option<Tap> {
         self.ports.connections.close(id, now, &|owner, key| self.switch.backend_of(owner, key));
         self.ports.remove(id)
@@ -270,14 +267,14 @@ impl Forwarder {
         }
     }
 
-    /// Queues a frame that no container sent for a VTEP.
+    /// Queues a locally generated frame for a VTEP.
     pub(super) fn send(&mut self, plan: &Plan, now: Now, to: IpAddr, vni: Vni, frame: &[u8]) {
         if let Some(network) = plan.network(vni) {
             send_own(&mut self.outbox, plan, now, to, network, frame);
         }
     }
 
-    /// Sends all queued frames, and answers those that were too big with ICMP errors.
+    /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
         self.tell_edge();
         if self.switch.has_notices() {
@@ -332,7 +329,7 @@ impl Forwarder {
     }
 }
 
-/// Sends a complete frame that no container sent.
+/// Sends a locally generated frame, whose checksums are complete.
 fn send_own(outbox: &mut Outbox, plan: &Plan, now: Now, to: IpAddr, network: &Network, frame: &[u8]) {
     if let Ok(view) = View::parse(frame)
         && outbox.fill(plan, now, frame)
