@@ -1,31 +1,31 @@
-//! The frames of one container.
+//! Packet capture: the Ethernet frames at one endpoint's TAP, read by polling.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::traffic::Fate;
 
-/// Begins a capture, or asks for its next frames. A capture ends if nobody asks for ten seconds.
+/// Starts a capture, or polls it for more frames. A capture that is not polled for ten seconds ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct CaptureRequest {
-    /// [`Capture::id`] of the answer before; `None` to begin.
+    /// [`Capture::id`] of the previous response; `None` starts a capture.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
 }
 
-/// The next frames of a capture. The answer waits a moment if there are none.
+/// The next frames of a capture. If there are none, the daemon waits briefly before it responds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Capture {
-    /// Only who knows this gets further frames.
+    /// The capture's secret id, which the next request must carry.
     pub id: String,
     /// `host/endpoint/interface`.
     pub interface: String,
     /// The frames, the oldest first.
     pub frames: Vec<CapturedFrame>,
-    /// Frames since the answer before that were not kept, because the reader is too slow.
+    /// Frames lost since the previous response, because the reader is too slow.
     pub lost: u64,
 }
 
@@ -33,7 +33,7 @@ pub struct Capture {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CapturedFrame {
-    /// The time since 1970.
+    /// The capture time, in microseconds since the Unix epoch.
     pub time_microseconds: u64,
     /// Whether the container has sent the frame.
     pub sent: bool,

@@ -1,4 +1,4 @@
-//! The cluster and its nodes.
+//! Cluster membership: init, join and leave, nodes, and IPAM capacity.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -28,24 +28,24 @@ pub struct ClusterInit {
 pub struct ClusterJoin {
     /// From `vxmesh cluster token` on a member.
     pub token: String,
-    /// Members, as `HOST[:PORT]`. This host tries them in order until one answers.
+    /// Members to contact, as `HOST[:PORT]`. They are tried in order until one answers.
     pub hosts: Vec<String>,
 }
 
-/// The token is not printed.
+/// Keeps the token out of logs.
 impl std::fmt::Debug for ClusterJoin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClusterJoin").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
 
-/// How to leave.
+/// Options for leaving the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterLeave {
-    /// Leave also where no member can take over this host's address ranges; they
-    /// stay lost until `vxmesh node rm` on a member.
+    /// Leave even if no member can take over this node's address ranges. They stay unusable until `vxmesh node rm` is
+    /// run on a member.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -60,26 +60,26 @@ pub struct Token {
     pub address: SocketAddr,
 }
 
-/// The token is not printed.
+/// Keeps the token out of logs.
 impl std::fmt::Debug for Token {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Token").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
-/// Daemons of version 0.1 do not tell the level.
+/// Daemons of version 0.1 omit the level.
 fn first_level() -> String {
     "0.1".to_owned()
 }
 
-/// The answer to a join.
+/// The response to a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Joined {
-    /// The cluster that this host is in now. Its fields stand beside `warnings`.
+    /// The joined cluster. In JSON, its fields are flattened into this object.
     #[serde(flatten)]
     pub cluster: Cluster,
-    /// What is wrong between this host and the member that has admitted it, a sentence each.
+    /// Connectivity problems between this node and the member that admitted it, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -122,16 +122,15 @@ pub struct Node {
     pub vtep: IpAddr,
     /// The address at which the node receives control traffic.
     pub control: SocketAddr,
-    /// The version of the node's program.
+    /// The vxmesh version that the node runs.
     pub version: String,
     /// 16 hexadecimal digits, new at each start of the node's daemon.
     pub start: String,
-    /// Whether the node votes on the removal of nodes.
+    /// Whether the node is a voter: removing a node takes a quorum of voters.
     pub votes: bool,
     /// The number of endpoints on the node.
     pub endpoints: usize,
-    /// The largest IP packet that has reached the node over the underlay, in bytes; `None` while
-    /// unknown.
+    /// The path MTU of the underlay to the node, in bytes; `None` while unknown.
     pub path_mtu: Option<u16>,
     /// The data path to the node; `None` for this host, and for nodes without a common network.
     pub data: Option<DataPath>,
@@ -154,7 +153,7 @@ pub enum NodeState {
         /// The time since the node's last answer, in seconds.
         seconds: u64,
     },
-    /// The node is this host, and the cluster removed it while it was away.
+    /// The node is the local one, and was removed from the cluster while it was down.
     Removed {
         /// The name of the node that removed this host.
         by: String,
@@ -176,7 +175,7 @@ pub struct ClusterState {
     pub up: usize,
     /// The address at which this host receives control traffic.
     pub control: SocketAddr,
-    /// 0 if this host is on time with its timers and probes; at most 8.
+    /// The failure detector's local health score (Lifeguard): 0 if timers and probes are on time, at most 8.
     pub health: u8,
     /// The number of the key in use.
     pub key: u32,
@@ -186,11 +185,11 @@ pub struct ClusterState {
     /// Members that run an earlier version than this host.
     #[serde(default)]
     pub older: Vec<String>,
-    /// Hosts whose tables differed from this host's at the last comparison.
+    /// Nodes whose digests differed from this node's at the last comparison.
     pub differing: Vec<String>,
     /// Messages, entries and connections that this host has refused.
     pub refused: Vec<Refused>,
-    /// The resources of the cluster that hosts allocate from.
+    /// IPAM: the usage of VNIs, of subnets, and of each subnet's addresses.
     pub capacity: Vec<Capacity>,
 }
 
@@ -206,7 +205,7 @@ pub struct Refused {
     pub count: u64,
 }
 
-/// The free and used part of one resource.
+/// The usage of one IPAM resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Capacity {
@@ -216,7 +215,7 @@ pub struct Capacity {
     pub total: u64,
     /// The number of these in use.
     pub used: u64,
-    /// The part of each node.
+    /// How the resource is divided among the nodes.
     pub shares: Vec<Share>,
 }
 

@@ -1,3 +1,5 @@
+//! Encrypted networks: ciphers, sessions between nodes, and plaintext counters.
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -37,11 +39,11 @@ pub struct EncryptedNetwork {
     pub sealed: u64,
     /// Frames that arrived encrypted and went to a container.
     pub opened: u64,
-    /// Plain frames of this network from the underlay, all dropped.
+    /// Plaintext frames of this network that arrived from the underlay. All were dropped.
     pub clear_refused: u64,
-    /// Plain datagrams of this network, dropped just before sending; always 0.
+    /// Plaintext datagrams of this network that the last check before sending dropped. Always 0, barring a bug.
     pub clear_sent: u64,
-    /// Plain frames of this network, dropped just before delivery to a container; always 0.
+    /// Plaintext frames of this network that the last check before a TAP dropped. Always 0, barring a bug.
     pub clear_accepted: u64,
     /// Hosts with endpoints of this network and without a session. No frames of the network pass
     /// between them and this host.

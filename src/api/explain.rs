@@ -1,4 +1,4 @@
-//! Why a container reaches a destination, or does not.
+//! Connectivity troubleshooting: why a container can or cannot reach a destination.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::core::named;
 use crate::wire::protocol::Protocol;
 
-/// A question for the way from a container to a destination.
+/// A request to trace the path from a container to a destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Explain {
     /// The container: an endpoint's name or id.
     pub from: String,
-    /// The destination, as [`Destination`] reads it.
+    /// The destination, in the syntax of [`Destination`].
     pub to: String,
 }
 
@@ -35,7 +35,8 @@ impl FromStr for Destination {
     fn from_str(text: &str) -> Result<Destination, String> {
         let wrong = || {
             format!(
-                "{text:?} is no destination: write a name or an address, and a port, such as db:5432, 192.0.2.7:53/udp or [fd00::7]:80"
+                "{text:?} is no destination: write a name or an address, and a port, such as db:5432, \
+                 192.0.2.7:53/udp or [fd00::7]:80"
             )
         };
         let (place, protocol) = text.trim().split_once('/').unwrap_or((text.trim(), "tcp"));
@@ -78,35 +79,35 @@ impl fmt::Display for Destination {
 pub struct Explanation {
     /// The steps, in the order that a packet takes.
     pub steps: Vec<Step>,
-    /// The cause and what to do, in one sentence; `None` if all is well.
+    /// The cause and its remedy, in one sentence; `None` if no step found a problem.
     pub problem: Option<String>,
 }
 
-/// One step of the way.
+/// One step of an [`Explanation`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Step {
     /// `source`, `name`, `route`, `backend`, `path`, `listener` or `connect`.
     pub step: String,
-    /// The host that has looked.
+    /// The node that performed the step.
     pub node_name: String,
-    /// How the step has ended.
+    /// The step's result.
     pub result: StepResult,
     /// What was found.
     pub found: String,
 }
 
 named! {
-    /// How a step has ended.
+    /// The result of a step.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[cfg_attr(test, derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
     pub enum StepResult {
-        /// All is well.
+        /// The step found no problem.
         Ok = "ok",
-        /// Packets pass, but worse than they should.
+        /// Packets pass, but the path is degraded, for example by a small path MTU.
         Impaired = "impaired",
-        /// Packets end here.
+        /// Packets get no further than this step.
         Failed = "failed",
         /// The step could not be tried.
         #[serde(other)]

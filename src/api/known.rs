@@ -1,21 +1,23 @@
+//! Forward compatibility: values that a newer daemon may add to a response.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A value in an answer. A daemon of a later version may have others than this program knows.
+/// A value in a response, for which a newer daemon may have forms that this version cannot parse.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
 #[serde(untagged)]
 pub enum Known<T> {
-    /// A value that this program knows.
+    /// A value that this version knows.
     Known(T),
-    /// Any other, as it came.
+    /// Any other value, as raw JSON.
     Later(Value),
 }
 
 impl<T> Known<T> {
-    /// Shows a known value with `text`, and any other as it came.
+    /// Formats a known value with `text`, and any other with [`as_it_came`].
     pub fn show(&self, text: impl FnOnce(&T) -> String) -> String {
         match self {
             Known::Known(value) => text(value),
@@ -42,7 +44,7 @@ impl<T: fmt::Display> fmt::Display for Known<T> {
     }
 }
 
-/// A value of a later version, for people.
+/// Formats a value of a later version for display: a string without its quotes, anything else as JSON.
 pub fn as_it_came(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }

@@ -1,20 +1,32 @@
-//! The API between the daemon and its clients: HTTP/1.1 and JSON over a unix socket
-//! (`/run/vxmesh/vxmesh.sock`). The command line uses nothing else. Any HTTP client can use the API
-//! too:
+//! The daemon's HTTP API: the routes, and the types of their JSON requests and responses.
+//!
+//! The daemon serves HTTP/1.1 on a Unix socket, by default [`DEFAULT_SOCKET`]. The socket has mode 0660, so a caller
+//! must be root or in the socket's group. The command line uses nothing but this API.
+//!
+//! # Getting started
+//!
+//! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::Client).
+//! [`crate::client`] has a short example, and `examples/attach.rs` is a whole program that creates a network and
+//! attaches a network namespace. Where a request type implements `Default`, fill it up with `..Default::default()`,
+//! since later versions add fields.
+//!
+//! Any other HTTP client works too:
 //!
 //! ```text
 //! curl --unix-socket /run/vxmesh/vxmesh.sock http://vxmesh/v1/status
 //! ```
 //!
-//! `docs/reference/openapi.json` describes the same for other languages.
+//! `docs/reference/openapi.json` describes the API for other languages.
 //!
-//! A request's body may have 4 MiB, and must arrive within 10 s. A connection is closed after 30 s without a request.
+//! # Routes
 //!
-//! | method and path | request | answer |
+//! A request body may have up to 4 MiB, and must arrive within 10 s. An idle connection is closed after 30 s.
+//!
+//! | method and path | request | response |
 //! | --- | --- | --- |
 //! | GET /metrics | – | metrics for Prometheus; `docs/metrics.md` lists them |
 //! | GET /v1/status | – | [`Status`] |
-//! | GET /v1/events?after={id} | – | list of this host's [`Event`]s; with `after` the newer ones, and up to 20 seconds later if there is none yet |
+//! | GET /v1/events?after={id} | – | list of this node's [`Event`]s; `after` long-polls up to 20 s for newer ones |
 //! | GET /v1/networks | – | list of [`Network`] |
 //! | POST /v1/networks | [`NetworkCreate`] | 201, [`Network`] |
 //! | GET /v1/networks/{network} | – | [`Network`] |
@@ -49,8 +61,8 @@
 //! | GET /v1/nodes | – | list of [`Node`] |
 //! | GET /v1/nodes/{node} | – | [`Node`] |
 //! | GET /v1/nodes/{node}/ping | – | [`Ping`] |
-//! | GET /v1/nodes/{node}/events?after={id} | – | as /v1/events, of another host; up to 5 seconds later |
-//! | DELETE /v1/nodes/{node} | – | 204; several, divided by commas, are removed together |
+//! | GET /v1/nodes/{node}/events?after={id} | – | as /v1/events, for another node; long-polls up to 5 s |
+//! | DELETE /v1/nodes/{node} | – | 204; a comma-separated list of nodes is removed together |
 //!
 //! `{network}`, `{endpoint}`, `{service}` and `{node}` are a name, an id, or an unambiguous prefix
 //! of an id. An error has a 4xx or 5xx status, and an [`Error`] as its body. Unknown fields are
@@ -60,12 +72,11 @@
 //!
 //! During an upgrade, the daemon and its clients are of different versions. Therefore:
 //!
-//! * Requests and answers only grow.
-//! * A request leaves out each field with its default value (`skip_serializing_if`), since an earlier
-//!   daemon refuses fields that it does not know.
-//! * Each new field of an answer has a default (`serde(default)`), since an earlier daemon leaves it
-//!   out.
-//! * An answer's value that may get more forms is [`Known`], or has a variant for the others.
+//! * Requests and responses only grow.
+//! * A request omits each field that has its default value (`skip_serializing_if`), since an older daemon rejects
+//!   unknown fields.
+//! * Each new field of a response has a default (`serde(default)`), since an older daemon omits it.
+//! * A response value that may gain forms is a [`Known`], or has a catch-all variant.
 
 mod capture;
 mod cluster;
@@ -120,7 +131,7 @@ use crate::wire::mac::Mac;
 /// The socket at which the daemon listens by default.
 pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";
 
-/// The body of every answer to a failed request.
+/// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Error {
@@ -128,7 +139,7 @@ pub struct Error {
     pub message: String,
 }
 
-/// Conditions for endpoints in a list. All conditions must hold.
+/// Filters a list of endpoints. An endpoint must match all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -140,7 +151,7 @@ pub struct EndpointFilter {
     pub netns: Option<String>,
     /// Only endpoints on the daemon's host.
     pub here: bool,
-    /// Also endpoints on hosts that do not answer.
+    /// Include endpoints on nodes that are down.
     pub away: bool,
 }
 
@@ -163,7 +174,7 @@ pub struct Endpoint {
     pub addresses: Vec<IpNet>,
     /// The gateway for each address; empty on internal networks.
     pub gateways: Vec<IpAddr>,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
     /// RFC 3339, UTC.
     pub created: String,
@@ -176,7 +187,7 @@ pub struct Endpoint {
     /// The container's id in its engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// Ports of hosts that lead to the container.
+    /// Published ports: host ports that are forwarded to the container.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Known<Published>>,
     /// Published ports that are not open on this host.
@@ -186,7 +197,7 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub allowed: Vec<IpNet>,
-    /// What the container engine's plug-in notes about a container of this host.
+    /// Metadata from the container engine's plug-in. Only for local endpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The host that has the endpoint.
@@ -210,8 +221,8 @@ pub enum Holder {
         sandbox: Sandbox,
         /// The interface's name there.
         ifname: String,
-        /// The TAP's mode: `fast`, `threaded` for a slow container, or `plain` with the reason in
-        /// [`Status::offload`].
+        /// The TAP's mode: `fast`; `threaded` (threaded NAPI) for a container that receives slowly; `plain`, with the
+        /// reason in [`Status::offload`]; or `machine` for a VM.
         tap: String,
     },
     /// Another host.
@@ -230,7 +241,7 @@ pub enum Holder {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Status {
-    /// The program's version.
+    /// The daemon's vxmesh version.
     pub version: String,
     /// The node's name.
     pub name: String,
@@ -247,9 +258,9 @@ pub struct Status {
     pub docker: Option<String>,
     /// The underlay.
     pub underlay: Underlay,
-    /// The fast paths, and the reasons why they are not in use.
+    /// The offloads, and why any of them is not in use.
     pub offload: Vec<OffloadState>,
-    /// The threads that carry frames.
+    /// The data plane's worker threads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<Worker>,
     /// The cluster from this host's point of view.
@@ -272,13 +283,14 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
-/// A thread that carries frames.
+/// A worker thread of the data plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Worker {
-    /// A number from 1 on. With several workers, `common` has the outside, the gateways and handshakes.
+    /// A number from 1 up. With several workers, the one called `common` handles egress, ingress, the gateways and
+    /// handshakes.
     pub name: String,
-    /// The share of the last second in which the thread has worked.
+    /// The percentage of the last second in which the thread was busy.
     pub busy_percent: u8,
     /// The number of endpoints that the thread serves.
     pub endpoints: usize,
@@ -296,8 +308,8 @@ pub struct Problem {
     /// versions may add more.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// The name of the node, network, service or endpoint, the address, or the directory. Several
-    /// services are divided by commas.
+    /// The name of the node, network, service or endpoint, the address, or the directory. Several services are
+    /// separated by commas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
 }
@@ -316,23 +328,23 @@ pub struct Underlay {
     pub port: u16,
 }
 
-/// One of the fast paths.
+/// The state of one offload or optional kernel feature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct OffloadState {
     /// `tap`, `udp-gso` or `udp-gro`. Others, such as `bpf-queue-limit`, are listed only while they are missing.
     pub name: String,
-    /// Whether the fast path is in use.
+    /// Whether the feature is in use.
     pub active: bool,
-    /// Why not, or what is missing; empty if all is well.
+    /// Why the feature is not in use, or only in part; otherwise empty.
     pub reason: String,
 }
 
-/// An event on a host.
+/// A log record of a node, at level `info` or above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Event {
-    /// The event's id. Ids rise with each event of a host, also across restarts.
+    /// The event's id. A node's ids increase, also across restarts.
     pub id: u64,
     /// The host's name.
     pub node: String,
@@ -342,7 +354,7 @@ pub struct Event {
     pub level: String,
     /// The message, one sentence.
     pub message: String,
-    /// Names and values that belong to the message.
+    /// The record's structured fields.
     pub fields: BTreeMap<String, String>,
 }
 

@@ -1,4 +1,4 @@
-//! Networks, as answers show them.
+//! Networks, in the format of `docker network inspect`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ pub struct Network {
     /// Whether the network has an IPv6 subnet.
     #[serde(rename = "EnableIPv6")]
     pub enable_ipv6: bool,
-    /// Address management.
+    /// IP address management.
     #[serde(rename = "IPAM")]
     pub ipam: Ipam,
     /// Whether the network is closed to the outside and to the hosts.
@@ -119,7 +119,7 @@ pub struct Pruned {
 }
 
 impl Network {
-    /// Shows a record of these tables.
+    /// Builds the API view of a network in `tables`.
     pub fn new(tables: &Tables, network: &tables::Network, peers: Vec<NetworkVtep>) -> Network {
         let config = network.pools.iter().map(|p| IpamConfig { subnet: p.net, ip_range: p.range, gateway: p.gateway });
         let local = tables.endpoints_of(&network.id).filter(|e| e.holder == Holder::Here);

@@ -83,14 +83,14 @@ impl OpenApi {
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only the schema is used")]
 struct EventsQuery {
-    /// Only events after the one with this id. The answer waits some seconds if there is none yet.
+    /// Only events after the one with this id. If there is none yet, the request long-polls for some seconds.
     after: Option<u64>,
 }
 
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only the schema is used")]
 struct DetachQuery {
-    /// For how many seconds running connections to a backend may go on; the service's if not given.
+    /// The drain timeout of a backend, in seconds; the service's if not given.
     drain: Option<u32>,
 }
 
@@ -106,7 +106,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/networks/{network}", "Inspect a network").returns::<Network>();
     api.add("DELETE /v1/networks/{network}", "Remove a network").returns_nothing();
     api.add("POST /v1/networks/{network}/update", "Change a network").takes::<NetworkUpdate>().returns::<Network>();
-    api.add("POST /v1/networks/{network}/verify", "Test a network's encryption").takes::<Verify>().returns::<Verification>();
+    api.add("POST /v1/networks/{network}/verify", "Test a network's encryption")
+        .takes::<Verify>().returns::<Verification>();
     api.add("GET /v1/networks/{network}/vteps", "List foreign VTEPs").returns::<Vec<IpAddr>>();
     api.add("PUT /v1/networks/{network}/vteps/{ip}", "Add a foreign VTEP").returns_nothing();
     api.add("DELETE /v1/networks/{network}/vteps/{ip}", "Remove a foreign VTEP").returns_nothing();
@@ -116,7 +117,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<Endpoint>();
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
-    api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only").takes::<CaptureRequest>().returns::<Capture>();
+    api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
+        .takes::<CaptureRequest>().returns::<Capture>();
 
     api.add("GET /v1/traffic", "Traffic of all containers").returns::<Traffic>();
     api.add("GET /v1/flows", "Connections of all hosts").query::<FlowFilter>().returns::<Flows>();
@@ -135,7 +137,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("POST /v1/cluster/key/rotate", "Replace the key of control traffic").returns::<Cluster>();
     api.add("POST /v1/cluster/join", "Join a cluster").takes::<ClusterJoin>().returns::<Joined>();
     api.add("POST /v1/cluster/leave", "Leave the cluster").takes::<ClusterLeave>().returns_nothing();
-    api.add("POST /v1/cluster/recover", "Remove all silent nodes without a quorum; returns their names").returns::<Vec<String>>();
+    api.add("POST /v1/cluster/recover", "Remove all silent nodes without a quorum; returns their names")
+        .returns::<Vec<String>>();
 
     api.add("GET /v1/nodes", "List nodes").returns::<Vec<Node>>();
     api.add("GET /v1/nodes/{node}", "Inspect a node").returns::<Node>();

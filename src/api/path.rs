@@ -1,20 +1,19 @@
-//! Data paths between two nodes.
+//! Reachability: round-trip times, open ports and the path MTU between nodes, and pings of endpoints.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// The path of frames between this host and another node.
+/// The state of the VXLAN path between this node and another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DataPath {
-    /// The round trip of the last probe, in microseconds; `None` without an answer.
+    /// The round-trip time of the last probe, in microseconds; `None` if it got no reply.
     pub round_trip: Option<u64>,
     /// The same as `round_trip`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_microseconds: Option<u64>,
-    /// The time for which nothing from this host has reached the node, in seconds; `None` if all
-    /// is well.
+    /// For how long nothing from this node has reached the other, in seconds; `None` if the path works.
     pub silent: Option<u64>,
     /// The same as `silent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -23,7 +22,7 @@ pub struct DataPath {
     pub arrives: bool,
 }
 
-/// The result of `vxmesh ping`. Times are round trips in microseconds; `None` without an answer.
+/// The result of `vxmesh ping`. Times are round-trip times in microseconds, and `None` if there was no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Ping {
@@ -55,14 +54,14 @@ pub struct Ping {
     /// The same as `data_back`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_back_microseconds: Option<u64>,
-    /// The largest IP packet that reaches the node, in bytes.
+    /// The path MTU to the node, in bytes.
     pub packet: Option<u16>,
-    /// The largest IP packet that the interfaces of both hosts allow.
+    /// The largest IP packet that the interfaces of both hosts allow, in bytes.
     pub packet_limit: u16,
 }
 
 impl Ping {
-    /// The first fault, and what to do. `here` stands for the host that has tried.
+    /// Describes the first fault and its remedy. `here` names the host that sent the probes.
     pub fn advice(&self, here: &str) -> Option<String> {
         let Ping { node, control_port, data_port, packet_limit, .. } = self;
         let closed = |port: String| Some(format!("{port} does not arrive: open it in firewalls and security groups"));
@@ -75,14 +74,15 @@ impl Ping {
             Ping { data_there: None, .. } => closed(format!("UDP {data_port} to {node}")),
             Ping { data_back: None, .. } => closed(format!("UDP {data_port} from {node}")),
             Ping { packet, .. } if *packet != Some(*packet_limit) => Some(format!(
-                "packets of {packet_limit} bytes do not arrive at {node}: containers use smaller ones, which are slower; repair the path, or give the interfaces of both hosts the MTU that it takes"
+                "packets of {packet_limit} bytes do not arrive at {node}: containers use smaller ones, which are \
+                 slower; repair the path, or give the interfaces of both hosts the MTU that it takes"
             )),
             _ => None,
         }
     }
 }
 
-/// How an endpoint answers a ping of the daemon's host.
+/// The result of pinging an endpoint from the daemon's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EndpointPing {
@@ -90,9 +90,9 @@ pub struct EndpointPing {
     pub name: String,
     /// The address that was pinged.
     pub address: IpAddr,
-    /// Whether the host has tried. Internal networks are out of its reach.
+    /// Whether a ping was sent. The host cannot reach internal networks.
     pub tried: bool,
-    /// The round trip in microseconds; `None` without an answer.
+    /// The round-trip time in microseconds; `None` if there was no reply.
     pub round_trip: Option<u64>,
     /// The same as `round_trip`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

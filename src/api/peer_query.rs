@@ -1,4 +1,5 @@
-//! What hosts ask each other for `top`, `flows`, `explain`, `capture` and `status`, as JSON. No part of the HTTP API.
+//! Peer queries: the JSON RPCs between nodes behind `top`, `flows`, `explain`, `capture` and `status`. They are not
+//! part of the HTTP API.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,22 +11,22 @@ use super::traffic::FlowFilter;
 use crate::core::tables::Id;
 use crate::wire::protocol::Protocol;
 
-/// A question about the receiver's own containers.
+/// A query to another node, mostly about that node's own containers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
-    /// The answer is [`super::Traffic`].
+    /// Returns [`super::Traffic`].
     Traffic,
-    /// The answer is the host's part of [`super::Flows`].
+    /// Returns the node's part of [`super::Flows`].
     Flows { filter: FlowFilter, after: Option<u64> },
-    /// The answer is [`super::Explanation`].
+    /// Returns [`super::Explanation`].
     Explain(Explain),
-    /// The answer is the addresses at which the container listens, or `None` for a virtual machine.
+    /// Returns the addresses of the container's listening sockets, or `None` for a VM.
     Listeners { endpoint: Id, protocol: Protocol },
-    /// The answer is [`super::Capture`].
+    /// Returns [`super::Capture`].
     Capture { endpoint: Id, request: CaptureRequest },
-    /// The answer is [`UnderlayAnswer`]. With `call_back`, the receiver first connects to the sender's advertised address.
-    /// A host with the token may ask this before it joins.
+    /// Returns [`UnderlayAnswer`]. With `call_back`, the receiver first connects to the sender's advertised address. A
+    /// host that has the join token may send this before it joins.
     Underlay { call_back: bool },
 }
 
@@ -33,8 +34,8 @@ pub(crate) enum Question {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UnderlayAnswer {
     pub(crate) data_port: u16,
-    /// The source address of the sender's connection.
+    /// The source address of the sender's connection, as the receiver sees it.
     pub(crate) source: Option<IpAddr>,
-    /// The address at which a call back got no answer.
+    /// The address at which the callback failed.
     pub(crate) unreached: Option<SocketAddr>,
 }

@@ -1,4 +1,4 @@
-//! Services.
+//! Services: load balancing over virtual IPs, backends and published ports.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use crate::core::balance::Scheduler;
 use crate::core::named;
 use crate::core::tables::{Health, Mode, Published};
 
-/// A service.
+/// A named group of backends, with DNS records and, in mode `vip`, a virtual IP on each of its networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Service {
@@ -21,21 +21,21 @@ pub struct Service {
     pub created: String,
     /// The records that DNS has for the service's name.
     pub mode: Known<Mode>,
-    /// How an endpoint is chosen for a new flow.
+    /// The load-balancing algorithm, which picks a backend for each new flow.
     pub scheduler: Known<Scheduler>,
-    /// The time for which a client keeps its endpoint, in seconds.
+    /// Session affinity: for how long a client sticks to its backend, in seconds.
     pub affinity: Option<u32>,
     /// The same as `affinity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_seconds: Option<u32>,
     /// The health check.
     pub health: Option<Known<Health>>,
-    /// How long a detach waits for running flows to end, in seconds.
+    /// The drain timeout: how long a detach waits for existing flows to end, in seconds.
     pub drain: u32,
     /// The same as `drain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_seconds: Option<u32>,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
     /// Published ports.
     pub published: Vec<Known<Published>>,
@@ -44,7 +44,7 @@ pub struct Service {
     pub closed: Vec<ClosedPort>,
     /// The service's networks.
     pub networks: Vec<ServiceNetwork>,
-    /// The number of endpoints that take new flows.
+    /// The number of backends that accept new flows.
     pub ready: usize,
     /// The endpoints on all hosts, by network and name.
     pub backends: Vec<Backend>,
@@ -89,7 +89,7 @@ pub struct Backend {
     pub addresses: Vec<IpAddr>,
     /// The name of the endpoint's host.
     pub node: String,
-    /// The endpoint's share of new flows; 0 means none.
+    /// The load-balancing weight; 0 means no new flows.
     pub weight: u16,
     /// The endpoint's state.
     pub state: BackendState,
@@ -104,15 +104,15 @@ named! {
     #[cfg_attr(test, derive(schemars::JsonSchema))]
     #[serde(rename_all = "snake_case")]
     pub enum BackendState {
-        /// The endpoint takes new flows, if its weight is not 0.
+        /// The endpoint accepts new flows, unless its weight is 0.
         Ready = "ready",
-        /// The first health check has not ended.
+        /// The first health check has not finished.
         Starting = "starting",
         /// The endpoint has failed its health checks.
         Unhealthy = "unhealthy",
-        /// The endpoint will soon be detached.
+        /// The endpoint accepts no new flows, and is about to be detached.
         Draining = "draining",
-        /// The endpoint's host does not answer, or exchanges no frames with the asked host.
+        /// The endpoint's node is down, or the data path between it and the queried node does not work.
         Away = "host away",
         /// The service is not on the endpoint's network.
         OffNetwork = "off network",
@@ -130,7 +130,7 @@ pub struct Membership {
     pub name: String,
     /// The service's id.
     pub id: String,
-    /// The endpoint's share of new flows; 0 means none.
+    /// The load-balancing weight; 0 means no new flows.
     pub weight: u16,
     /// The endpoint's state.
     pub state: BackendState,

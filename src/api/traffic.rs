@@ -1,6 +1,7 @@
-//! Connections and their traffic. Fields have the names of Hubble's flows where they mean the same.
+//! Flow observability: connections and traffic statistics. Fields are named as in Hubble's flows where they mean the
+//! same.
 //!
-//! Bytes count the data only, without the headers of Ethernet, IP, TCP and UDP.
+//! Byte counts are payload only, without Ethernet, IP, TCP and UDP headers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::{named, traffic};
 
 named! {
-    /// The kind of a connection's end.
+    /// What is at one end of a connection.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[cfg_attr(test, derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
@@ -21,11 +22,11 @@ named! {
         Service = "service",
         /// A host of the cluster, by its own address.
         Host = "host",
-        /// A network's gateway. Programs of hosts appear with this address, too.
+        /// A network's gateway. Processes on a host appear with this address, too.
         Gateway = "gateway",
         /// An address outside the cluster.
         Outside = "outside",
-        /// All addresses that a container has too many of to list them.
+        /// The aggregate of the peers that a container has too many of to list one by one.
         Others = "others",
         /// Another address of a network, or a kind of a later version.
         #[serde(other)]
@@ -37,7 +38,7 @@ named! {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Party {
-    /// The kind.
+    /// What this end is.
     pub kind: PartyKind,
     /// The name, or else the address.
     pub name: String,
@@ -75,7 +76,7 @@ named! {
         Dropped = "dropped",
         /// The destination, or a router on the way, has refused the connection.
         Refused = "refused",
-        /// Nobody answers.
+        /// The destination does not reply.
         Unanswered = "unanswered",
         /// A verdict of a later version.
         #[serde(other)]
@@ -92,12 +93,12 @@ pub struct Fate {
     /// The name of the drop reason, as in `vxmesh status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drop_reason_desc: Option<String>,
-    /// The cause in words; `None` if the packets pass.
+    /// The cause, for display; `None` if the packets are forwarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// Bytes and packets of both directions. A connection's client is the one that sends.
+/// Byte and packet counters for both directions. For a connection, "sent" is from the client to the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Amounts {
@@ -135,13 +136,13 @@ impl From<traffic::Traffic> for Amounts {
 pub struct Flow {
     /// The time of the first packet: RFC 3339, UTC.
     pub time: String,
-    /// The host that has seen the connection: the client's, if the client is a container.
+    /// The node that reports the connection: the client's, if the client is a container.
     pub node_name: String,
-    /// `EGRESS` if that host's container is the client, else `INGRESS`.
+    /// `EGRESS` if the client is a container on that node, else `INGRESS`.
     pub traffic_direction: String,
     /// The client.
     pub source: Party,
-    /// The server: the backend, if a service has chosen one.
+    /// The server; for a virtual IP, the chosen backend.
     pub destination: Party,
     /// The service that the client has called.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -154,7 +155,7 @@ pub struct Flow {
     /// The connection's outcome.
     #[serde(flatten)]
     pub fate: Fate,
-    /// Whether the connection goes on.
+    /// Whether the connection is still open.
     pub open: bool,
     /// The time from the first packet to the last.
     pub duration_seconds: f64,
@@ -169,7 +170,7 @@ pub struct Flow {
 pub struct FlowAddresses {
     /// The client's address.
     pub source: IpAddr,
-    /// The address that the client has called, such as a virtual IP. For a client outside, the container's address.
+    /// The address that the client connected to, such as a virtual IP. For an external client, the container's address.
     pub destination: IpAddr,
     /// The address of the backend behind `destination`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -191,10 +192,10 @@ pub struct FlowPorts {
     pub destination_port: Option<u16>,
 }
 
-/// The most connections in one answer.
+/// The maximum number of connections in one response.
 pub const MOST_FLOWS: usize = 3000;
 
-/// Conditions for connections in a list. All conditions must hold.
+/// Filters a list of connections. A connection must match all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -202,16 +203,17 @@ pub struct FlowFilter {
     /// The client: the name of a container, service or host, an address, or `outside`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The server, likewise.
+    /// The server, in the same forms as `from`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Only connections whose packets do not pass.
+    /// Only connections that were dropped, refused or unanswered.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// Only so many, the latest ones; at most and by default [`MOST_FLOWS`].
+    /// Only the latest this many; at most, and by default, [`MOST_FLOWS`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<usize>,
-    /// [`Flows::next`] of an answer before. Only connections that have ended since, or have turned out to last.
+    /// A cursor: [`Flows::next`] of an earlier response. Only connections that have since ended, or have been reported
+    /// as still open.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
 }
@@ -220,23 +222,23 @@ pub struct FlowFilter {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Flows {
-    /// The connections, by the time of their first packets.
+    /// The connections, sorted by the time of their first packets.
     pub flows: Vec<Flow>,
-    /// The number of further connections that fit the filter.
+    /// The number of matching connections that were omitted.
     pub left_out: u64,
-    /// The value for [`FlowFilter::after`].
+    /// The cursor to pass as [`FlowFilter::after`].
     pub next: String,
     /// Hosts whose connections are not in the list.
     pub missing: Vec<MissingNode>,
 }
 
-/// A host without an answer.
+/// A node that did not answer the query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MissingNode {
     /// The host's name.
     pub node_name: String,
-    /// Why not.
+    /// Why there is no answer.
     pub reason: String,
 }
 
@@ -268,21 +270,21 @@ pub struct ContainerTraffic {
     /// The traffic since the attach, or since the daemon's start.
     #[serde(flatten)]
     pub amounts: Amounts,
-    /// The container's present connections.
+    /// The number of the container's open connections.
     pub connections: u64,
-    /// The container's connections of the last minute that have not come about.
+    /// The number of connection attempts by the container that failed in the last minute.
     pub refused: u64,
 }
 
 impl ContainerTraffic {
-    /// Sorts the busiest container first.
+    /// A sort key that puts the busiest container first.
     pub fn order(&self) -> impl Ord + '_ {
         let rate = self.sent_bytes_per_second.saturating_add(self.received_bytes_per_second);
         (std::cmp::Reverse((rate, self.last_minute_bytes)), &self.container)
     }
 }
 
-/// All connections of a minute that differ only in the client's port.
+/// An aggregate of the last minute's connections that differ only in the client's port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Link {
@@ -293,10 +295,10 @@ pub struct Link {
     /// The service that the client has called.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_service: Option<CalledService>,
-    /// As [`FlowAddresses::destination`], if the client is a container and the server is not among the others.
+    /// As [`FlowAddresses::destination`], if the client is a container and the server is not of kind `others`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_ip: Option<IpAddr>,
-    /// As the key of [`Flow::l4`]; `None` for the others.
+    /// As the key of [`Flow::l4`]; `None` if one end is of kind `others`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// The server's port.

@@ -1,3 +1,5 @@
+//! `vxmesh network verify`: tests that a network's traffic is encrypted, and that replays and forgeries are dropped.
+
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -16,7 +18,7 @@ pub struct Verify {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Verification {
-    /// The network.
+    /// The network's name.
     pub network: String,
     /// Whether every check with every host passed.
     pub passed: bool,
