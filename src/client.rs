@@ -1,5 +1,31 @@
-//! A client of the API: HTTP/1.1 over the daemon's unix socket, one connection for each request,
-//! and errors as sentences.
+//! A blocking client for the daemon's HTTP API.
+//!
+//! [`crate::api`] lists the routes, with the types of their requests and responses. [`path()`] builds a route's path,
+//! and [`Client`] sends the request:
+//!
+//! ```no_run
+//! use vxmesh::api;
+//! use vxmesh::client::{Client, path};
+//!
+//! # fn main() -> anyhow::Result<()> {
+//! let client = Client::new(api::DEFAULT_SOCKET.into())?;
+//! let request = api::NetworkCreate { name: "blue".to_owned(), ..Default::default() };
+//! let network: api::Network = client.post(&path(&["networks"]), &request)?;
+//! println!("{} has MTU {}", network.name, network.mtu);
+//! client.delete(&path(&["networks", &network.id]))?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `examples/attach.rs` is a whole program that also attaches a network namespace.
+//!
+//! # Errors and timeouts
+//!
+//! An error's text is meant for the user; for a rejected request, it is the daemon's [`api::Error::message`]. If the
+//! daemon runs another version and does not know the request, the error downcasts to [`Unknown`].
+//!
+//! Each request opens a connection of its own, and waits up to 0.8 s for a daemon that is starting. A request times out
+//! after 60 s, or after about 10 s if the daemon is frozen.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,24 +43,22 @@ use tokio::time::timeout;
 
 use crate::api;
 
-/// Longer than any request takes the daemon, except a detach that waits for flows.
+/// Longer than any request takes, except a detach that drains flows.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A request that takes longer than this may have met a frozen daemon.
+/// While a request is pending, the daemon's liveness is probed at this interval.
 const SLOW: Duration = Duration::from_secs(2);
-/// How long a daemon that is not frozen may take to answer a request that needs no work.
+/// A daemon that takes longer to answer a trivial request counts as frozen.
 const SILENCE: Duration = Duration::from_secs(8);
 
-/// How long a daemon may take to open its socket, after a start or in a restart. Scripts hear
-/// within a second that no daemon runs.
+/// How long a starting or restarting daemon may take to open its socket. Under a second, so that scripts fail fast if
+/// no daemon runs.
 const STARTING: Duration = Duration::from_millis(800);
-/// The time between two attempts to connect.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// This program's version.
 const OWN: &str = env!("CARGO_PKG_VERSION");
 
-/// The daemon is older than this program, and does not know a request.
+/// The error for a request that the daemon does not know, because it runs an older version than this client.
 #[derive(Debug, thiserror::Error)]
 #[error("the daemon still runs vxmesh {0}, which does not know this request of vxmesh {OWN}: restart the daemon")]
 pub struct Unknown(String);
@@ -45,7 +69,9 @@ struct Version {
     version: String,
 }
 
-/// A client of one daemon. Its calls block.
+/// A client of one daemon.
+///
+/// Calls block on a Tokio runtime of the client's own, so they panic inside an async task: use `spawn_blocking` there.
 #[derive(Debug)]
 pub struct Client {
     socket: PathBuf,
@@ -53,7 +79,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the daemon behind `socket`; nothing is connected yet.
+    /// Creates a client for the daemon that listens at `socket`, usually [`api::DEFAULT_SOCKET`]. Does not connect yet.
     pub fn new(socket: PathBuf) -> anyhow::Result<Client> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Client { socket, runtime })
@@ -64,12 +90,13 @@ impl Client {
         &self.socket
     }
 
-    /// Reads the object at `path`.
+    /// Sends a GET request, and decodes the response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         self.decode(&self.call(Method::GET, path, Bytes::new())?)
     }
 
-    /// Reads the object at `path` if a daemon is there and answers within `patience`.
+    /// As [`Client::get`], with `patience` as the timeout and without waiting for a daemon to start. Returns `None` on
+    /// any failure.
     pub fn get_soon<T: DeserializeOwned>(&self, path: &str, patience: Duration) -> Option<T> {
         let request = Request::get(path).header(header::HOST, "vxmesh").body(Full::default());
         let request = request.ok()?;
@@ -81,17 +108,17 @@ impl Client {
         if status.is_success() { serde_json::from_slice(&body).ok() } else { None }
     }
 
-    /// Posts `body` to `path`, and reads the answer.
+    /// Sends a POST request with `body` as JSON, and decodes the response.
     pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         self.decode(&self.call(Method::POST, path, serde_json::to_vec(body)?.into())?)
     }
 
-    /// Posts nothing to `path`, and reads the answer.
+    /// Sends a POST request without a body, and decodes the response.
     pub fn ask<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         self.decode(&self.call(Method::POST, path, Bytes::new())?)
     }
 
-    /// Posts `body` to `path`, which answers with nothing but success.
+    /// Sends a POST request with `body` as JSON, for a route whose response has no body.
     pub fn tell(&self, path: &str, body: &impl Serialize) -> anyhow::Result<()> {
         self.call(Method::POST, path, serde_json::to_vec(body)?.into()).map(drop)
     }
@@ -106,13 +133,12 @@ impl Client {
         self.call(Method::DELETE, path, Bytes::new()).map(drop)
     }
 
-    /// As [`Client::delete`], for a request that may take the daemon as long as `patience`, and a
-    /// little longer.
+    /// As [`Client::delete`], with the timeout extended by `patience`. Use it to detach a backend that drains.
     pub fn delete_in_time(&self, path: &str, patience: Duration) -> anyhow::Result<()> {
         self.call_for(patience + PATIENCE, Method::DELETE, path, Bytes::new()).map(drop)
     }
 
-    /// The body of a successful answer; anything else is an error.
+    /// Returns the body of a 2xx response. Any other status is an error.
     fn call(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         self.call_for(PATIENCE, method, path, body)
     }
@@ -152,11 +178,11 @@ impl Client {
         {
             return Err(Unknown(theirs).into());
         }
-        // The message can quote another host, which must not write lines of its own.
+        // The message can quote another node, which must not be able to inject lines into the output.
         bail!("{}", error.message.replace('\n', " "))
     }
 
-    /// The daemon's version, if it is not this program's.
+    /// The daemon's version, if it differs from this client's.
     fn other_version(&self) -> Option<String> {
         let status: Version = self.get_soon(&path(&["status"]), SILENCE)?;
         Some(status.version).filter(|theirs| theirs != OWN)
@@ -165,17 +191,18 @@ impl Client {
     fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
         serde_json::from_slice(body).map_err(|e| match self.other_version() {
             Some(theirs) => anyhow!(
-                "this program is vxmesh {OWN} and cannot read this answer of the daemon, which runs vxmesh {theirs}: use one version for both"
+                "this program is vxmesh {OWN} and cannot read this answer of the daemon, which runs vxmesh {theirs}: \
+                 use one version for both"
             ),
-            None => anyhow!(e).context("the daemon's answer makes no sense"),
+            None => anyhow!(e).context("cannot decode the daemon's response"),
         })
     }
 
-    /// Returns when the daemon does not even answer a request that needs no work.
+    /// Completes once the daemon fails a liveness probe.
     async fn frozen(&self) {
         loop {
             tokio::time::sleep(SLOW).await;
-            // There is nothing at `/`, and the daemon says so at once.
+            // `/` has no route, so a live daemon returns 404 at once.
             if timeout(SILENCE, self.exchange(Request::new(Full::default()))).await.is_err() {
                 return;
             }
@@ -201,7 +228,7 @@ impl Client {
             let body = response.into_body().collect().await.with_context(lost)?.to_bytes();
             Ok((status, body))
         };
-        // The connection only moves bytes while it is polled. `receive` reports its errors.
+        // hyper's connection future does the I/O, so it must be polled too. Its errors surface through `receive`.
         tokio::pin!(connection, receive);
         tokio::select! {
             biased;
@@ -210,7 +237,7 @@ impl Client {
         }
     }
 
-    /// Connects to the daemon, and waits [`STARTING`] for one that is about to listen.
+    /// Connects to the daemon, retrying for [`STARTING`] in case it is about to listen.
     async fn connect(&self) -> io::Result<UnixStream> {
         let end = Instant::now() + STARTING;
         loop {
@@ -225,7 +252,8 @@ impl Client {
         let socket = self.socket.display();
         match error.kind() {
             _ if is_absent(&error) => anyhow!(
-                "the daemon does not answer at {socket}: start it with \"vxmesh daemon\" or name its socket with --socket"
+                "the daemon does not answer at {socket}: start it with \"vxmesh daemon\" or name its socket with \
+                 --socket"
             ),
             io::ErrorKind::PermissionDenied => anyhow!(
                 "permission denied at {socket}: run this as root or as a member of the group that owns the socket"
@@ -235,12 +263,12 @@ impl Client {
     }
 }
 
-/// Whether no daemon listens at a socket: there is no file, or one that a killed daemon left.
+/// Whether no daemon listens: the socket file is missing (ENOENT), or was left by a killed daemon (ECONNREFUSED).
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
 
-/// The path under `/v1` with these segments, which may have any characters.
+/// Joins `segments` into a path under `/v1`, and percent-encodes each: `["networks", "web"]` gives `/v1/networks/web`.
 pub fn path(segments: &[&str]) -> String {
     segments.iter().fold("/v1".to_owned(), |path, segment| path + "/" + &encode(segment))
 }
@@ -255,7 +283,10 @@ pub fn encode(text: &str) -> String {
     })
 }
 
-/// Whether a daemon does not know a request, or a part of it.
+/// Whether the daemon does not know the route, the method, or a field or variant of the request.
+///
+/// Errors carry no code, so this matches their text: that of `unknown_path` in `daemon::server`, and serde's. Released
+/// daemons send these words, so they must stay.
 fn is_unknown(status: StatusCode, message: &str) -> bool {
     match status {
         StatusCode::NOT_FOUND => message.starts_with("there is nothing at "),
