@@ -1,4 +1,4 @@
-//! Says whether a container listens where a connection arrives.
+//! The `listener` step: does the destination container have a socket that accepts the connection?
 
 use std::net::SocketAddr;
 
@@ -6,17 +6,18 @@ use crate::core::tables::listed;
 use crate::host::names;
 use crate::wire::protocol::Protocol;
 
-/// Finds the socket that takes a connection to `to`. The error has what was found instead, and the problem.
+/// Finds the socket that would accept a connection to `to`. The error has what was found instead, and the problem.
 pub(super) fn check(
     name: &str,
     sockets: &[SocketAddr],
     to: SocketAddr,
     protocol: Protocol,
 ) -> Result<String, (String, String)> {
+    // Skip vxmesh's own DNS sockets at 127.0.0.11.
     let sockets = sockets.iter().filter(|at| at.ip() != names::ADDRESS);
     let port = format!("{}/{protocol}", to.port());
     let at_port = sockets.clone().filter(|at| at.port() == to.port());
-    // A socket at `::` takes IPv4 too, as a rule.
+    // Assume that a socket bound to `::` is dual-stack, that is, without IPV6_V6ONLY.
     let takes = |at: &&SocketAddr| at.ip() == to.ip() || at.ip().is_unspecified() && (at.is_ipv6() || to.is_ipv4());
     if let Some(at) = at_port.clone().find(takes) {
         return Ok(format!("{name} listens at {at}"));

@@ -1,12 +1,13 @@
-//! `vxmesh explain`: the steps from a container to a destination. The container's host takes them, because it has the
-//! container's names, rules and paths. Only the destination's host knows where a container listens.
+//! `vxmesh explain`: traces the path from a container to a destination, step by step. It runs on the container's node,
+//! which has the DNS view, the egress rules and the data paths that apply. Listening sockets are queried from the
+//! destination's node.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `source` | the container and its networks |
-//! | `name`, `route`, `listener` | the judgement of one step each, without I/O |
-//! | `walk` | all steps in their order, with pings, questions and a connection |
-//! | `story` | the steps so far |
+//! | `name`, `route`, `listener` | one step each, without I/O |
+//! | `walk` | runs the steps in order, with pings, peer queries and a TCP connect |
+//! | `story` | collects the results |
 
 mod listener;
 mod name;
@@ -26,7 +27,7 @@ use crate::api::{self, Destination, Explanation};
 use crate::host::error::Error;
 
 impl Control {
-    /// Explains the way from a container of any host.
+    /// Traces the path from a container on any node.
     pub(super) async fn explain(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         request.to.parse::<Destination>().map_err(Error::invalid)?;
         let (name, node) = {
@@ -47,14 +48,14 @@ impl Control {
         Ok(answer.unwrap_or_else(|why| self.without_source(&name, why.to_string())))
     }
 
-    /// The explanation for a container whose host does not tell.
+    /// The explanation if the source container's node does not answer.
     fn without_source(&self, name: &str, why: String) -> Explanation {
         let mut story = self.story();
         story.fail("source", format!("the host of {name} gives no explanation"), why);
         story.told
     }
 
-    /// Explains the way from a container of this host.
+    /// Traces the path from a local container.
     pub(super) async fn explain_here(self: &Arc<Self>, request: &api::Explain) -> Result<Explanation, Error> {
         let to = request.to.parse().map_err(Error::invalid)?;
         let source = {
@@ -65,7 +66,7 @@ impl Control {
             Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))
         })?;
         let mut walk = Walk { control: self, source, to, story: self.story() };
-        // The story has the failure.
+        // A failure is already recorded as the last step.
         let _ = walk.run().await;
         Ok(walk.story.told)
     }

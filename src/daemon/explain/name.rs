@@ -1,4 +1,4 @@
-//! Says why a name has no address for a container.
+//! The `name` step after DNS has failed: finds out why a name does not resolve for a container.
 
 use std::net::IpAddr;
 
@@ -9,15 +9,15 @@ use crate::core::node::Host;
 use crate::core::tables::{Id, Network};
 use crate::host::names::Unresolved;
 
-/// The tables' record for a name without addresses in DNS.
+/// What the tables have under a name that does not resolve.
 pub(super) enum Known {
-    /// A service, and its common network with the container.
+    /// A service, and the network that it shares with the container.
     Service(Id, Id),
-    /// A container of a host that does not answer.
+    /// A container whose node is down.
     Away(IpAddr),
 }
 
-/// Looks for a name in the tables. Fails if the container cannot see anything of that name.
+/// Looks a name up in the tables. Fails the step unless it is on one of the container's networks.
 pub(super) fn look_closer(
     story: &mut Story,
     (host, now): (&Host, Now),
@@ -78,7 +78,8 @@ fn unknown(source: &Source, name: &str, why: Unresolved) -> String {
             format!("{inside}, and the resolvers outside give no address: {lists}")
         }
         Unresolved::Silence => format!(
-            "{inside}, and the resolvers outside do not answer: check the name, and the host's /etc/resolv.conf or `daemon --dns`"
+            "{inside}, and the resolvers outside do not answer: \
+             check the name, and the host's /etc/resolv.conf or `daemon --dns`"
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! Follows an address through the tables and the plan, as the switch would: to containers, or to the outside.
+//! The `route` step: looks an address up in the tables and the plan, as the switch would. It leads to a container, a
+//! service, or egress.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +20,7 @@ pub(super) struct Target {
     pub(super) name: String,
     pub(super) network: Id,
     pub(super) address: IpAddr,
-    /// `None` for this host.
+    /// `None` for a local container.
     pub(super) node: Option<NodeId>,
 }
 
@@ -31,17 +32,16 @@ impl Target {
     }
 }
 
-/// Where an address leads.
 #[derive(Clone, Debug)]
 pub(super) enum Lead {
     Container(Target),
     /// A service, and the network.
     Service(Id, Id),
-    /// The outside, or a machine that the cluster does not know.
+    /// An external address, a shared address, or one behind a foreign VTEP.
     Elsewhere,
 }
 
-/// The state that the steps read.
+/// The state that a route lookup reads.
 pub(super) struct Map<'a> {
     pub(super) host: &'a Host,
     pub(super) plan: &'a Plan,
@@ -50,7 +50,7 @@ pub(super) struct Map<'a> {
 }
 
 impl Map<'_> {
-    /// Where the container's packets to an address go, and to which port there.
+    /// Where the container's packets to `to` go, and the destination port after any DNAT.
     pub(super) fn route(&self, story: &mut Story, to: SocketAddr, protocol: Protocol) -> Result<(Lead, u16), Stop> {
         let (ip, legs) = (to.ip(), &self.source.legs);
         let is_near = |network: &Network| {
@@ -79,7 +79,7 @@ impl Map<'_> {
         Ok((Lead::Elsewhere, to.port()))
     }
 
-    /// Finds an address of a network.
+    /// Looks up an address inside a network. `via` prefixes the step's text.
     fn within(&self, story: &mut Story, network: &Network, ip: IpAddr, via: &str) -> Result<Lead, Stop> {
         let (host, name) = (self.host, &network.name);
         if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
@@ -95,7 +95,8 @@ impl Map<'_> {
         let planned = self.plan.network(network.vni);
         if planned.is_some_and(|planned| planned.is_gateway(ip)) {
             let problem = format!(
-                "{ip} is the gateway of network {name}, which only answers pings and DNS: call a container, or an address of a host"
+                "{ip} is the gateway of network {name}, which only answers pings and DNS: \
+                 call a container, or an address of a host"
             );
             return Err(story.fail("route", format!("{ip} is the gateway"), problem));
         }
@@ -108,7 +109,7 @@ impl Map<'_> {
         Err(story.fail("route", format!("nobody has {ip}"), problem))
     }
 
-    /// The exit of the network with the container's default route.
+    /// The egress of the network that has the container's default route.
     fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Exit, Stop> {
         let Source { name, legs, .. } = self.source;
         let has_family = |e: &Endpoint| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
@@ -117,15 +118,16 @@ impl Map<'_> {
         let exit = chosen.and_then(|(_, network)| self.plan.network(network.vni)?.exit.as_deref());
         let problem = match chosen {
             _ if open.count() == 0 => format!(
-                "{name} is only on internal networks ({}), which have no way out: attach it to another network too",
+                "{name} is only on internal networks ({}), which have no egress: attach it to another network too",
                 self.source.networks()
             ),
             None => format!(
-                "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update`, and attach the container again"
+                "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update`, and \
+                 attach the container again"
             ),
-            Some(_) => format!("host {} has no way out at present: `vxmesh status` there says why", story.here),
+            Some(_) => format!("host {} has no egress at present: `vxmesh status` there says why", story.here),
         };
-        exit.ok_or_else(|| story.fail("route", format!("no way to {ip}"), problem))
+        exit.ok_or_else(|| story.fail("route", format!("no route to {ip}"), problem))
     }
 }
 
@@ -133,10 +135,12 @@ fn closed(story: &Story, rules: &Rules, to: SocketAddr) -> String {
     let (ip, here) = (to.ip(), &story.here);
     match (Rules { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
         true => format!(
-            "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may reach it"
+            "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may \
+             reach it"
         ),
         false => format!(
-            "host {here} keeps {to} closed to containers, and no option opens it: it is a port of vxmesh, or no single machine has the address"
+            "host {here} keeps {to} closed to containers, and no option opens it: \
+             it is a port of vxmesh, or no single machine has the address"
         ),
     }
 }

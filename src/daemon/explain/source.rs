@@ -1,4 +1,4 @@
-//! The container that an explanation begins at.
+//! The source container of an explanation.
 
 use crate::core::Now;
 use crate::core::node::{Attachment, Host, Sandbox};
@@ -33,7 +33,7 @@ impl Source {
         matches!(self.place.sandbox, Sandbox::Tap(_))
     }
 
-    /// The container as DNS knows it.
+    /// The container's identity as a DNS client.
     pub(super) fn asker(&self) -> Asker {
         match self.is_machine() {
             true => Asker::Endpoint(self.legs[0].0.id),
@@ -51,7 +51,7 @@ impl Source {
     }
 }
 
-/// The endpoint that a user means. A container may have one name on several networks.
+/// Resolves a name or id to an endpoint. A name that one container has on several networks is not ambiguous here.
 pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a Endpoint, Refusal> {
     let found = host.endpoint(now, reference);
     let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));

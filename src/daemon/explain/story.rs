@@ -1,12 +1,11 @@
-//! The steps of an explanation so far.
+//! Collects the steps of an explanation.
 
 use crate::api::{Explanation, Step, StepResult};
 
-/// A step has failed, and no further one is tried.
+/// A step has failed, so the later ones are skipped.
 #[derive(Debug)]
 pub(super) struct Stop;
 
-/// Collects the steps.
 #[derive(Debug)]
 pub(super) struct Story {
     /// This host's name.
@@ -15,13 +14,13 @@ pub(super) struct Story {
 }
 
 impl Story {
-    /// Adds a step that another host has looked at.
+    /// Adds a step that `node` has performed.
     pub(super) fn add(&mut self, step: &str, node: &str, result: StepResult, found: String) {
         let (step, node_name) = (step.to_owned(), node.to_owned());
         self.told.steps.push(Step { step, node_name, result, found });
     }
 
-    /// Adds a step of this host.
+    /// Adds a step that this node has performed.
     pub(super) fn note(&mut self, step: &str, result: StepResult, found: impl Into<String>) {
         self.add(step, &self.here.clone(), result, found.into());
     }
@@ -30,7 +29,7 @@ impl Story {
         self.note(step, StepResult::Ok, found);
     }
 
-    /// Adds a failed step, which ends the explanation. `problem` says the cause, and what to do.
+    /// Adds a failed step, which ends the explanation. `problem` gives the cause and its remedy.
     pub(super) fn fail(&mut self, step: &str, found: impl Into<String>, problem: String) -> Stop {
         self.note(step, StepResult::Failed, found);
         self.told.problem = Some(problem);

@@ -1,4 +1,4 @@
-//! Takes the steps of an explanation, on the host of its container.
+//! Runs the steps of an explanation in order, on the source container's node.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,12 +25,12 @@ use crate::host::names::{Unresolved, look_up};
 use crate::host::sockets;
 use crate::wire::protocol::Protocol;
 
-/// Most containers behind one destination that are looked at.
+/// At most this many containers behind one destination are checked.
 const TARGETS: usize = 8;
-/// How long the resolvers may take, and a connection.
+/// Applies to the DNS lookup, and to the TCP connect.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// One explanation under way.
+/// One explanation in progress.
 pub(super) struct Walk<'a> {
     pub(super) control: &'a Arc<Control>,
     pub(super) source: Source,
@@ -39,7 +39,7 @@ pub(super) struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Takes all steps, up to the first that fails.
+    /// Runs the steps until one fails.
     pub(super) async fn run(&mut self) -> Result<(), Stop> {
         let addresses =
             self.source.legs.iter().map(|(e, network)| {
@@ -70,7 +70,7 @@ impl Walk<'_> {
         }
         let to = SocketAddr::new(called, port);
         let connected = self.connect(to, protocol).await;
-        // A container's own firewall may lead a port to another one.
+        // Without a listener on the port, the connect can still succeed if the container's own firewall redirects it.
         let is_served = targets.len() == 1 && connected.is_ok();
         self.listeners(&targets, protocol, is_served).await?;
         self.tell_connection(to, connected, targets.first().map(|(target, _)| &*target.name))
@@ -97,7 +97,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Where the addresses lead. A name outside counts with its first address only.
+    /// Routes each address. For an external name, only the first address is checked.
     fn route(&mut self, addresses: &[IpAddr], port: u16, protocol: Protocol) -> Result<Vec<(Lead, u16)>, Stop> {
         let (state, plan) = (self.control.lock(), self.control.plan.load());
         let map = Map { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
@@ -111,7 +111,7 @@ impl Walk<'_> {
         Ok(leads)
     }
 
-    /// The containers behind a lead. A service's backends must have the family of the `called` address.
+    /// The containers that `lead` stands for. A service's backends must have the address family of `called`.
     fn targets(&mut self, lead: Lead, called: Option<IpAddr>) -> Result<Vec<Target>, Stop> {
         let (service, network) = match lead {
             Lead::Container(target) => return Ok(vec![target]),
@@ -140,7 +140,7 @@ impl Walk<'_> {
         Ok(ready)
     }
 
-    /// Tries the ways to the targets' hosts.
+    /// Pings the nodes of the targets.
     async fn paths(&mut self, targets: &[(Target, u16)]) -> Result<(), Stop> {
         let nodes = targets.iter().filter_map(|(target, _)| Some((target.node?, target.network)));
         let nodes: BTreeMap<NodeId, Id> = nodes.collect();
@@ -176,7 +176,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Why this host has no session with another one, if a network needs one.
+    /// If `network` is encrypted and there is no session with `node`, the reason.
     async fn lack_of_session(&self, node: &str, network: &Id) -> Option<String> {
         let control = network.is_encrypted().then(|| self.control.clone())?;
         let status = blocking(move || Ok(control.status())).await.ok()?;
@@ -184,7 +184,7 @@ impl Walk<'_> {
         shown.unreachable.into_iter().find(|lack| lack.node == node).map(|lack| lack.reason)
     }
 
-    /// Asks the targets' hosts where their containers listen.
+    /// Queries the targets' nodes for their containers' listening sockets.
     async fn listeners(&mut self, targets: &[(Target, u16)], protocol: Protocol, is_served: bool) -> Result<(), Stop> {
         let control = self.control;
         let asked = targets.iter().map(|(target, _)| sockets_of(control, target, protocol));
@@ -211,8 +211,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Connects from the container's namespace, and closes at once. Returns the time, or the kind of the error:
-    /// `Unsupported` if no connection can be tried.
+    /// Opens a TCP connection from the container's namespace, and closes it at once. Returns the handshake's duration.
+    /// Fails with `Unsupported` if it cannot even try.
     async fn connect(&self, to: SocketAddr, protocol: Protocol) -> Result<Duration, ErrorKind> {
         if protocol != Protocol::Tcp || self.source.is_machine() {
             return Err(ErrorKind::Unsupported);
@@ -276,7 +276,8 @@ async fn sockets_of(
 fn no_backend(service: &str, network: &str, backends: &[api::Backend]) -> String {
     match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
         Some((name, reason)) => format!(
-            "no backend of service {service} takes connections ({name}: {reason}): `vxmesh service inspect {service}` shows all"
+            "no backend of service {service} takes connections ({name}: {reason}): \
+             `vxmesh service inspect {service}` shows all"
         ),
         None => format!("service {service} has no backend on network {network}: attach one with --service {service}"),
     }
