@@ -1,4 +1,4 @@
-//! `vxmesh capture`: the frames of a container of any host.
+//! `vxmesh capture`: packet capture for an endpoint on any node.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::host::config::RemoteCapture;
 use crate::host::error::{Error, blocking};
 
 impl Control {
-    /// Begins a capture, or returns its next frames. The caller must be root.
+    /// Starts a capture, or returns its next frames. The caller has checked that the client is root.
     pub(super) async fn capture(
         self: &Arc<Self>,
         reference: &str,
@@ -30,7 +30,7 @@ impl Control {
         self.inquire(&node, &Question::Capture { endpoint, request }).await
     }
 
-    /// As [`Control::capture`], for an endpoint of this host. `by` is the other host that asks. Blocks.
+    /// As [`Control::capture`], for a local endpoint. `by` is the requesting peer, if any. Blocks.
     pub(super) fn capture_here(
         &self,
         id: Id,
@@ -57,7 +57,8 @@ impl Control {
         };
         if let Some((frames, value)) = refusal {
             return Err(Error::conflict(format!(
-                "host {host} gives other hosts no {frames}: capture on {host}, or start its daemon with --remote-capture {value}"
+                "host {host} gives other hosts no {frames}: capture on {host}, or start its daemon with \
+                 --remote-capture {value}"
             )));
         }
         let id = captures.begin(self, id, owner)?;

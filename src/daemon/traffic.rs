@@ -1,4 +1,4 @@
-//! `vxmesh top` and `vxmesh flows`: asks all hosts at once, and joins their answers.
+//! `vxmesh top` and `vxmesh flows`: queries all nodes concurrently, and merges their responses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,12 +14,10 @@ use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::host::error::{Error, blocking};
 
-/// Most hosts that are asked at a time.
 const AT_ONCE: usize = 64;
-/// Most large links in an answer, and most refused ones.
+/// The limit on forwarded links in a response, and separately on failed ones.
 const LINKS: usize = 1000;
 
-/// Another host's answer.
 struct Told<T> {
     node: NodeId,
     name: String,
@@ -34,7 +32,7 @@ impl Control {
         let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| Question::Traffic));
         let mut all = api::Traffic { missing, ..here? };
         for Told::<api::Traffic> { name, mut answer, .. } in told {
-            // A host speaks for its own containers only.
+            // A node may report only its own containers.
             answer.containers.iter_mut().for_each(|c| c.container.node_name = Some(name.clone()));
             let is_its = |party: &api::Party| party.node_name.as_ref() == Some(&name);
             answer.links.retain(|link| is_its(&link.source) || is_its(&link.destination));
@@ -55,7 +53,7 @@ impl Control {
     /// The connections of all hosts that pass a filter.
     pub(super) async fn flows(self: &Arc<Self>, mut filter: api::FlowFilter) -> Result<api::Flows, Error> {
         let mut cursors = filter.after.take().map(|text| read_cursors(&text)).transpose()?;
-        // A follower hears all of a host that has joined meanwhile.
+        // A node without a cursor has joined since the last request: fetch all its connections.
         let after = |node: &NodeId| cursors.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at));
         let me = self.lock().host.machine.me();
         let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
@@ -78,7 +76,7 @@ impl Control {
         Ok(all)
     }
 
-    /// Asks all other members. Returns their answers, and those without one.
+    /// Queries all other members. Returns the responses, and the nodes that gave none.
     async fn ask_others<T: DeserializeOwned>(
         &self,
         question: &(dyn Fn(&NodeId) -> Question + Sync),
@@ -101,12 +99,12 @@ impl Control {
     }
 }
 
-/// A node in the text of [`api::Flows::next`].
+/// A node's key in the cursor [`api::Flows::next`].
 fn key(node: &NodeId) -> String {
     format!("{:.12}", node.to_string())
 }
 
-/// The number of the last known connection of each node.
+/// Parses a cursor into the number of the last connection seen from each node.
 fn read_cursors(text: &str) -> Result<BTreeMap<String, u64>, Error> {
     let read = |part: &str| {
         let (node, at) = part.split_once('-')?;

@@ -1,4 +1,4 @@
-//! The captures that run on this host. A reader asks for frames again and again, and a capture without a reader ends.
+//! The packet captures running on this node. Readers poll for frames, and a capture that nobody polls expires.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,16 +12,15 @@ use crate::daemon::state::{Shared, locked, new_id};
 use crate::dataplane::{Capture, Captured};
 use crate::host::error::Error;
 
-/// Most captures at a time.
 const MOST: usize = 8;
-/// A capture ends if its reader is silent for this long.
+/// A capture expires if it is not polled for this long.
 const ABANDONED: Duration = Duration::from_secs(10);
-/// A new capture may replace one whose reader is silent for this long.
+/// At the limit, a new capture evicts those that were not polled for this long.
 const SILENT: Duration = Duration::from_secs(1);
-/// How long an answer waits for frames, and how often it looks.
+/// How long a read waits for the first frame.
 const PATIENCE: Duration = Duration::from_millis(250);
 const LOOK: Duration = Duration::from_millis(10);
-/// Bytes of frames in one answer. In Base64, they must fit into a message between hosts.
+/// Frame bytes per response. After Base64, they must still fit into one message between nodes.
 const PORTION: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -35,12 +34,12 @@ struct Running {
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Captures {
     running: Mutex<BTreeMap<String, Running>>,
-    /// Keeps the commands to the workers in order.
+    /// Serializes the commands to the workers, so that an older list cannot overwrite a newer one.
     telling: Mutex<()>,
 }
 
 impl Captures {
-    /// Begins to capture an endpoint's frames, and returns the capture's id. May wait for the workers.
+    /// Starts capturing an endpoint's frames, and returns the capture's id. May wait for the workers.
     pub(in crate::daemon) fn begin(&self, shared: &Shared, endpoint: Id, owner: Owner) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
@@ -68,7 +67,8 @@ impl Captures {
         });
         let capture = capture.ok_or_else(|| {
             Refusal::NotFound(format!(
-                "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: begin another",
+                "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: \
+                 begin another",
                 ABANDONED.as_secs()
             ))
         })?;
@@ -78,18 +78,18 @@ impl Captures {
             if !frames.is_empty() || Instant::now() >= end {
                 return Ok((frames.into_iter().map(show).collect(), capture.take_lost()));
             }
-            // Workers wake nobody for a frame.
+            // Poll: workers do not signal captured frames.
             std::thread::sleep(LOOK);
         }
     }
 
-    /// Ends the captures without a reader. Returns whether there were any; [`Captures::tell`] must follow then.
+    /// Removes expired captures. If it returns true, [`Captures::tell`] must follow.
     pub(super) fn end_abandoned(&self) -> bool {
         let abandoned = |_: &String, it: &mut Running| it.asked.elapsed() >= ABANDONED;
         locked(&self.running).extract_if(.., abandoned).count() > 0
     }
 
-    /// Tells the workers which captures run. May wait for them.
+    /// Sends the list of running captures to the workers. May wait for them.
     pub(super) fn tell(&self, shared: &Shared) {
         let _turn = locked(&self.telling);
         let all: Vec<_> = locked(&self.running).values().map(|it| it.capture.clone()).collect();

@@ -1,4 +1,5 @@
-//! The names behind addresses. Connections are reported after their packets, so names that have gone stay for a while.
+//! Maps addresses to names, as of a given time. Connections are reported after the fact and addresses are reused, so
+//! the names of removed endpoints are kept for a while.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -15,16 +16,15 @@ use crate::core::node::Host;
 use crate::core::tables::{Endpoint, Holder, Network};
 use crate::wire::vxlan::Vni;
 
-/// How long a name stays after its end.
+/// How long the name of a removed party is kept.
 const KEPT: Duration = Duration::from_secs(5 * 60);
-/// Most names that stay after their end.
 const MOST_GONE: usize = 20_000;
 
 /// A container, service, gateway or host.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Named {
     pub(super) party: Party,
-    /// Whether a host reports the connections that this party begins.
+    /// Whether some node reports the connections that this party opens. Nodes of version 0.1 do not.
     pub(super) is_watched: bool,
 }
 
@@ -38,13 +38,13 @@ enum Place {
 #[derive(Debug)]
 struct Slot {
     named: Arc<Named>,
-    /// When the party has gone.
+    /// When the party was removed.
     left: Option<Now>,
-    /// The place's holder before, and the time of its end.
+    /// The key's previous holder, and when it was removed.
     before: Option<(Arc<Named>, Now)>,
 }
 
-/// The names of one moment.
+/// A snapshot of all names in the tables.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     places: Vec<(Place, Arc<Named>)>,
@@ -83,7 +83,7 @@ impl Census {
     fn add_network(&mut self, host: &Host, network: &Network) {
         let named = |kind, name: &str| {
             let party = Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
-            // A container that is its own backend sees the virtual IP as its client.
+            // Hairpin: a container that is its own backend sees the virtual IP as its client.
             Arc::new(Named { party, is_watched: kind == PartyKind::Service })
         };
         for pool in &network.pools {
@@ -118,7 +118,7 @@ pub(super) fn bare(kind: PartyKind, name: String) -> Party {
     Party { kind, name, id: None, network: None, node_name: None, service: None }
 }
 
-/// The present names, and those of the last minutes.
+/// The current names, and those of the last few minutes.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
     slots: HashMap<Place, Slot>,
@@ -128,7 +128,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Takes the names of a new census.
+    /// Applies a new snapshot.
     pub(super) fn follow(&mut self, Census { places, subnets, local }: Census, now: Now) {
         let mut before = std::mem::take(&mut self.slots);
         for (place, named) in places {
@@ -145,12 +145,13 @@ impl Directory {
         (self.subnets, self.local) = (subnets, local);
     }
 
-    /// The local container with a MAC at a time.
+    /// The local container that had this MAC at time `at`.
     pub(super) fn owner(&self, owner: Owner, at: Now) -> Option<&Arc<Named>> {
         self.at(Place::Container(owner), at)
     }
 
-    /// The holder of an address at a time, as seen from a network. Published ports join different networks.
+    /// Who had `ip` at time `at`, as seen from network `vni`. Other networks are searched too, because published ports
+    /// connect them.
     pub(super) fn find(&self, vni: Vni, ip: IpAddr, at: Now) -> Result<&Arc<Named>, PartyKind> {
         if let Some(named) = self.at(Place::Address(vni, ip), at) {
             return Ok(named);
@@ -170,7 +171,7 @@ impl Directory {
     }
 }
 
-/// Whether packets to an address stay in their network.
+/// Whether packets to an address are never routed off their network.
 fn is_on_link(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_multicast() || ip.is_broadcast() || ip.is_unspecified(),

@@ -1,5 +1,5 @@
-//! Keeps the workers' reports as sums, links of the last minute, and the latest connections. Each container has its own
-//! share of these, so a busy container cannot push out another's past.
+//! Traffic history from the shards' reports: totals, the last minute's links, and recent connections. Each container
+//! has a quota of its own, so a busy one cannot evict another's history.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,21 +12,20 @@ use crate::core::Now;
 use crate::core::connections::{Link, Outcome, Report, Share, Stage};
 use crate::core::traffic::Traffic;
 
-/// Links count in slots of this length.
+/// Link traffic is summed in time buckets of this length.
 const SLOT: Duration = Duration::from_secs(5);
-/// The slots of a minute.
 const SLOTS: u64 = 12;
-/// A container without a report for this long has no traffic.
+/// Without a report for this long, a container's rates are shown as zero.
 const STALE: Duration = Duration::from_secs(3);
-/// Most kept connections, for each container and in total.
+/// Limits on retained connections: per container, and in total.
 const FLOWS_OF_CONTAINER: usize = 4000;
 const FLOWS: usize = 16_000;
 /// How long a connection is kept after its report.
 const KEPT: Duration = Duration::from_secs(3600);
-/// How long a container counts as one with too many connections.
+/// How long a container is reported after it has overflowed the connection table.
 const CROWDED: Duration = Duration::from_secs(10);
 
-/// A link's traffic by the number of the slot, the oldest first.
+/// A sliding window over a link's traffic: `(bucket number, sum)`, the oldest first.
 #[derive(Debug, Default)]
 struct Minute(VecDeque<(u64, Share)>);
 
@@ -38,7 +37,7 @@ impl Minute {
         }
     }
 
-    /// Forgets what is older than a minute. Returns whether anything is left.
+    /// Drops buckets older than a minute. Returns whether any are left.
     fn age(&mut self, now: Now) -> bool {
         self.0.retain(|(slot, _)| slot + SLOTS >= slot_of(now));
         !self.0.is_empty()
@@ -55,7 +54,7 @@ fn slot_of(now: Now) -> u64 {
     now.as_secs() / SLOT.as_secs()
 }
 
-/// A connection in the order of the reports.
+/// A retained connection. `number` rises with each one, and serves as the cursor of `flows`.
 #[derive(Debug)]
 pub(super) struct Kept {
     pub(super) number: u64,
@@ -63,18 +62,17 @@ pub(super) struct Kept {
     pub(super) flow: NamedFlow,
 }
 
-/// The past of one container.
 #[derive(Debug, Default)]
 struct Past {
     total: Traffic,
-    /// Connections that the container has begun in vain.
+    /// Failed outgoing connections.
     refused: u64,
     /// The last report's traffic, span, and time of arrival.
     latest: (Traffic, Duration, Now),
     open: usize,
     links: HashMap<(Parties, Link), Minute>,
     flows: VecDeque<Kept>,
-    /// When packets have last found no room in the table.
+    /// When the connection table last had no room for this container's packets.
     crowded: Option<Now>,
 }
 
@@ -111,7 +109,7 @@ fn is_refused(link: &Link) -> bool {
     link.outgoing && link.outcome != Outcome::Forwarded
 }
 
-/// The past of present and departed containers.
+/// The traffic history of current and removed containers.
 #[derive(Debug)]
 pub(super) struct History {
     pub(super) directory: Directory,
@@ -127,9 +125,9 @@ impl History {
         History { directory: Directory::default(), containers: HashMap::new(), number }
     }
 
-    /// Takes a report. `ended` hears of each connection that has ended.
+    /// Adds a report, and calls `ended` for each connection that has ended.
     pub(super) fn take(&mut self, report: Report, now: Now, ended: &mut dyn FnMut(&NamedFlow)) {
-        // The last report of a container may come after the census without it.
+        // A container's last report may arrive after the snapshot that no longer has it.
         let at = now.saturating_sub(if report.span.is_zero() { STALE / 3 } else { Duration::ZERO });
         let own = self.directory.owner(report.owner, at).cloned().unwrap_or_else(|| {
             let party = bare(PartyKind::Unknown, report.owner.mac.to_string());
@@ -155,7 +153,7 @@ impl History {
         }
     }
 
-    /// Forgets what is too old, or too much.
+    /// Expires old data. Above the total limit, evicts from the container with the most connections.
     pub(super) fn tidy(&mut self, now: Now) {
         let mut kept: usize = self.containers.values().map(|past| past.flows.len()).sum();
         let age = |past: &Past| std::cmp::Reverse(past.flows.front().map(|kept| kept.number));
@@ -173,7 +171,7 @@ impl History {
         });
     }
 
-    /// This host's containers, the oldest first, each with all connections that it has begun in vain.
+    /// The local containers, the oldest first, each with its total of failed outgoing connections.
     pub(super) fn containers(&self, now: Now) -> impl Iterator<Item = (api::ContainerTraffic, u64)> {
         self.directory.local.iter().map(move |named| match self.containers.get(&named.party.id) {
             Some(past) => (past.show(named, now), past.refused),
@@ -181,7 +179,8 @@ impl History {
         })
     }
 
-    /// At most `most` large links of the last minute that no other host reports, and as many refused ones.
+    /// The `most` largest forwarded links of the last minute, and as many failed ones. Omits links that another node
+    /// reports.
     pub(super) fn links(&self, most: usize) -> Vec<api::Link> {
         let all = self.containers.values().flat_map(|past| &past.links);
         let all = all.filter(|((parties, _), _)| !parties.is_second());
@@ -193,12 +192,12 @@ impl History {
         chosen.map(|((parties, link), sum)| parties.link(link, *sum)).collect()
     }
 
-    /// The latest connections, in no order.
+    /// The retained connections, in no particular order.
     pub(super) fn flows(&self) -> impl Iterator<Item = &Kept> {
         self.containers.values().flat_map(|past| &past.flows)
     }
 
-    /// The names of containers whose connections have not all got a record lately.
+    /// The names of containers that have recently overflowed the connection table.
     pub(super) fn crowded(&self, now: Now) -> Vec<String> {
         let is_crowded = |past: &Past| past.crowded.is_some_and(|at| now < at + CROWDED);
         let local = self.directory.local.iter().map(|named| &named.party);

@@ -1,5 +1,5 @@
-//! `daemon --flow-log`: a file with a line of JSON for each connection. A separate thread writes the file, because a slow
-//! disk must hold up nothing else.
+//! The flow log (`daemon --flow-log`): one line of JSON per connection. A thread of its own writes the file, so that a
+//! slow disk blocks nothing else.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -13,13 +13,13 @@ use super::parties::NamedFlow;
 use crate::daemon::state::locked;
 use crate::host::error::{Error, failed};
 
-/// A file of this size is renamed to `FILE.1`, and replaces the one before.
+/// At this size, the file is rotated to `FILE.1`, which replaces the previous one.
 const LARGEST: u64 = 64 << 20;
-/// Most connections that wait for the disk.
+/// Beyond this many queued connections, further ones are dropped.
 const WAITING: usize = 100_000;
-/// Each line begins so. A file that begins otherwise is somebody else's.
+/// Every line starts with this. A file that does not is not a flow log, and is left alone.
 const BEGINNING: &[u8] = br#"{"time":"#;
-/// How often a file is tried again without new lines, and how long `status` names lost lines.
+/// How often an idle writer reopens the file, and how long `status` reports dropped lines.
 const RETRY: Duration = Duration::from_secs(5);
 
 enum Job {
@@ -27,7 +27,7 @@ enum Job {
     Tell(mpsc::Sender<()>),
 }
 
-/// The daemon's end of the log.
+/// The handle to the writer thread.
 #[derive(Debug)]
 pub(super) struct FlowLog {
     path: PathBuf,
@@ -39,22 +39,22 @@ pub(super) struct FlowLog {
 struct State {
     waiting: AtomicUsize,
     failure: Mutex<Option<String>>,
-    /// When lines were last left out.
+    /// When lines were last dropped.
     behind: Mutex<Option<Instant>>,
 }
 
 impl FlowLog {
-    /// Starts the thread. A file that cannot be written is a problem, and no error.
+    /// Starts the writer thread. An unwritable file is not an error here, but a problem in `status`.
     pub(super) fn start(path: PathBuf) -> Result<FlowLog, Error> {
         let ((jobs, taken), state) = (mpsc::channel(), Arc::new(State::default()));
         let log = FlowLog { path: path.clone(), jobs, state: state.clone() };
         let thread = std::thread::Builder::new().name("vxmesh-flow-log".to_owned());
-        thread.spawn(move || work(&path, &taken, &state)).map_err(failed("cannot start a thread"))?;
+        thread.spawn(move || work(&path, &taken, &state)).map_err(failed("cannot start the flow log's thread"))?;
         log.add(Vec::new(), 0, SystemTime::UNIX_EPOCH);
         Ok(log)
     }
 
-    /// Appends connections. `left_out` others were too many for their reports.
+    /// Queues connections. `left_out` counts those that did not fit into their reports.
     pub(super) fn add(&self, flows: Vec<NamedFlow>, left_out: u64, epoch: SystemTime) {
         let has_room = self.state.waiting.load(Relaxed) < WAITING;
         if left_out > 0 || !has_room {
@@ -62,12 +62,12 @@ impl FlowLog {
         }
         if has_room {
             self.state.waiting.fetch_add(flows.len(), Relaxed);
-            // The thread only ends with this value.
+            // Cannot fail: the thread runs until `self` is dropped.
             let _ = self.jobs.send(Job::Write(flows, epoch));
         }
     }
 
-    /// Waits until all lines are written, or `patience` is over.
+    /// Flushes the queue, waiting for at most `patience`.
     pub(super) fn finish(&self, patience: Duration) {
         let (tell, told) = mpsc::channel();
         let _ = self.jobs.send(Job::Tell(tell));
@@ -79,12 +79,14 @@ impl FlowLog {
         let path = self.path.display();
         let failure = locked(&self.state.failure).clone();
         let behind = *locked(&self.state.behind);
-        let failed = failure.map(|why| {
-            format!("connections cannot be written to {path}: {why}; mend that, or give another --flow-log")
-        });
+        let failed = failure
+            .map(|why| format!("connections cannot be written to {path}: {why}; fix that, or give another --flow-log"));
         failed.or_else(|| {
             behind.filter(|at| at.elapsed() < RETRY).map(|_| {
-                format!("{path} lacks connections, which end faster than they can be written: `vxmesh top` shows whose they are")
+                format!(
+                    "{path} lacks connections, which end faster than they can be written: \
+                     `vxmesh top` shows whose they are"
+                )
             })
         })
     }
@@ -104,7 +106,7 @@ fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
         let lines = flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
         let failure = append(path, LARGEST, lines).err().map(|e| e.to_string());
         let mut known = locked(&state.failure);
-        // A full disk takes no lines, but lets the file be opened.
+        // A full disk still lets the file be opened, so an empty batch does not prove that the failure is over.
         if !flows.is_empty() || failure.is_some() || !path.metadata().is_ok_and(|file| file.len() > 0) {
             *known = failure;
         }
@@ -112,7 +114,7 @@ fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
     }
 }
 
-/// Opens the file anew for each call, since logrotate may have moved it.
+/// Reopens the file on each call, since logrotate may have moved it.
 fn append(path: &Path, largest: u64, lines: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
     let (mut file, mut len) = open(path)?;
     for line in lines {
@@ -136,7 +138,7 @@ fn open(path: &Path) -> io::Result<(BufWriter<File>, u64)> {
     Ok((BufWriter::with_capacity(64 << 10, file), len))
 }
 
-/// Fails for a file that is no flow log.
+/// Fails if `path` exists and is not a flow log. Symbolic links are rejected too.
 fn check_own(path: &Path) -> io::Result<()> {
     let mut beginning = Vec::new();
     match path.symlink_metadata() {

@@ -1,15 +1,15 @@
-//! Watches the traffic of this host's containers.
+//! Flow observability for local containers: the data behind `top`, `flows`, the web UI and the flow log.
 //!
-//! The workers report each second ([`crate::core::connections`]). Sums and links are read from the history, without a
-//! question to a worker, so their cost does not depend on the number of connections.
+//! The shards report once a second ([`crate::core::connections`]). Totals and links are read from the history without
+//! asking a worker, so their cost does not depend on the number of connections.
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `directory` | the names behind addresses |
-//! | `parties` | connections with their names, and users' filters |
-//! | `history` | sums, links and the latest connections of each container |
+//! | `directory` | maps addresses to names |
+//! | `parties` | connections with named ends, and filters |
+//! | `history` | totals, links and recent connections of each container |
 //! | `log` | the file of `--flow-log` |
-//! | `captures` | copies of a container's frames |
+//! | `captures` | packet captures |
 
 mod captures;
 mod directory;
@@ -37,11 +37,11 @@ use crate::core::plan::Plan;
 use crate::core::tables::listed;
 use crate::host::error::Error;
 
-/// After a census, the next one waits this many times as long as it has taken. A census holds the state's lock.
+/// A name snapshot holds the state lock, so the next one waits this many times as long as the last one took.
 const REST: u32 = 30;
 /// How often old links and abandoned captures are removed.
 const TIDY: Duration = Duration::from_secs(2);
-/// Most large links of a host, and most refused ones.
+/// The limit on a node's forwarded links, and separately on its failed ones.
 const LINKS: usize = 500;
 
 /// One host's part of [`api::Flows`].
@@ -49,7 +49,7 @@ const LINKS: usize = 500;
 pub(super) struct HostFlows {
     pub(super) flows: Vec<api::Flow>,
     pub(super) left_out: u64,
-    /// The number of the host's last kept connection.
+    /// The cursor: the number of the node's last retained connection.
     pub(super) next: u64,
 }
 
@@ -58,9 +58,9 @@ pub(super) struct HostFlows {
 pub(super) struct Observer {
     shared: Arc<Shared>,
     history: Mutex<History>,
-    /// The plan at the last census, and when the next one may begin. Held during a census.
+    /// The plan at the last name snapshot, and the earliest time for the next. Held while a snapshot is taken.
     counted: Mutex<(Weak<Plan>, Instant)>,
-    /// The containers with too many connections. `status` reads this under the state's lock.
+    /// The containers that overflow the connection table. A copy, because `status` reads it under the state lock.
     crowded: Mutex<Vec<String>>,
     log: Option<FlowLog>,
     pub(super) captures: Captures,
@@ -69,7 +69,7 @@ pub(super) struct Observer {
 impl Observer {
     pub(super) fn new(shared: Arc<Shared>) -> Result<Observer, Error> {
         Ok(Observer {
-            // Numbers rise across restarts, so followers miss nothing.
+            // Numbers rise across restarts, so a client's cursor stays valid.
             history: Mutex::new(History::new(generation())),
             counted: Mutex::new((Weak::new(), Instant::now())),
             crowded: Mutex::default(),
@@ -79,7 +79,8 @@ impl Observer {
         })
     }
 
-    /// Keeps the names up to date, until the runtime ends. Containers may be gone before their connections are reported.
+    /// Snapshots the names whenever the tables change, since a container may be gone before its connections are
+    /// reported.
     pub(super) async fn follow_names(self: Arc<Self>) {
         loop {
             match self.take_census() {
@@ -89,8 +90,8 @@ impl Observer {
         }
     }
 
-    /// Takes the workers' reports, until the runtime ends. Short work stays on the runtime's thread, because each
-    /// further thread of the pool keeps memory of its own.
+    /// Consumes the shards' reports. Short work stays on the runtime's thread, because each additional blocking thread
+    /// keeps memory of its own.
     pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<Report>>) {
         let mut tidy = interval(TIDY);
         tidy.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -112,7 +113,7 @@ impl Observer {
         }
     }
 
-    /// Reads the names anew, if the tables have changed. Returns when to try again, if it is too early for that.
+    /// Takes a name snapshot if the tables have changed. If the rate limit forbids that, returns when to retry.
     fn take_census(&self) -> Option<Instant> {
         let mut counted = locked(&self.counted);
         let plan = Arc::downgrade(&self.shared.plan.load());
@@ -147,7 +148,7 @@ impl Observer {
         *locked(&self.crowded) = crowded;
     }
 
-    /// When the workers' clock began, by the clock of now.
+    /// The zero of the data plane's clock, in terms of the current wall clock.
     fn epoch(&self) -> SystemTime {
         SystemTime::now() - self.shared.dataplane.now()
     }
@@ -160,7 +161,7 @@ impl Observer {
         api::Traffic { containers: containers.collect(), links: history.links(LINKS), missing: Vec::new() }
     }
 
-    /// The `most` oldest containers, each with all connections that it has begun in vain.
+    /// The `most` oldest containers, each with its total of failed outgoing connections.
     pub(super) fn oldest(&self, most: usize) -> Vec<(api::ContainerTraffic, u64)> {
         locked(&self.history).containers(self.shared.dataplane.now()).take(most).collect()
     }
@@ -172,7 +173,8 @@ impl Observer {
         let sieve = Sieve::new(filter);
         let mut latest = Latest::new(filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS));
         let history = locked(&self.history);
-        // A list has the open ones from the workers. Followers have heard all of a faded one.
+        // Without a cursor, open connections come from the shards, below. With one, the client has already seen all
+        // there is of a `Faded` connection.
         let needless = if after.is_some() { Stage::Faded } else { Stage::Open };
         let kept = history.flows().filter(|kept| after.is_none_or(|after| kept.number > after));
         let kept = kept.map(|kept| &kept.flow).filter(|flow| flow.connection.stage != needless);
@@ -192,7 +194,7 @@ impl Observer {
         HostFlows { flows, left_out: latest.left_out, next }
     }
 
-    /// Gives `take` each connection that the workers have, and no other host reports.
+    /// Calls `take` for each connection in the shards' tables that no other node reports.
     fn each_present(&self, take: &mut dyn FnMut(NamedFlow)) {
         self.shared.dataplane.connections(&mut |connections| {
             let directory = &locked(&self.history).directory;
@@ -203,15 +205,15 @@ impl Observer {
         });
     }
 
-    /// Makes the log's file anew if it was moved away, without waiting for the next connection.
+    /// Recreates the flow log after a rotation, without waiting for the next connection.
     pub(super) fn reopen_log(&self) {
         if let Some(log) = &self.log {
             log.add(Vec::new(), 0, self.epoch());
         }
     }
 
-    /// Writes the open connections into the log, since the next daemon counts anew. Blocks for `patience` at most, beside
-    /// the workers' time.
+    /// At shutdown, writes the open connections to the flow log, since the next daemon counts from zero. Waits for the
+    /// workers, and then at most `patience` for the disk.
     pub(super) fn finish(&self, patience: Duration) {
         let Some(log) = &self.log else { return };
         let mut open = Vec::new();
@@ -225,7 +227,8 @@ impl Observer {
         let names = locked(&self.crowded).clone();
         let crowded = (!names.is_empty()).then(|| {
             let what = format!(
-                "`vxmesh flows` lacks connections of {}, because a container has {MOST_OF_CONTAINER} at most there, and a host {MOST_OF_HOST}; they work, and `vxmesh top` shows who has so many",
+                "`vxmesh flows` lacks connections of {}, because a container has {MOST_OF_CONTAINER} at most there, \
+                 and a host {MOST_OF_HOST}; they work, and `vxmesh top` shows who has so many",
                 listed(&names)
             );
             Fault::of("traffic", &names.join(","), what)
@@ -234,7 +237,7 @@ impl Observer {
     }
 }
 
-/// The connections that began last.
+/// Keeps the `most` connections that began last.
 struct Latest {
     flows: Vec<NamedFlow>,
     most: usize,

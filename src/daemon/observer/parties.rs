@@ -1,4 +1,4 @@
-//! Gives connections their names, and the form that the API has.
+//! Resolves the ends of connections to names, filters them, and converts them to their API form.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -41,12 +41,12 @@ impl Parties {
         Parties { own: own.clone(), peer, backend, outgoing: link.outgoing }
     }
 
-    /// The same container, with all others.
+    /// The same container, with the peer replaced by the aggregate "others".
     pub(super) fn with_others(self) -> Parties {
         Parties { peer: Other::Many, backend: None, ..self }
     }
 
-    /// Whether the client's host reports the connection, so that the server's host leaves it out.
+    /// Whether this is the server's record of a connection that the client's node reports too.
     pub(super) fn is_second(&self) -> bool {
         !self.outgoing && matches!(&self.peer, Other::Named(named) if named.is_watched)
     }
@@ -117,7 +117,7 @@ impl NamedFlow {
         (!parties.is_second()).then_some(NamedFlow { connection, parties })
     }
 
-    /// The connection as users see it. `epoch` is the time at which the workers' clock began.
+    /// Converts to the API form. `epoch` is the zero of the data plane's clock.
     pub(super) fn show(&self, epoch: SystemTime) -> api::Flow {
         let Connection { protocol, own, peer, outgoing, traffic, began, last, .. } = self.connection;
         let (client, server) = if outgoing { (own, peer) } else { (peer, own) };
@@ -146,7 +146,7 @@ impl NamedFlow {
     }
 }
 
-/// A user's word for one end of connections.
+/// The value of `--from` or `--to`.
 struct Wanted {
     text: String,
     address: Option<IpAddr>,
@@ -155,14 +155,14 @@ struct Wanted {
 impl Wanted {
     fn names(&self, party: &Party) -> bool {
         let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
-        // Shorter beginnings of ids could be names, such as `db`.
+        // Require 12 digits: a shorter id prefix could be a name, such as `db`.
         let is_id = |id: &String| self.text.len() >= 12 && id.starts_with(&self.text);
         names.into_iter().flatten().any(|name| name.eq_ignore_ascii_case(&self.text))
             || party.id.as_ref().is_some_and(is_id)
     }
 }
 
-/// Chooses connections by a user's filter.
+/// A parsed [`api::FlowFilter`].
 pub(super) struct Sieve {
     from: Option<Wanted>,
     to: Option<Wanted>,
@@ -199,7 +199,7 @@ fn protocol_name(number: u8) -> String {
     }
 }
 
-/// An outcome in words.
+/// Converts an outcome to its API form.
 pub(super) fn fate(outcome: Outcome) -> Fate {
     let (verdict, reason) = match outcome {
         Outcome::Forwarded => (Verdict::Forwarded, None),
@@ -215,7 +215,7 @@ pub(super) fn fate(outcome: Outcome) -> Fate {
     Fate { verdict, drop_reason_desc, reason: reason.map(str::to_owned) }
 }
 
-/// The usual reasons have words about the connection. The others keep those about the frame.
+/// Words the common drop reasons in terms of a connection. The others keep their per-frame explanation.
 fn cause(reason: Reason) -> &'static str {
     match reason {
         Reason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
