@@ -1,9 +1,10 @@
-//! The metrics of single containers, for `daemon --container-metrics`.
+//! Per-container metrics, for `daemon --container-metrics`.
 
 use super::text::{Page, labels};
 use crate::api::ContainerTraffic;
 
-/// `containers` has each chosen container's traffic and refused connections. `endpoints` counts all containers.
+/// `containers` has the traffic and the failed connection count of each exported container. `endpoints` counts all
+/// local ones.
 pub(super) fn write(page: &mut Page, containers: &[(ContainerTraffic, u64)], endpoints: usize) {
     let samples = |value: fn(&ContainerTraffic, u64) -> u64| {
         containers.iter().map(move |(traffic, refused)| {
@@ -12,17 +13,17 @@ pub(super) fn write(page: &mut Page, containers: &[(ContainerTraffic, u64)], end
             (labels, value(traffic, *refused))
         })
     };
-    let help = "Bytes of data that a container sent.";
+    let help = "Payload bytes that a container sent.";
     page.counter("endpoint_sent_bytes", help, samples(|it, _| it.amounts.sent_bytes));
-    let help = "Bytes of data that a container received.";
+    let help = "Payload bytes that a container received.";
     page.counter("endpoint_received_bytes", help, samples(|it, _| it.amounts.received_bytes));
     let help = "Packets of connections that a container sent.";
     page.counter("endpoint_sent_packets", help, samples(|it, _| it.amounts.sent_packets));
     let help = "Packets of connections that a container received.";
     page.counter("endpoint_received_packets", help, samples(|it, _| it.amounts.received_packets));
-    let help = "Connections that a container began in vain.";
+    let help = "A container's outgoing connections that were dropped, refused or unanswered.";
     page.counter("endpoint_connections_refused", help, samples(|_, refused| refused));
-    let help = "Present connections of a container.";
+    let help = "Open connections of a container.";
     page.gauges("endpoint_connections_open", help, samples(|it, _| it.connections));
     let help = "Endpoints of this host that are beyond the limit of --container-metrics.";
     page.gauge("endpoints_without_metrics", help, endpoints.saturating_sub(containers.len()));

@@ -1,4 +1,4 @@
-//! `/metrics` on a TCP address, for Prometheus. Any machine that reaches the address can ask, so the page is made at
+//! Serves `/metrics` over TCP, for Prometheus. The port has no authentication, so the page is cached and rendered at
 //! most once a second.
 
 use std::io;
@@ -17,14 +17,12 @@ use crate::daemon::Control;
 use crate::host::error::blocking_reserved;
 use crate::host::http::{self, Response};
 
-/// How long a connection may last.
+/// The maximum lifetime of a connection.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a page is used for all requests.
 const FRESH: Duration = Duration::from_secs(1);
-/// The time between two attempts to listen.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The latest page, and when it was made.
+/// The cached page, and when it was rendered.
 type Latest = Mutex<Option<(Instant, Bytes)>>;
 
 /// Serves metrics until the runtime ends, if an address is configured.
@@ -35,7 +33,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
     http::serve(listener, PATIENCE, Arc::new(handler)).await;
 }
 
-/// Tries until the address is free. Meanwhile `status` has the problem.
+/// Retries bind(2) until it succeeds, and reports a problem in `status` meanwhile. `None` without `--metrics`.
 async fn listen(control: &Control) -> Option<TcpListener> {
     let at = control.options.metrics?;
     loop {

@@ -1,4 +1,4 @@
-//! The daemon's numbers for Prometheus. `docs/metrics.md` lists them.
+//! Prometheus metrics. `docs/metrics.md` lists them; names and labels are frozen.
 
 mod containers;
 pub(super) mod listener;
@@ -21,25 +21,24 @@ use crate::core::traffic::Traffic;
 use crate::core::{ledger, tables};
 use crate::dataplane::counters::TRAFFIC;
 
-/// The media type of the text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Counters of the daemon.
+/// Names and HELP texts of the control plane's counters.
 const CONTROL: &[(&str, &str)] = &[
     ("endpoints_released", "Endpoints that were released because their container vanished."),
-    ("names_answered", "DNS questions that this host answered itself."),
-    ("names_forwarded", "DNS questions that went to resolvers outside."),
-    ("names_unanswered_upstream", "DNS questions that no resolver outside answered."),
-    ("names_dropped", "DNS questions that were dropped."),
-    ("names_over_limit", "DNS questions that failed because too many waited for resolvers."),
-    ("names_upstream_replies", "Replies of resolvers outside, errors among them."),
-    ("names_upstream_silent", "DNS questions for outside names that got no reply at all."),
+    ("names_answered", "DNS queries that this host answered itself."),
+    ("names_forwarded", "DNS queries that were forwarded to upstream resolvers."),
+    ("names_unanswered_upstream", "DNS queries that no upstream resolver answered."),
+    ("names_dropped", "DNS queries that were dropped."),
+    ("names_over_limit", "DNS queries that failed because too many waited for resolvers."),
+    ("names_upstream_replies", "Replies from upstream resolvers, including errors."),
+    ("names_upstream_silent", "DNS queries for external names that got no reply at all."),
 ];
 
-/// Traffic counters whose value also falls.
+/// The data plane's counters that are exported as gauges.
 const GAUGES: &[&str] = &["flows_active"];
 
-/// Connections between containers and the outside: the counter and its labels.
+/// Egress and ingress connections: the counter's name in `status`, and its labels.
 const OUTSIDE: &[(&str, &str)] = &[
     ("outside_out_tcp", r#"{direction="out",protocol="tcp"}"#),
     ("outside_out_udp", r#"{direction="out",protocol="udp"}"#),
@@ -49,13 +48,12 @@ const OUTSIDE: &[(&str, &str)] = &[
 const OUTSIDE_REFUSED: &[(&str, &str)] =
     &[("outside_out_refused", r#"{direction="out"}"#), ("outside_in_refused", r#"{direction="in"}"#)];
 
-/// A network as it is counted here.
 struct Network {
     label: String,
     traffic: Traffic,
-    /// The counters of an encrypted network; `None` for a plain one.
+    /// `None` unless the network is encrypted.
     ledger: Option<ledger::Reading>,
-    /// Each subnet with its addresses in the whole cluster.
+    /// Each subnet with its cluster-wide address usage.
     subnets: Vec<(IpNet, api::Capacity)>,
 }
 
@@ -63,16 +61,16 @@ struct Network {
 struct PeerMetrics {
     label: String,
     traffic: Traffic,
-    /// Whether it answers; `None` for a foreign VTEP, which is never asked.
+    /// `None` for a foreign VTEP, which is never probed.
     up: Option<bool>,
-    /// How long a frame takes there and back; `None` without a common network.
+    /// The data path's round-trip time; `None` without a common network.
     round_trip: Option<Duration>,
     /// Time since the last handshake.
     handshake: Option<Duration>,
 }
 
 impl Control {
-    /// The page with all metrics.
+    /// Renders all metrics in the text exposition format.
     pub(super) fn metrics(&self) -> String {
         let status = self.status();
         let mut page = Page::default();
@@ -129,7 +127,7 @@ fn networks_of(state: &State) -> Vec<Network> {
 
 fn state(page: &mut Page, status: &api::Status) {
     let version = labels(&[("version", &status.version)]);
-    page.gauges("build_info", "The program's version.", [(version, 1)]);
+    page.gauges("build_info", "The daemon's version.", [(version, 1)]);
     page.gauge("uptime_seconds", "Time since the daemon started.", status.uptime);
     page.gauge("networks", "Networks of the cluster.", status.networks);
     page.gauge("services", "Services of the cluster.", status.services);
@@ -140,8 +138,8 @@ fn state(page: &mut Page, status: &api::Status) {
     problems(page, &status.problems);
 }
 
-/// Version 0.2 had one sample without labels. `> 0`, `== 0` and `sum()` keep their meaning only if no kind ever has a
-/// sample of 0, and no total stands beside the kinds.
+/// Version 0.2 exported one sample without labels. Existing queries with `> 0`, `== 0` and `sum()` keep their meaning
+/// only if no kind ever has a sample of 0, and no total is exported next to the kinds.
 fn problems(page: &mut Page, problems: &[api::Problem]) {
     let mut samples: BTreeMap<String, usize> = BTreeMap::new();
     for problem in problems {
@@ -184,9 +182,9 @@ fn networks(page: &mut Page, networks: &[Network]) {
         let encrypted = networks.iter().filter_map(|n| Some((n, n.ledger.as_ref()?)));
         encrypted.map(move |(n, ledger)| (labels(&[("network", &n.label)]), counted(ledger)))
     };
-    let help = "Unencrypted frames that others sent to an encrypted network. They were dropped.";
+    let help = "Plaintext frames that others sent to an encrypted network. They were dropped.";
     page.counter("network_clear_frames_refused", help, clear(|ledger| ledger.clear_refused));
-    let help = "Frames of an encrypted network that a fault of vxmesh left unencrypted. They were dropped.";
+    let help = "Frames of an encrypted network that a bug in vxmesh left unencrypted. They were dropped.";
     let leaks = clear(|ledger| ledger.clear_sent + ledger.clear_accepted);
     page.counter("network_clear_frames_stopped", help, leaks);
 }
@@ -196,7 +194,7 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     let up = peers.iter().filter_map(|peer| Some((label(peer), u8::from(peer.up?))));
     page.gauges("peer_up", "Whether another host answers (1) or not (0).", up);
     let time = |peer: &PeerMetrics| Some((label(peer), peer.round_trip?.as_secs_f64()));
-    let help = "Time of a probe on the data port to another host and back.";
+    let help = "Round-trip time of a probe on the VXLAN port to another host.";
     page.gauges("peer_round_trip_seconds", help, peers.iter().filter_map(time));
     let exchanged = |counted: fn(&Traffic) -> u64| peers.iter().map(move |peer| (label(peer), counted(&peer.traffic)));
     let help = "Datagrams with frames that were sent to another host.";
@@ -209,7 +207,7 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     page.counter("peer_received_bytes", help, exchanged(|traffic| traffic.received.bytes));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let handshakes = peers.iter().filter_map(|peer| Some((label(peer), now.saturating_sub(peer.handshake?).as_secs())));
-    let help = "Time of the last handshake with another host for encrypted networks, since 1970.";
+    let help = "Time of the last handshake with another host for encrypted networks, as Unix time.";
     page.gauges("peer_last_handshake_timestamp_seconds", help, handshakes);
 }
 
@@ -228,11 +226,11 @@ fn services(page: &mut Page, services: &[api::Service]) {
 fn outside(page: &mut Page, status: &api::Status) {
     let samples =
         |counters: &'static [(&str, &str)]| counters.iter().map(|(name, labels)| (*labels, count(status, name)));
-    let help = "Connections between containers and the outside that began.";
+    let help = "Egress and ingress connections that were opened.";
     page.counter("outside_connections", help, samples(OUTSIDE));
-    let help = "New connections between containers and the outside that were refused.";
+    let help = "Egress and ingress connections that were refused.";
     page.counter("outside_connections_refused", help, samples(OUTSIDE_REFUSED));
-    let help = "Connections between containers and the outside that are not over.";
+    let help = "Egress and ingress connections that are open.";
     page.gauge("outside_connections_open", help, count(status, "outside_open"));
 }
 

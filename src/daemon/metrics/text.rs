@@ -1,19 +1,18 @@
-//! The text format of Prometheus.
+//! The Prometheus text exposition format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 
-/// A page of metrics.
 #[derive(Default)]
 pub(super) struct Page(String);
 
 impl Page {
-    /// A value without labels that may also fall.
+    /// Writes a gauge without labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.gauges(name, help, [("", value)]);
     }
 
-    /// As [`Page::gauge`]. Each sample is its [`labels`] and its value.
+    /// Writes a gauge. Each sample is its [`labels`] and its value.
     pub(super) fn gauges<L: Display, V: Display>(
         &mut self,
         name: &str,
@@ -23,7 +22,7 @@ impl Page {
         self.metric(&format!("vxmesh_{name}"), "gauge", help, samples);
     }
 
-    /// Values that only rise.
+    /// Writes a counter, and appends `_total` to its name.
     pub(super) fn counter<L: Display>(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (L, u64)>) {
         self.metric(&format!("vxmesh_{name}_total"), "counter", help, samples);
     }
@@ -37,7 +36,7 @@ impl Page {
     ) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {}\n# TYPE {name} {kind}", help.trim());
-        // Prometheus refuses a whole page that has a sample twice.
+        // Prometheus rejects the whole scrape if a series appears twice.
         let mut seen = BTreeSet::new();
         for (labels, value) in samples {
             let labels = labels.to_string();
@@ -53,7 +52,7 @@ impl Page {
     }
 }
 
-/// Labels in braces. Values can have any characters.
+/// Formats a label set, and escapes its values.
 pub(super) fn labels(labels: &[(&str, &str)]) -> String {
     let label = |(name, value): &(&str, &str)| {
         let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
@@ -62,7 +61,7 @@ pub(super) fn labels(labels: &[(&str, &str)]) -> String {
     format!("{{{}}}", labels.iter().map(label).collect::<Vec<_>>().join(","))
 }
 
-/// A name for each id. Where several ids have one name, the beginning of the id follows.
+/// Makes a label value for each `(id, name)`. A name that is not unique gets the id's prefix appended.
 pub(super) fn distinct(objects: impl IntoIterator<Item = (String, String)>) -> Vec<String> {
     let objects: Vec<(String, String)> = objects.into_iter().collect();
     let mut count: BTreeMap<&str, usize> = BTreeMap::new();
