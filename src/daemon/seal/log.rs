@@ -1,4 +1,4 @@
-//! Handshakes with other hosts in the log, for `-v`.
+//! Logs Noise handshakes at debug level, for `-v`.
 
 use crate::daemon::state::Shared;
 

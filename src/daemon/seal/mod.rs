@@ -1,8 +1,8 @@
-//! Encrypted networks, as the daemon has them.
+//! The control plane of encrypted networks: which peers need a session, and with which keys.
 //!
 //! | file | what it does |
 //! | --- | --- |
-//! | `mod` | gives the data plane the other hosts, and the keys that all hosts share |
+//! | `mod` | sends the peer list and the cluster's key ring to the data plane |
 //! | `log` | handshakes, for `-v` |
 //! | `view` | networks and sessions as the API shows them |
 
@@ -21,7 +21,7 @@ use crate::core::seal::{Config, Peer};
 use crate::core::tables::{Endpoint, Holder, Id, Network, Tables};
 
 impl Shared {
-    /// Gives the data plane the list of the other hosts, if the list has changed.
+    /// Sends the peer list and the keys to the data plane, if they have changed.
     pub(super) fn tell_peers(&self, state: &mut State) {
         let Host { machine, tables, remote_nodes, .. } = &state.host;
         let config = config(machine, tables, remote_nodes, self.options.data_port);
@@ -31,8 +31,7 @@ impl Shared {
         }
     }
 
-    /// As [`Shared::tell_peers`], for the case that only the key ring may have changed. Keys
-    /// rotate by themselves.
+    /// A cheaper [`Shared::tell_peers`], for when only the key ring may have changed. Keys rotate without a command.
     pub(super) fn tell_keys(&self, state: &mut State) {
         if !state.told.has_keys_of(&state.host.machine) {
             self.tell_peers(state);
@@ -58,8 +57,8 @@ fn config(machine: &Machine, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port
     }
 }
 
-/// The nodes that exchange frames of an encrypted network with this host: those that share a
-/// network, and those through which outside clients reach one.
+/// The nodes that need a session with this one: those that share an encrypted network with it, or exchange ingress
+/// traffic of one.
 fn wanted(tables: &Tables, nodes: &BTreeMap<Id, NodeId>, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
     let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n: &Network| &n.id).collect();
     if encrypted.is_empty() {
@@ -69,6 +68,7 @@ fn wanted(tables: &Tables, nodes: &BTreeMap<Id, NodeId>, members: impl Iterator<
     let mut shared: BTreeSet<&Id> = tables.endpoints().filter(here).map(|e| &e.network).collect();
     let entrances = tables.entrances().into_iter().filter(|id| encrypted.contains(id));
     let entrances: BTreeSet<&Id> = entrances.collect();
+    // A local endpoint is on a network with published ports, whose clients may enter at any node.
     if entrances.iter().any(|id| shared.contains(id)) {
         return members.collect();
     }

@@ -29,7 +29,7 @@ impl Sessions {
             let node = report.node;
             (node, session(report, name(&node), wanted(&node)))
         });
-        // Leaves out sessions without news, of which a large cluster has many.
+        // Omit sessions with nothing to report, of which a large cluster has many.
         Sessions(sessions.filter(|(_, session)| is_of_interest(session)).collect())
     }
 
@@ -73,7 +73,7 @@ fn is_of_interest(s: &api::Session) -> bool {
     s.wanted || s.cipher.is_some() || s.trouble.is_some() || counted
 }
 
-/// The part of `status`.
+/// The `encrypted` section of `status`.
 pub(in crate::daemon) fn encrypted(ability: &Ability, state: &State, reports: &[SessionReport]) -> api::Encrypted {
     let sessions = Sessions::new(reports, state);
     let name = |node: &NodeId| state.host.machine.name_of(node);
@@ -124,15 +124,15 @@ pub(super) fn network(
     }
 }
 
-/// Sentences about encrypted networks with plain frames that were stopped at the last moment. This
-/// is always a bug.
+/// Problems for encrypted networks on which the last-line checks have caught plaintext frames. That is always a bug.
 pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Fault> {
     let leaky = |network: &Network| {
         let read = tables.ledger(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
         (sent + accepted > 0).then(|| {
             let what = format!(
-                "network {} is encrypted, and {sent} datagrams of it were about to leave in clear and {accepted} frames to arrive so; they were dropped, but this is a fault of vxmesh: please report it",
+                "network {} is encrypted, and {sent} datagrams of it were about to leave as plaintext and {accepted} \
+                 frames to arrive so; they were dropped, but this is a fault of vxmesh: please report it",
                 network.name
             );
             Fault::of("network", &network.name, what)

@@ -1,4 +1,4 @@
-//! Captures what crosses the underlay, as the kernel shows it to a packet socket.
+//! Captures the underlay's UDP traffic with one peer, on an AF_PACKET socket.
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
@@ -12,19 +12,19 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::host::error::nothing_came;
 
-/// How long the thread waits for a packet before it checks whether to end.
+/// The socket's read timeout, after which the thread checks whether to stop.
 const TURN: Duration = Duration::from_millis(20);
-/// How long the thread still reads earlier packets after the end.
+/// How long the thread keeps reading queued packets after it was told to stop.
 const DRAIN: Duration = Duration::from_secs(1);
-/// Bytes of packets that may wait for the thread.
+/// SO_RCVBUF, in bytes.
 const BUFFER: usize = 16 << 20;
 
-/// The payload of UDP between two hosts.
+/// A captured UDP payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     /// Whether the other host has sent it.
     pub(super) inbound: bool,
-    /// The bytes of several datagrams, if the kernel had not cut them yet or joined them already.
+    /// May hold several datagrams, if captured before GSO or after GRO.
     pub(super) bytes: Vec<u8>,
 }
 
@@ -42,18 +42,18 @@ impl Capture {
         there: SocketAddr,
         keep: impl Fn(&[u8]) -> bool + Send + 'static,
     ) -> io::Result<Capture> {
-        // Cooked packets: they begin with the IP header, whatever the link is.
+        // SOCK_DGRAM strips the link-layer header, so packets start with the IP header on any link: see packet(7).
         let every = i32::from((libc::ETH_P_ALL as u16).to_be());
         let mut socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(every)))?;
         socket.set_read_timeout(Some(TURN))?;
-        // As much as the host allows.
+        // Best effort: the kernel caps this at net.core.rmem_max.
         let _ = socket.set_recv_buffer_size(BUFFER);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let listen = move || {
             let (mut seen, mut packet) = (Vec::new(), vec![0; 1 << 17]);
-            // Packets from before the end may wait in the socket. With other traffic, the socket
-            // never runs dry.
+            // Packets from before the stop may still be queued. Drain with a deadline, since other traffic can keep the
+            // socket from ever becoming empty.
             let mut last = None;
             while last.is_none_or(|last| Instant::now() < last) {
                 if last.is_none() && stopped.load(Relaxed) {
@@ -78,7 +78,7 @@ impl Capture {
     /// Ends the capture, and returns what it has kept, in order.
     pub(super) fn finish(self) -> io::Result<Vec<Heard>> {
         self.stop.store(true, Relaxed);
-        self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the capture broke off")))
+        self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the capture thread panicked")))
     }
 }
 

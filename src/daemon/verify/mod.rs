@@ -1,10 +1,10 @@
-//! `vxmesh network verify`: checks an encrypted network by the packets on the underlay, and by
-//! attacks.
+//! `vxmesh network verify`: tests an encrypted network for plaintext on the underlay, and for replay and forgery
+//! protection.
 //!
-//! Marked frames go to another host's router and come back, as all frames of the network do.
-//! Meanwhile a packet socket listens. Then the captured datagrams are sent again, then forged ones,
-//! and the frames in clear, in both directions. None may get through. This host counts the
-//! datagrams that it drops. If the other host drops them, nothing comes back.
+//! Marked frames travel to a peer's router and back, like any frame of the network, while a packet socket captures the
+//! underlay. The captured datagrams are then replayed and forged in both directions, and the frames are sent to the
+//! peer as plaintext VXLAN. None may get through. Local drops are read from the counters; a drop at the peer shows in
+//! that nothing is echoed.
 
 mod capture;
 
@@ -25,14 +25,13 @@ use crate::wire::mac::Mac;
 use crate::wire::verify::{self, Kind};
 use crate::wire::{sealed, vxlan};
 
-/// Frames that are sent to each host.
+/// Test frames per peer.
 const FRAMES: usize = 16;
 /// The length of the mark that identifies a frame, in bytes.
 const MARK: usize = 32;
-/// The most bytes behind the mark. The number is random, so that this trial's datagrams are known
-/// by their length.
+/// The limit on padding after the mark. Its length is random, so that this run's sealed datagrams can be recognized by
+/// their size.
 const FILL: usize = 512;
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Control {
@@ -92,21 +91,21 @@ impl Control {
         let marks = Marks::new()?;
         let known = marks.clone();
         let capture = Capture::start(here, there, move |bytes| known.concerns(bytes))
-            .map_err(failed("the underlay cannot be listened to (is CAP_NET_RAW missing?)"))?;
-        let socket = UdpSocket::bind((vtep, 0)).map_err(failed("there is no socket to play an attacker with"))?;
+            .map_err(failed("cannot open a packet socket on the underlay (is CAP_NET_RAW missing?)"))?;
+        let socket = UdpSocket::bind((vtep, 0)).map_err(failed(format!("cannot bind a UDP socket to {vtep}")))?;
         let heard = self.dataplane.hear();
         let mut trial = Trial { control: self, subject, heard, socket, fences: BTreeSet::new() };
 
         let answered = trial.ask(&marks.frames(subject.router));
-        let seen = capture.finish().map_err(failed("listening to the underlay failed"))?;
+        let seen = capture.finish().map_err(failed("cannot capture on the underlay"))?;
         let sealed = |inbound| -> Vec<Vec<u8>> {
             let of = seen.iter().filter(|heard| heard.inbound == inbound);
             of.flat_map(|heard| marks.datagrams(&heard.bytes)).collect()
         };
         let (out, back) = (sealed(false), sealed(true));
         let clear = seen.iter().filter(|heard| marks.shows(&heard.bytes)).count();
-        // Repeated questions get repeated answers, which would look like replays that got through.
-        // Wait for them.
+        // Retransmitted requests cause duplicate echoes, which would look like accepted replays. Wait until they have
+        // arrived.
         trial.fence()?;
         let all = |n: usize| n >= FRAMES;
         Ok(vec![
@@ -115,7 +114,7 @@ impl Control {
                 "the underlay shows no clear byte",
                 clear == 0 && all(out.len()) && all(back.len()),
                 format!(
-                    "{} datagrams sent and {} received, sealed; {clear} with a frame in clear",
+                    "{} datagrams sent and {} received, sealed; {clear} with a plaintext frame",
                     out.len(),
                     back.len()
                 ),
@@ -140,7 +139,7 @@ fn check(name: &str, passed: bool, found: String) -> Check {
     Check { name: name.to_owned(), passed, found }
 }
 
-/// The marks of one trial.
+/// The random payloads that identify one run's test frames.
 #[derive(Clone)]
 struct Marks(Vec<Vec<u8>>);
 
@@ -158,7 +157,7 @@ impl Marks {
         self.0.iter().map(|mark| verify::frame(router, Kind::Request, mark)).collect()
     }
 
-    /// The frames as plain VXLAN.
+    /// The frames as plaintext VXLAN datagrams.
     fn clear(&self, subject: &Subject) -> Vec<Vec<u8>> {
         let frames = self.frames(subject.router);
         frames.iter().map(|frame| [&vxlan::header(subject.vni)[..], frame].concat()).collect()
@@ -175,13 +174,13 @@ impl Marks {
         self.shows(bytes) || !self.datagrams(bytes).is_empty()
     }
 
-    /// Whether the bytes have a mark in clear.
+    /// Whether `bytes` contain a mark in plaintext.
     fn shows(&self, bytes: &[u8]) -> bool {
         let found = |mark: &Vec<u8>| bytes.windows(MARK).any(|window| *window == mark[..MARK]);
         self.0.iter().any(found)
     }
 
-    /// The sealed datagrams with frames of this trial, which the kernel may have joined.
+    /// Splits a captured payload into this run's sealed datagrams. GSO or GRO may have put several into one.
     fn datagrams(&self, bytes: &[u8]) -> Vec<Vec<u8>> {
         let len = self.sealed_len();
         if !bytes.len().is_multiple_of(len) {
@@ -192,8 +191,8 @@ impl Marks {
     }
 }
 
-/// Flips one bit of the sealed part of each datagram, and raises the counter. A known counter would
-/// be dropped before the datagram is checked.
+/// Flips one bit of each datagram's sealed part, and raises its counter. With the old counter, the replay check would
+/// drop the datagram before its tag is verified.
 fn forged(datagrams: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Error> {
     let forge = |datagram: &Vec<u8>| {
         let mut datagram = datagram.clone();
@@ -206,19 +205,18 @@ fn forged(datagrams: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Error> {
     datagrams.iter().map(forge).collect()
 }
 
-/// Plays an attacker on the underlay.
+/// Injects datagrams as an attacker on the underlay would.
 struct Trial<'a> {
     control: &'a Control,
     subject: &'a Subject,
     heard: Receiver<Vec<u8>>,
     socket: UdpSocket,
-    /// Marks of the frames that were sent as fences: their answers may come late, and
-    /// twice.
+    /// The marks of all fences so far, whose echoes may arrive late or twice.
     fences: BTreeSet<Vec<u8>>,
 }
 
 impl Trial<'_> {
-    /// Sends frames over the network, and repeats lost ones. Returns how many have come back.
+    /// Sends frames over the network, and retransmits lost ones. Returns how many were echoed.
     fn ask(&mut self, frames: &[Vec<u8>]) -> usize {
         let mut missing: BTreeSet<Vec<u8>> = frames.iter().map(|f| mark_of(f)).collect();
         let deadline = Instant::now() + PATIENCE;
@@ -236,7 +234,7 @@ impl Trial<'_> {
         frames.len() - missing.len()
     }
 
-    /// Sends datagrams to this host, which must drop them for one reason.
+    /// Sends datagrams to this node, which must drop them all for `reason`.
     fn refused_here(
         &self,
         name: &str,
@@ -262,7 +260,7 @@ impl Trial<'_> {
         Ok(check(name, wanted > 0 && now >= wanted && heard == 0, found))
     }
 
-    /// Sends datagrams to the other host, and a fence behind them.
+    /// Sends datagrams to the peer, followed by a fence.
     fn refused_there(&mut self, name: &str, there: SocketAddr, datagrams: &[Vec<u8>]) -> Result<Check, Error> {
         self.heard.try_iter().for_each(drop);
         self.play(there, datagrams)?;
@@ -275,8 +273,8 @@ impl Trial<'_> {
         Ok(check(name, sent > 0 && alive && heard == 0, found))
     }
 
-    /// Sends a frame of the network until it comes back. Everything that earlier frames have caused
-    /// arrives before it. Returns whether the frame came back, and how many others did.
+    /// Sends a frame over the network until it is echoed. Any echo of an earlier frame arrives before that. Returns
+    /// whether the fence was echoed, and how many other frames were.
     fn fence(&mut self) -> Result<(bool, usize), Error> {
         let fence = Marks::new()?.frames(self.subject.router).swap_remove(0);
         let mark = mark_of(&fence);
@@ -303,11 +301,11 @@ impl Trial<'_> {
 
     fn play(&self, to: SocketAddr, datagrams: &[Vec<u8>]) -> Result<(), Error> {
         let sent: io::Result<Vec<usize>> = datagrams.iter().map(|datagram| self.socket.send_to(datagram, to)).collect();
-        sent.map_err(failed(format!("datagrams cannot be sent to {to}"))).map(drop)
+        sent.map_err(failed(format!("cannot send datagrams to {to}"))).map(drop)
     }
 }
 
-/// The part that identifies a frame, in a question and in its answer.
+/// The bytes that identify a frame, equal in a request and its echo.
 fn mark_of(frame: &[u8]) -> Vec<u8> {
     frame.get(verify::HEADER..).unwrap_or_default().to_vec()
 }
