@@ -1,8 +1,8 @@
-//! Drains backends, so that they can be detached without losing a request.
+//! Connection draining: lets a backend's flows finish before it is detached.
 //!
-//! First, no live host makes new flows to the endpoint: each host confirms that its data plane
-//! knows. Then running flows may end, as long as the drain allows. Each host reports the number of
-//! its own flows. At the end, the remaining flows are reset.
+//! Flows are tracked on the clients' nodes. The backend's node therefore sends its entry, marked as draining, to all
+//! live nodes, which stop opening flows to it. It then polls them for their flow counts until all are zero. Flows that
+//! outlast the drain timeout are reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,16 +21,16 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Id};
 use crate::host::error::blocking;
 
-/// How often hosts are asked for their remaining flows.
+/// How often peers are polled for their remaining flows.
 const PACE: Duration = Duration::from_millis(200);
-/// How long hosts have to answer the order to reset flows.
+/// How long peers have to confirm that they have reset their flows.
 const RESET: Duration = Duration::from_secs(2);
 
-/// The drains of this host's backends, and this host's part in the drains of others.
+/// Drains local backends, and answers peers that drain theirs.
 #[derive(Debug)]
 pub(super) struct Drains {
     shared: Arc<Shared>,
-    /// The drains that other hosts have started here, by endpoint.
+    /// The drains that peers have requested here, by endpoint.
     tasks: Mutex<BTreeMap<Id, AbortHandle>>,
 }
 
@@ -39,8 +39,7 @@ impl Drains {
         Drains { shared, tasks: Mutex::default() }
     }
 
-    /// Marks an endpoint of this host as draining. Returns how long its flows may go on, or
-    /// `None` if nothing can be waited for.
+    /// Marks a local endpoint as draining. Returns the drain timeout, or `None` if that is zero.
     pub(super) fn begin(&self, id: &Id, drain: Option<u32>) -> Option<Duration> {
         let patience = patience(&self.shared.lock(), id, drain);
         if patience.is_zero() {
@@ -50,7 +49,7 @@ impl Drains {
         Some(patience)
     }
 
-    /// Notes the task that ends a drain for another host, and stops the endpoint's task before.
+    /// Registers the task that completes a drain for a peer, and aborts the endpoint's previous one.
     pub(super) fn replace_task(&self, id: Id, task: AbortHandle) {
         let mut tasks = locked(&self.tasks);
         tasks.retain(|_, task| !task.is_finished());
@@ -59,16 +58,16 @@ impl Drains {
         }
     }
 
-    /// Returns when no host has flows to an endpoint any more. Resets the flows when `patience` is over.
+    /// Waits until no node has flows to the endpoint. Resets the remaining flows after `patience`.
     pub(super) async fn finish(&self, id: &Id, patience: Duration) {
         if timeout(patience, self.drained(id)).await.is_err() {
-            // Hosts that miss the order reset their flows when the endpoint is gone.
+            // A node that misses this resets its flows when the endpoint disappears.
             let _ = timeout(RESET, self.ask_about(id, true, &mut BTreeSet::new())).await;
         }
     }
 
-    /// Returns when no live host has a flow to this endpoint any more. Hosts that know the
-    /// endpoint's state and have no flows make no new ones.
+    /// Waits until no live node has flows to the endpoint. A node that reported zero is not asked again: it knows that
+    /// the endpoint is draining, and opens no new flows.
     async fn drained(&self, id: &Id) {
         let mut done = BTreeSet::new();
         while !self.ask_about(id, false, &mut done).await {
@@ -76,9 +75,8 @@ impl Drains {
         }
     }
 
-    /// Asks all live hosts but those in `done` for their flows to an endpoint of this host, or
-    /// orders them to end the flows (`reset`). Hosts without flows join `done`. Returns whether no
-    /// host has flows, this one included.
+    /// Asks each live node that is not in `done` to count its flows to a local endpoint, or to `reset` them. Adds nodes
+    /// without flows to `done`. Returns whether no flows are left, here or elsewhere.
     async fn ask_about(&self, id: &Id, reset: bool, done: &mut BTreeSet<NodeId>) -> bool {
         let (request, contacts) = {
             let state = self.shared.lock();
@@ -118,8 +116,7 @@ impl Drains {
         blocking(ask_workers).await.unwrap_or_default()
     }
 
-    /// Answers the request of a host that drains an endpoint. The tables already have the request's
-    /// entries.
+    /// Handles a peer's [`Request::Drain`]. The request's entries have already been applied to the tables.
     pub(super) async fn answer(&self, peer: NodeId, id: Id, reset: bool) -> Response {
         let holder = self.shared.lock().host.remote_nodes.get(&id).copied();
         match holder {
@@ -131,7 +128,7 @@ impl Drains {
     }
 }
 
-/// How long flows to an endpoint may continue: as the user says, or else as the service says.
+/// The drain timeout: `drain` if given, else the service's. Zero for an endpoint without a service.
 pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
     let backing = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
     let service = backing.and_then(|b| state.host.tables.get_service(&b.service));
@@ -139,7 +136,7 @@ pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
     Duration::from_secs(seconds.into())
 }
 
-/// The request to other hosts. `None` while this host cannot store the entry in it.
+/// `None` while writes to the disk fail, since the request carries an entry that may not be stored.
 fn request(state: &State, endpoint: &Endpoint, reset: bool) -> Option<Request> {
     let machine = &state.host.machine;
     if machine.store_failed() {

@@ -1,5 +1,5 @@
-//! Tests backends of this host from a socket in their own network namespace, at their own address.
-//! [`crate::core::health`] decides when, and which state follows.
+//! TCP and HTTP health checks of local backends. A probe connects to the backend's own address, from a socket in its
+//! network namespace. [`crate::core::health`] schedules the probes, and derives the backend's state.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use crate::core::tables::{self, Backing, Endpoint, Id, Probe};
 use crate::host::error::blocking;
 use crate::host::sockets;
 
-/// How long to wait if no backend is tested.
+/// The sleep while no probe is scheduled.
 const NEVER: Duration = Duration::from_secs(1 << 20);
 
-/// The tests of this host's backends. A single task owns this state, so there is no lock.
+/// Owned by a single task, so it needs no lock.
 pub(super) struct Health {
     shared: Arc<Shared>,
     tests: Tests<Id>,
@@ -38,7 +38,6 @@ impl Health {
         Health { shared, tests: Tests::default() }
     }
 
-    /// Tests backends until the runtime ends.
     pub(super) async fn run(mut self) {
         let mut running = FuturesUnordered::new();
         self.forget_drains();
@@ -66,14 +65,14 @@ impl Health {
         }
     }
 
-    /// The tested backends of this host, each with its test and its state.
+    /// The local backends that have a health check, each with the check and its current state.
     fn tested(&self) -> Vec<(Id, tables::Health, Standing)> {
         let state = self.shared.lock();
         let of = |(e, b): (&Endpoint, &Backing)| Some((e.id, health_of(&state, e, b)?.clone(), b.standing));
         backends_here(&state).filter_map(of).collect()
     }
 
-    /// Makes backends ready that still wait for a test, although their service has none any more.
+    /// Marks starting and unhealthy backends as ready if their service no longer has a health check.
     fn free_untested(&self) {
         let free: Vec<Id> = {
             let state = self.shared.lock();
@@ -87,7 +86,7 @@ impl Health {
         }
     }
 
-    /// Ends the drains of the daemon before. Users must start them again.
+    /// Cancels the drains that the previous daemon left unfinished. The user must repeat the detach.
     fn forget_drains(&self) {
         let drains = |b: &Backing| b.standing == Standing::Draining;
         let draining: Vec<Id> =
@@ -98,11 +97,11 @@ impl Health {
     }
 }
 
-/// Publishes the state of a backend of this host to all hosts.
+/// Publishes a local backend's state to the cluster.
 pub(super) fn set_standing(shared: &Shared, id: &Id, standing: Standing) {
     shared.take_in(|state| {
         let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
-        // A backend that drains keeps this state.
+        // A health check must not undo a drain.
         if known.is_some_and(|backing| backing.standing != Standing::Draining) {
             stand(state, shared.now(), id, standing);
         }
@@ -124,21 +123,20 @@ fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
     state.host.publish_endpoint(now, &endpoint);
 }
 
-/// The health check of a backend of this host. Virtual machines have none, because they have no
-/// namespace here.
+/// The health check of a local backend. VMs get none: there is no network namespace to probe from.
 fn health_of<'a>(state: &'a State, endpoint: &Endpoint, backing: &Backing) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
     let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
     state.host.tables.get_service(&backing.service)?.health.as_ref().filter(|_| !machine)
 }
 
-/// Backends whose interface is here.
+/// The local backends that have a data plane port.
 fn backends_here(state: &State) -> impl Iterator<Item = (&Endpoint, &Backing)> {
     let bound = state.endpoints_here().filter(|e| state.host.tables.port(&e.id).is_some());
     bound.filter_map(|e| Some((e, e.service.as_ref()?)))
 }
 
-/// Tests a backend once.
+/// Runs one probe. For HTTP, 2xx and 3xx count as healthy.
 async fn is_well(shared: &Shared, attempt: &Attempt<Id>) -> bool {
     let attached = shared.lock().attached(&attempt.backend);
     let Some((endpoint, place, _)) = attached else { return false };
@@ -157,7 +155,7 @@ async fn is_well(shared: &Shared, attempt: &Attempt<Id>) -> bool {
     timeout(attempt.timeout, tried).await.unwrap_or(false)
 }
 
-/// Sends an HTTP GET. Returns the answer's status, or `None` without an answer.
+/// Sends an HTTP GET, and returns the response's status.
 async fn get(stream: TcpStream, at: SocketAddr, path: &str) -> Option<StatusCode> {
     let request = Request::get(path)
         .header(header::HOST, at.to_string())
@@ -167,7 +165,7 @@ async fn get(stream: TcpStream, at: SocketAddr, path: &str) -> Option<StatusCode
         .ok()?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
     let answer = async { Some(sender.send_request(request).await.ok()?.status()) };
-    // The connection only moves bytes while it is polled. `answer` reports its errors.
+    // hyper's connection future does the I/O, so it must be polled too. Its errors surface through `answer`.
     tokio::pin!(connection, answer);
     tokio::select! {
         biased;

@@ -1,4 +1,4 @@
-//! Keeps new connections of services and published ports away from hosts that are out of reach.
+//! Keeps load balancing away from nodes that are up, but whose data path or encrypted session fails.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
 impl Shared {
-    /// Gives the tables the state of the paths and sessions. Call this once a second. Blocks.
+    /// Feeds the state of data paths and sessions into the tables. Call this once a second. Blocks.
     pub(super) fn follow_reachability(&self) {
         let is_encrypted = self.lock().host.tables.networks().any(|network| network.encrypted());
         let sessions = if is_encrypted { self.dataplane.sessions() } else { Vec::new() };
@@ -33,7 +33,8 @@ pub(super) fn problems(state: &State, now: Now) -> Vec<Fault> {
     let faults = failed.map(|node| {
         let name = machine.name_of(&node);
         let what = format!(
-            "there is no encrypted session with node {name}, so its containers on encrypted networks are out of reach: `vxmesh node inspect {name}` says why"
+            "there is no encrypted session with node {name}, so its containers on encrypted networks are out of \
+             reach: `vxmesh node inspect {name}` says why"
         );
         Fault::of("node", &name, what)
     });

@@ -1,13 +1,12 @@
-//! Services: created, changed and removed on any host.
+//! Creates, updates and removes services, from any node.
 //!
-//! A change starts from the latest record that any reachable host has, and writes the whole record.
-//! Successive changes therefore add up. If two hosts change a service at once, the later change
-//! counts, on all hosts.
+//! An update starts from the latest record that any reachable node has, and writes the whole record, so successive
+//! updates accumulate. Between concurrent updates on two nodes, the last writer wins, on all nodes alike.
 //!
 //! | file | what it does |
 //! | --- | --- |
 //! | `mod` | the operations |
-//! | `view` | a service as the API shows it, and what is wrong with it |
+//! | `view` | a service as the API shows it, and its problems |
 
 pub(super) mod view;
 
@@ -32,13 +31,12 @@ impl Control {
         all
     }
 
-    /// One service.
+    /// Looks up a service by name, id or id prefix.
     pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
         let (state, service) = self.find_service(reference, None)?;
         Ok(Survey::new(self, &state).show(&service))
     }
 
-    /// Creates a service.
     pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
         let networks = self.network_ids(&request.networks)?;
         if networks.is_empty() {
@@ -52,7 +50,6 @@ impl Control {
         Ok(Survey::new(self, &self.lock()).show(&service))
     }
 
-    /// Changes a service.
     pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
         let id = self.latest_service(reference)?;
         let networks = NetworkChange {
@@ -74,7 +71,7 @@ impl Control {
         Ok(())
     }
 
-    /// The ids of networks, each once.
+    /// Resolves networks to their ids, without duplicates.
     fn network_ids(&self, references: &[String]) -> Result<Vec<Id>, Error> {
         let mut ids: Vec<Id> = Vec::new();
         for reference in references {

@@ -1,4 +1,4 @@
-//! Services as the API shows them, and what is wrong with them.
+//! The API view of services and their backends, and their problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,15 +10,14 @@ use crate::core::tables::{Endpoint, Holder, Id, Mode, Probe, Service, Unreachabl
 use crate::daemon::Control;
 use crate::daemon::state::{Fault, State};
 
-/// Node, network, id and entry of an endpoint on a silent host.
+/// Node, network id, endpoint id and entry of an endpoint whose node is down.
 type Away<'a> = (NodeId, Id, Id, &'a EndpointBody);
 
-/// The relations of services with each other, with endpoints, and with silent hosts. Computed once
-/// for all services that are shown.
+/// Indexes over services, virtual IPs and hidden backends. Built once for all services of a response.
 pub(in crate::daemon) struct Survey<'a> {
     control: &'a Control,
     state: &'a State,
-    /// Endpoints of services on hosts that do not answer, by service: the tables hide them.
+    /// Backends on nodes that are down, by service. The tables hide them.
     away: BTreeMap<&'a Id, Vec<Away<'a>>>,
     /// Services by name, in lower case.
     names: BTreeMap<String, Vec<&'a Service>>,
@@ -58,7 +57,6 @@ impl<'a> Survey<'a> {
         Survey { control, state, away, names, vips, taken }
     }
 
-    /// A service.
     pub(in crate::daemon) fn show(&self, service: &Service) -> api::Service {
         let tables = &self.state.host.tables;
         let here = tables.backends_of(&service.id).filter_map(|e| self.backend(service, e));
@@ -96,7 +94,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// An endpoint that the tables show.
+    /// A backend that is in the tables.
     fn backend(&self, service: &Service, endpoint: &Endpoint) -> Option<api::Backend> {
         let (host, backing) = (&self.state.host, endpoint.service.as_ref()?);
         let weight = service.weight_of(&endpoint.id, backing);
@@ -104,7 +102,8 @@ impl<'a> Survey<'a> {
         let (state, reason) = match backing.standing {
             _ if !service.is_on(&endpoint.network) => {
                 let reason = format!(
-                    "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` brings it back there",
+                    "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` \
+                     brings it back there",
                     service.name
                 );
                 (api::BackendState::OffNetwork, Some(reason))
@@ -132,7 +131,7 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// An endpoint of a host that does not answer.
+    /// A backend whose node is down.
     fn absent(&self, service: &Service, (node, network, id, body): Away) -> Option<api::Backend> {
         let host = &self.state.host;
         let node = host.machine.name_of(&node);
@@ -159,7 +158,7 @@ impl<'a> Survey<'a> {
         idle.into_iter().chain(self.conflicts(service)).collect()
     }
 
-    /// Conflicts that only a fault or a split cluster can cause.
+    /// Duplicate names and virtual IPs, which only a fault or a network partition can cause.
     fn conflicts(&self, service: &Service) -> Vec<String> {
         let tables = &self.state.host.tables;
         let other = |s: &&&Service| s.id != service.id;
@@ -260,7 +259,7 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<F
     idle.into_iter().chain(conflicts).collect()
 }
 
-/// The services that have an endpoint on any host, also on a silent one, or had one before.
+/// The services that have, or ever had, an endpoint on any node, even one that is down.
 pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
     let endpoints = state.host.machine.endpoints();
     let mut served: BTreeSet<Id> = endpoints.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
@@ -269,8 +268,8 @@ pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
     served
 }
 
-/// Whether clients of a service are out of luck. A new service may wait for its first endpoint, and this
-/// endpoint for its first health check.
+/// Whether a service has no usable backend, and that is a problem. It is none while a new service waits for its first
+/// endpoint, or all endpoints for their first health check.
 fn is_idle(state: &State, service: &Service) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
     let starting = |e: &Endpoint| e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting);
@@ -281,7 +280,7 @@ fn is_idle(state: &State, service: &Service) -> bool {
         }
 }
 
-/// Whether an endpoint takes new flows.
+/// Whether any backend accepts new flows.
 fn is_usable(state: &State, service: &Service) -> bool {
     let tables = &state.host.tables;
     let mut backends = tables.backends_of(&service.id).filter(|e| tables.unreachable(e).is_none());
