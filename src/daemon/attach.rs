@@ -1,9 +1,9 @@
-//! Endpoints of this host: attached and detached.
+//! Attaches and detaches local endpoints.
 //!
-//! An attach reserves name, addresses and MAC in the tables, makes and configures the TAP in the
-//! sandbox, and stores both records. The last step makes the TAP persistent. Until then, the TAP
-//! disappears when its descriptor closes, so a failed attach leaves nothing behind. After a crash,
-//! a record without an interface may be left, which the next start releases.
+//! An attach reserves the name, addresses and MAC in the tables, creates and configures the TAP in the sandbox, and
+//! stores both records. Only the last step makes the TAP persistent (TUNSETPERSIST). Until then, the kernel deletes the
+//! TAP when its descriptor closes, so a failed attach leaves nothing behind. A crash may leave a record without an
+//! interface, which the next start releases.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -30,7 +30,7 @@ use crate::host::netlink::{Netlink, Setup};
 use crate::host::netns::{self, Namespace};
 
 impl Control {
-    /// Makes a container's interface and puts it on a network. `caller` is the process that asks for it.
+    /// Creates a container's interface and attaches it to a network. `caller` is the PID of the API client.
     pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
@@ -57,7 +57,7 @@ impl Control {
         self.endpoint(&endpoint.id.to_string())
     }
 
-    /// The namespace of a sandbox, and the interface's name in it.
+    /// Opens the sandbox's network namespace, and chooses the interface's name.
     fn place(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
         let ifname = match (&request.sandbox, &request.ifname) {
             (Sandbox::Tap(name), None) => name.clone(),
@@ -70,6 +70,7 @@ impl Control {
         let Some(path) = netns::path(&request.sandbox)? else {
             return Ok((Namespace::own()?, ifname));
         };
+        // Prefer the caller's descriptor: the path may not resolve where the daemon runs.
         let handed = request.descriptor.zip(caller);
         let handed = handed.and_then(|(fd, pid)| Namespace::of_process(pid, fd).ok());
         let namespace = handed.map_or_else(|| Namespace::open(&path), Ok)?;
@@ -82,7 +83,8 @@ impl Control {
         Ok((namespace, ifname))
     }
 
-    /// As [`Control::reserve`]. A container whose record this host has lost keeps its addresses, if they are free.
+    /// As [`Control::reserve`]. If the container still has an interface whose record this node has lost, reuses its
+    /// addresses and MAC, provided they are free.
     fn reserve_as_before(
         &self,
         request: &api::Attach,
@@ -100,7 +102,7 @@ impl Control {
         self.reserve(request, attachment)
     }
 
-    /// Chooses name, addresses and MAC of a new endpoint.
+    /// IPAM: allocates the name, addresses and MAC of a new endpoint.
     fn reserve(&self, request: &api::Attach, attachment: &Attachment) -> Result<Endpoint, Error> {
         let (network, service) = self.network_and_service(request)?;
         let (id, created) = (new_id()?, SystemTime::now());
@@ -112,7 +114,7 @@ impl Control {
         })
     }
 
-    /// The network and the service of a new endpoint.
+    /// Resolves the request's network and service to their ids.
     fn network_and_service(&self, request: &api::Attach) -> Result<(Id, Option<Id>), Error> {
         if let (None, Some(weight)) = (&request.service, request.weight) {
             return Err(Error::invalid(format!(
@@ -126,7 +128,6 @@ impl Control {
         Ok((network, service))
     }
 
-    /// Where an interface is to be.
     fn attachment(
         &self,
         request: &api::Attach,
@@ -151,7 +152,6 @@ impl Control {
         }
     }
 
-    /// The kind of new TAPs.
     pub(super) fn tap_kind(&self) -> TapKind {
         match self.options.offload {
             Mode::Auto => TapKind::Fast,
@@ -159,12 +159,12 @@ impl Control {
         }
     }
 
-    /// The settings of a new endpoint's interface.
+    /// The netlink configuration of a new endpoint's interface.
     pub(super) fn setup(&self, endpoint: &Endpoint, attachment: &Attachment) -> Setup {
         let state = self.lock();
         let tables = &state.host.tables;
         let network = tables.network_of(endpoint);
-        // Somebody else configures the addresses of virtual machines, and of an engine's containers.
+        // A VM configures its own addresses, and an engine those of its containers.
         let inside = !attachment.engine && !matches!(attachment.sandbox, Sandbox::Tap(_));
         let configured = network.filter(|_| inside);
         let mtu = network.map_or(0, |n| tables.mtu(n));
@@ -178,8 +178,7 @@ impl Control {
         }
     }
 
-    /// Makes and configures the TAP, which is not persistent yet. Call this in the sandbox's
-    /// namespace.
+    /// Creates and configures the TAP, which is not persistent yet. Call this in the sandbox's namespace.
     fn make(&self, setup: &Setup, kind: TapKind, request: &api::Attach) -> Result<Made, Error> {
         let netlink = Netlink::open()?;
         if kind == TapKind::Machine {
@@ -193,8 +192,8 @@ impl Control {
         Ok(made)
     }
 
-    /// Publishes an endpoint whose interface is made, and gives its TAP to the data plane. Forgets the endpoint
-    /// if the interface could not be made.
+    /// Commits an attach: publishes the endpoint, and hands its TAP to the data plane. Rolls the reservation back if
+    /// `made` is an error.
     pub(super) fn settle(
         &self,
         endpoint: &Endpoint,
@@ -213,7 +212,7 @@ impl Control {
         let tap = published.inspect_err(|_| self.take_in(|s| s.host.abandon_attach(endpoint)))?;
         if let Err(e) = tap.persist(true) {
             self.forget(endpoint);
-            return Err(failed(format!("cannot keep the TAP of {}", endpoint.name))(e));
+            return Err(failed(format!("cannot make the TAP of {} persistent", endpoint.name))(e));
         }
         self.plug(endpoint, tap);
         tracing::info!(endpoint = endpoint.name, addresses = ?endpoint.addresses, "attached");
@@ -229,26 +228,27 @@ impl Control {
         self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
     }
 
-    /// Takes an endpoint's TAP from the data plane. `None` if it has no port. Wait for the TAP without the lock.
+    /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
+    /// the result.
     pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<Answer<Option<Tap>>> {
         let port = state.host.tables.unbind(id)?;
         self.publish(state);
-        // Under the lock: from now on, another endpoint may get the number.
+        // Queue the removal under the lock: once that is released, another endpoint may reuse the port id.
         Some(self.dataplane.begin_removal(port))
     }
 
-    /// Removes an endpoint whose interface is gone from the tables of this host and of the cluster.
+    /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &Endpoint) {
         match self.change_for_good(|state| Ok(state.host.detach(self.now(), endpoint))) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.
             Err(e) => {
-                tracing::warn!(endpoint = endpoint.name, "it stays in the state for now: {e}");
+                tracing::warn!(endpoint = endpoint.name, "cannot remove the endpoint from the stored state yet: {e}");
             }
         }
     }
 
-    /// Sets the default route of a container by an endpoint that has just taken it over.
+    /// Installs the default route through an endpoint that has inherited it from a detached one.
     fn set_default_route(&self, endpoint: &Endpoint) {
         let (attachment, gateways) = {
             let state = self.lock();
@@ -303,7 +303,7 @@ impl Control {
     }
 }
 
-/// Chooses the data plane's number for an endpoint's TAP.
+/// Allocates a data plane port for an endpoint's TAP.
 pub(super) fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
     let tables = &mut state.host.tables;
     let port = tables.free_port();
@@ -314,7 +314,7 @@ pub(super) fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
     port
 }
 
-/// Refuses the options of virtual machines for a container.
+/// Rejects VM-only options for a container.
 fn check_options_of_machines(request: &api::Attach) -> Result<(), Error> {
     let what = match request {
         api::Attach { sandbox: Sandbox::Tap(_), .. } => return Ok(()),

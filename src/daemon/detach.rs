@@ -1,7 +1,7 @@
-//! Detaching endpoints, from any host of the cluster.
+//! Detaches an endpoint on any node of the cluster.
 //!
-//! The host that has the interface does the work. Another host asks it with
-//! [`Request::Detach`], and waits until the cluster's tables no longer have the endpoint.
+//! The node that has the interface does the work. Any other node sends it a [`Request::Detach`], and waits until the
+//! endpoint's entry disappears from its own replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,28 +18,25 @@ use crate::core::cluster::rpc::{Request, Response};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
 use crate::host::error::{Error, blocking};
 
-/// How long a detach may take, beside the drain.
+/// How long a detach may take, in addition to the drain timeout.
 const MARGIN: Duration = Duration::from_secs(10);
-/// The time between two looks at the cluster's tables.
 const PACE: Duration = Duration::from_millis(20);
 
-/// Where an endpoint is.
 enum Place {
     Here(Id),
-    /// Nowhere: the endpoint comes back with its container.
+    /// A followed container is stopped: only its reattach record exists.
     Awaited(Id),
     There(Remote),
 }
 
-/// An endpoint of another host.
 struct Remote {
     name: String,
     id: Id,
     network: Id,
     node: NodeId,
-    /// The name of the host.
+    /// The node's name.
     host: String,
-    /// How long the endpoint's flows may go on.
+    /// The drain timeout.
     patience: Duration,
 }
 
@@ -50,13 +47,13 @@ impl Remote {
 }
 
 impl Control {
-    /// Detaches an endpoint of any host, once no host has flows to it as a backend. `drain` is the
-    /// time for which running flows may continue, in seconds; the service's setting if `None`. A name that
-    /// one container has on several networks detaches it from all of them.
+    /// Detaches an endpoint on any node, after draining it if it is a backend. `drain` overrides the service's drain
+    /// timeout, in seconds. If a container has the same name on several networks, that name detaches it from all of
+    /// them.
     pub async fn detach(self: Arc<Self>, reference: String, drain: Option<u32>) -> Result<(), Error> {
         let finder = self.clone();
         let locate = move || match finder.locate(&reference, drain) {
-            // The container may have ended, while its endpoint waits for the next start.
+            // The container may be stopped, and waiting to be reattached.
             Err(e) => match finder.followed.awaited(&reference) {
                 awaited if awaited.is_empty() => Err(e),
                 awaited => Ok(awaited.into_iter().map(Place::Awaited).collect()),
@@ -64,7 +61,7 @@ impl Control {
             found => found,
         };
         let places: Vec<Place> = blocking(locate).await?;
-        // All at once, so that the drains do not add up.
+        // Concurrently, so that the drain timeouts do not add up.
         let all = places.into_iter().map(|place| self.clone().detach_at(place, drain));
         join_all(all).await.into_iter().collect()
     }
@@ -82,8 +79,7 @@ impl Control {
         }
     }
 
-    /// Returns how long flows to an endpoint of this host may go on, or `None` if the endpoint was
-    /// detached at once.
+    /// Starts draining a local endpoint. Returns the drain timeout, or `None` if the endpoint was detached at once.
     fn begin_drain(&self, id: &Id, drain: Option<u32>) -> Result<Option<Duration>, Error> {
         self.followed.forget(id)?;
         match self.drains.begin(id, drain) {
@@ -92,26 +88,26 @@ impl Control {
         }
     }
 
-    /// Detaches an endpoint when no host has flows to it any more, or else when `patience` is over.
+    /// Detaches an endpoint once it is drained, or after `patience`.
     async fn end_drain(self: Arc<Self>, id: Id, patience: Duration) -> Result<(), Error> {
         self.drains.finish(&id, patience).await;
         blocking(move || self.detach_in_turn(&id)).await
     }
 
-    /// Detaches an endpoint of this host. Waits if an attach still runs, or the daemon is releasing the endpoint.
+    /// Detaches a local endpoint. Retries while it is still being attached, or is being released.
     fn detach_in_turn(&self, id: &Id) -> Result<(), Error> {
         let end = Instant::now() + MARGIN;
         loop {
             match self.detach_local(id) {
                 Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => std::thread::sleep(PACE),
-                // An attach with `--follow` may have ended meanwhile.
+                // An attach with `--follow` may have completed meanwhile.
                 done => return done.and_then(|()| self.followed.forget(id)),
             }
         }
     }
 
-    /// Finds the endpoints that a user means. If none is known here, this host asks the other hosts first:
-    /// one may have attached it a moment ago.
+    /// Resolves a name or id to endpoints. If nothing matches, syncs with the peers first: one of them may have
+    /// attached the endpoint a moment ago.
     fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Vec<Place>, Error> {
         let state = self.lock_knowing(|state| {
             let found = state.host.endpoint(self.now(), reference);
@@ -147,7 +143,7 @@ impl Control {
         }
     }
 
-    /// Returns when the cluster's tables no longer have an endpoint.
+    /// Waits until the endpoint's entry is gone from the local replica.
     async fn await_detached(&self, remote: &Remote) -> Result<(), Error> {
         let key = Key::Endpoint(remote.node, remote.network, remote.id);
         let end = Instant::now() + remote.patience + MARGIN;
@@ -170,8 +166,8 @@ impl Control {
         )))
     }
 
-    /// Detaches an endpoint of this host for another host. Answers when the endpoint is gone,
-    /// or when its drain has begun. The latest request says how long the drain lasts.
+    /// Handles a peer's [`Request::Detach`]. Responds when the endpoint is gone, or when its drain has begun. A later
+    /// request replaces the drain timeout.
     pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> Response {
         let begun = self.clone();
         let patience = match blocking(move || begun.begin_drain(&id, drain)).await {
@@ -197,8 +193,8 @@ fn remote(state: &State, endpoint: &Endpoint, drain: Option<u32>) -> Option<Remo
     })
 }
 
-/// Finds an endpoint that is not listed here: its host does not answer, or the endpoint is this
-/// host's and missing from a restored backup. Returns the endpoint's node, id and name.
+/// Finds an endpoint that has an entry but is not in the tables: its node is down, or it is local and missing from a
+/// restored backup. Returns its node, id and name.
 fn unlisted<'a>(state: &'a State, now: Now, reference: &str) -> Option<(NodeId, Id, &'a str)> {
     let machine = &state.host.machine;
     let is_away = |node: &NodeId| !machine.is_visible(now, node);
@@ -210,6 +206,7 @@ fn unlisted<'a>(state: &'a State, now: Now, reference: &str) -> Option<(NodeId, 
 
 fn is_away(endpoint: &str, host: &str) -> Error {
     Error::conflict(format!(
-        "endpoint {endpoint} is on host {host}, which does not answer: detach it when that host is back, or remove the host with `vxmesh node rm {host}`"
+        "endpoint {endpoint} is on host {host}, which does not answer: \
+         detach it when that host is back, or remove the host with `vxmesh node rm {host}`"
     ))
 }

@@ -1,4 +1,4 @@
-//! Names endpoints that other hosts ignore, because an earlier entry has their id.
+//! Reports endpoints that other nodes ignore, because an earlier entry has the same id.
 
 use super::state::{Fault, State};
 use crate::core::cluster::entry::EndpointBody;
@@ -12,7 +12,8 @@ pub(super) fn problems(state: &State) -> Vec<Fault> {
         let body: &EndpointBody = machine.replica().content(&later.key(id))?;
         let (holder, node) = (machine.name_of(&first.node), machine.name_of(&later.node));
         let what = format!(
-            "endpoint {} on node {node} has the id {} of an endpoint on node {holder}, and is out of reach: attach its container anew, or remove the node with `vxmesh node rm {node}` if somebody has broken into it",
+            "endpoint {} on node {node} has the id {} of an endpoint on node {holder}, and is out of reach: \
+             attach its container anew, or remove the node with `vxmesh node rm {node}` if somebody has broken into it",
             body.name,
             id.short()
         );

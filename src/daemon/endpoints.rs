@@ -1,4 +1,4 @@
-//! Endpoints, as the API lists and shows them.
+//! Lists and inspects endpoints for the API.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ impl Control {
         Ok(all)
     }
 
-    /// One endpoint, also of a host that does not answer.
+    /// Looks up an endpoint, even if its node is down.
     pub fn endpoint(&self, reference: &str) -> Result<api::Endpoint, Error> {
         let state = self.lock();
         let refusal = match state.host.endpoint(self.now(), reference) {
@@ -51,7 +51,7 @@ impl Control {
         }
     }
 
-    /// Where a container of this host listens. `None` for a virtual machine. Blocks.
+    /// The listening sockets of a local container; `None` for a VM. Blocks.
     pub(super) fn listeners(&self, id: &Id, protocol: Protocol) -> Result<Option<Vec<SocketAddr>>, Error> {
         let place = self.lock().host.attachments.get(id).cloned();
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
@@ -60,7 +60,7 @@ impl Control {
     }
 }
 
-/// An endpoint of a host that does not answer.
+/// The API view of an endpoint whose node is down.
 fn away_from(control: &Control, state: &State, host: String, endpoint: &Endpoint) -> api::Endpoint {
     let mut shown = api::Endpoint { away: true, ..view::endpoint(control, state, endpoint) };
     if let api::Holder::Remote { node, .. } = &mut shown.holder {
@@ -69,7 +69,7 @@ fn away_from(control: &Control, state: &State, host: String, endpoint: &Endpoint
     shown
 }
 
-/// The network namespace that is at a name or path now.
+/// Resolves a network namespace's name or path to its current identity.
 fn identity(netns: &str) -> Result<NamespaceId, Error> {
     let path = netns::path(&Sandbox::Netns(netns.to_owned()))?.unwrap_or_default();
     Ok(Namespace::open(&path)?.id())

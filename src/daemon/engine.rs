@@ -1,5 +1,5 @@
-//! Networks, endpoints and services for container engines. The engine chooses ids, names and
-//! addresses.
+//! The operations behind the container engine drivers (Docker's network and IPAM plug-ins). Unlike in the HTTP API, the
+//! engine chooses ids, names and addresses.
 
 mod gateway;
 
@@ -28,7 +28,6 @@ use crate::wire::mac::Mac;
 
 /// How long an engine may take to configure an interface.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The time between two looks at an interface that the engine configures.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// An endpoint whose interface the engine moves into the container.
@@ -36,13 +35,12 @@ const PAUSE: Duration = Duration::from_millis(1);
 pub struct Plug {
     /// The endpoint's id, from the engine.
     pub id: Id,
-    /// Its network.
     pub network: Id,
     /// The path of the container's network namespace.
     pub sandbox: PathBuf,
     /// The addresses that the engine has chosen.
     pub addresses: Vec<IpAddr>,
-    /// The user's choice.
+    /// The MAC, if the user has chosen one.
     pub mac: Option<Mac>,
     /// Addresses that the endpoint may use besides its own.
     pub allowed: Vec<IpNet>,
@@ -62,7 +60,7 @@ pub struct Plugged {
 pub struct Description {
     /// The container's name.
     pub name: String,
-    /// Further names on this network.
+    /// Additional DNS names on this network.
     pub aliases: Vec<String>,
     /// The container's id.
     pub container: String,
@@ -71,12 +69,11 @@ pub struct Description {
 }
 
 impl Control {
-    /// Where this host's Docker has its API.
+    /// The path of dockerd's API socket.
     pub fn docker(&self) -> Option<&PathBuf> {
         self.options.docker.as_ref()
     }
 
-    /// Where the daemon keeps its state.
     pub fn data_dir(&self) -> &PathBuf {
         &self.options.data_dir
     }
@@ -96,7 +93,7 @@ impl Control {
         self.lock().host.tables.get_network(id).cloned()
     }
 
-    /// The networks of this host's engine: the engine's id and ours.
+    /// Maps the engine's network ids to ours.
     pub fn engine_networks(&self) -> Result<Vec<(String, Id)>, Error> {
         self.store.all(ENGINE_NETWORKS)
     }
@@ -109,8 +106,7 @@ impl Control {
         })
     }
 
-    /// Creates a network whose id follows from `seed`. Returns the existing network if there is
-    /// one.
+    /// Creates a network whose id is derived from `seed`. Idempotent: returns the network if it exists.
     pub fn provide_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
         if let Some(network) = self.known_network(&Id::of_network(seed, new.encrypted())) {
             return Ok(network);
@@ -123,22 +119,21 @@ impl Control {
         self.change(|state| Ok(state.host.withdraw_network(self.now(), id)?))
     }
 
-    /// A subnet for a network that the engine is about to create, apart from `taken`.
+    /// IPAM: picks a subnet for a network that the engine is about to create, avoiding `taken` and the host's routes.
     pub fn offer_subnet(&self, taken: &[IpNet]) -> Result<IpNet, Error> {
         self.choose_subnet(|routes| self.decide(|host, now| host.find_subnet(now, &[routes, taken].concat())))
     }
 
-    /// An address of a subnet for an endpoint that the engine is about to create.
+    /// IPAM: reserves an address in `pool` for an endpoint that the engine is about to create.
     pub fn offer_address(&self, pool: IpNet, wanted: Option<IpAddr>) -> Result<IpAddr, Error> {
         self.decide(|host, now| host.reserve_address(now, pool, wanted))
     }
 
-    /// Releases an address that the engine does not need any more.
+    /// IPAM: releases an address that [`Control::offer_address`] has reserved.
     pub fn take_back_address(&self, ip: IpAddr) {
         self.lock().host.release_address(ip);
     }
 
-    /// All networks.
     pub fn all_networks(&self) -> Vec<Network> {
         self.lock().host.tables.networks().cloned().collect()
     }
@@ -157,12 +152,11 @@ impl Control {
         state.nodes().flat_map(names).collect()
     }
 
-    /// Whether the host has an interface called `name`.
     pub fn has_interface(&self, name: &str) -> bool {
         self.own.run(|| Netlink::open()?.link(name)).is_ok_and(|link| link.is_some())
     }
 
-    /// Changes a network's record, if the change makes a difference.
+    /// Applies `revise` to a network's record. Writes nothing if the record stays the same.
     pub fn revise_network(&self, id: &Id, revise: impl Fn(&mut Network)) -> Result<(), Error> {
         let is_revised = |network: &Network| {
             let mut revised = network.clone();
@@ -175,7 +169,7 @@ impl Control {
         self.change(|state| Ok(state.host.revise_network(self.now(), id, &revise)?))
     }
 
-    /// Makes an interface on the host for the engine to put into a container.
+    /// Creates an endpoint with its TAP in the host's namespace. The engine then moves the TAP into the container.
     pub fn plug_in(&self, plug: &Plug) -> Result<Plugged, Error> {
         let ifname = format!("vx{}", plug.id.short().get(..11).unwrap_or_default());
         let attachment = Attachment {
@@ -201,7 +195,7 @@ impl Control {
         drop(self.find_network(&plug.network.to_string())?);
         let created = SystemTime::now();
         let endpoint = self.decide(|host, now| {
-            // The addresses are reserved for this endpoint.
+            // `offer_address` has reserved the addresses for this endpoint.
             plug.addresses.iter().for_each(|ip| host.machine.release(plug.network, *ip));
             host.attach(now, &plug.network, &new, &plug.id, &attachment, created)
         })?;
@@ -213,7 +207,7 @@ impl Control {
         Ok(Plugged { ifname, gateways: one_per_family(gateways.unwrap_or_default()) })
     }
 
-    /// Makes a TAP, and configures everything that it keeps when the engine moves it.
+    /// Creates a TAP, and applies the settings that survive the move to another namespace.
     fn make_loose(&self, setup: &Setup) -> Result<Made, Error> {
         let netlink = Netlink::open()?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
@@ -221,7 +215,7 @@ impl Control {
         Ok(made)
     }
 
-    /// Takes an engine's endpoint off its network, if it is still there.
+    /// Detaches an engine's endpoint, if it still exists.
     pub fn unplug_endpoint(&self, id: &Id) -> Result<(), Error> {
         self.detach_local(id)
     }
@@ -244,7 +238,7 @@ impl Control {
         found
     }
 
-    /// Marks a backend as draining: running connections may end, and no new ones begin.
+    /// Marks a backend as draining: existing connections continue, and it gets no new ones.
     pub fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
@@ -256,8 +250,8 @@ impl Control {
         })
     }
 
-    /// Waits until the engine has configured a container's interface, and notes the interface's
-    /// name and the container's default route.
+    /// Waits until the engine has configured a container's interface, then records the interface's final name and which
+    /// endpoint has the default route.
     pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + PATIENCE;
@@ -269,7 +263,7 @@ impl Control {
             }
             state.host.stale = true;
         });
-        // First of all: the container's program may ask for names in a few milliseconds.
+        // DNS comes first: the container's process may send its first query within milliseconds.
         self.names.serve();
         while self.names.failure(identity).is_some() && Instant::now() < until {
             thread::sleep(PAUSE);
@@ -314,8 +308,8 @@ impl Control {
         })
     }
 
-    /// Takes over the engine's description of a container. Names that others have already are left
-    /// out.
+    /// Applies the engine's name, aliases and service of a container to its endpoint. Skips names that are already
+    /// taken.
     pub fn describe(&self, id: &Id, told: &Description) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
@@ -369,8 +363,8 @@ fn of_sandbox(state: &State, identity: NamespaceId) -> Vec<Endpoint> {
     same.filter_map(|(id, _)| state.host.tables.get_endpoint(id).cloned()).collect()
 }
 
-/// In the container's namespace: the interface's name once it is up, and the MACs of the
-/// interfaces with a default route. `None` if the engine does not configure the interface.
+/// Polls until the interface is up and, if `leads_out`, a default route exists. Returns the interface's name, and the
+/// MACs of the interfaces that have a default route; `None` on timeout. Call this in the container's namespace.
 fn configured(
     attachment: &Attachment,
     endpoint: &Endpoint,

@@ -1,5 +1,5 @@
-//! Containers that receive slowly: the kernel receives for them in a thread, and the worker
-//! does not wait.
+//! Switches a slow container's TAP to threaded NAPI. The container's receive path then runs in a kernel thread, instead
+//! of inside the worker's write(2).
 
 use super::Control;
 use crate::core::group::Group;
@@ -9,8 +9,7 @@ use crate::core::tables::Endpoint;
 use crate::host::interface::{Made, reopen};
 
 impl Control {
-    /// Opens the TAP of a slow container anew as [`TapKind::Threaded`]. The kind stays, since the
-    /// container can become slow again.
+    /// Reopens the TAP as [`TapKind::Threaded`]. There is no way back, since the container can become slow again.
     pub(super) fn port_slow(&self, port: PortId) {
         let slow = self.take_in(|state| {
             let (endpoint, mut attachment, mtu) = state.attached_at(port)?;
@@ -22,7 +21,7 @@ impl Control {
             Some((endpoint, attachment, mtu))
         });
         let Some((endpoint, attachment, mtu)) = slow else { return };
-        // The kernel opens a TAP once only.
+        // Close the TAP first: TUNSETIFF fails with EBUSY while another descriptor is attached.
         drop(self.dataplane.remove_port(port));
         match reopen(&attachment, &endpoint, mtu) {
             Ok(Some(made)) => self.resume(port, &endpoint, made),
@@ -37,7 +36,7 @@ impl Control {
             self.dataplane.add_port(port, Group::of(endpoint.mac), made.tap);
             let reason = made.reason.unwrap_or_default();
             let endpoint = &endpoint.name;
-            tracing::info!(endpoint, reason, "receives slowly: in a thread from now on");
+            tracing::info!(endpoint, reason, "receives slowly: switched to threaded NAPI");
         }
     }
 }

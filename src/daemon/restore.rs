@@ -1,7 +1,7 @@
-//! Opens the interfaces of this host's endpoints again: after a start, and after faults.
+//! Reopens the TAPs of local endpoints, after a restart of the daemon and after faults.
 //!
-//! An endpoint is released only if its interface is gone for certain. After any other failure, `status` names the
-//! endpoint, and the next sweep tries again.
+//! An endpoint is released only if its interface is definitely gone. After any other failure, `status` reports the
+//! endpoint, and the next sweep retries.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::thread;
@@ -19,22 +19,21 @@ use crate::host::held::Handover;
 use crate::host::interface::{Made, adjust, reopen};
 use crate::host::netns;
 
-/// The most threads that open interfaces.
 const THREADS: usize = 16;
-/// Interfaces that are opened before their frames flow.
+/// The plan is published after each batch of this many interfaces.
 const BATCH: usize = 128;
 
 impl Control {
-    /// Starts the process that holds the interfaces while this host has no daemon.
+    /// Starts the fd store: the process that keeps the TAPs open until the next daemon takes them.
     pub(super) fn start_handover(&self) -> Option<Handover> {
         if self.lock().host.attachments.is_empty() {
             return None;
         }
         let handover = Handover::start(&self.options.data_dir);
-        handover.inspect_err(|e| tracing::debug!("the next start opens all interfaces: {e}")).ok()
+        handover.inspect_err(|e| tracing::debug!("cannot start the fd store: {e}")).ok()
     }
 
-    /// Gives all interfaces to the process.
+    /// Passes the TAP descriptors to the fd store.
     pub(super) fn leave_open(&self, handover: Handover, taps: Vec<(PortId, Tap)>) {
         let interfaces: Vec<_> = {
             let state = self.lock();
@@ -43,13 +42,13 @@ impl Control {
             able.filter_map(|(port, tap)| Some((owner(*port)?, tap.as_fd()))).collect()
         };
         if let Err(e) = handover.give(&interfaces) {
-            tracing::debug!("the next start opens all interfaces: {e}");
+            tracing::debug!("cannot pass the TAPs to the fd store: {e}");
         }
-        // The process waits from when this one ends.
+        // Leak the connection: the fd store's timeout starts when this process exits.
         std::mem::forget(handover);
     }
 
-    /// Takes up the interfaces of all stored endpoints: first those that have stayed open.
+    /// Restores the TAPs of all stored endpoints, starting with those from the fd store.
     pub(super) fn restore(&self, held: Vec<(Id, OwnedFd)>) {
         {
             let state = &mut *self.lock();
@@ -66,7 +65,8 @@ impl Control {
         self.names.serve();
     }
 
-    /// Goes on with an interface that has stayed open, and returns its queue length too. The caller must publish the plan.
+    /// Resumes a TAP from the fd store. Returns the endpoint's id and the TAP's queue length. The caller must publish
+    /// the plan.
     fn go_on(&self, (id, held): (Id, OwnedFd)) -> Option<(Id, u32)> {
         let (endpoint, attachment, _) = self.lock().attached(&id)?;
         let tap = Tap::resume(held, attachment.kind)?;
@@ -76,15 +76,15 @@ impl Control {
         Some((id, queue))
     }
 
-    /// Corrects the MTU and the queue of an interface that has stayed open. The underlay may have another MTU now.
+    /// Updates the MTU and queue length of a resumed TAP. The underlay's MTU may have changed during the restart.
     fn adjust_interface(&self, id: &Id, queue: u32) {
         let Some((endpoint, attachment, mtu)) = self.lock().attached(id) else { return };
         if let Err(e) = adjust(&attachment, &endpoint, mtu, queue) {
-            tracing::warn!(endpoint = endpoint.name, "its interface stays as it is: {e}");
+            tracing::warn!(endpoint = endpoint.name, "cannot update the interface's MTU and queue length: {e}");
         }
     }
 
-    /// Opens all interfaces that are still to be opened.
+    /// Tries to open every interface in `State::unopened`.
     pub(super) fn open_interfaces(&self) {
         let unopened: Vec<Id> = self.lock().unopened.keys().copied().collect();
         if unopened.is_empty() {
@@ -104,7 +104,7 @@ impl Control {
             return;
         };
         let unseen = self.netns_paths.why_unseen(&attachment.sandbox, attachment.namespace);
-        // A process inside still leads to the namespace.
+        // Even if its path is not visible here, the namespace may be found through a process inside.
         let opened = match unseen.filter(|_| matches!(netns::of(&attachment), Ok(None))) {
             Some(why) => Err(Error::Failed(why)),
             None => reopen(&attachment, &endpoint, mtu),
@@ -140,11 +140,11 @@ impl Control {
         let port = bind(&mut state, &endpoint.id, &tap);
         self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
         drop(state);
-        tracing::info!(endpoint = endpoint.name, "taken up again");
+        tracing::info!(endpoint = endpoint.name, "interface restored");
     }
 
-    /// Handles a TAP that the data plane no longer reads. The next sweep opens the interface again, or releases the
-    /// endpoint. An interface that fails at once therefore costs little.
+    /// Handles a TAP that the data plane has stopped reading. The next sweep reopens it or releases the endpoint, so an
+    /// interface that keeps failing cannot cause a busy loop.
     pub(super) fn port_gone(&self, port: PortId) {
         let (endpoint, tap) = {
             let mut state = self.lock();
@@ -153,7 +153,7 @@ impl Control {
             let Some(tap) = self.unplug(&mut state, &endpoint.id) else { return };
             (endpoint, tap)
         };
-        // The event may be an old one, of an earlier endpoint with this number.
+        // If the port still had a TAP, the event was a stale one, for an earlier endpoint with this port id.
         if let Some(tap) = tap.wait() {
             self.take_up(&endpoint, Made { tap, index: None, reason: None });
             self.publish(&mut self.lock());
@@ -169,7 +169,7 @@ fn in_threads<T: Sync>(ids: &[T], work: impl Fn(&T) + Sync) {
     });
 }
 
-/// Sentences about endpoints whose interfaces cannot be opened.
+/// Problems for the endpoints whose interfaces cannot be opened.
 pub(super) fn unopened(state: &State) -> Vec<Fault> {
     let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
     let sentence = |(id, why): (&Id, &String)| {

@@ -1,9 +1,8 @@
-//! Releases endpoints whose sandboxes have vanished.
+//! The periodic sweep: garbage-collects endpoints whose sandboxes have vanished, and retries failed work.
 //!
-//! The data plane's descriptor of a TAP keeps the TAP's namespace alive, so the kernel never
-//! deletes an interface with its container. A sandbox counts as gone when its path no longer leads
-//! to the namespace and no process is inside. If this daemon cannot see the path's directory, the
-//! endpoint stays, and `status` names it.
+//! An open TAP descriptor holds a reference to its network namespace, so the kernel never deletes the interface when
+//! the container exits. A sandbox counts as gone when its path no longer leads to the namespace and no process is
+//! inside. If the path's directory is not visible to the daemon, the endpoint stays, and `status` reports it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,11 +14,11 @@ use crate::core::tables::{Endpoint, Id};
 use crate::host::netns;
 
 impl Control {
-    /// Releases the endpoints whose sandboxes are gone, and does other regular work.
+    /// Runs once a second, on a blocking thread.
     pub(super) fn sweep(&self) {
         self.dns.follow_host();
         if let Err(e) = self.release_vanished() {
-            tracing::debug!("sandboxes cannot be looked for: {e}");
+            tracing::debug!("cannot check for vanished sandboxes: {e}");
         }
         self.open_interfaces();
         self.attach_returned();
@@ -34,7 +33,7 @@ impl Control {
         self.log_handshakes();
     }
 
-    /// Tells the next daemon where this one sees the sandboxes. May wait for the disk.
+    /// Records for the next daemon which namespace paths this one can see. May wait for the disk.
     pub(super) fn save_netns_paths(&self) {
         let place = |a: &Attachment| (a.sandbox.clone(), a.namespace);
         let sandboxes: Vec<_> = self.lock().host.attachments.values().map(place).collect();
@@ -43,7 +42,7 @@ impl Control {
         }
     }
 
-    /// Attaches containers that have started again.
+    /// Reattaches followed containers that have restarted.
     fn attach_returned(&self) {
         for (id, container) in self.followed.away() {
             let attached = self.followed.find(&id, &container).and_then(|request| match request {
@@ -54,7 +53,7 @@ impl Control {
         }
     }
 
-    /// Fails if it cannot be known which sandboxes are gone. Then none counts as gone.
+    /// Fails, and releases no sandbox's endpoint, if it cannot tell which sandboxes are gone.
     fn release_vanished(&self) -> io::Result<()> {
         let attached: Vec<(Id, Attachment)> = {
             let host = &self.lock().host;
@@ -90,7 +89,7 @@ impl Control {
         Ok(())
     }
 
-    /// Makes problems of endpoints whose interfaces are open, and whose namespaces are out of sight.
+    /// Reports endpoints whose TAPs are open, but whose namespace paths the daemon cannot see.
     fn name_unseen(&self, unseen: Vec<(Id, String)>) {
         let mut state = self.lock();
         let faults = unseen.into_iter().filter_map(|(id, why)| {
@@ -101,7 +100,7 @@ impl Control {
         state.problems.unseen = faults;
     }
 
-    /// Endpoints here whose network another host has removed, because it did not see them.
+    /// Local endpoints whose network was removed by a node that did not know of them.
     fn orphans(&self) -> Vec<Id> {
         let state = self.lock();
         let tables = &state.host.tables;

@@ -1,5 +1,5 @@
-//! The endpoint by which an engine leads a container out. This endpoint has the container's default
-//! route and its published ports, because answers to clients leave by that route.
+//! The gateway endpoint: the one that the engine picks for a container's default route. The container's published ports
+//! go there too, because replies to external clients leave by that route.
 
 use std::ops::RangeInclusive;
 use std::thread;
@@ -10,25 +10,24 @@ use crate::daemon::Control;
 use crate::host::bindings;
 use crate::host::error::Error;
 
-/// How long a port may stay open after its container has given it up: the edge process closes it.
+/// How long to retry a port that is in use: the edge process may not yet have closed it for its previous container.
 const CLOSING: Duration = Duration::from_secs(2);
-/// The time between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A port that this host is to open for a container.
+/// A request to publish a container's port on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedPort {
-    /// The port, without its number on the host.
+    /// The mapping, without its host port.
     pub port: Published,
-    /// The port gets the first of these numbers that is free.
+    /// The range of host ports. The first free one is taken.
     pub numbers: RangeInclusive<u16>,
 }
 
 impl Control {
-    /// Notes that an endpoint has its container's default route, and opens the container's ports.
-    /// Fails if a port is taken.
+    /// Records that an endpoint has its container's default route, and publishes the container's ports. Fails if a port
+    /// is taken.
     pub fn open_gateway(&self, id: &Id, wanted: &[WantedPort]) -> Result<(), Error> {
-        // IPv4 and IPv6 may leave by two networks.
+        // IPv4 and IPv6 may have different gateway endpoints. Publish the ports only once.
         let wanted = if self.lock().host.container_publishes(id) { &[] } else { wanted };
         let until = Instant::now() + CLOSING;
         loop {
@@ -42,7 +41,7 @@ impl Control {
         }
     }
 
-    /// Notes that an endpoint loses its container's default route, and closes its ports.
+    /// Records that an endpoint no longer has its container's default route, and unpublishes its ports.
     pub fn close_gateway(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
             state.host.close_gateway(self.now(), id);
@@ -54,6 +53,7 @@ impl Control {
 
     fn number_ports(&self, wanted: &[WantedPort]) -> Result<Vec<Published>, Error> {
         let udp: Vec<_> = wanted.iter().filter(|w| w.port.protocol == Protocol::Udp).collect();
+        // The data plane may be using one of these as a source port.
         self.dataplane.vacate_ports(&|port| udp.iter().any(|w| w.numbers.contains(&port)));
         let mut here = self.lock().host.tables.ports_here();
         wanted.iter().map(|wanted| wanted.take_from(&mut here)).collect()

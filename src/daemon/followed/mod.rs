@@ -1,7 +1,7 @@
-//! Endpoints that come back when their container starts again (`attach --follow`).
+//! Reattaches a container when it restarts (`attach --follow`).
 //!
-//! When a container ends, its endpoint is released like any other. This module keeps the request, and the sweep repeats it when
-//! the container is back. Until then, this host gives the addresses to nobody else.
+//! When the container stops, its endpoint is released like any other. This module stores the attach request, and the
+//! sweep replays it once the container is back. Meanwhile its addresses stay reserved on this node.
 
 mod record;
 
@@ -18,11 +18,11 @@ use crate::host::error::Error;
 use crate::host::home;
 use crate::host::store;
 
-/// All containers that are followed.
+/// The containers that were attached with `--follow`.
 #[derive(Debug)]
 pub(super) struct Followed {
     shared: Arc<Shared>,
-    /// The containers by their last endpoints.
+    /// By the id of the container's latest endpoint.
     all: Mutex<BTreeMap<Id, Container>>,
 }
 
@@ -32,7 +32,7 @@ impl Followed {
         Ok(Followed { all: Mutex::new(all.collect()), shared })
     }
 
-    /// Notes that an endpoint follows its container.
+    /// Stores the request, pinned to the endpoint's name, addresses and MAC.
     pub(super) fn add(&self, endpoint: &Endpoint, request: api::Attach, cgroup: Option<PathBuf>) -> Result<(), Error> {
         let request = api::Attach {
             network: endpoint.network.to_string(),
@@ -62,7 +62,7 @@ impl Followed {
         Ok(())
     }
 
-    /// The last endpoints of a followed container that does not run, by their name or an id.
+    /// The former endpoints of a stopped container, looked up by name or id prefix.
     pub(super) fn awaited(&self, reference: &str) -> Vec<Id> {
         let mut meant = self.away();
         meant.retain(|(id, followed)| followed.request.name.as_deref() == Some(reference) || id.begins_with(reference));
@@ -74,7 +74,7 @@ impl Followed {
         meant.iter().filter(|(_, other)| is_same(other)).map(|(id, _)| *id).collect()
     }
 
-    /// A sentence for each container that is back without its endpoint.
+    /// A problem for each container that has restarted but could not be reattached.
     pub(super) fn problems(&self) -> Vec<Fault> {
         let all = locked(&self.all);
         let refused = all.values().filter_map(|followed| {
@@ -93,14 +93,14 @@ impl Followed {
         all.iter().filter(is_away).map(|(id, followed)| (*id, followed.clone())).collect()
     }
 
-    /// Notes why a container is back without its endpoint, if it is.
+    /// Records the result of an attempt to reattach.
     pub(super) fn set_refused(&self, id: &Id, why: Option<Error>) {
         if let Some(followed) = locked(&self.all).get_mut(id) {
             followed.refused = why.map(|why| why.to_string());
         }
     }
 
-    /// The request that attaches a container, if it is back. Forgets a container whose network is gone.
+    /// The request to replay, if the container is running again. Forgets a container whose network is gone.
     pub(super) fn find(&self, id: &Id, followed: &Container) -> Result<Option<api::Attach>, Error> {
         if self.shared.lock().host.tables.network(&followed.request.network).is_err() {
             return self.forget(id).map(|()| None);
@@ -113,7 +113,7 @@ impl Followed {
         Ok(Some(api::Attach { sandbox, ..followed.request.clone() }))
     }
 
-    /// Keeps the addresses for the container, or gives them free.
+    /// Reserves the container's addresses, or releases them.
     fn set_reserved(&self, followed: &Container, yes: bool) {
         let state: &mut State = &mut self.shared.lock();
         let network = state.host.tables.network(&followed.request.network).map(|n| n.id);

@@ -1,8 +1,7 @@
-//! A followed container, in memory and on disk.
+//! The reattach record of a container, in memory and on disk.
 //!
-//! [`Stored`] and [`Request`] are what all versions have on disk. Version 0.1 refuses a request with a
-//! field that it does not know, and ignores unknown fields beside it. A new field therefore belongs into
-//! [`Stored`], with a default.
+//! [`Stored`] and [`Request`] are the on-disk format of all versions. Version 0.1 rejects unknown fields inside the
+//! request, but ignores them next to it. Add new fields to [`Stored`], with a default.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,19 +12,17 @@ use serde::{Deserialize, Serialize};
 use crate::api::{self, GuestAddress, Published, Sandbox};
 use crate::wire::mac::Mac;
 
-/// One followed container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "Stored", into = "Stored")]
 pub(in crate::daemon) struct Container {
-    /// Attaches the container as it was attached first, with the same name and addresses.
+    /// Reattaches the container with its original name and addresses.
     pub(super) request: api::Attach,
-    /// Where the container's processes are. `None` if its namespace has a path.
+    /// The container's cgroup. `None` if its namespace is found by path.
     pub(super) cgroup: Option<PathBuf>,
-    /// Why the container is back without its endpoint.
+    /// Why the last attempt to reattach failed.
     pub(super) refused: Option<String>,
 }
 
-/// A followed container on disk.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     request: Request,
@@ -34,7 +31,7 @@ struct Stored {
     allowed: Vec<IpNet>,
 }
 
-/// The request of version 0.1 that attached a container.
+/// The attach request as version 0.1 defined it. Frozen.
 #[derive(Serialize, Deserialize)]
 struct Request {
     network: String,
@@ -69,7 +66,7 @@ struct Request {
 
 impl From<Stored> for Container {
     fn from(Stored { request, cgroup, allowed }: Stored) -> Container {
-        // The descriptor was one of the caller's, and only machines' TAPs have owners.
+        // Not stored: `descriptor` was only valid in the caller's process, and `owner` applies only to VMs.
         let request = api::Attach {
             network: request.network,
             sandbox: request.sandbox,
@@ -148,7 +145,11 @@ mod tests {
 
     #[test]
     fn version_0_1_reads_what_this_one_writes_and_the_other_way_round() {
-        let text = r#"{"request":{"network":"77b8583d","sandbox":{"netns":"job"},"name":"job","ifname":null,"ips":["10.0.0.2"],"mac":"02:42:0a:00:00:02","aliases":[],"resolv_conf":null,"published":[],"follow":true},"cgroup":null}"#;
+        let text = concat!(
+            r#"{"request":{"network":"77b8583d","sandbox":{"netns":"job"},"name":"job","ifname":null,"#,
+            r#""ips":["10.0.0.2"],"mac":"02:42:0a:00:00:02","aliases":[],"resolv_conf":null,"#,
+            r#""published":[],"follow":true},"cgroup":null}"#,
+        );
         let followed: Container = serde_json::from_str(text).unwrap();
         assert_eq!(followed.request.name.as_deref(), Some("job"));
         assert!(followed.request.follow);

@@ -1,4 +1,5 @@
-//! Answers questions that the data plane takes out of frames to a gateway's address.
+//! DNS at a network's gateway address, for VMs and host processes. The data plane intercepts the queries, and the
+//! responses are injected as frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +16,16 @@ use crate::wire::frame::View;
 
 /// How long a VM's other resolvers have for a name that an internal network's gateway has refused.
 const NXDOMAIN_DELAY: Duration = Duration::from_millis(500);
-/// Beyond this many delayed answers, clients only get the refusal.
+/// Beyond this many pending NXDOMAIN responses, clients only get REFUSED.
 const MAX_DELAYED: usize = 4096;
 
-/// Answers until the data plane ends.
+/// Serves queries until the data plane stops.
 pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<(PortId, Vec<u8>)>) {
     let mut waiting = FuturesUnordered::new();
     let mut delayed = FuturesUnordered::new();
     loop {
         let question = tokio::select! {
-            // The forwarder limits the number of waiting questions.
+            // `waiting` is bounded by the forwarder's limit on pending queries.
             Some(answered) = waiting.next() => {
                 let (port, view, answer): (PortId, View, Vec<u8>) = answered;
                 reply(&shared, port, &view, &answer);

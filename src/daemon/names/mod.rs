@@ -1,5 +1,5 @@
-//! Which sandboxes have DNS. [`Names::serve`] compares the sockets with the attachments after
-//! every change and with every sweep, so that a failed step is tried again.
+//! Keeps a DNS server at 127.0.0.11 in each container. [`Names::serve`] reconciles the sockets with the attachments
+//! after every change and in every sweep, so a failed step is retried.
 
 pub(super) mod gateway;
 
@@ -11,11 +11,10 @@ use crate::core::node::{NamespaceId, Sandbox};
 use crate::core::tables::{Allocator, Id};
 use crate::host::names::Wanted;
 
-/// Serves names in the sandboxes of this host.
 #[derive(Debug)]
 pub(super) struct Names {
     shared: Arc<Shared>,
-    /// Sandboxes in which names are not served as they should be, and why.
+    /// The sandboxes in which DNS setup has failed, with the reason.
     unserved: Mutex<BTreeMap<NamespaceId, String>>,
 }
 
@@ -24,8 +23,8 @@ impl Names {
         Names { shared, unserved: Mutex::default() }
     }
 
-    /// Serves names in every sandbox that has an endpoint, and in no other. Keeps the
-    /// reasons for failures. Blocks, in the sandboxes' namespaces.
+    /// Sets up DNS in every sandbox that needs it, removes it from all others, and records failures. Blocks, in the
+    /// sandboxes' namespaces.
     pub(super) fn serve(&self) {
         let Shared { dns, store, runtime, .. } = &*self.shared;
         let unserved = dns.serve(store, runtime, || self.wanted());
@@ -38,9 +37,8 @@ impl Names {
         *known = unserved;
     }
 
-    /// The sandboxes in which names must be served: those with an endpoint. A virtual machine,
-    /// behind a TAP on the host, has a resolver of its own. On a network whose addresses an engine
-    /// allocates, as Swarm does, the engine knows the names of all hosts.
+    /// The sandboxes that need DNS: those with an endpoint, with two exceptions. A VM has no namespace to put a socket
+    /// in. And where the engine does IPAM, as Swarm does, its own resolver knows the names on all hosts.
     fn wanted(&self) -> BTreeMap<NamespaceId, Wanted> {
         let state = self.shared.lock();
         let mut wanted: BTreeMap<NamespaceId, Wanted> = BTreeMap::new();
@@ -62,7 +60,7 @@ impl Names {
         wanted
     }
 
-    /// Why names are not served in a sandbox, if serving them has failed.
+    /// Why DNS setup has failed in a sandbox, if it has.
     pub(super) fn failure(&self, sandbox: NamespaceId) -> Option<String> {
         locked(&self.unserved).get(&sandbox).cloned()
     }
