@@ -1,8 +1,8 @@
-//! This host's address may come late, or change by another lease or another network. The daemon follows with its
-//! sockets and its node's entry.
+//! Tracks this host's underlay address and MTU over rtnetlink. The address may appear late, or change with a DHCP lease
+//! or another network. The daemon then rebinds its sockets and updates its node's entry.
 //!
-//! Without an address, the sockets are bound to the last one all the same (IP_FREEBIND). A daemon that starts so is in
-//! the state of one that has lost its address, and other hosts never hear of a placeholder.
+//! Without an address, the sockets are bound to the last known one with IP_FREEBIND. Starting without an address is
+//! thus the same state as losing it, and peers never see a placeholder.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::host::store::{self, Store};
 use crate::host::underlay::{self, Selection, Underlay};
 use crate::host::{arp, interface};
 
-/// How long to wait after the kernel's first message, because an address changes in several steps.
+/// Debounces netlink notifications, because an address changes in several steps.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The time between two checks while something is wrong.
+/// The polling interval while the address is in doubt, or netlink notifications are unavailable.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The underlay to start with, and the problem for `status` if this host does not have it yet. Blocks.
+/// Selects the initial underlay. Also returns a problem for `status` if the address is not there yet. Blocks.
 pub(super) fn at_start(own: &Namespace, options: &Options, store: &Store) -> Result<(Underlay, Option<String>), Error> {
     let identity: Option<(String, StoredIdentity)> = store.all(store::NODE)?.pop();
     let me = identity.map(|(_, stored)| stored.identity().id());
@@ -51,7 +51,7 @@ fn unreachable(why: &Error) -> String {
     format!("other hosts cannot reach this one: {why}")
 }
 
-/// Runs the control traffic, and moves it when this host's address changes.
+/// Runs the gossip driver, and restarts it on new sockets whenever the underlay address changes.
 pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
     let mut driving = tokio::spawn(driver::run(control.clone(), sockets));
     let mut messages = None;
@@ -76,11 +76,11 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
             Ok(None) => {}
             Err(_) => return, // the daemon ends
         }
-        // Containers may not call the host's new addresses either.
+        // The egress deny list must cover the host's new addresses too.
         control.edge_changed.notify_one();
         while timeout(RETRY, changed(&mut messages)).await.is_err() {
             let state = control.lock();
-            // The routes to the peers decide the MTU, and may have come just now, from BGP or a VPN.
+            // The routes to the peers determine the MTU, and BGP or a VPN may have only just added them.
             let is_stale = was_lost || state.peer_vteps() != peers;
             if messages.is_none() || is_stale || state.may_have_lost_address() {
                 break;
@@ -91,13 +91,13 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
     }
 }
 
-/// Waits until the kernel tells of an interface, an address or a default route. The messages end if the kernel had to
-/// leave some out.
+/// Waits for a netlink notification about a link, an address or a default route. Clears `messages` if the stream ends,
+/// so that the caller subscribes again.
 async fn changed<A>(messages: &mut Option<impl Stream<Item = (NetlinkMessage<RouteNetlinkMessage>, A)> + Unpin>) {
     let Some(heard) = messages else { return pending().await };
     while let Some((message, _)) = heard.next().await {
         match message.payload {
-            // A host that speaks BGP gets other routes all the time.
+            // Ignore other routes: on a host that runs BGP, they change all the time.
             NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route))
                 if route.header.destination_prefix_length > 0 => {}
             _ => return,
@@ -107,7 +107,7 @@ async fn changed<A>(messages: &mut Option<impl Stream<Item = (NetlinkMessage<Rou
 }
 
 impl State {
-    /// Whether no other host answers, or this host was found to have no address of its own.
+    /// Whether all peers are down, or the last check found a problem with the address.
     fn may_have_lost_address(&self) -> bool {
         let machine = &self.host.machine;
         let is_alone = machine.replica().members().count() > 1 && machine.up().is_empty();
@@ -129,8 +129,7 @@ impl State {
 }
 
 impl Control {
-    /// Looks for this host's address. Returns the sockets of the control traffic if the address is
-    /// another one. Blocks.
+    /// Selects the underlay again. Returns new control sockets if the address has changed. Blocks.
     fn follow_address(&self) -> Option<Sockets> {
         let (before, peers, suspicious) = {
             let state = self.lock();
@@ -149,24 +148,25 @@ impl Control {
         moved.unwrap_or_default()
     }
 
-    /// A sentence about another machine that has this host's address.
+    /// Duplicate address detection by ARP (RFC 5227). Returns a problem if another host has this host's address.
     fn find_double(&self, underlay: &Underlay) -> Option<String> {
         let IpAddr::V4(ip) = underlay.vtep else { return None }; // The kernel checks IPv6.
-        // Without the right to send ARP, nothing is known.
+        // Without CAP_NET_RAW, skip the detection.
         let asked = self.own.run(|| Ok(arp::find_double(&underlay.interface, ip).ok().flatten()));
         let mac = asked.ok().flatten()?;
         Some(format!(
-            "the machine with MAC {mac} has this host's address {ip} too, and gets its packets: give one of the two another address"
+            "the machine with MAC {mac} has this host's address {ip} too, and gets its packets: \
+             give one of the two another address"
         ))
     }
 
-    /// Returns new sockets if the address is another one.
+    /// Applies a changed underlay. Returns new control sockets if the address has changed.
     fn adopt_underlay(&self, before: &Underlay, found: Underlay) -> Result<Option<Sockets>, Error> {
         if found == *before {
             return Ok(None);
         }
         let Underlay { vtep, mtu, .. } = found;
-        // An IPv6 header leaves containers 20 bytes less.
+        // The address family matters too: an outer IPv6 header is 20 bytes longer.
         let resized = (mtu, vtep.is_ipv6()) != (before.mtu, before.vtep.is_ipv6());
         let sockets = if vtep == before.vtep {
             self.take_in(|state| {
@@ -178,7 +178,7 @@ impl Control {
             Some(self.move_to(found)?)
         };
         if resized {
-            tracing::info!(mtu, "the underlay has another MTU, and containers follow");
+            tracing::info!(mtu, "the underlay's MTU has changed: updating the containers' interfaces");
             self.resize_interfaces();
         }
         Ok(sockets)
@@ -190,9 +190,9 @@ impl Control {
             state.endpoints_here().filter_map(|e| state.attached(&e.id)).collect()
         };
         for (endpoint, attachment, mtu) in attached {
-            // Its packets that are too big get an ICMP error.
+            // Not fatal: the container's oversized packets get an ICMP error.
             if let Err(e) = interface::set_mtu(&attachment, &endpoint, mtu) {
-                tracing::warn!(endpoint = endpoint.name, "its interface keeps its MTU: {e}");
+                tracing::warn!(endpoint = endpoint.name, "cannot set the interface's MTU to {mtu}: {e}");
             }
         }
     }
@@ -201,14 +201,14 @@ impl Control {
         let vtep = underlay.vtep;
         let _runtime = self.runtime.enter();
         let sockets = Sockets::bind(SocketAddr::new(vtep, self.options.gossip_port))?;
-        self.dataplane.rebind(vtep).map_err(failed("the data port cannot be moved"))?;
+        self.dataplane.rebind(vtep).map_err(failed(format!("cannot rebind the VXLAN socket to {vtep}")))?;
         self.take_in(|state| {
             state.set_underlay(underlay);
             self.start_again(state)
         })?;
-        // A virtual machine gets another address when it starts from another one's memory.
+        // A new address may mean that this VM was cloned from another's memory snapshot, with its keys.
         self.renew_keys()?;
-        tracing::info!(%vtep, "this host has another address, and follows");
+        tracing::info!(%vtep, "this host's address has changed: sockets are rebound");
         Ok(sockets)
     }
 }

@@ -1,4 +1,4 @@
-//! Sends requests to other hosts.
+//! The client side of RPCs to other nodes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,12 +10,12 @@ use crate::core::cluster::secret::token::Token;
 use crate::host::stream;
 
 impl Shared {
-    /// The token that a joining host must have.
+    /// The cluster's join token.
     pub(super) fn token(&self) -> Option<Token> {
         self.lock().token()
     }
 
-    /// Sends a request to a member, after all entries that the request may reveal are stored.
+    /// Sends a request to a member. First waits until every entry that the request may reveal is on disk.
     pub(super) async fn ask(&self, exchange: &[u8; 32], at: SocketAddr, request: &Request) -> io::Result<Response> {
         let (identity, tag) = {
             let state = self.lock();
@@ -35,7 +35,7 @@ impl Shared {
     }
 }
 
-/// Whether neither a request nor the answer to it reveals this host's entries.
+/// Whether neither the request nor its response reveals this node's entries.
 pub(super) fn tells_nothing(request: &Request) -> bool {
     request.is_without_entries() || matches!(request, Request::Digests { .. } | Request::Detach { .. })
 }

@@ -1,13 +1,13 @@
-//! Changes the daemon's state. Every change goes through this module.
+//! Transactions on the daemon's state, with group commit and rollback. Every change goes through this module.
 //!
-//! | step | the state's lock |
+//! | step | state lock |
 //! | --- | --- |
-//! | The change is made; tables, plan, names and peers follow. | held for a moment |
-//! | One thread writes all changes that wait, in one transaction. | free |
-//! | The caller gets its answer, and other hosts hear of the change. | free |
+//! | Apply the change; update the tables, the plan, DNS and the peer list. | held briefly |
+//! | One thread commits all pending changes in one transaction. | free |
+//! | The caller gets its response, and the change is gossiped. | free |
 //!
-//! A write that the disk refuses undoes all changes that wait, the latest first, and their
-//! callers get the error. The host tells others nothing new until the disk takes its state.
+//! If the write fails, all pending changes are rolled back, newest first, and their callers get the error. The node
+//! then announces no new entries until a write succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use super::state::{Batch, Before, Journal, Progress, Shared, State, locked, rand
 use crate::core::cluster::entry::Key;
 use crate::host::error::Error;
 
-/// How often entries of other hosts are written.
+/// How often entries received from peers are flushed to disk.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a message waits for the disk: as long as other hosts wait for an answer.
+/// How long an outgoing message waits for the disk. Equal to the time that peers wait for a response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Writes changes that no thread waits for, until the runtime ends.
+/// Flushes the changes that no caller waits for.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -40,8 +40,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    /// Makes a change, and returns when it is on the disk. Blocks. After an error, of `work`
-    /// or of the disk, nothing has changed.
+    /// Applies a change, and blocks until it is on disk. If `work` or the write fails, the change is rolled back.
     pub(super) fn change<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
@@ -64,8 +63,8 @@ impl Shared {
         Ok(made)
     }
 
-    /// As [`Shared::change`], for changes that cannot be undone. If the disk refuses the change,
-    /// the caller gets the error, and the change is written as soon as the disk takes it.
+    /// As [`Shared::change`], for changes that cannot be rolled back. If the write fails, the caller gets the error,
+    /// but the change stays and is written with the next successful commit.
     pub(super) fn change_for_good<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
@@ -77,8 +76,7 @@ impl Shared {
         Ok(made)
     }
 
-    /// Makes a change that no caller waits for, such as news from other hosts. Never blocks on the
-    /// disk.
+    /// Applies a change that no caller waits for, such as entries from peers. Never blocks on the disk.
     pub(super) fn take_in<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.lock();
         let machine = &mut state.host.machine;
@@ -92,7 +90,7 @@ impl Shared {
         made
     }
 
-    /// Updates tables, plan, names and peers after a change, and counts the change.
+    /// Propagates a change to the tables, the plan, DNS and the peer list, and records it in the journal.
     fn follow(&self, state: &mut State) {
         let changes = state.host.follow(self.now());
         let own = state.host.has_made(&changes) || state.journal.writes_anew();
@@ -127,7 +125,7 @@ impl Shared {
         self.names_changed.notify_one();
     }
 
-    /// Waits until a change is on the disk. The first thread that waits writes for all.
+    /// Blocks until change `number` is on disk. Group commit: the first waiter writes for all.
     fn await_disk(&self, number: Option<u64>) -> Result<(), Error> {
         let Some(number) = number else { return Ok(()) };
         self.write_in_turn(|journal| journal.awaits(number));
@@ -137,12 +135,13 @@ impl Shared {
         }
     }
 
-    /// Writes what [`run`] has not written yet. Blocks. The daemon ends afterwards.
+    /// The final flush at shutdown. Blocks.
     pub(super) fn write_the_rest(&self) {
         self.write_in_turn(|_| true);
     }
 
-    /// Writes all unwritten changes, unless the previous thread has already written them.
+    /// Takes the write lock, and commits all pending changes unless `needed` finds that the previous holder already
+    /// has.
     fn write_in_turn(&self, needed: impl FnOnce(&Journal) -> bool) {
         let _turn = locked(&self.writer.turn);
         let batch = {
@@ -166,7 +165,7 @@ impl Shared {
             tracing::info!("the state can be written again");
             machine.set_store_failed(false);
         }
-        // A host that has joined or left a cluster meanwhile has another machine.
+        // A join or leave during the write has replaced the cluster state, which this batch says nothing about.
         if machine.me() == batch.node && state.cluster.stored_identity.generation == batch.generation {
             state.host.machine.stored(self.now(), batch.version);
         }
@@ -180,14 +179,14 @@ impl Shared {
         }
         let machine = &mut state.host.machine;
         if !machine.store_failed() {
-            tracing::error!("this host tells others nothing new: {why}");
+            tracing::error!("cannot write the state, so this host announces no changes: {why}");
             machine.set_store_failed(true);
         }
         self.writer.progress.send_modify(|progress| progress.failures += 1);
         self.follow(state);
     }
 
-    /// Undoes an unwritten change, which other hosts do not know.
+    /// Rolls back an unwritten change. No peer has seen it.
     fn put_back(&self, state: &mut State, before: Before) {
         if let Some(cluster) = before.cluster {
             state.cluster = *cluster;
@@ -196,8 +195,8 @@ impl Shared {
         state.host.put_back(self.now(), before.host);
     }
 
-    /// Returns a future that waits until all changes so far are on the disk, and fails if the
-    /// disk refuses them. Await the future before a message with this host's entries leaves.
+    /// Returns a future that completes when all changes so far are on disk, or fails if the write does. Await it before
+    /// sending any message that carries this node's entries.
     pub(super) fn stored(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let mut progress = self.writer.progress.subscribe();
         let (own, store_failed, failures) = {

@@ -1,4 +1,4 @@
-//! Joins the parts of the daemon.
+//! [`Control`], which owns the daemon's components.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use crate::host::ciphers::Ability;
 use crate::host::error::Error;
 use crate::host::netns_paths::NetnsPaths;
 
-/// The daemon as the API sees it. Commands call the parts, and no part calls a command.
+/// The daemon as the API sees it. Its methods call the components, and never the reverse.
 #[derive(Debug)]
 pub struct Control {
     pub(super) shared: Arc<Shared>,
@@ -32,7 +32,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Builds the daemon from its parts, and loads the stored records into the tables.
+    /// Creates the components, and loads the stored records into the tables.
     pub(super) fn new(shared: Arc<Shared>, ability: Ability) -> Result<Control, Error> {
         let control = Control {
             edge: Edge::new(shared.clone()),

@@ -1,7 +1,7 @@
-//! This host's latest events: log lines of level INFO and above. Hosts ask each other for events,
-//! so each host can show the events of all.
+//! The event log behind `vxmesh events`: a ring buffer of log records at level INFO and above. Nodes fetch each other's
+//! events, so any node can show those of the whole cluster.
 //!
-//! Tracing has one subscriber for the whole process, and so there is one list.
+//! `tracing` has one subscriber per process, so the buffer is a static.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,24 +21,22 @@ use crate::api;
 use crate::core::cluster::rpc::{Request, Response};
 use crate::host::error::Error;
 
-/// Events that are kept.
 const MOST: usize = 1000;
-/// Bytes of text that are kept.
+/// Counts messages and fields only.
 const MOST_BYTES: usize = 256 << 10;
-/// How long a request waits for a new event. Shorter than the patience of clients.
+/// The long-poll timeout for API clients. Shorter than the request timeout of `client::Client`.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long a request of another host waits for a new event.
+/// The long-poll timeout for peers.
 const PATIENCE_FOR_HOSTS: Duration = Duration::from_secs(5);
-/// The limit of waiting requests from other hosts. Further requests get an answer at once.
+/// Beyond this many long-polling peers, a request is answered at once.
 const WAITING_HOSTS: usize = 32;
-/// Bytes of another host's answer that are read: enough for [`MOST_BYTES`] of escaped text.
+/// The largest response accepted from a peer: enough for [`MOST_BYTES`] of escaped text.
 const MOST_JSON: usize = 2 << 20;
 
-/// The events of this process.
 static EVENTS: Events = Events::new();
 static WAITING: Semaphore = Semaphore::const_new(WAITING_HOSTS);
 
-/// A bounded list; the oldest events make room for new ones.
+/// A ring buffer, bounded in events and in bytes.
 struct Events {
     kept: Mutex<Kept>,
     news: Notify,
@@ -67,7 +65,7 @@ impl Events {
     async fn wait(&self, after: u64, patience: Duration) -> Vec<api::Event> {
         let end = Instant::now() + patience;
         loop {
-            // Made before the look: an event in between is not missed.
+            // Create the future before the check, so that an event in between is not missed.
             let news = self.news.notified();
             let events = self.after(after);
             if !events.is_empty() || timeout_at(end, news).await.is_err() {
@@ -79,6 +77,7 @@ impl Events {
     fn add(&self, mut event: api::Event, now: SystemTime) {
         let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let mut kept = locked(&self.kept);
+        // Ids are timestamps so that they keep rising across restarts. `max` covers a clock that was set back.
         event.id = u64::try_from(since.as_micros()).unwrap_or(u64::MAX).max(kept.last + 1);
         kept.last = event.id;
         kept.bytes += size(&event);
@@ -104,7 +103,7 @@ impl Control {
         events
     }
 
-    /// Answers another host.
+    /// Handles a peer's [`Request::Events`].
     pub(super) async fn tell_events(&self, after: Option<u64>) -> Response {
         let events = match (after, WAITING.try_acquire()) {
             (Some(after), Ok(_permit)) => EVENTS.wait(after, PATIENCE_FOR_HOSTS).await,
@@ -138,10 +137,10 @@ impl Control {
 }
 
 fn silent(why: impl fmt::Display) -> Error {
-    Error::Failed(format!("the node does not tell its events: {why}"))
+    Error::Failed(format!("cannot fetch the node's events: {why}"))
 }
 
-/// Events out of the answer of the host `name`.
+/// Parses the response of node `name`. Overwrites `node`, so that a peer cannot speak for another.
 fn read_answer(json: &str, name: &str) -> Result<Vec<api::Event>, Error> {
     if json.len() > MOST_JSON {
         return Err(silent(format!("the answer has more than {MOST_JSON} bytes")));
@@ -156,7 +155,7 @@ fn size(event: &api::Event) -> usize {
     event.message.len() + fields.sum::<usize>()
 }
 
-/// Records what is logged.
+/// The `tracing` layer that copies log records into the event log.
 pub struct Recorder;
 
 impl<S: Subscriber> Layer<S> for Recorder {
@@ -166,7 +165,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
     }
 }
 
-/// An event as users see it, without its id.
+/// Converts a `tracing` event to its API form, without id and node.
 pub fn read(event: &Event<'_>, now: SystemTime) -> api::Event {
     let mut record = api::Event {
         id: 0,
@@ -180,7 +179,6 @@ pub fn read(event: &Event<'_>, now: SystemTime) -> api::Event {
     record
 }
 
-/// Reads the sentence and the fields of an event.
 struct Reader<'a>(&'a mut api::Event);
 
 impl Visit for Reader<'_> {

@@ -1,4 +1,4 @@
-//! Reads the parts of a request. Errors are sentences for the user.
+//! axum extractors whose rejections are [`api::Error`]s with a sentence for the user.
 
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, FailedToBufferBody};
@@ -14,10 +14,9 @@ use crate::core::abridge::abridge;
 use crate::core::tables::Refusal;
 use crate::host::error::Error;
 
-/// The largest body that is read, in bytes.
 pub(super) const BODY_LIMIT: usize = 4 << 20;
 
-/// The answer to a failed request.
+/// An error response: the status and the message.
 #[derive(Debug)]
 pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
 
@@ -39,7 +38,7 @@ impl IntoResponse for Failure {
     }
 }
 
-/// A JSON body, whatever its content type says.
+/// A JSON body. Unlike axum's extractor, it ignores `Content-Type`.
 #[derive(Debug)]
 pub(super) struct Json<T>(pub(super) T);
 
@@ -71,7 +70,7 @@ fn unread(rejection: BytesRejection) -> Failure {
     }
 }
 
-/// The parameters in a path.
+/// Path parameters.
 #[derive(Debug)]
 pub(super) struct Path<T>(pub(super) T);
 
@@ -84,7 +83,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The parameters after the question mark.
+/// Query parameters.
 #[derive(Debug)]
 pub(super) struct Params<T>(pub(super) T);
 

@@ -1,4 +1,4 @@
-//! The daemon's life: start, restore, run, end.
+//! The daemon's lifecycle: startup, background tasks, signals and graceful shutdown.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,9 +32,9 @@ use crate::host::held;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
 
-/// How long running requests may take after the signal to end.
+/// The limit for each step of the shutdown, such as finishing pending requests.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How often the daemon looks for vanished sandboxes.
+/// How often [`Control::sweep`] runs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the daemon until SIGTERM or SIGINT. Endpoints and their interfaces stay, and the next start
@@ -44,7 +44,7 @@ pub fn run(options: Options, engines: fn(&Arc<Control>) -> Result<(), Error>) ->
     run_reloadable(options, Arc::new(move || Ok(same.clone())), engines)
 }
 
-/// As [`run`]. SIGHUP takes new options from `load`.
+/// As [`run`]. On SIGHUP, new options are read with `load`.
 pub fn run_reloadable(
     options: Options,
     load: LoadOptions,
@@ -59,23 +59,22 @@ pub fn run_reloadable(
     crate::host::static_glibc::look_up_without_modules();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        // Each change that waits for a slow disk uses one, and other requests need some too.
+        // Each change that waits for a slow disk occupies a thread, and other requests need some too.
         .max_blocking_threads(64)
-        // Shorter than the sweep's interval, so that the sweep does not keep
-        // alive in turn all threads that a burst of requests has started.
+        // Shorter than the sweep interval. Otherwise the sweep, by using the threads in turn, would keep alive all that
+        // a burst of requests has started.
         .thread_keep_alive(SWEEP_INTERVAL / 2)
         .thread_name("control")
         .build()
         .map_err(failed("cannot start the runtime"))?;
     let ended = runtime.block_on(live(options, load, engines));
-    // A thread that looks up a name can wait for DNS for half a minute.
+    // Do not wait for all blocking threads: a hostname lookup can hang for half a minute.
     runtime.shutdown_timeout(PATIENCE);
     ended
 }
 
-/// Ends the daemon after a panic, so that it is started again, and does not go on without one of
-/// its threads. Only the thread that opens the state may panic: its result then says that the file
-/// is damaged.
+/// Aborts on any panic, so that the daemon is restarted instead of running on without one of its threads. The exception
+/// is the thread that opens the state file, whose panic is reported as a damaged file.
 fn abort_on_panic() {
     let started = Instant::now();
     let report = std::panic::take_hook();
@@ -94,12 +93,12 @@ async fn live(
     load: LoadOptions,
     engines: fn(&Arc<Control>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    // Handle signals first: a signal during the start must end the daemon cleanly.
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed("cannot hear SIGTERM"))?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed("cannot hear SIGINT"))?;
+    // Install the handlers first, so that a signal during startup still leads to a clean shutdown.
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed("cannot handle SIGTERM"))?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed("cannot handle SIGINT"))?;
     let hangup = signal(SignalKind::hangup()).map_err(failed("cannot handle SIGHUP"))?;
     let store = Store::open(&options.data_dir)?;
-    // Bind the socket before the rest is ready. Clients wait in its queue meanwhile.
+    // Bind early: clients wait in the listen backlog until the daemon is ready.
     let socket = Socket::bind(&options.socket)?;
     let (control, events) = start(options, store)?;
     let control = Arc::new(control);
@@ -123,7 +122,7 @@ async fn live(
     let questions = control.dataplane.questions();
     tokio::spawn(names::gateway::run(control.shared.clone(), questions));
 
-    // Serve clients once it is clear whether another host runs as this node, or after some seconds.
+    // Serve clients once clone detection has finished, or after some seconds.
     control.identity_decided().await;
     let (ended, end) = tokio::sync::oneshot::channel::<()>();
     let serving = tokio::spawn(socket.serve(control.clone(), async {
@@ -132,7 +131,7 @@ async fn live(
     }));
     engines(&control)?;
     ready(&control);
-    // This one thread serves gossip, DNS and the API.
+    // From here on, this thread must not block: it serves gossip, DNS and the API.
     let rule = NoWaiting::begin();
     tokio::select! {
         _ = terminate.recv() => {}
@@ -141,32 +140,33 @@ async fn live(
     drop(rule);
     notify("STOPPING=1");
     drop((ended, stop_checkpoints));
-    // Log this after the server was told to end: the event ends requests that wait for events, and
-    // no new ones come.
+    // Log only after the server was told to stop. This event wakes the long-polling `events` requests, and their
+    // clients cannot send new ones.
     tracing::info!("ending; endpoints stay for the next start");
     let served = match tokio::time::timeout(PATIENCE, serving).await {
-        Ok(served) => served.map_err(failed("the API server broke off"))?,
+        Ok(served) => served.map_err(failed("the API server failed"))?,
         // The daemon does not wait for a client that stays connected.
         Err(_) => Ok(()),
     };
-    // A checkpoint of workers that have ended is empty, and must not replace the last save.
+    // Wait for the checkpoint task: a checkpoint taken after the workers have stopped is empty, and must not overwrite
+    // the final one.
     let _ = tokio::time::timeout(PATIENCE, checkpoints).await;
     control.write_the_rest();
     control.save_netns_paths();
     control.observer.finish(PATIENCE);
     let handover = control.start_handover();
-    // From here on, no frames pass until the next start.
+    // From here on, no frames are forwarded until the next start.
     let (flows, taps) = control.dataplane.end();
     if let Some(handover) = handover {
         control.leave_open(handover, taps);
     }
     let left = flows::leave(&control.options.data_dir, &flows, Durable::Yes);
-    left.map_err(failed("cannot leave connections to services to the next start"))?;
+    left.map_err(failed("cannot save the flows of services for the next start"))?;
     served
 }
 
-/// Starts everything but the API: the underlay, the data plane, and the stored endpoints. Blocks,
-/// but nothing else runs yet. Call this on the runtime.
+/// Starts the underlay and the data plane, and restores the stored endpoints. Call this on the runtime. It blocks,
+/// which is harmless while no task runs yet.
 pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver<Event>), Error> {
     let ability = Ability::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
@@ -197,27 +197,27 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
     control.restore(held);
-    // Last, so that the probe does not lengthen the pause of a restart.
+    // Last, so that the probe does not lengthen a restart's outage.
     if control.options.big_tcp == Mode::Auto {
         control.dataplane.allow_big_tcp(big_tcp::probe());
     }
     Ok((control, events))
 }
 
-/// Gives the flows of the daemon before to the groups of their clients.
+/// Restores the previous daemon's conntrack entries, each into its client's shard.
 fn restore_flows(shared: &Shared) {
     let clients = shared.lock().host.tables.clients();
     let saved = flows::read(&shared.options.data_dir);
     match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.group_of(vni, ip)) {
         (flows, false) => {
-            tracing::warn!(flows, "some connections begin anew: what the daemon before left of them cannot be read")
+            tracing::warn!(flows, "cannot read all flows that the previous daemon saved: some connections are lost")
         }
         (0, true) => {}
-        (flows, true) => tracing::info!(flows, "connections go on"),
+        (flows, true) => tracing::info!(flows, "restored the flows of the previous daemon"),
     }
 }
 
-/// Updates the edge after each change of the tables.
+/// Reconciles the edge process after each change of the tables.
 async fn tend_edge(control: Arc<Control>) {
     loop {
         control.edge_changed.notified().await;
@@ -228,8 +228,7 @@ async fn tend_edge(control: Arc<Control>) {
     }
 }
 
-/// Saves flows for the next daemon, and checks whether the disk is full, and who can write to the data
-/// directory. May wait for the disk.
+/// Periodically checkpoints the flows for the next daemon, and checks the data directory's free space and permissions.
 async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
     let mut keeper = Keeper::default();
     let mut tick = tokio::time::interval(flows::INTERVAL);
@@ -257,6 +256,7 @@ async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Rec
     }
 }
 
+/// Handles the data plane's events, and runs the sweep.
 async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -279,7 +279,7 @@ async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
             None => control.sweep(),
         };
         if let Err(e) = tokio::task::spawn_blocking(look).await {
-            tracing::error!("looking after sandboxes failed: {e}");
+            tracing::error!("the sweep or a data plane event handler failed: {e}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The service manager that has started the daemon, if there is one: sd_notify(3).
+//! systemd integration: readiness, status and watchdog messages, by the protocol of sd_notify(3).
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollTimeout, poll};
 
-/// A managed daemon that fails lives at least this long. systemd starts it again a moment later,
-/// for ever, and without this time would do so many times a second.
+/// Under a service manager, a failing daemon stays alive this long. systemd restarts it almost at once and without a
+/// limit, so it would otherwise crash-loop many times a second.
 const LEAST_LIFE: Duration = Duration::from_secs(2);
 
-/// Sends a state to the service manager.
+/// Sends `state`, such as `READY=1`, to `$NOTIFY_SOCKET` if that is set.
 pub(super) fn notify(state: &str) {
     let Some(address) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let sent =
@@ -21,7 +21,8 @@ pub(super) fn notify(state: &str) {
     }
 }
 
-/// As [`notify`], for a state that repeats. It is lost if the manager does not read, as during its reload.
+/// A non-blocking [`notify`] for periodic messages. The message is lost if the manager is not reading, as during its
+/// own reload.
 pub(super) fn try_notify(state: &str) {
     let Some(address) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let sent = address_of(&address).and_then(|address| {
@@ -41,19 +42,19 @@ pub(super) fn watchdog_timeout() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|usec| is_ours && *usec > 0).map(Duration::from_micros)
 }
 
-/// Tells the service manager why the daemon ends, for `systemctl status`. Then waits, if the daemon
-/// has `started` only just. A signal ends the wait.
+/// Reports why the daemon exits, for `systemctl status`. Then waits until `LEAST_LIFE` has passed since `started`, or a
+/// signal arrives.
 pub fn give_up(started: Instant, why: &str) {
-    // Each line would be a state of its own.
+    // A newline would start another assignment in the message.
     notify(&format!("STATUS={}", why.replace('\n', " ")));
     let left = LEAST_LIFE.saturating_sub(started.elapsed());
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
-        // Unlike a sleep, this ends with a signal that has a handler.
+        // Unlike `thread::sleep`, poll(2) is not resumed after a signal handler has run.
         let _ = poll(&mut [], PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO));
     }
 }
 
-/// A leading `@` stands for the zero byte of an abstract address.
+/// A leading `@` means an address in the abstract namespace: see unix(7).
 fn address_of(text: &std::ffi::OsStr) -> io::Result<SocketAddr> {
     match text.as_encoded_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),

@@ -1,52 +1,53 @@
-//! The daemon: everything that is not a frame.
+//! The control plane: shared state, HTTP API, background tasks and metrics. Frames are left to [`crate::dataplane`].
 //!
-//! Calls run one way: from the commands to the parts, and from both to `Shared`.
+//! Calls run one way: from the commands to the components, and from both to `Shared`.
 //!
 //! | `Shared` | what it does |
 //! | --- | --- |
-//! | `state` | the state and its lock, the disk, the data plane |
-//! | `change` | every change of the state: made, stored, undone, published |
-//! | `ask`, `question` | requests to other hosts, and questions about their traffic |
-//! | `reachability` | hosts that are up, but out of reach: no new connections go there |
+//! | `state` | the state and its lock, the store, the data plane's handle |
+//! | `change` | transactions: apply, commit, roll back, publish |
+//! | `ask`, `question` | RPCs and JSON queries to other nodes |
+//! | `reachability` | keeps new flows away from nodes that are up but unreachable |
 //! | `seal` | encrypted networks: keys and sessions |
 //!
-//! | part, with state of its own | what it does |
+//! | component, with state of its own | what it does |
 //! | --- | --- |
-//! | `edge::Edge` | the process that connects containers and the outside |
-//! | `names::Names` | which containers have DNS |
+//! | `edge::Edge` | supervises the edge process, the socket proxy for egress and ingress |
+//! | `names::Names` | DNS sockets in the containers |
 //! | `subnet_routes::SubnetRoutes` | containers' routes to the other subnets of their networks |
-//! | `followed::Followed` | endpoints that come back with their containers |
-//! | `observer::Observer` | the traffic of this host's containers: sums, connections, captures |
-//! | `health::Health`, `drain::Drains` | backends of services: tested, and detached without losing a request |
+//! | `followed::Followed` | reattaches restarted containers |
+//! | `observer::Observer` | local traffic: statistics, flow log, packet captures |
+//! | `health::Health`, `drain::Drains` | health checks and connection draining of backends |
 //!
-//! | commands of [`Control`], which joins the parts | what they do |
+//! | commands of [`Control`], which owns the components | what they do |
 //! | --- | --- |
-//! | [`life`], [`reload`], [`manager`] | start, restore, run, reload, end; systemd hears of it |
-//! | `cluster` | runs the cluster's machine: its port, its commands |
-//! | `networks`, `service` | networks and services: created, changed, shown |
-//! | [`attach`], `restore`, `endpoints`, `detach` | endpoints: attached, restored, listed, detached from any host |
-//! | [`engine`] | requests of container engines, with ids and addresses of their own |
-//! | `address`, [`watch`], `napi` | this host's address changes; containers that vanish, or receive slowly |
-//! | `traffic`, `explain`, `capture` | who talks to whom on all hosts, why not, and with which frames |
-//! | [`server`] | the API on its unix socket |
+//! | [`life`], [`reload`], [`manager`] | startup and shutdown, SIGHUP, sd_notify |
+//! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
+//! | `networks`, `service` | create, update and inspect networks and services |
+//! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | [`engine`] | operations for container engines, which choose their own ids and addresses |
+//! | `address`, [`watch`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
+//! | `traffic`, `explain`, `capture`, `verify` | `top` and `flows`, path tracing, packet capture, encryption tests |
+//! | [`server`], `extract` | the HTTP API on its Unix socket |
 //! | `status`, `problems`, `duplicate_ids`, `view` | the state as the API shows it |
-//! | `watchdog`, `losses` | workers that stand still; limits that cost traffic |
-//! | [`events`], `metrics` | what the daemons have logged lately; numbers for Prometheus |
+//! | `watchdog`, `losses` | stalled workers; limits that cause drops |
+//! | [`events`], `metrics` | the event log; Prometheus metrics |
 //!
-//! # What may be called when
+//! # Blocking and lock order
 //!
-//! One thread runs all tasks. A command of [`Control`] that is not `async` may wait for the disk, for other
-//! hosts, or in a namespace. Call such a command on a blocking thread, and without the state's lock.
+//! One thread runs all async tasks. A method of [`Control`] that is not `async` may block on the disk, on other nodes,
+//! or in a namespace. Call it on a blocking thread, and without the state lock.
 //!
-//! | locks, in the order of taking | held |
+//! | locks, in the order of acquisition | held |
 //! | --- | --- |
-//! | the turn to write, to tend the edge, to serve names, to add routes, to take a census, or to verify | while that work blocks |
-//! | the state | briefly: never over the disk, the network, a namespace, or another thread's answer |
-//! | the records and findings of a part | briefly |
+//! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify` | while that blocks |
+//! | the state | briefly: never across the disk, the network, a namespace, or a wait for another thread |
+//! | a component's own records | briefly |
 //!
 //! # Panics
 //!
-//! A command that waits for another host panics in a task. After a panic, [`life::run`] aborts the process.
+//! A command that blocks on another node panics if it is called from an async task. [`life::run`] aborts the process on
+//! any panic.
 
 mod address;
 mod ask;

@@ -1,4 +1,4 @@
-//! Networks and their foreign VTEPs, as the API asks for them.
+//! Creates, updates, lists and removes networks and their foreign VTEPs.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -21,19 +21,18 @@ impl Control {
         all
     }
 
-    /// One network.
+    /// Looks up a network by name, id or id prefix.
     pub fn network(&self, reference: &str) -> Result<api::Network, Error> {
         let (state, network) = self.find_network(reference)?;
         Ok(view::network(self, &state, &network))
     }
 
-    /// Creates a network.
     pub fn create_network(&self, request: api::NetworkCreate) -> Result<api::Network, Error> {
         let network = self.found_network(&request, random()?)?;
         Ok(view::network(self, &self.lock(), &network))
     }
 
-    /// Creates a network with an id that follows from `seed`.
+    /// Creates a network whose id is derived from `seed`.
     pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
         check_settled(&self.lock())?;
         let created = SystemTime::now();
@@ -80,13 +79,11 @@ impl Control {
         Ok(state.host.tables.foreign(&network.id).into_iter().collect())
     }
 
-    /// Adds a foreign VTEP to a network.
     pub fn add_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
         let id = self.find_network(network)?.1.id;
         self.change(|state| Ok(state.host.add_vtep(&id, vtep)?))
     }
 
-    /// Removes a foreign VTEP from a network.
     pub fn remove_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
         let id = self.find_network(network)?.1.id;
         self.change(|state| Ok(state.host.remove_vtep(&id, vtep)?))

@@ -1,4 +1,4 @@
-//! Problems that need somebody's attention, a sentence each, for `status` and the log.
+//! Collects the problems that need an operator's attention, one sentence each, for `status` and the log.
 
 use std::time::Instant;
 
@@ -24,7 +24,7 @@ impl Control {
     }
 }
 
-/// The problems of this moment.
+/// The current problems.
 pub(super) fn present(control: &Control, state: &State) -> Vec<api::Problem> {
     let now = Instant::now();
     let found = find(control, state).into_iter();
@@ -34,7 +34,8 @@ pub(super) fn present(control: &Control, state: &State) -> Vec<api::Problem> {
         kind: kind.to_owned(),
         object,
     });
-    // These sentences have numbers that change, and the log has them once.
+    // These have changing numbers in their text, so they bypass `find`, whose results are logged whenever the text
+    // changes.
     let changing = [cluster::fleet::problem(state), control.edge.old_process()];
     changing.into_iter().flatten().chain(found).collect()
 }
@@ -68,16 +69,19 @@ fn of_disk(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
     let data = control.options.data_dir.display().to_string();
     let unwritten = match (state.problems.is_disk_full, state.host.machine.store_failed()) {
         (true, _) => Some(format!(
-            "the disk of {data} is full, so changes are refused, and other hosts hear nothing new of this one: make room there"
+            "the disk of {data} is full, so changes are refused, and other hosts hear nothing new of this one: \
+             make room there"
         )),
         (false, true) => Some(format!(
-            "changes cannot be written to {data}, so other hosts hear nothing new of this one: see whether the disk is read-only or broken"
+            "changes cannot be written to {data}, so other hosts hear nothing new of this one: \
+             see whether the disk is read-only or broken"
         )),
         (false, false) => None,
     };
     let exposed = state.problems.exposure.as_ref().map(|command| {
         format!(
-            "other users of this host can write to {data}, which has the keys of this host and the cluster: run `{command}`"
+            "other users of this host can write to {data}, which has the keys of this host and the cluster: \
+             run `{command}`"
         )
     });
     unwritten.into_iter().chain(exposed).map(move |what| Fault::of("disk", &data, what))
@@ -90,7 +94,8 @@ fn stalled_workers(control: &Control) -> impl Iterator<Item = Fault> {
             None => ("common".to_owned(), "egress, published ports and gateways do not work"),
         };
         let what = format!(
-            "worker {name} stands still, so {victims}: restart the daemon unless systemd's watchdog does, and see `dmesg` if it happens again"
+            "worker {name} stands still, so {victims}: restart the daemon unless systemd's watchdog does, and see \
+             `dmesg` if it happens again"
         );
         Fault::of("worker", &name, what)
     })

@@ -1,4 +1,4 @@
-//! Questions about traffic and its paths that hosts ask each other. Questions and answers are JSON, so they can grow as the API does.
+//! Sends peer queries about traffic and paths. Queries and responses are JSON, so they can grow as the API does.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ impl UnderlayAnswer {
 
 impl Question {
     pub(super) fn underlay(call_back: bool) -> Request {
-        // A variant with one flag is always valid JSON.
+        // Serializing a variant with one bool cannot fail.
         Request::Question(serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default())
     }
 
-    /// How long the answer may take. A slow host must not hold up the lists of all others.
+    /// The query's timeout. A slow node must not delay the results of all others.
     fn patience(&self) -> Duration {
         Duration::from_secs(match self {
             Question::Traffic => 2,
@@ -36,11 +36,11 @@ impl Question {
 }
 
 impl Shared {
-    /// Asks another host. The error says in a few words why there is no answer, or has the host's own refusal.
+    /// Queries another node. The error is that node's refusal, or says briefly why it did not answer.
     pub(super) async fn inquire<T: DeserializeOwned>(&self, node: &NodeId, question: &Question) -> Result<T, Error> {
         let json = self.inquire_for_json(node, question).await.map_err(Error::Failed)?;
         serde_json::from_slice(json.as_bytes())
-            .map_err(|e| Error::Failed(format!("the host's answer makes no sense: {e}")))
+            .map_err(|e| Error::Failed(format!("cannot decode the host's response: {e}")))
     }
 
     async fn inquire_for_json(&self, node: &NodeId, question: &Question) -> Result<String, String> {

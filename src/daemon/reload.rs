@@ -1,4 +1,4 @@
-//! SIGHUP: reads the configuration again, applies what can change live, and reopens the flow log.
+//! Configuration reload on SIGHUP: applies the settings that can change at run time, and reopens the flow log.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::Control;
 use crate::host::config::Options;
 use crate::host::error::Error;
 
-/// Reads the daemon's options anew, and sets the log's level by them. May block.
+/// Reads the daemon's options again, and applies their log level. May block.
 pub type LoadOptions = Arc<dyn Fn() -> Result<Options, Error> + Send + Sync>;
 
 /// Reloads at each signal, until the runtime ends.
@@ -22,14 +22,15 @@ pub(super) async fn run(control: Arc<Control>, mut hangup: Signal, load: LoadOpt
 }
 
 fn reload(control: &Control, load: &LoadOptions) {
-    // logrotate's signal must work also while the file is broken.
+    // First, so that logrotate's SIGHUP works even if the configuration file is broken.
     control.observer.reopen_log();
     let new = match load() {
         Ok(new) => new,
         Err(e) => {
             tracing::error!("SIGHUP: the old settings stay: {e}");
             control.lock().problems.config = Some(format!(
-                "the daemon runs with its old settings, and would not start with the new ones: {e}; then send SIGHUP again"
+                "the daemon runs with its old settings, and would not start with the new ones: {e}; \
+                 then send SIGHUP again"
             ));
             return;
         }

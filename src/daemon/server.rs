@@ -1,4 +1,4 @@
-//! The API of [`crate::api`] on its unix socket.
+//! The HTTP server for [`crate::api`]: its Unix socket, routes and handlers.
 
 use std::fs;
 use std::io;
@@ -24,10 +24,10 @@ use crate::host::error::{Error, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http::{self, Caller};
 
-/// For root and the socket's group.
+/// Access to the socket is the API's authorization: root and the socket's group.
 const MODE: u32 = 0o660;
 
-/// The socket, bound; its file is removed when this is dropped.
+/// The listening socket. Dropping it unlinks the socket file.
 #[derive(Debug)]
 pub struct Socket {
     listener: UnixListener,
@@ -35,8 +35,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Binds the socket with mode 0660, and replaces a socket without a listener. Call this on the
-    /// runtime.
+    /// Binds the socket with mode 0660, replacing a stale socket file. Call this on the runtime.
     pub fn bind(path: &FsPath) -> Result<Socket, Error> {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir).map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
@@ -68,7 +67,7 @@ impl Socket {
 type Daemon = State<Arc<Control>>;
 type Reply = Result<Response, Failure>;
 
-/// All paths of [`crate::api`].
+/// All routes of [`crate::api`]. The tests of the OpenAPI file and of released APIs parse this function's source.
 pub fn router(control: Arc<Control>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
@@ -111,7 +110,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .with_state(control)
 }
 
-/// A handler that answers with the result of a method.
+/// A handler that calls `method` on a blocking thread, and returns its result as JSON.
 fn whole<T: Serialize + Send + 'static>(
     method: fn(&Control) -> Result<T, Error>,
 ) -> impl Fn(Daemon) -> BoxFuture<'static, Reply> + Clone {
@@ -132,7 +131,7 @@ fn with_body<B: Send + 'static, T: Serialize + Send + 'static>(
     move |State(control), Path(name), Json(body)| answer(StatusCode::OK, move || method(&control, &name, &body)).boxed()
 }
 
-/// As [`named`], for an answer without content.
+/// As [`named`], for a 204 response.
 fn removal(
     method: fn(&Control, &str) -> Result<(), Error>,
 ) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
@@ -148,7 +147,7 @@ async fn metrics(State(control): Daemon) -> Reply {
     Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response())
 }
 
-/// The last event that a client knows.
+/// The id of the last event that the client has seen.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct After {
@@ -193,7 +192,7 @@ async fn attach(
     answer(StatusCode::CREATED, move || control.attach(request, caller.pid)).await
 }
 
-/// For how many seconds a detach may wait.
+/// The drain timeout, in seconds.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Drain {
@@ -201,7 +200,7 @@ struct Drain {
 }
 
 async fn detach(State(control): Daemon, Path(endpoint): Path<String>, Params(Drain { drain }): Params<Drain>) -> Reply {
-    // A separate task goes on when the client does not wait.
+    // Spawned, so that a client that disconnects does not cancel the detach.
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(failed("the request was not carried out"))??;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -253,6 +252,7 @@ async fn ping(State(control): Daemon, Path(node): Path<String>) -> Reply {
 }
 
 async fn unknown_path(uri: Uri) -> Failure {
+    // Clients recognize an older daemon by the start of this sentence: see `client::is_unknown`.
     let message = format!("there is nothing at {}: see GET /v1/status", uri.path());
     Failure(StatusCode::NOT_FOUND, message)
 }

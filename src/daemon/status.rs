@@ -1,4 +1,4 @@
-//! The daemon's state, as `vxmesh status` shows it.
+//! Builds the response of `vxmesh status`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::dataplane::WorkerState;
 use crate::host::config::Mode;
 
 impl Control {
-    /// The daemon's state.
+    /// Collects the daemon's state, counters and problems.
     pub fn status(&self) -> api::Status {
         let sessions = self.dataplane.sessions();
         let state = &*self.lock();

@@ -1,4 +1,4 @@
-//! Records as the API shows them.
+//! The API view of networks and endpoints, and their problems.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,7 +28,6 @@ fn peers(control: &Control, state: &State, network: &Network) -> Vec<api::Networ
     hosts.into_iter().chain(foreign).map(|(name, ip)| api::NetworkVtep { name, ip }).collect()
 }
 
-/// An endpoint.
 pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) -> api::Endpoint {
     let network = state.host.tables.network_of(endpoint);
     let holder = match (endpoint.holder, state.host.attachments.get(&endpoint.id)) {
@@ -63,7 +62,7 @@ pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) ->
     }
 }
 
-/// Why names are not served in an endpoint's sandbox, if they are not.
+/// Why DNS setup has failed in an endpoint's sandbox, if it has.
 fn unserved(control: &Control, state: &State, endpoint: &Endpoint) -> Option<String> {
     control.names.failure(state.host.attachments.get(&endpoint.id)?.namespace)
 }
@@ -77,7 +76,7 @@ fn kind(kind: TapKind) -> &'static str {
     }
 }
 
-/// Networks that are not carried as they should be.
+/// MTUs that are too large, VNI collisions, and DNS name collisions.
 pub(super) fn network_problems(state: &State) -> Vec<Fault> {
     let displaced = state.host.tables.displaced().into_iter().map(|(one, other)| {
         let what = format!(
@@ -89,33 +88,36 @@ pub(super) fn network_problems(state: &State) -> Vec<Fault> {
     too_large(&state.host.tables).chain(displaced).chain(namesakes(state)).collect()
 }
 
-/// Names that differ only in case.
+/// Networks and endpoints whose names differ only in case.
 fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
     let tables = &state.host.tables;
     let networks = tables.network_namesakes().into_iter().map(|(one, other)| {
         let what = format!(
-            "networks {one} and {other} have the same name in DNS, which ignores case: create one of them again with another name"
+            "networks {one} and {other} have the same name in DNS, which ignores case: \
+             create one of them again with another name"
         );
         Fault::of("network", other, what)
     });
     let endpoints = tables.endpoint_namesakes().into_iter().map(|(network, one, other)| {
         let network = tables.get_network(&network).map_or("", |network| &network.name);
         let what = format!(
-            "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that clients of one reach the other: attach one of them again with another name"
+            "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that \
+             clients of one reach the other: attach one of them again with another name"
         );
         Fault::of("endpoint", other, what)
     });
     networks.chain(endpoints).take(Fault::NAMED)
 }
 
-/// Networks whose MTU the underlay no longer carries.
+/// Networks whose MTU no longer fits the underlay's.
 fn too_large(tables: &Tables) -> impl Iterator<Item = Fault> {
     tables.networks().filter_map(|network| {
         let (name, mtu) = (&network.name, tables.mtu(network));
         let largest = tables.underlay().largest_mtu(network.encrypted(), network.has_ipv6());
         (mtu > largest).then(|| {
             let what = format!(
-                "network {name} has an MTU of {mtu}, but the underlay takes {largest} only: raise the underlay's, or create the network anew"
+                "network {name} has an MTU of {mtu}, but the underlay takes {largest} only: \
+                 raise the underlay's, or create the network anew"
             );
             Fault::of("network", name, what)
         })
