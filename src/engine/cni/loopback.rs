@@ -5,7 +5,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::answer::{self, Problem};
+use super::answer;
+use super::error::{self, Problem};
 use super::request::{Command, Environment};
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
@@ -20,7 +21,7 @@ pub(super) fn run(variable: &dyn Fn(&str) -> Option<String>, version: &str) -> R
             let call = Environment::of(variable)?;
             let up = Namespace::open(Path::new(&call.netns))
                 .and_then(|namespace| namespace.run(|| Netlink::open()?.set_up("lo")));
-            up.map_err(|e| Problem::new(answer::OTHER, e.to_string()))?;
+            up.map_err(|e| Problem::new(error::OTHER, e.to_string()))?;
             let mut ip = json!({ "address": "127.0.0.1/8", "interface": 0 });
             if version.starts_with("0.") {
                 ip["version"] = json!("4");

@@ -8,11 +8,13 @@
 //! | `mod` | the commands |
 //! | `request` | requests of engines: environment and configuration |
 //! | `keys` | refuses misspelt keys and annotations |
-//! | `answer` | results and errors, in the configuration's version |
+//! | `answer` | results, in the configuration's version |
+//! | `error` | error codes and error results |
 //! | `loopback` | the plug-in that containerd runs besides |
 //! | [`install`] | the plug-in's place, and the configuration of a network |
 
 mod answer;
+mod error;
 pub mod install;
 mod keys;
 mod loopback;
@@ -26,7 +28,7 @@ use std::process::ExitCode;
 
 use serde_json::Value;
 
-use self::answer::Problem;
+use self::error::Problem;
 use self::request::{Command, Config, Environment};
 use super::containers;
 use crate::api;
@@ -51,7 +53,7 @@ pub fn main(program: &Path) -> ExitCode {
     let done = match read {
         Ok(_) if program.file_name().is_some_and(|name| name == loopback::NAME) => loopback::run(&variable, &version),
         Ok(_) => run(&variable, &text),
-        Err(e) => Err(Problem::new(answer::IO, format!("the configuration cannot be read: {e}"))),
+        Err(e) => Err(Problem::new(error::IO, format!("the configuration cannot be read: {e}"))),
     };
     let (page, status) = match done {
         Ok(None) => return ExitCode::SUCCESS,
@@ -70,7 +72,7 @@ fn run(variable: &dyn Fn(&str) -> Option<String>, text: &str) -> Result<Option<V
         return Ok(Some(answer::versions(&request::version(text))));
     }
     let config = Config::parse(text)?;
-    let client = Client::new(config.socket()).map_err(|e| Problem::failed(&config, &e))?;
+    let client = Client::new(config.socket()).map_err(|e| Problem::failed(&config.socket(), &e))?;
     let plugin = Plugin { client, config };
     match command {
         Command::Add => plugin.add(&Environment::of(variable)?).map(Some),
@@ -106,7 +108,7 @@ impl Plugin {
         let all = self.endpoints()?;
         let Some(endpoint) = all.iter().find(|e| call.is_of(e)) else {
             return Err(Problem::new(
-                answer::UNKNOWN_CONTAINER,
+                error::UNKNOWN_CONTAINER,
                 format!("container {} has no interface {} here", call.container, call.ifname),
             ));
         };
@@ -116,14 +118,14 @@ impl Plugin {
             return Ok(());
         }
         let why = format!("endpoint {} has lost {}", endpoint.name, missing.join(", "));
-        Err(Problem::new(answer::OTHER, why))
+        Err(Problem::new(error::OTHER, why))
     }
 
     /// Containers can be added while the configuration is right, the daemon answers, and the network exists.
     fn status(&self) -> Result<(), Problem> {
-        self.config.check_keys().map_err(|why| Problem::new(answer::NOT_AVAILABLE, why))?;
+        self.config.check_keys().map_err(|why| Problem::new(error::NOT_AVAILABLE, why))?;
         let network = self.client.get::<api::Network>(&path(&["networks", &self.config.network]));
-        network.map(drop).map_err(|e| Problem::new(answer::NOT_AVAILABLE, e.to_string()))
+        network.map(drop).map_err(|e| Problem::new(error::NOT_AVAILABLE, e.to_string()))
     }
 
     /// Removes the endpoints of containers that the engine does not know any more. The engine does not know other engines'
@@ -149,6 +151,6 @@ impl Plugin {
     }
 
     fn failed(&self, error: &anyhow::Error) -> Problem {
-        Problem::failed(&self.config, error)
+        Problem::failed(&self.config.socket(), error)
     }
 }

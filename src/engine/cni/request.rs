@@ -10,11 +10,14 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::answer::{self, Problem, VERSIONS};
+use super::error::{self, Problem};
 use super::keys;
 use crate::api::{self, Bind, Origin, Published, Sandbox};
 use crate::engine::containers::{self, nullable};
 use crate::wire::mac::Mac;
+
+/// The versions of the specification that the plug-in has.
+pub(super) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// The command of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +40,7 @@ impl Command {
             Some("GC") => Ok(Command::Gc),
             Some("VERSION") => Ok(Command::Version),
             other => Err(Problem::new(
-                answer::ENVIRONMENT,
+                error::ENVIRONMENT,
                 format!(
                     "CNI_COMMAND is {:?}: container engines run this program, see `vxmesh install cni`",
                     other.unwrap_or_default()
@@ -65,7 +68,7 @@ impl Environment {
     pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Result<Environment, Problem> {
         let needed = |name: &str| {
             let value = variable(name).filter(|value| !value.is_empty());
-            value.ok_or_else(|| Problem::new(answer::ENVIRONMENT, format!("{name} is missing")))
+            value.ok_or_else(|| Problem::new(error::ENVIRONMENT, format!("{name} is missing")))
         };
         let args = variable("CNI_ARGS").unwrap_or_default();
         let pairs = args.split(';').filter_map(|pair| pair.split_once('='));
@@ -182,10 +185,10 @@ pub(super) fn version(text: &str) -> String {
 impl Config {
     pub(super) fn parse(text: &str) -> Result<Config, Problem> {
         let config: Config = serde_json::from_str(text)
-            .map_err(|e| Problem::new(answer::UNREADABLE, format!("the configuration cannot be read: {e}")))?;
+            .map_err(|e| Problem::new(error::UNREADABLE, format!("the configuration cannot be read: {e}")))?;
         if !VERSIONS.contains(&config.version.as_str()) {
             return Err(Problem::new(
-                answer::VERSION,
+                error::VERSION,
                 format!(
                     "vxmesh does not know version {:?} of CNI: write one of {}",
                     config.version,
@@ -195,7 +198,7 @@ impl Config {
         }
         let annotated = config.runtime.annotations.get("vxmesh/network").cloned();
         let Some(network) = annotated.or_else(|| config.own_network.clone()) else {
-            return Err(Problem::new(answer::CONFIG, "the configuration names no network: add \"network\": \"NAME\""));
+            return Err(Problem::new(error::CONFIG, "the configuration names no network: add \"network\": \"NAME\""));
         };
         Ok(Config { network, ..config })
     }
@@ -208,7 +211,7 @@ impl Config {
     /// The request to the daemon for a new container.
     pub(super) fn attach(&self, call: &Environment) -> Result<api::Attach, Problem> {
         let spelling = self.check_keys().and_then(|()| keys::check_annotations(&self.runtime.annotations));
-        spelling.map_err(|why| Problem::new(answer::CONFIG, why))?;
+        spelling.map_err(|why| Problem::new(error::CONFIG, why))?;
         self.check_allowed()?;
         self.check_unlimited()?;
         let annotation = |name: &str| self.runtime.annotations.get(name);
@@ -259,7 +262,7 @@ impl Config {
             return Ok(());
         }
         Err(Problem::new(
-            answer::CONFIG,
+            error::CONFIG,
             "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth off the pod",
         ))
     }
@@ -268,7 +271,7 @@ impl Config {
     fn allowed(&self) -> Result<Vec<IpNet>, Problem> {
         let text = self.runtime.annotations.get("vxmesh/allow-address");
         let allowed = containers::allowed(text.map_or("", String::as_str));
-        allowed.map_err(|why| Problem::new(answer::CONFIG, format!("vxmesh/allow-address: {why}")))
+        allowed.map_err(|why| Problem::new(error::CONFIG, format!("vxmesh/allow-address: {why}")))
     }
 
     /// Refuses a pod's network that this host does not allow. Existing pods stay, and can be removed.
@@ -280,7 +283,7 @@ impl Config {
         }
         let own = own_network.as_deref().unwrap_or("NETWORK");
         Err(Problem::new(
-            answer::CONFIG,
+            error::CONFIG,
             format!(
                 "pods of this host may not choose network {network}: an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
             ),
@@ -338,5 +341,5 @@ fn parsed<T: std::str::FromStr>(text: Option<&String>, what: &str) -> Result<Opt
 }
 
 fn wrong(what: &str, value: &str) -> Problem {
-    Problem::new(answer::CONFIG, format!("{what} {value:?} makes no sense"))
+    Problem::new(error::CONFIG, format!("{what} {value:?} makes no sense"))
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::answer::{CONFIG, ENVIRONMENT, VERSION};
+use super::error::{CONFIG, ENVIRONMENT, VERSION};
 use super::*;
 use crate::api::{Bind, Protocol};
 

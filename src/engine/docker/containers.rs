@@ -12,8 +12,9 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::api::Failure;
-use super::{Docker, ids};
-use crate::core::balance::Standing;
+use super::ids;
+use super::inspect::Listed;
+use super::state::Docker;
 use crate::daemon::engine::Description;
 use crate::host::error::blocking;
 
@@ -25,10 +26,6 @@ const STOPPING: Duration = Duration::from_secs(15);
 const LONGEST: usize = 1 << 20;
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
 const STOPS: [i32; 4] = [2, 3, 9, 15];
-/// Restart policies by which a container runs whenever dockerd does.
-const LASTING: [&str; 2] = ["always", "unless-stopped"];
-/// Docker's label with the id of a container's service.
-const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
 
@@ -48,79 +45,6 @@ struct Actor {
     id: String,
     #[serde(default)]
     attributes: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Listed {
-    pub(super) id: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Container {
-    id: String,
-    pub(super) name: String,
-    state: ContainerState,
-    config: Config,
-    #[serde(default)]
-    host_config: HostConfig,
-    network_settings: Settings,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerState {
-    running: bool,
-    /// Why the last start failed. Empty after a successful start, also if the container failed
-    /// later.
-    #[serde(default)]
-    error: String,
-    health: Option<Health>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Health {
-    status: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    stop_signal: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct HostConfig {
-    restart_policy: Policy,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Policy {
-    name: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Settings {
-    networks: BTreeMap<String, Joined>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Joined {
-    #[serde(rename = "NetworkID")]
-    network: String,
-    #[serde(rename = "EndpointID")]
-    endpoint: String,
-    aliases: Option<Vec<String>>,
-    #[serde(rename = "DNSNames")]
-    names: Option<Vec<String>>,
 }
 
 /// Follows dockerd's events until the runtime ends. After an interruption, dockerd's lists show
@@ -201,10 +125,6 @@ impl Docker {
         signal_number(&self.container(id).await.ok()?.config.stop_signal)
     }
 
-    pub(super) async fn container(&self, id: &str) -> Result<Container, Failure> {
-        self.api.get(&format!("/containers/{id}/json")).await
-    }
-
     /// Tells the cluster what dockerd knows of a container.
     async fn learn(&self, id: &str) {
         let container = match self.container(id).await {
@@ -244,33 +164,6 @@ impl Docker {
             sleep(STOPPING).await;
             docker.learn(&id).await;
         });
-    }
-}
-
-impl Container {
-    /// Docker's ids of the container's networks.
-    pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
-        self.network_settings.networks.values().map(|joined| joined.network.as_str())
-    }
-
-    /// Whether dockerd was to start the container, and could not.
-    pub(super) fn is_given_up(&self) -> bool {
-        let policy = self.host_config.restart_policy.name.as_str();
-        LASTING.contains(&policy) && !self.state.error.is_empty()
-    }
-
-    fn service(&self) -> Option<crate::core::tables::Id> {
-        let label = self.config.labels.as_ref()?.get(SERVICE_ID)?;
-        Some(ids::service(label))
-    }
-
-    fn standing(&self) -> Standing {
-        match &self.state.health {
-            _ if !self.state.running => Standing::Draining,
-            Some(health) if health.status == "starting" => Standing::Starting,
-            Some(health) if health.status == "unhealthy" => Standing::Unhealthy,
-            _ => Standing::Ready,
-        }
     }
 }
 

@@ -5,6 +5,9 @@ use data_encoding::HEXLOWER;
 
 use crate::core::tables::Id;
 
+/// The name of the managed plug-in, which is also the network driver's name in Swarm.
+pub const DRIVER: &str = "vxmesh:swarm";
+
 /// How the ids of Docker's services end, and of no others.
 const SERVICE: [u8; 6] = *b"docker";
 

@@ -6,9 +6,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::Docker;
-use super::messages::{AddressRequest, PoolRequest};
-use super::plugin::read;
+use super::messages::{AddressRequest, PoolRequest, read};
+use super::state::Docker;
 use crate::core::ipam::default_gateway;
 use crate::core::tables::Refusal;
 use crate::host::Error;

@@ -6,12 +6,14 @@ use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::core::tables::{Allocator, Bind, NewNetwork, Protocol, PublishMode, Published};
+use crate::core::tables::{Allocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use crate::daemon::engine::WantedPort;
 use crate::engine::containers::{self, nullable};
 use crate::engine::misspelt;
+use crate::host::Error;
 use crate::wire::mac::Mac;
 
 /// A network's options as the user gave them.
@@ -214,6 +216,10 @@ impl Interface {
     pub(super) fn mac(&self) -> Option<Mac> {
         self.chosen_mac().or_else(|| self.addresses().first().copied().map(Mac::for_ip))
     }
+}
+
+pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(body).map_err(|e| Refusal::Invalid(format!("Docker's call cannot be read: {e}")).into())
 }
 
 #[cfg(test)]

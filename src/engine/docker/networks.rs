@@ -6,7 +6,8 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::api::Failure;
-use super::{DRIVER, Docker, provide_network};
+use super::ids::DRIVER;
+use super::state::{Docker, provide_network};
 use crate::core::tables::{Allocator, Id, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;

@@ -13,7 +13,8 @@ use tokio::time::sleep;
 
 use super::api::Failure;
 use super::ipam::ADDRESS_SPACE;
-use super::{Docker, ids, messages, options, provide_network};
+use super::state::{Docker, provide_network};
+use super::{ids, messages, options};
 use crate::core::tables::{Allocator, Id, Network};
 use crate::host::Error;
 use crate::host::error::blocking;

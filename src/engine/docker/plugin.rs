@@ -10,12 +10,13 @@ use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::Uri;
 use axum::response::Response;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::messages::{self, read};
+use super::paths::root_of_dockerd;
 use super::replies::{self, Scope};
-use super::sockets::root_of_dockerd;
-use super::{Docker, ids, messages, options, provide_network};
+use super::state::{Docker, provide_network};
+use super::{ids, options};
 use crate::core::abridge::abridge;
 use crate::core::tables::{Allocator, Id, NewNetwork, Refusal};
 use crate::daemon::engine::Plug;
@@ -122,25 +123,6 @@ impl Docker {
         self.forget_network(&network.id)
     }
 
-    pub(super) fn remember_network(&self, name: &str, id: Id) -> Result<(), Error> {
-        self.control.keep_engine_network(name, Some(&id))?;
-        self.known().networks.insert(name.to_owned(), id);
-        Ok(())
-    }
-
-    pub(super) fn forget_network(&self, name: &str) -> Result<(), Error> {
-        self.control.keep_engine_network(name, None)?;
-        self.known().networks.remove(name);
-        Ok(())
-    }
-
-    /// Our network for one of Docker's, if the cluster knows it.
-    pub(super) fn find_network(&self, id: &str) -> Option<Id> {
-        let known = self.known().networks.get(id).cloned();
-        let mut all = known.into_iter().chain(ids::networks(id));
-        all.find(|id| self.control.known_network(id).is_some())
-    }
-
     fn create_endpoint(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
         let mut interface = endpoint.interface.clone().unwrap_or_default();
         interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
@@ -244,10 +226,6 @@ impl Docker {
         self.known().created.remove(&endpoint.id);
         self.control.unplug_endpoint(&ids::endpoint(&endpoint.id))
     }
-}
-
-pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(body).map_err(|e| Refusal::Invalid(format!("Docker's call cannot be read: {e}")).into())
 }
 
 fn unknown(network: &str) -> Error {

@@ -8,7 +8,9 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::api::Failure;
-use super::{DRIVER, Docker, sockets};
+use super::ids::DRIVER;
+use super::sockets;
+use super::state::Docker;
 use crate::core::tables::Allocator;
 
 /// Between two looks. At the host's start, dockerd has this time to start after the daemon.

@@ -4,9 +4,9 @@
 use hyper::Method;
 use hyper::body::Bytes;
 
-use super::Docker;
 use super::api::Failure;
-use super::containers::Listed;
+use super::inspect::Listed;
+use super::state::Docker;
 
 /// All stopped containers: `{"status":["exited"]}`.
 const STOPPED: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";

@@ -11,49 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 
-use super::plugin;
 use super::replies::{LARGEST, Scope};
-use super::{Docker, proxy};
+use super::state::{Caller, Docker};
+use super::{paths, plugin, proxy};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http;
 
-/// The directory in which dockerd looks for plug-ins, and our name there.
-const PLUGINS: &str = "/run/docker/plugins";
-pub(super) const NAME: &str = "vxmesh.sock";
-
-/// The directory of the managed plug-in's socket, in the daemon's data directory: dockerd crashes
-/// at its start if the directory is missing.
-pub(super) fn managed(data_dir: &Path) -> PathBuf {
-    data_dir.join("docker")
-}
-
-/// The socket on which `overlay` means vxmesh, beside the socket of the daemon's API. The name
-/// `docker.sock` is dockerd's in /run and in the directory of its socket, also before it starts.
-pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
-    let directory = |socket: &Path| socket.with_file_name(".").canonicalize().ok();
-    let taken = [dockerd, Path::new("/run/docker.sock")].map(directory);
-    let is_taken = directory(api).is_some_and(|own| taken.contains(&Some(own)));
-    api.with_file_name(if is_taken { "vxmesh-docker.sock" } else { "docker.sock" })
-}
-
-/// The socket of the driver without Swarm.
-pub(super) fn plain(dockerd: &Path) -> PathBuf {
-    root_of_dockerd(dockerd).join(PLUGINS.trim_start_matches('/')).join(NAME)
-}
-
 /// The time between two attempts to make a socket.
 const RETRY: Duration = Duration::from_secs(5);
-
-/// The program at the other end of a socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Caller {
-    Dockerd(Scope),
-    Clients,
-}
 
 /// Serves all sockets until the runtime ends. The daemon can run without them: `status` names a
 /// missing socket, and a task tries again to make it.
@@ -69,9 +37,9 @@ pub(super) fn serve(docker: &Arc<Docker>) {
 impl Caller {
     fn path(self, docker: &Docker) -> PathBuf {
         match self {
-            Caller::Dockerd(Scope::Swarm) => managed(docker.control.data_dir()).join(NAME),
-            Caller::Dockerd(Scope::Host) => plain(docker.api.socket()),
-            Caller::Clients => proxy(docker.control.api_socket(), docker.api.socket()),
+            Caller::Dockerd(Scope::Swarm) => paths::managed(docker.control.data_dir()).join(paths::NAME),
+            Caller::Dockerd(Scope::Host) => paths::plain(docker.api.socket()),
+            Caller::Clients => paths::proxy(docker.control.api_socket(), docker.api.socket()),
         }
     }
 
@@ -153,17 +121,4 @@ pub(super) fn listen(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     let (listener, file) = socket_file::listen(path, Some(0o600))?;
     listener.set_nonblocking(true)?;
     Ok((UnixListener::from_std(listener)?, file))
-}
-
-/// The root directory as dockerd sees it: another than ours if dockerd has a mount namespace of
-/// its own. Ours if dockerd does not run yet.
-pub(super) fn root_of_dockerd(socket: &Path) -> PathBuf {
-    let peer = std::os::unix::net::UnixStream::connect(socket)
-        .ok()
-        .and_then(|stream| getsockopt(&stream, PeerCredentials).ok());
-    let mounts = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
-    match peer.map(|peer| peer.pid().to_string()) {
-        Some(pid) if mounts(&pid) != mounts("self") => format!("/proc/{pid}/root").into(),
-        _ => "/".into(),
-    }
 }

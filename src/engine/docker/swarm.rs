@@ -12,8 +12,9 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::api::Failure;
+use super::ids;
 use super::proxy::{self, LABEL};
-use super::{Docker, ids};
+use super::state::Docker;
 use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, Service, ServiceCreate};
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -31,36 +32,6 @@ const STOPPING: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%2
 const MOST_WEIGHTS: usize = 64;
 /// Where the kernel has it, dockerd itself opens the ports of services.
 const IP_VS: &str = "/proc/net/ip_vs";
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Info {
-    swarm: Swarm,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Swarm {
-    #[serde(rename = "NodeID")]
-    node: String,
-    /// `inactive` on a host without Swarm, and `active` on a member.
-    pub(super) local_node_state: String,
-    /// Whether the host is a manager.
-    pub(super) control_available: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Node {
-    manager_status: Option<ManagerStatus>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ManagerStatus {
-    #[serde(default)]
-    leader: bool,
-}
 
 /// Docker's record of a service.
 #[derive(Deserialize)]
@@ -213,20 +184,6 @@ impl Docker {
             tracing::warn!("a service that Docker has removed stays: {e}");
         }
         Ok(progress)
-    }
-
-    /// How this host takes part in a swarm.
-    pub(super) async fn swarm(&self) -> Result<Swarm, Failure> {
-        Ok(self.api.get::<Info>("/info").await?.swarm)
-    }
-
-    pub(super) async fn is_leader(&self) -> Result<bool, Failure> {
-        let swarm = self.swarm().await?;
-        if !swarm.control_available {
-            return Ok(false);
-        }
-        let node: Node = self.api.get(&format!("/nodes/{}", swarm.node)).await?;
-        Ok(node.manager_status.is_some_and(|status| status.leader))
     }
 
     /// Tells the cluster of a service. Endpoints whose tasks are to stop get no new connections.

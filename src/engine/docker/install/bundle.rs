@@ -10,7 +10,7 @@ use blake2::{Blake2s256, Digest};
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
 
-use crate::engine::docker::sockets::NAME;
+use crate::engine::docker::paths::NAME;
 
 /// This program, also after its file was replaced.
 const PROGRAM: &str = "/proc/self/exe";

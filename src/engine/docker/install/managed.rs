@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::bundle;
 use super::dockerd::Dockerd;
-use crate::engine::docker::DRIVER as NAME;
+use crate::engine::docker::ids::DRIVER as NAME;
 use crate::engine::steps::Steps;
 
 /// The driver of Docker's networks without Swarm.

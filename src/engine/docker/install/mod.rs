@@ -22,7 +22,8 @@ use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
 use self::dockerd::Dockerd;
-use super::{DRIVER, sockets};
+use super::ids::DRIVER;
+use super::paths;
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::cluster::secret::token::Token;
@@ -75,12 +76,12 @@ pub fn install(
     if let Some(request) = join {
         join_cluster(host.daemon, request, steps)?;
     }
-    managed::install(&dockerd, &sockets::managed(&data_dir), steps)?;
+    managed::install(&dockerd, &paths::managed(&data_dir), steps)?;
     if !steps.dry_run {
         await_swarm(&dockerd, steps);
     }
     if overlay {
-        context::install(&sockets::proxy(host.daemon.socket(), &socket), steps)?;
+        context::install(&paths::proxy(host.daemon.socket(), &socket), steps)?;
     }
     Ok(())
 }
@@ -116,7 +117,7 @@ pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
         systemd::uninstall(steps)?;
     }
     // A daemon that still runs removes the file at its end.
-    let plugin = sockets::plain(&socket);
+    let plugin = paths::plain(&socket);
     if socket_file::is_dead(&plugin) {
         let step = format!("no {}", plugin.display());
         steps.take(&step, false, || Ok(std::fs::remove_file(&plugin)?))?;

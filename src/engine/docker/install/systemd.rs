@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::engine::docker::sockets;
+use crate::engine::docker::paths;
 use crate::engine::steps::{Steps, put};
 use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, Settings, docker_socket};
 
@@ -78,7 +78,7 @@ fn start_order(data_dir: &Path) -> String {
          [Service]\n\
          # dockerd crashes if the directory that its plug-in mounts is missing.\n\
          ExecStartPre=/bin/mkdir -p \"{}\"\n",
-        sockets::managed(data_dir).display()
+        paths::managed(data_dir).display()
     )
 }
 

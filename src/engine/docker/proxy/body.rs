@@ -4,12 +4,13 @@ use std::error::Error;
 
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::StatusCode;
 use hyper::body::Bytes;
-use hyper::header::{CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue, TRANSFER_ENCODING};
+use hyper::{Response, StatusCode};
 use serde_json::Value;
 
 use super::refusal::ApiError;
+use crate::core::abridge::abridge;
 
 /// The longest answer that is changed, in bytes. Other answers are never read whole.
 pub(super) const ANSWER: usize = 16 << 20;
@@ -25,6 +26,14 @@ pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
 /// A body of JSON.
 pub(super) fn json(value: &Value) -> Body {
     full(value.to_string())
+}
+
+/// An error in the form that Docker's clients print.
+pub(super) fn error_response(ApiError(status, message): ApiError) -> Response<Body> {
+    let mut response = Response::new(json(&serde_json::json!({ "message": abridge(&message) })));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Reads JSON of at most `most` bytes. Errors begin with `whose`.

@@ -8,10 +8,11 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
 use super::body::{self, ANSWER, Body};
+use super::client::Client;
 use super::dockerd::Dockerd;
 use super::fields::each;
 use super::refusal::ApiError;
-use super::{Client, early, ingress, networks, options, relay, services};
+use super::{early, ingress, networks, options, relay, services};
 use crate::host::bodies;
 
 /// The longest request that is changed, in bytes. Other requests are never read whole.

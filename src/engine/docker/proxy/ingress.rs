@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 
 use super::dockerd::Dockerd;
 use super::fields::{at, remove_label, set_label};
-use super::networks::{self, DRIVER};
+use super::networks;
 use super::refusal::ApiError;
+use crate::engine::docker::ids::DRIVER;
 
 /// The network's name.
 const NAME: &str = "vxmesh-ingress";

@@ -14,6 +14,7 @@
 
 mod body;
 mod call;
+mod client;
 mod containers;
 mod dockerd;
 mod early;
@@ -27,7 +28,7 @@ mod relay;
 mod services;
 
 use std::convert::Infallible;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,14 +37,15 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
+use client::Client;
 use containers::Containers;
 pub use containers::Find;
 use dockerd::Dockerd;
 pub use label::{LABEL, published};
-pub use networks::DRIVER;
-use refusal::ApiError;
+
+pub use super::ids::DRIVER;
 
 /// Connections at a time, each with up to three descriptors.
 const MOST: usize = 500;
@@ -83,20 +85,12 @@ pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<Find>) {
     }
 }
 
-/// A connected client, until its connection ends. An upgraded connection counts too.
-struct Client {
-    dockerd: Arc<Dockerd>,
-    containers: Arc<Containers>,
-    socket: OwnedFd,
-    _place: OwnedSemaphorePermit,
-}
-
 impl Client {
     async fn serve(self, stream: UnixStream) {
         let client = Arc::new(self);
         let answer = service_fn(move |request| {
             let answer = call::answer(client.clone(), request);
-            async { Ok::<_, Infallible>(answer.await.unwrap_or_else(ApiError::into_response)) }
+            async { Ok::<_, Infallible>(answer.await.unwrap_or_else(body::error_response)) }
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
         // The only error is a client that has gone.

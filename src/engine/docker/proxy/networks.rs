@@ -4,9 +4,7 @@ use form_urlencoded::Serializer;
 use serde_json::{Value, json};
 
 use super::fields::{remove_label, set_label};
-
-/// The driver of Swarm's networks that vxmesh carries.
-pub const DRIVER: &str = "vxmesh:swarm";
+use crate::engine::docker::ids::DRIVER;
 
 const OVERLAY: &str = "overlay";
 

@@ -5,9 +5,9 @@ use hyper::StatusCode;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::networks::DRIVER;
 use super::refusal::ApiError;
 use crate::core::tables;
+use crate::engine::docker::ids::DRIVER;
 use crate::engine::docker::options::{check_auxiliary, check_family, translate};
 
 /// Checks a network that is about to be created.

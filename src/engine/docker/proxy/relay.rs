@@ -12,8 +12,9 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncWriteExt, copy, split};
 
 use super::body::{self, Body};
+use super::client::Client;
+use super::early;
 use super::refusal::ApiError;
-use super::{Client, early};
 
 /// Between two looks whether a client that sends nothing more still listens.
 const LOOK: Duration = Duration::from_secs(1);

@@ -1,0 +1,121 @@
+//! The parts of `docker container inspect` that vxmesh reads.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::api::Failure;
+use super::ids;
+use super::state::Docker;
+use crate::core::balance::Standing;
+
+/// Restart policies by which a container runs whenever dockerd does.
+const LASTING: [&str; 2] = ["always", "unless-stopped"];
+/// Docker's label with the id of a container's service.
+const SERVICE_ID: &str = "com.docker.swarm.service.id";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Listed {
+    pub(super) id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) name: String,
+    state: ContainerState,
+    pub(super) config: Config,
+    #[serde(default)]
+    host_config: HostConfig,
+    pub(super) network_settings: Settings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ContainerState {
+    running: bool,
+    /// Why the last start failed. Empty after a successful start, also if the container failed
+    /// later.
+    #[serde(default)]
+    error: String,
+    health: Option<Health>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Health {
+    status: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Config {
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    pub(super) stop_signal: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    restart_policy: Policy,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Policy {
+    name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Settings {
+    pub(super) networks: BTreeMap<String, Joined>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Joined {
+    #[serde(rename = "NetworkID")]
+    pub(super) network: String,
+    #[serde(rename = "EndpointID")]
+    pub(super) endpoint: String,
+    pub(super) aliases: Option<Vec<String>>,
+    #[serde(rename = "DNSNames")]
+    pub(super) names: Option<Vec<String>>,
+}
+
+impl Docker {
+    pub(super) async fn container(&self, id: &str) -> Result<Container, Failure> {
+        self.api.get(&format!("/containers/{id}/json")).await
+    }
+}
+
+impl Container {
+    /// Docker's ids of the container's networks.
+    pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
+        self.network_settings.networks.values().map(|joined| joined.network.as_str())
+    }
+
+    /// Whether dockerd was to start the container, and could not.
+    pub(super) fn is_given_up(&self) -> bool {
+        let policy = self.host_config.restart_policy.name.as_str();
+        LASTING.contains(&policy) && !self.state.error.is_empty()
+    }
+
+    pub(super) fn service(&self) -> Option<crate::core::tables::Id> {
+        let label = self.config.labels.as_ref()?.get(SERVICE_ID)?;
+        Some(ids::service(label))
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        match &self.state.health {
+            _ if !self.state.running => Standing::Draining,
+            Some(health) if health.status == "starting" => Standing::Starting,
+            Some(health) if health.status == "unhealthy" => Standing::Unhealthy,
+            _ => Standing::Ready,
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The paths of the plug-in's sockets and of the proxy's socket.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+
+/// The directory in which dockerd looks for plug-ins, and our name there.
+const PLUGINS: &str = "/run/docker/plugins";
+pub(super) const NAME: &str = "vxmesh.sock";
+
+/// The directory of the managed plug-in's socket, in the daemon's data directory: dockerd crashes
+/// at its start if the directory is missing.
+pub(super) fn managed(data_dir: &Path) -> PathBuf {
+    data_dir.join("docker")
+}
+
+/// The socket on which `overlay` means vxmesh, beside the socket of the daemon's API. The name
+/// `docker.sock` is dockerd's in /run and in the directory of its socket, also before it starts.
+pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
+    let directory = |socket: &Path| socket.with_file_name(".").canonicalize().ok();
+    let taken = [dockerd, Path::new("/run/docker.sock")].map(directory);
+    let is_taken = directory(api).is_some_and(|own| taken.contains(&Some(own)));
+    api.with_file_name(if is_taken { "vxmesh-docker.sock" } else { "docker.sock" })
+}
+
+/// The socket of the driver without Swarm.
+pub(super) fn plain(dockerd: &Path) -> PathBuf {
+    root_of_dockerd(dockerd).join(PLUGINS.trim_start_matches('/')).join(NAME)
+}
+
+/// The root directory as dockerd sees it: another than ours if dockerd has a mount namespace of
+/// its own. Ours if dockerd does not run yet.
+pub(super) fn root_of_dockerd(socket: &Path) -> PathBuf {
+    let peer = std::os::unix::net::UnixStream::connect(socket)
+        .ok()
+        .and_then(|stream| getsockopt(&stream, PeerCredentials).ok());
+    let mounts = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    match peer.map(|peer| peer.pid().to_string()) {
+        Some(pid) if mounts(&pid) != mounts("self") => format!("/proc/{pid}/root").into(),
+        _ => "/".into(),
+    }
+}

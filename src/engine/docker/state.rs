@@ -1,0 +1,105 @@
+//! The state that the plug-in's handlers and the background tasks share, and the map from Docker's networks to ours.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ipnet::IpNet;
+use tokio::sync::Notify;
+
+use super::api::Api;
+use super::messages::Interface;
+use super::replies::Scope;
+use super::{ids, options};
+use crate::core::tables::{Id, Network, NewNetwork};
+use crate::daemon::Control;
+use crate::host::Error;
+
+/// The state of this host's Docker.
+#[derive(Debug)]
+pub(super) struct Docker {
+    pub(super) control: Arc<Control>,
+    pub(super) api: Api,
+    known: Mutex<Known>,
+    /// Wakes the task that asks Swarm about networks and services.
+    pub(super) changed: Notify,
+    /// Wakes the task that compares the cluster's networks with Docker's, without Swarm.
+    pub(super) networks_changed: Notify,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    /// Our ids of networks, by Docker's.
+    pub(super) networks: BTreeMap<String, Id>,
+    /// Endpoints between their creation and their container's start.
+    pub(super) created: BTreeMap<String, Interface>,
+    /// Docker's ids of networks that Swarm has removed.
+    pub(super) freed: BTreeSet<String>,
+    /// Subnets that were given out for networks to come, each with its `--ip-range`.
+    pub(super) subnets: Vec<(IpNet, Option<IpNet>)>,
+    /// Why the cluster has not taken networks that containers here ask for, by Docker's ids.
+    pub(super) refused: BTreeMap<String, String>,
+    /// On Swarm's leader: a sentence about each network that the cluster has not taken.
+    pub(super) untaken: Vec<String>,
+    /// The same for services.
+    pub(super) unbalanced: Vec<String>,
+    /// Names that mean different networks here and on other hosts.
+    pub(super) cut_off: BTreeSet<String>,
+    /// The cluster's network that is being created in dockerd.
+    pub(super) offered: Option<Id>,
+    /// Why sockets are missing, a sentence each.
+    pub(super) unserved: BTreeMap<Caller, String>,
+}
+
+/// The program at the other end of a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Caller {
+    Dockerd(Scope),
+    Clients,
+}
+
+/// Gives the cluster a network of Docker, with the options as the user typed them.
+pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<Network, Error> {
+    let vni = options::translate(&mut new.options)?;
+    let provide = |new: &NewNetwork| control.provide_network(new, ids::network(id));
+    // Any VNI will do, and Swarm does not know which are taken here.
+    let preferred = vni.and_then(|_| provide(&NewNetwork { vni, ..new.clone() }).ok());
+    preferred.map_or_else(|| provide(&new), Ok)
+}
+
+impl Docker {
+    /// Loads the stored network ids. `socket` is dockerd's.
+    pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<Docker, Error> {
+        let networks = control.engine_networks()?.into_iter().collect();
+        Ok(Docker {
+            api: Api::new(socket),
+            known: Mutex::new(Known { networks, ..Known::default() }),
+            changed: Notify::new(),
+            networks_changed: Notify::new(),
+            control,
+        })
+    }
+
+    pub(super) fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn remember_network(&self, name: &str, id: Id) -> Result<(), Error> {
+        self.control.keep_engine_network(name, Some(&id))?;
+        self.known().networks.insert(name.to_owned(), id);
+        Ok(())
+    }
+
+    pub(super) fn forget_network(&self, name: &str) -> Result<(), Error> {
+        self.control.keep_engine_network(name, None)?;
+        self.known().networks.remove(name);
+        Ok(())
+    }
+
+    /// Our network for one of Docker's, if the cluster knows it.
+    pub(super) fn find_network(&self, id: &str) -> Option<Id> {
+        let known = self.known().networks.get(id).cloned();
+        let mut all = known.into_iter().chain(ids::networks(id));
+        all.find(|id| self.control.known_network(id).is_some())
+    }
+}
