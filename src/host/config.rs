@@ -10,20 +10,18 @@
 //! forget-after = "24h"
 //! ```
 
+mod load;
 mod mistake;
 mod settings;
 mod workers;
 
-use std::fs::File;
-use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::error::{Error, failed};
-use super::text;
 use crate::api::DEFAULT_SOCKET;
 use crate::wire::vxlan;
 pub use settings::{Cipher, LogFormat, LogLevel, Mode, RemoteCapture, Settings};
@@ -32,9 +30,6 @@ pub use workers::Workers;
 
 /// The default configuration file.
 pub const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
-
-/// The largest configuration file, in bytes. The example with all its comments has 4 KiB.
-const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// The default data directory.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
@@ -169,25 +164,6 @@ impl Options {
 }
 
 impl Settings {
-    /// Reads a configuration file.
-    pub fn load(path: &Path) -> Result<Settings, Error> {
-        let mut bytes = Vec::new();
-        // The file's length says nothing for a pipe or /dev/zero.
-        File::open(path)
-            .and_then(|file| file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes))
-            .map_err(failed(format!("cannot read the configuration file {}", path.display())))?;
-        if bytes.len() as u64 > MAX_FILE_SIZE {
-            return Err(Error::invalid(format!(
-                "the configuration file {} is larger than {} MiB: see whether it is the right file",
-                path.display(),
-                MAX_FILE_SIZE >> 20
-            )));
-        }
-        let wrong = |why| Error::invalid(format!("{}, {why}", path.display()));
-        let text = text::decode(&bytes).map_err(wrong)?;
-        toml::from_str(&text).map_err(|error| wrong(mistake::explain(&text, &error)))
-    }
-
     /// The options, with defaults for missing settings.
     pub fn resolve(self) -> Result<Options, Error> {
         let name = match self.name {
@@ -294,6 +270,9 @@ pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use super::load::MAX_FILE_SIZE;
     use super::*;
 
     fn load(text: &str) -> Result<Settings, Error> {

@@ -6,49 +6,16 @@ mod select;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use ipnet::IpNet;
 
+pub use self::interfaces::HOST_PORT;
 use self::interfaces::Interfaces;
 pub(crate) use self::select::Selection;
+pub use self::select::Underlay;
 use super::error::Error;
 use super::netlink::{Link, Netlink, Route};
-
-/// The interface by which a host's own programs reach containers.
-pub const HOST_PORT: &str = "vxmesh0";
-
-/// The MTU of a host that has never had an address: Ethernet's.
-const DEFAULT_MTU: u16 = 1500;
-
-/// This host's VTEP and the interface that has it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Underlay {
-    /// The VTEP.
-    pub vtep: IpAddr,
-    /// The interface's name. Empty if the host has not had the VTEP since the daemon's start.
-    pub interface: String,
-    /// The MTU towards other hosts, in bytes.
-    pub mtu: u16,
-    /// This host's floating /32 and /128 addresses. Once the interface has lost its own address, nothing else tells
-    /// them from the /32 that some clouds give a host.
-    pub floating: Vec<IpAddr>,
-}
-
-impl Underlay {
-    /// An underlay that the host does not have at present.
-    pub(crate) fn absent(vtep: IpAddr, mtu: u16) -> Underlay {
-        Underlay { vtep, interface: String::new(), mtu, floating: Vec::new() }
-    }
-
-    /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
-    /// containers have its MTU. Fails if `advertise` can never appear.
-    pub(crate) fn awaited(advertise: Option<&str>, last: Option<&Underlay>) -> Result<Underlay, Error> {
-        let named = advertise.map(select::check_advertise).transpose()?.flatten();
-        let vtep = named.or(last.map(|last| last.vtep)).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Ok(Underlay::absent(vtep, last.map_or(DEFAULT_MTU, |last| last.mtu)))
-    }
-}
 
 /// Finds the VTEP. The error is a [`Error::Refused`] if this host has no address to advertise at present.
 pub(crate) fn select(netlink: &Netlink, selection: &Selection) -> Result<Underlay, Error> {

@@ -13,10 +13,11 @@ use tokio::net::UdpSocket;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+use super::address::{ADDRESS, PORT};
+use super::iptables;
 use super::nftables::Nftables;
-use super::service::Service;
+use super::service::{Asker, Service};
 use super::sockets::{BATCH, DATAGRAM, PAUSE};
-use super::{ADDRESS, Asker, PORT, iptables};
 use crate::core::names::{LARGEST_QUESTION, Verdict};
 use crate::host::error::{Error, failed};
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use super::{ADDRESS, PORT};
+use super::address::{ADDRESS, PORT};
 use crate::host::error::{Error, failed};
 
 /// The chain of Docker's rules.

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
-use super::Asker;
-use super::service::Service;
+use super::service::{Asker, Service};
 use crate::core::names::{Transport, Verdict};
 
 /// Why a name has no address.

@@ -2,6 +2,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `address` | 127.0.0.11, port 53 |
 //! | `beside` | the sockets beside the resolver of a container engine |
 //! | `iptables`, `nftables` | the rule that leads questions there, in the engine's kind of firewall |
 //! | `directory` | /etc/netns/NAME, where `ip netns exec` takes files from |
@@ -11,13 +12,16 @@
 //! | `service` | answers from what is published, forwards the rest |
 //! | `lookup` | asks as a container would |
 //! | `upstream` | one exchange with a resolver |
+//! | `framing` | the length prefix of DNS over TCP |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and put back |
 //!
 //! All sockets are served on the daemon's runtime.
 
+mod address;
 mod beside;
 mod directory;
 mod file;
+mod framing;
 mod iptables;
 mod lookup;
 mod nftables;
@@ -28,14 +32,16 @@ mod sockets;
 mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+pub(crate) use address::ADDRESS;
 use arc_swap::ArcSwap;
 pub(crate) use lookup::{Unresolved, look_up};
 use resolv::Written;
 pub(crate) use resolv::{host_resolvers, place};
+pub(crate) use service::Asker;
 use service::Service;
 use sockets::Server;
 use tokio::runtime::Handle;
@@ -47,22 +53,6 @@ use crate::core::names::{View, Zone, forward};
 use crate::core::node::{self, NamespaceId, Sandbox};
 use crate::core::plan::PortId;
 use crate::core::tables::{Id, Network, Tables};
-
-/// The address of the resolver in every sandbox, as in Docker.
-pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The port of the resolver.
-const PORT: u16 = 53;
-
-/// The sender of a question.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Asker {
-    /// A sandbox, by its own socket.
-    Sandbox(NamespaceId),
-    /// An endpoint, by its network's gateway.
-    Endpoint(Id),
-    /// A program on this host, by a network's gateway.
-    Programs(Id),
-}
 
 /// The asker behind each TAP, and its network's MTU. On the host's own TAP, the address of the
 /// gateway identifies the network.

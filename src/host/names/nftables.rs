@@ -17,7 +17,7 @@ use std::io::{self, Read};
 use libc::c_int;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{ADDRESS, PORT};
+use super::address::{ADDRESS, PORT};
 use crate::host::error::{Error, failed};
 use crate::wire::frame::protocol;
 

@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{ADDRESS, PORT};
+use super::address::{ADDRESS, PORT};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::dataplane::bpf::{self, Instruction, Kind, NewMap, op};
 use crate::wire::frame::{View, protocol};

@@ -16,7 +16,8 @@ use std::path::{Path, PathBuf};
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};
 
-use super::{ADDRESS, directory, file};
+use super::address::ADDRESS;
+use super::{directory, file};
 use crate::api::{self, Sandbox};
 use crate::core::names::{DOMAIN, forward};
 use crate::host::error::{Error, failed};

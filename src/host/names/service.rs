@@ -9,10 +9,23 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use tokio::time::timeout_at;
 
-use super::{Asker, upstream};
+use super::upstream;
 use crate::core::Now;
 use crate::core::names::forward::{Forwarder, Heard, Question};
 use crate::core::names::{self, Transport, Verdict, View};
+use crate::core::node::NamespaceId;
+use crate::core::tables::Id;
+
+/// The sender of a question.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Asker {
+    /// A sandbox, by its own socket.
+    Sandbox(NamespaceId),
+    /// An endpoint, by its network's gateway.
+    Endpoint(Id),
+    /// A program on this host, by a network's gateway.
+    Programs(Id),
+}
 
 /// Answers questions. Lives as long as the daemon.
 #[derive(Debug)]

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
+use super::address::{ADDRESS, PORT};
+use super::framing::{read_message, write_message};
 use super::redirect::Redirect;
-use super::service::Service;
-use super::{ADDRESS, Asker, PORT};
+use super::service::{Asker, Service};
 use crate::core::names::{LARGEST_DATAGRAM, LARGEST_QUESTION, Transport, Verdict};
 use crate::dataplane::fallback::Feature;
 use crate::host::error::{Error, failed};
@@ -199,23 +199,6 @@ async fn converse(service: &Service, asker: &Asker, mut stream: TcpStream) {
             return;
         };
     }
-}
-
-/// Reads a message of at most `most` bytes, after its length.
-pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
-    let length = usize::from(stream.read_u16().await?);
-    if length > most {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut message = vec![0; length];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
-
-/// Writes a message after its length, in one piece.
-pub(crate) async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
-    let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::sockets::{read_message, write_message};
+use super::framing::{read_message, write_message};
 use crate::core::names::Transport;
 use crate::core::names::forward::{Attempt, Heard};
 

@@ -6,6 +6,9 @@ use std::net::IpAddr;
 use crate::host::error::Error;
 use crate::host::netlink::{Address, Link, Netlink, Route};
 
+/// The interface by which a host's own programs reach containers.
+pub const HOST_PORT: &str = "vxmesh0";
+
 #[derive(Debug)]
 pub(super) struct Interfaces {
     pub(super) links: Vec<Link>,

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::HOST_PORT;
-use super::interfaces::Interfaces;
+use super::interfaces::{HOST_PORT, Interfaces};
 use crate::host::netlink::{Link, Route};
 
 impl Interfaces {

@@ -7,10 +7,41 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use rtnetlink::packet_route::address::AddressHeaderFlags as Flags;
 
-use super::Underlay;
 use super::interfaces::Interfaces;
 use crate::host::error::Error;
 use crate::host::netlink::{Address, Route};
+
+/// The MTU of a host that has never had an address: Ethernet's.
+const DEFAULT_MTU: u16 = 1500;
+
+/// This host's VTEP and the interface that has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Underlay {
+    /// The VTEP.
+    pub vtep: IpAddr,
+    /// The interface's name. Empty if the host has not had the VTEP since the daemon's start.
+    pub interface: String,
+    /// The MTU towards other hosts, in bytes.
+    pub mtu: u16,
+    /// This host's floating /32 and /128 addresses. Once the interface has lost its own address, nothing else tells
+    /// them from the /32 that some clouds give a host.
+    pub floating: Vec<IpAddr>,
+}
+
+impl Underlay {
+    /// An underlay that the host does not have at present.
+    pub(crate) fn absent(vtep: IpAddr, mtu: u16) -> Underlay {
+        Underlay { vtep, interface: String::new(), mtu, floating: Vec::new() }
+    }
+
+    /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
+    /// containers have its MTU. Fails if `advertise` can never appear.
+    pub(crate) fn awaited(advertise: Option<&str>, last: Option<&Underlay>) -> Result<Underlay, Error> {
+        let named = advertise.map(check_advertise).transpose()?.flatten();
+        let vtep = named.or(last.map(|last| last.vtep)).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Ok(Underlay::absent(vtep, last.map_or(DEFAULT_MTU, |last| last.mtu)))
+    }
+}
 
 /// What the choice depends on, besides the kernel's tables.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +74,7 @@ impl Selection<'_> {
 }
 
 /// Returns the address if `text` is one. Fails if no host can ever have an address or an interface like that.
-pub(super) fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
+fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
             return Err(Error::invalid(format!(

@@ -1,0 +1,52 @@
+//! Brings a container's interface up: link settings, sysctls, addresses and default routes, in that order.
+
+use std::{fs, io};
+
+use rtnetlink::LinkUnspec;
+
+use super::{Netlink, Setup};
+use crate::host::error::Error;
+
+impl Netlink {
+    /// Configures an interface, which keeps up to `queue` frames for the worker, and sets it up.
+    /// Call this on a thread in the interface's namespace, because sysctls are the thread's own.
+    pub fn configure(&self, setup: &Setup, queue: u32) -> Result<(), Error> {
+        let link = self.prepare(setup, queue)?;
+        sysctls(setup);
+        self.without_qdisc(&link);
+        let up = LinkUnspec::new_with_index(link.index).up().build();
+        self.change(up, format!("cannot set {} up", setup.ifname))?;
+        for address in &setup.addresses {
+            self.add_address(&link, *address)?;
+        }
+        for gateway in &setup.gateways {
+            if !self.add_default_route(&link, *gateway)? {
+                self.route_answers(&link, *gateway, &setup.addresses);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Configures IPv6 on a container's interface: our addresses and no others. Changes nothing where
+/// the kernel has no IPv6 or /proc/sys is read-only.
+fn sysctls(setup: &Setup) {
+    let set = |key: &str, value: &str| {
+        let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", setup.ifname);
+        if let Err(e) = fs::write(&path, value)
+            && e.kind() != io::ErrorKind::NotFound
+        {
+            tracing::debug!("cannot write {value} to {path}: {e}");
+        }
+    };
+    set("accept_ra", "0");
+    set("accept_dad", "0");
+    if setup.addresses.is_empty() {
+        // No link-local address either: the VM behind the TAP has the one of this MAC.
+        set("addr_gen_mode", "1");
+    }
+    if setup.addresses.iter().any(|a| a.addr().is_ipv6()) {
+        // Container engines start sandboxes with IPv6 switched off.
+        set("disable_ipv6", "0");
+    }
+}
