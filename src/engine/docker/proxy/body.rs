@@ -1,4 +1,4 @@
-//! Bodies: streams that pass, and JSON that is read whole within a bound.
+//! HTTP bodies: streamed through, or buffered as JSON up to a limit.
 
 use std::error::Error;
 
@@ -12,18 +12,15 @@ use serde_json::Value;
 use super::refusal::ApiError;
 use crate::core::abridge::abridge;
 
-/// The longest answer that is changed, in bytes. Other answers are never read whole.
+/// The size limit of a response that is rewritten, in bytes. Other responses are streamed.
 pub(super) const ANSWER: usize = 16 << 20;
 
-/// A body of a request or an answer, either way.
 pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
-/// A body that is there already.
 pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body of JSON.
 pub(super) fn json(value: &Value) -> Body {
     full(value.to_string())
 }
@@ -58,7 +55,7 @@ pub(super) fn parse(bytes: &[u8], whose: &str) -> Result<Value, ApiError> {
     serde_json::from_slice(bytes).map_err(|e| ApiError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
 }
 
-/// Forgets the length of a body that has been replaced.
+/// Removes the framing headers of a body that has been replaced, so that hyper sets them again.
 pub(super) fn forget_length(headers: &mut HeaderMap) {
     headers.remove(CONTENT_LENGTH);
     headers.remove(TRANSFER_ENCODING);

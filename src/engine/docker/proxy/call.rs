@@ -1,4 +1,4 @@
-//! The calls of Docker's API that the proxy changes.
+//! Routes Docker API requests, and rewrites those that concern overlay networks and published ports.
 
 use std::sync::Arc;
 
@@ -15,10 +15,9 @@ use super::refusal::ApiError;
 use super::{early, ingress, networks, options, relay, services};
 use crate::host::bodies;
 
-/// The longest request that is changed, in bytes. Other requests are never read whole.
+/// The size limit of a request that is rewritten, in bytes. Other requests are streamed.
 const REQUEST: usize = 4 << 20;
 
-/// The calls that concern overlay networks and ports.
 #[derive(Debug, PartialEq, Eq)]
 enum Call {
     CreateNetwork,
@@ -56,7 +55,7 @@ fn without_version(path: &str) -> &str {
     if is_version { &path[path.len() - rest.len() - 1..] } else { path }
 }
 
-/// Answers a client's request with dockerd's help.
+/// Proxies a client's request to dockerd.
 pub(super) async fn answer(client: Arc<Client>, mut request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let dockerd = &client.dockerd;
     let call = Call::of(request.method(), request.uri().path());
@@ -96,7 +95,7 @@ async fn change_service(dockerd: &Dockerd, request: Request<Incoming>) -> Result
     dockerd.ask(Request::from_parts(head, body::json(&spec))).await
 }
 
-/// Changes what dockerd answers.
+/// Forwards a GET, and rewrites the response.
 async fn show(client: &Client, call: Call, request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
     let version = version_of(request.uri().path()).to_owned();
     let answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;

@@ -1,4 +1,5 @@
-//! Ports of containers. dockerd shows only those that its own bridge opens.
+//! Adds vxmesh's published ports to `docker ps`, `docker port` and `docker inspect`. dockerd shows only those that its
+//! own bridge opens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -12,21 +13,19 @@ use super::fields::{at, each, object};
 use super::services::to_docker;
 use crate::core::tables::{Bind, Published};
 
-/// Finds containers by id, if they are on a vxmesh network. Returns their
-/// ports on hosts.
+/// Returns the published ports of those containers, by id, that are on a vxmesh network.
 pub type Find = dyn Fn(&BTreeSet<String>) -> BTreeMap<String, Vec<Published>> + Send + Sync;
 
-/// How long a list waits for what dockerd says of single containers. dockerd does not answer while
-/// it starts one.
+/// How long `docker ps` waits for the inspection of containers. dockerd does not answer while it starts one.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The most containers whose ports are remembered.
+/// The size limit of the cache of exposed ports.
 const MOST: usize = 10_000;
 
 /// The containers of this host's dockerd, and tasks of all hosts.
 pub(super) struct Containers {
     find: Box<Find>,
-    /// Ports such as `80/tcp` that a container's image or user names. They never change.
+    /// Ports such as `80/tcp` from `EXPOSE` or `--expose`, by container id. They never change, so they are cached.
     exposed: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
@@ -120,7 +119,7 @@ fn add_to_list(shown: &mut Vec<Value>, ports: &[Published], exposed: &[String]) 
     }
 }
 
-/// The ports of a container's description that its image or user names.
+/// The exposed ports in a container's inspection.
 fn exposed(container: &Value) -> Vec<String> {
     let ports = container["Config"]["ExposedPorts"].as_object();
     ports.into_iter().flat_map(|ports| ports.keys().cloned()).collect()
@@ -131,7 +130,7 @@ fn name(port: &Published) -> String {
     format!("{}/{}", port.target, port.protocol)
 }
 
-/// The addresses of the host at which a port is open.
+/// The host addresses to which a port is bound.
 fn places(port: &Published) -> impl Iterator<Item = String> {
     let one = match &port.bind {
         Some(Bind::Address(ip)) => Some(ip.to_string()),

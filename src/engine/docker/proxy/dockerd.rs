@@ -1,4 +1,4 @@
-//! The connections to dockerd.
+//! The proxy's upstream connections to dockerd.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +18,6 @@ use super::body::{self, ANSWER, Body};
 use super::early::Writer;
 use super::refusal::ApiError;
 
-/// dockerd, behind its socket.
 pub(super) struct Dockerd {
     socket: PathBuf,
     /// Locked from the choice of port numbers until dockerd knows the service.
@@ -41,6 +40,7 @@ impl Dockerd {
         connection.spawn(moving.with_upgrades());
         let answer = sender.send_request(request).await.map_err(|e| self.lost(&e))?;
         Ok(answer.map(|body| {
+            // The body owns the `JoinSet`, which aborts the connection's task when it is dropped.
             let kept = move |frame| {
                 let _ = &connection;
                 frame
@@ -49,7 +49,7 @@ impl Dockerd {
         }))
     }
 
-    /// Reads what is at a path, in a version of the API such as `/v1.41`.
+    /// GETs a path. `version` is the API's prefix, such as `/v1.41`.
     pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, ApiError> {
         self.call(Request::get(format!("{version}{path}")), body::full("")).await
     }
@@ -60,7 +60,7 @@ impl Dockerd {
         self.call(head.header(CONTENT_TYPE, "application/json"), body::json(value)).await
     }
 
-    /// A refusal has dockerd's own words.
+    /// An error carries dockerd's status and message.
     async fn call(&self, head: request::Builder, body: Body) -> Result<Value, ApiError> {
         let request = head.header(HOST, "docker").body(body);
         let request = request.map_err(|e| ApiError(StatusCode::BAD_REQUEST, e.to_string()))?;

@@ -1,4 +1,4 @@
-//! Answers that come before the request's end.
+//! Early responses: those that dockerd sends before it has read the whole request.
 //!
 //! dockerd answers a long request early if it refuses it, and closes the connection. hyper would
 //! then fail to write and forget the answer, and its server would close the connection to a client
@@ -15,7 +15,7 @@ use tokio::io::AsyncWrite;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::runtime::Handle;
 
-/// Writes to dockerd until dockerd closes the connection, and then nowhere.
+/// Writes to dockerd, and discards the data after EPIPE.
 pub(super) struct Writer(pub(super) OwnedWriteHalf);
 
 impl AsyncWrite for Writer {
@@ -35,7 +35,7 @@ impl AsyncWrite for Writer {
     }
 }
 
-/// A request's body. A part that was not read is thrown away when this is dropped.
+/// A request body that drains its unread rest when it is dropped.
 pub(super) struct Request(Option<Incoming>);
 
 impl Request {
@@ -65,7 +65,7 @@ impl Body for Request {
 impl Drop for Request {
     fn drop(&mut self) {
         let rest = self.0.take().filter(|body| !body.is_end_stream());
-        // At the daemon's end the runtime is gone.
+        // The runtime is gone while the daemon exits.
         if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
             runtime.spawn(async move { while let Some(Ok(_)) = rest.frame().await {} });
         }

@@ -1,4 +1,4 @@
-//! Fields of JSON objects.
+//! Helpers that edit fields of untyped JSON.
 
 use serde_json::{Map, Value};
 

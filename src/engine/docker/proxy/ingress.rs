@@ -1,8 +1,7 @@
-//! A network for the published ports of services that have no network of vxmesh.
+//! The replacement for Swarm's `ingress` network, for services that publish ports but are on no vxmesh network.
 //!
-//! Docker puts each service with published ports on its network `ingress`, and does not show that
-//! with the service. The proxy does the same with a network of vxmesh, unless another network of
-//! vxmesh leads to the service already.
+//! Docker puts each service with published ports on its network `ingress`, and does not show that with the service. The
+//! proxy does the same with a vxmesh network, unless the service is on one already.
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -13,7 +12,6 @@ use super::networks;
 use super::refusal::ApiError;
 use crate::engine::docker::ids::DRIVER;
 
-/// The network's name.
 const NAME: &str = "vxmesh-ingress";
 /// The network that stands in for an encrypted `ingress`.
 const ENCRYPTED: &str = "vxmesh-ingress-encrypted";
@@ -24,12 +22,12 @@ const JOINED: &str = "vxmesh.ingress";
 /// How clients from outside reach a service.
 #[derive(Debug, PartialEq, Eq)]
 enum Way {
-    /// Through a network of vxmesh.
+    /// Through a vxmesh network.
     Open,
     /// Not at all: the service has no network, or only some that no client can come through.
     Missing,
-    /// Answers leave through a network that each host has for itself, such as `bridge`. Only
-    /// Docker's own ports work with it.
+    /// Replies leave through a network that each host has for itself, such as `bridge`. Only Docker's own ports work
+    /// with it.
     OfDocker,
 }
 
@@ -77,7 +75,7 @@ async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<
 
 fn way(spec: &Value, known: &[Value]) -> Way {
     let attachments = spec.pointer(list(spec)).and_then(Value::as_array).into_iter().flatten();
-    // Docker takes a name, an id, or the beginning of an id.
+    // Docker takes a name, an id, or an id's prefix.
     let is = |network: &Value, target: &str| {
         network["Name"] == target || network["Id"].as_str().is_some_and(|id| id.starts_with(target))
     };
@@ -126,7 +124,11 @@ mod tests {
 
     #[test]
     fn clients_come_through_networks_of_vxmesh_that_are_not_internal() {
-        let network = |name: &str, id: &str, driver: &str, internal: bool, scope: &str| json!({"Name": name, "Id": id, "Driver": driver, "Internal": internal, "Scope": scope});
+        let network = |name: &str, id: &str, driver: &str, internal: bool, scope: &str| {
+            json!({
+                "Name": name, "Id": id, "Driver": driver, "Internal": internal, "Scope": scope,
+            })
+        };
         let known = [
             network("my-net", "abc123", DRIVER, false, "swarm"),
             network("inner", "def456", DRIVER, true, "swarm"),

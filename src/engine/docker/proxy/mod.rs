@@ -1,4 +1,4 @@
-//! A socket with Docker's API, on which `overlay` means vxmesh.
+//! The Docker API proxy: a socket on which the driver `overlay` and the routing mesh are vxmesh's.
 //!
 //! Docker's own overlay networks and its routing mesh need the kernel's modules vxlan and ip_vs.
 //! With this socket, the same commands make networks and published ports of vxmesh. dockerd gets
@@ -7,10 +7,10 @@
 //! | call | change |
 //! | --- | --- |
 //! | `POST /networks/create` | the driver `overlay` becomes [`DRIVER`] |
-//! | `GET /networks`, `/networks/ID` | such a network has the driver `overlay`; a filter for it finds [`DRIVER`] too |
-//! | `POST /services/create`, `/services/ID/update` | ports of the routing mesh become the label [`LABEL`], and need a network of vxmesh |
+//! | `GET /networks`, `/networks/ID` | [`DRIVER`] is shown as `overlay`, and matches a filter for it |
+//! | `POST /services/create`, `/services/ID/update` | routing mesh ports become [`LABEL`], on a vxmesh network |
 //! | `GET /services`, `/services/ID` | the label becomes ports again |
-//! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | ports that vxmesh opens for single containers are added |
+//! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | vxmesh's host ports are added |
 
 mod body;
 mod call;
@@ -47,10 +47,10 @@ pub use label::{LABEL, published};
 
 pub use super::ids::DRIVER;
 
-/// Connections at a time, each with up to three descriptors.
+/// Each connection takes up to three file descriptors.
 const MOST: usize = 500;
 
-/// Before the next attempt, when no descriptor is left for a connection.
+/// The backoff after accept(2) has failed, as it does without free file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The answer to a client when [`MOST`] others are connected.
@@ -67,7 +67,7 @@ pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<Find>) {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!("no connection for a client of Docker's API: {error}");
+                tracing::warn!("cannot accept a connection on the Docker API proxy's socket: {error}");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Networks whose driver is `overlay`.
+//! Rewrites the network driver: `overlay` to vxmesh's in requests, and back in responses.
 
 use form_urlencoded::Serializer;
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
-//! Errors in the form that Docker's clients print.
+//! The proxy's errors.
 
 use hyper::StatusCode;
 
-/// Why a call was not passed on, or has no answer.
+/// An HTTP status and a message for the client.
 #[derive(Debug)]
 pub(super) struct ApiError(pub(super) StatusCode, pub(super) String);

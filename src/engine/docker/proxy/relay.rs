@@ -1,4 +1,4 @@
-//! Calls that pass unchanged. After `attach` and `exec` the connection carries plain bytes.
+//! Forwards requests unchanged. `attach` and `exec` upgrade (hijack) the connection, which then carries raw bytes.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::client::Client;
 use super::early;
 use super::refusal::ApiError;
 
-/// Between two looks whether a client that sends nothing more still listens.
+/// How often a half-closed client is polled for POLLHUP.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Passes a request and its answer on as they come.
@@ -37,8 +37,8 @@ pub(super) async fn pass_on(client: Arc<Client>, mut request: Request<Incoming>)
     Ok(switching)
 }
 
-/// Moves bytes both ways. At the end of the input, `docker run -i` closes only its own half, and
-/// waits for the output. `socket` is the client's.
+/// Copies bytes in both directions. At the end of its input, `docker run -i` half-closes the connection, and waits for
+/// the output. `socket` is the client's.
 async fn relay(client: Upgraded, dockerd: Upgraded, socket: BorrowedFd<'_>) {
     let (mut from_client, mut to_client) = split(TokioIo::new(client));
     let (mut from_dockerd, mut to_dockerd) = split(TokioIo::new(dockerd));
@@ -62,7 +62,7 @@ async fn relay(client: Upgraded, dockerd: Upgraded, socket: BorrowedFd<'_>) {
 /// none.
 async fn hung_up(socket: BorrowedFd<'_>) {
     loop {
-        // The kernel reports POLLHUP without being asked for it.
+        // poll(2) reports POLLHUP even if no events are requested.
         let mut looked = [PollFd::new(socket, PollFlags::empty())];
         let hung_up = |fd: &PollFd<'_>| fd.revents().is_some_and(|r| r.contains(PollFlags::POLLHUP));
         if poll(&mut looked, PollTimeout::ZERO).is_err() || looked.iter().any(hung_up) {

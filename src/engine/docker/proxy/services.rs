@@ -1,4 +1,4 @@
-//! Ports of Docker's routing mesh as a service's label, and back.
+//! Moves a service's routing mesh ports into a label, and back.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub(super) fn show(service: &mut Value) {
     add(service, &["Endpoint", "Ports"], &ports);
 }
 
-/// Chooses missing numbers, and checks that the given numbers are free.
+/// Allocates missing host ports, and checks the given ones for conflicts.
 fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), ApiError> {
     let (own, others): (Vec<&Value>, Vec<&Value>) =
         services.iter().partition(|service| service["Spec"]["Name"] == *name);
