@@ -1,4 +1,4 @@
-//! A client of Docker's own API, on the socket of this host's dockerd.
+//! A client of the Docker Engine API, on the socket of this host's dockerd.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,29 +14,29 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// The longest answer that is read, in bytes.
+/// The size limit of a response body, in bytes.
 const LARGEST: usize = 64 << 20;
-/// How long dockerd may take to answer.
+/// Applies to the response's head, and again to its body.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The latest version of the API that this code was tested with: 1.51, of Docker 28.
 const TESTED: u32 = 51;
 
-/// Why dockerd did not answer as hoped.
+/// Why a request to dockerd failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// dockerd's socket does not answer.
+    /// The connection failed, broke or timed out.
     #[error("Docker's API at {0} does not answer: {1}")]
     Away(PathBuf, String),
-    /// dockerd refuses, in its own words.
+    /// An HTTP error status, with dockerd's message.
     #[error("Docker says: {1}")]
     Refused(u16, String),
-    /// The answer makes no sense.
+    /// The response to this path cannot be parsed.
     #[error("Docker's answer to {0} cannot be read: {1}")]
     Unread(String, String),
 }
 
-/// An error as dockerd puts it.
+/// The body of an error response.
 #[derive(Deserialize)]
 struct Message {
     message: String,
@@ -48,32 +48,31 @@ struct Versions {
     oldest: String,
 }
 
-/// The API behind a socket; each request has a connection of its own.
+/// Opens a new connection for each request.
 #[derive(Clone, Debug)]
 pub struct Api {
     socket: PathBuf,
-    /// The number behind `1.` in the version of requests; 0 until dockerd has told its own.
+    /// The minor API version of requests; 0 until it has been negotiated.
     version: Arc<AtomicU32>,
 }
 
 impl Api {
-    /// Nothing is connected yet.
+    /// Does not connect yet.
     pub fn new(socket: &Path) -> Api {
         Api { socket: socket.to_owned(), version: Arc::default() }
     }
 
-    /// The socket's path.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Reads what is at a path.
+    /// GETs a JSON object.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         let body = self.ask(Method::GET, path, "application/json", Bytes::new()).await?;
         serde_json::from_slice(&body).map_err(|e| Failure::Unread(path.to_owned(), e.to_string()))
     }
 
-    /// As [`Api::get`], with `None` if dockerd has nothing there.
+    /// As [`Api::get`], with `None` for status 404.
     pub(super) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
         match self.get(path).await {
             Err(Failure::Refused(404, _)) => Ok(None),
@@ -81,7 +80,7 @@ impl Api {
         }
     }
 
-    /// Sends a request, and reads the whole answer.
+    /// Sends a request, and reads the whole response body. `kind` is the Content-Type.
     pub async fn ask(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Bytes, Failure> {
         self.read(self.open(method, path, kind, body)).await
     }
@@ -102,7 +101,7 @@ impl Api {
         Ok(body.map_err(|e| self.away(e))?.to_bytes())
     }
 
-    /// Sends a request. The answer's body is still to come.
+    /// Sends a request, and returns the response with its body still streaming.
     pub async fn open(
         &self,
         method: Method,
@@ -115,7 +114,7 @@ impl Api {
             known => known,
         };
         let response = self.send(method, &format!("/v1.{version}{path}"), kind, body).await;
-        // dockerd may come back in another version.
+        // dockerd may restart as another version: negotiate again.
         let is_stale = matches!(response, Err(Failure::Away(..) | Failure::Refused(400, _)));
         self.version.store(if is_stale { 0 } else { version }, Relaxed);
         response

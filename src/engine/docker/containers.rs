@@ -1,4 +1,5 @@
-//! The containers of this host: dockerd tells their names, aliases and services when they run.
+//! Follows dockerd's event stream, and tells the cluster the names, aliases, services and health of this host's
+//! containers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +19,10 @@ use super::state::Docker;
 use crate::daemon::engine::Description;
 use crate::host::error::blocking;
 
-/// Before dockerd is asked again after it did not answer.
 const PAUSE: Duration = Duration::from_secs(1);
-/// After a signal to stop: a container that still runs then has ignored it.
+/// A container that still runs this long after a stop signal has ignored it.
 const STOPPING: Duration = Duration::from_secs(15);
-/// The longest event that is read, in bytes.
+/// In bytes.
 const LONGEST: usize = 1 << 20;
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
 const STOPS: [i32; 4] = [2, 3, 9, 15];
@@ -47,8 +47,8 @@ struct Actor {
     attributes: BTreeMap<String, String>,
 }
 
-/// Follows dockerd's events until the runtime ends. After an interruption, dockerd's lists show
-/// the missed changes.
+/// Follows dockerd's events until the runtime shuts down. After an interruption, dockerd's lists show the missed
+/// changes.
 pub(super) async fn run(docker: Arc<Docker>) {
     loop {
         if let Err(e) = docker.follow_events().await {
@@ -60,7 +60,7 @@ pub(super) async fn run(docker: Arc<Docker>) {
 
 impl Docker {
     async fn follow_events(self: &Arc<Docker>) -> Result<(), Failure> {
-        // Events first: a container that starts meanwhile is in one of the two.
+        // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
         let events = self.api.open(Method::GET, EVENTS, "", Bytes::new()).await?.into_body();
         for Listed { id } in self.api.get::<Vec<Listed>>("/containers/json").await? {
             self.learn(&id).await;
@@ -69,7 +69,7 @@ impl Docker {
         let docker = self.clone();
         tokio::spawn(async move {
             if let Err(e) = docker.revive().await {
-                tracing::debug!("containers may have stayed stopped: {e}");
+                tracing::debug!("cannot restart the containers that dockerd failed to start: {e}");
             }
         });
         self.each_event(events).await;
@@ -129,7 +129,7 @@ impl Docker {
     async fn learn(&self, id: &str) {
         let container = match self.container(id).await {
             Ok(container) => container,
-            Err(e) => return tracing::debug!("nothing is known of container {id:.12}: {e}"),
+            Err(e) => return tracing::debug!("cannot inspect container {id:.12}: {e}"),
         };
         let name = container.name.trim_start_matches('/');
         let service = container.service().map(|service| (service, container.standing()));
@@ -142,13 +142,13 @@ impl Docker {
             let told = Description { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
             if let Err(e) = blocking(move || control.describe(&endpoint, &told)).await {
-                tracing::warn!("container {name} keeps its old names: {e}");
+                tracing::warn!("cannot update the DNS names of container {name}: {e}");
             }
         }
     }
 
-    /// A container was told to stop: its service gives it no new connections. If it still runs
-    /// later, it does.
+    /// Drains a container that got a stop signal: its service sends it no new connections. If it still runs after
+    /// [`STOPPING`], it gets them again.
     async fn container_stops(self: &Arc<Docker>, id: String, name: &str) {
         let control = self.control.clone();
         let container = id.clone();
@@ -157,7 +157,7 @@ impl Docker {
             endpoints.iter().try_for_each(|endpoint| control.begin_to_stop(endpoint))
         });
         if let Err(e) = stopping.await {
-            tracing::warn!("container {name} gets connections until it ends: {e}");
+            tracing::warn!("cannot drain container {name}, so it gets connections until it exits: {e}");
         }
         let docker = self.clone();
         tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! Our ids, derived from Docker's ids. All hosts derive the same id.
+//! The driver's name, and vxmesh's ids for Docker's objects. These are hashes of Docker's ids, so all hosts derive the
+//! same.
 
 use blake2::{Blake2s256, Digest};
 use data_encoding::HEXLOWER;
@@ -8,20 +9,19 @@ use crate::core::tables::Id;
 /// The name of the managed plug-in, which is also the network driver's name in Swarm.
 pub const DRIVER: &str = "vxmesh:swarm";
 
-/// How the ids of Docker's services end, and of no others.
+/// The suffix that marks the id of a Swarm service.
 const SERVICE: [u8; 6] = *b"docker";
 
-/// The bytes that the id of a network is made of.
+/// The seed of a network's id.
 pub(super) fn network(id: &str) -> [u8; 32] {
     Blake2s256::digest(format!("docker network {id}")).into()
 }
 
-/// The ids that a network can have if Docker has created it: in clear, and encrypted.
+/// The ids that a network can have if Docker has created it: plaintext, and encrypted.
 pub(super) fn networks(id: &str) -> [Id; 2] {
     [false, true].map(|encrypted| Id::of_network(network(id), encrypted))
 }
 
-/// The id of a service.
 pub(super) fn service(id: &str) -> Id {
     let mut bytes: [u8; 32] = Blake2s256::digest(format!("docker service {id}")).into();
     bytes[32 - SERVICE.len()..].copy_from_slice(&SERVICE);
@@ -33,7 +33,7 @@ pub(super) fn is_service(id: &Id) -> bool {
     id.0.ends_with(&SERVICE)
 }
 
-/// The id of an endpoint: Docker's own has the same form.
+/// Docker's endpoint ids are 32 bytes in hex, like ours, and are used as they are.
 pub(super) fn endpoint(id: &str) -> Id {
     match HEXLOWER.decode(id.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok()) {
         Some(bytes) => Id(bytes),

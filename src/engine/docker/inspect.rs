@@ -11,7 +11,7 @@ use crate::core::balance::Standing;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const LASTING: [&str; 2] = ["always", "unless-stopped"];
-/// Docker's label with the id of a container's service.
+/// The label with the id of a container's Swarm service.
 const SERVICE_ID: &str = "com.docker.swarm.service.id";
 
 #[derive(Deserialize)]
@@ -99,7 +99,7 @@ impl Container {
         self.network_settings.networks.values().map(|joined| joined.network.as_str())
     }
 
-    /// Whether dockerd was to start the container, and could not.
+    /// Whether the restart policy asks for the container to run, but dockerd failed to start it.
     pub(super) fn is_given_up(&self) -> bool {
         let policy = self.host_config.restart_policy.name.as_str();
         LASTING.contains(&policy) && !self.state.error.is_empty()

@@ -1,5 +1,5 @@
-//! Subnets and addresses for Docker without Swarm. Docker's own allocator would give one address
-//! on several hosts.
+//! The IPAM driver for standalone Docker. Docker's built-in IPAM knows only its own host, and would assign the same
+//! address on several hosts.
 
 use std::net::IpAddr;
 
@@ -14,10 +14,10 @@ use crate::host::Error;
 
 /// The name of this allocator's address space in Docker.
 pub(super) const ADDRESS_SPACE: &str = "vxmesh";
-/// Docker's key and value for the address of a gateway.
+/// The option and value that mark a RequestAddress as one for the gateway.
 const KIND: &str = "RequestAddressType";
 const GATEWAY: &str = "com.docker.network.gateway";
-/// Subnets that were given out and may not have a network yet.
+/// How many allocated pools are remembered until their networks are created.
 const MOST_SUBNETS: usize = 64;
 
 impl Docker {

@@ -1,4 +1,4 @@
-//! Messages from dockerd to a network plug-in. Unused fields are left out.
+//! The request bodies of libnetwork's remote driver and IPAM protocols. Unused fields are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,12 +16,12 @@ use crate::engine::misspelt;
 use crate::host::Error;
 use crate::wire::mac::Mac;
 
-/// A network's options as the user gave them.
+/// The key under which dockerd passes the user's `--opt`s.
 const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 const PORTS: &str = "com.docker.network.portmap";
 const ALLOWED: &str = "allow-address";
-/// The numbers of ports for which the user names none, as on Docker's bridges. Swarm chooses below them.
+/// Host ports for `-p` without a host port: the ephemeral range, as on Docker's bridges. Swarm allocates below it.
 const ANY_PORT: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The body of AllocateNetwork and CreateNetwork.
@@ -43,14 +43,13 @@ pub(super) struct Network {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Pool {
-    /// Names the allocator that chose the subnet.
+    /// Identifies the IPAM driver that chose the subnet.
     #[serde(default)]
     pub(super) address_space: String,
-    /// The subnet.
     pub(super) pool: IpNet,
     /// The gateway with the prefix length.
     pub(super) gateway: Option<IpNet>,
-    /// Addresses that no container may get, by the names that the user gave them.
+    /// `--aux-address`: reserved addresses, by name.
     #[serde(default, deserialize_with = "nullable")]
     pub(super) aux_addresses: BTreeMap<String, IpNet>,
 }
@@ -153,7 +152,7 @@ impl Network {
         }
     }
 
-    /// Whether all subnets come from the allocator of `address_space`.
+    /// Whether all subnets come from the IPAM driver with this address space.
     pub(super) fn is_given_by(&self, address_space: &str) -> bool {
         self.pools().all(|pool| pool.address_space == address_space)
     }
@@ -178,7 +177,7 @@ impl Endpoint {
         containers::allowed(text).map_err(|why| format!("driver-opt {ALLOWED}: {why}"))
     }
 
-    /// Host ports that lead to the endpoint.
+    /// The endpoint's published ports.
     pub(super) fn published(&self) -> Vec<WantedPort> {
         let ports = self.options.get(PORTS).cloned().unwrap_or_default();
         let ports: Vec<Port> = serde_json::from_value(ports).unwrap_or_default();
@@ -193,7 +192,7 @@ impl Endpoint {
             let port = Published { mode, bind, ..Published::new(None, port.port, protocol) };
             WantedPort { port, numbers }
         };
-        // A port may be named for 0.0.0.0 and again for ::, and is open at both in any case.
+        // dockerd may list a port for 0.0.0.0 and again for ::, and vxmesh binds both anyway.
         let mut seen = BTreeSet::new();
         let is_new = |w: &WantedPort| seen.insert((w.port.clone(), w.numbers.clone().into_inner()));
         ports.into_iter().map(published).filter(is_new).collect()

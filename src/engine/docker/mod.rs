@@ -1,30 +1,31 @@
-//! Docker: this host's dockerd takes its networks from here.
+//! The Docker network plug-in: libnetwork's remote network driver and IPAM driver, for Swarm and for standalone
+//! dockerd.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | [`api`] | asks dockerd |
-//! | [`proxy`] | a socket for Docker's clients on which `overlay` means vxmesh |
+//! | [`api`] | a client of the Docker Engine API |
+//! | [`proxy`] | the Docker API proxy, on which `overlay` means vxmesh |
 //! | `state` | what the handlers and tasks share |
 //! | `paths`, `sockets` | where dockerd finds the plug-in, and the listeners there |
-//! | `plugin` | answers the calls of dockerd |
-//! | `messages` | what these calls say |
+//! | `plugin` | the network driver: handles dockerd's calls |
+//! | `messages` | their request bodies |
 //! | `replies` | the form of replies, and those that never change |
-//! | [`relay`] | the process of the managed plug-in, which passes calls on to the daemon |
-//! | [`install`] | sets up a host |
-//! | `ids` | our ids for what Docker has named |
+//! | [`relay`] | the managed plug-in's process, which relays calls to the daemon |
+//! | [`install`] | `vxmesh install docker` |
+//! | `ids` | our ids for Docker's objects |
 //! | `options` | the options of networks |
-//! | `ipam` | subnets and addresses for Docker without Swarm |
-//! | `offer` | networks of the cluster as Docker's, without Swarm |
+//! | `ipam` | the IPAM driver, for standalone Docker |
+//! | `offer` | reconciles networks with a standalone dockerd |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `inspect` | what dockerd reports about one container |
-//! | `revive` | containers that dockerd could not bring back |
+//! | `revive` | restarts containers that dockerd failed to restore |
 //! | `swarm_role` | whether this host is a Swarm manager, or the leader |
-//! | `swarm` | services as Swarm's leader has them |
-//! | `networks` | networks as Swarm's leader has them |
+//! | `swarm` | mirrors Swarm's services into the cluster |
+//! | `networks` | mirrors Swarm's networks into the cluster |
 //! | `problems` | what is wrong between dockerd and the daemon |
 //!
-//! dockerd waits in many of its calls, and answers no question about a container meanwhile. A call
-//! therefore never asks dockerd anything. The daemon asks for missing details after the call.
+//! dockerd holds locks during many plug-in calls, and answers no API request about the container meanwhile. A handler
+//! therefore never calls dockerd's API. Background tasks fetch the missing details afterwards.
 
 pub mod api;
 mod containers;
@@ -55,7 +56,7 @@ use self::state::Docker;
 use crate::daemon::Control;
 use crate::host::Error;
 
-/// Starts to serve this host's Docker. To be called on the runtime.
+/// Binds the plug-in's sockets, and spawns the background tasks. Call this inside the tokio runtime.
 pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error> {
     let docker = Arc::new(Docker::new(control, &socket)?);
     sockets::serve(&docker);

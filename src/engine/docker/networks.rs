@@ -1,4 +1,4 @@
-//! Networks of Swarm. The leader of the managers compares the cluster's networks with Docker's.
+//! Reconciles the cluster's networks with Swarm's. Runs on the Swarm leader only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,8 @@ struct Subnet {
 
 impl Docker {
     pub(super) async fn follow_networks(&self) -> Result<(), Failure> {
-        // Before Docker's list is read: a network that Swarm creates now is not in this set.
+        // Snapshot ours before listing Docker's, so that a network that Swarm creates meanwhile is not taken for
+        // removed.
         let mut gone: BTreeSet<Id> = self
             .control
             .all_networks()
@@ -54,7 +55,7 @@ impl Docker {
         for id in listed.iter().filter_map(|network| self.find_network(&network.id)) {
             gone.remove(&id);
         }
-        // A dockerd that ends, or has lost the swarm, lists only its host's networks, without an error.
+        // A dockerd that is shutting down, or has lost the swarm, lists only its host's networks, without an error.
         if !gone.is_empty() && !self.is_leader().await? {
             return Ok(());
         }
@@ -76,8 +77,8 @@ impl Docker {
         Ok(())
     }
 
-    /// Swarm may have removed a network after its list was read. The network's subnet must be free
-    /// at once: Swarm gives it to the next network, and tries a refused one again much later.
+    /// Swarm may have removed a network after its list was read. The network's subnet must be free at once: Swarm gives
+    /// it to the next network, and retries a refused one only much later.
     async fn drop_if_freed(&self, id: &str) {
         let is_freed = self.known().freed.contains(id);
         let Some(network) = self.find_network(id).filter(|_| is_freed) else { return };
@@ -88,11 +89,11 @@ impl Docker {
         let control = self.control.clone();
         let dropped = blocking(move || gone.iter().try_for_each(|id| control.drop_network(id)));
         if let Err(e) = dropped.await {
-            tracing::warn!("a network that Docker has removed stays: {e}");
+            tracing::warn!("cannot delete a network that Docker has removed: {e}");
         }
     }
 
-    /// Gives a network its name, which Docker does not tell to plug-ins.
+    /// Copies a network's name, labels and `internal` flag from Docker's list: plug-in calls do not carry the name.
     async fn take_network(&self, network: Network) -> Result<(), Error> {
         let found = self.find_network(&network.id);
         let is_freed = self.known().freed.contains(&network.id);
@@ -103,7 +104,7 @@ impl Docker {
         blocking(move || {
             let id = match found {
                 Some(id) => id,
-                // The daemon was away when Swarm allocated it, or refused it then.
+                // The daemon was down when Swarm allocated it, or refused it then.
                 None => provide_network(&control, &network.id, network.as_new())?.id,
             };
             control.revise_network(&id, |record| {

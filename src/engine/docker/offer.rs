@@ -1,5 +1,5 @@
-//! Networks of a dockerd without Swarm. All networks of the cluster are Docker's networks too, on
-//! each host: created there by any host, and removed when the cluster has removed them.
+//! Reconciles the cluster's networks with a standalone dockerd (no Swarm). A network that is created on any host
+//! appears in every host's Docker, and disappears there when the cluster removes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use crate::core::tables::{Allocator, Id, Network};
 use crate::host::Error;
 use crate::host::error::blocking;
 
-/// How often the networks are compared if nothing is known to have changed.
+/// The polling interval, for changes without an event.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The time between two offers of a network that dockerd refuses, unless its own networks change.
+/// The backoff before a network that dockerd has refused is created again. A network event of dockerd ends it.
 const DECLINED: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
@@ -34,7 +34,7 @@ struct Listed {
     labels: Option<BTreeMap<String, String>>,
 }
 
-/// Keeps the two in step until the runtime ends.
+/// Reconciles until the runtime shuts down.
 pub(super) async fn run(docker: Arc<Docker>) {
     let (mut known, mut declined) = (BTreeSet::new(), BTreeMap::new());
     loop {
@@ -55,12 +55,12 @@ pub(super) async fn run(docker: Arc<Docker>) {
 }
 
 impl Docker {
-    /// A network that a user creates here, or [`Docker::compare_networks`]. Docker tells its name
-    /// afterwards only.
+    /// CreateNetwork, caused by a user or by [`Docker::compare_networks`]. The call lacks the network's name.
     pub(super) fn create_plain_network(&self, new: &messages::Network) -> Result<(), Error> {
         if !new.is_given_by(ADDRESS_SPACE) {
             return Err(Error::invalid(
-                "Docker's own allocator would give one address on several hosts: create the network with \"-d vxmesh --ipam-driver vxmesh\"",
+                "Docker's own allocator would give one address on several hosts: \
+                 create the network with \"-d vxmesh --ipam-driver vxmesh\"",
             ));
         }
         let offered = self.known().offered;
@@ -100,8 +100,8 @@ impl Docker {
         Ok(network)
     }
 
-    /// Removes a network on all hosts, if this Docker has created it. Other networks stay in the
-    /// cluster, because dockerd does not tell whether a user has named the network, or prunes.
+    /// DeleteNetwork: removes the network on all hosts, if this Docker has created it. Other networks stay in the
+    /// cluster, because the call looks the same for `docker network rm` and `docker network prune`.
     pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<(), Error> {
         let known = self.known().networks.clone();
         let Some(id) = known.get(&gone.id) else { return Ok(()) };
@@ -112,7 +112,8 @@ impl Docker {
                 self.control.remove_network(&id.to_string())?;
             }
             Some(Network { name, .. }) => tracing::info!(
-                "network {name} stays in the cluster, because this Docker has not created it: remove it with `vxmesh network rm {name}`"
+                "network {name} stays in the cluster, because this Docker has not created it: \
+                 remove it with `vxmesh network rm {name}`"
             ),
             None => {}
         }

@@ -10,11 +10,11 @@ use crate::wire::vxlan::Vni;
 
 /// The VNIs of Docker's overlay driver, one for each subnet.
 const VNIS: &str = "com.docker.network.driver.overlay.vxlanid_list";
-/// Why the cluster has not taken a network. Swarm prints no errors of drivers, but gives their
-/// options to all hosts.
+/// The option that carries the reason why the cluster has refused a network. Swarm prints no driver errors, but
+/// distributes a driver's options to all hosts.
 pub(super) const REFUSED: &str = "vxmesh.refused";
 
-/// Leaves the options that networks of vxmesh have, and returns the VNI that the user prefers.
+/// Removes Docker's own options, validates the rest, and returns the VNI that the user prefers.
 pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option<Vni>, Refusal> {
     options.remove(REFUSED);
     let list = options.remove(VNIS);
@@ -26,7 +26,7 @@ pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option
         .ok_or_else(|| Refusal::Invalid(format!("{VNIS}={list} is no VNI: give a number up to {}", Vni::MAX)))
 }
 
-/// Refuses IPv6 on a network of Swarm. Each dockerd counts from the subnet's first address.
+/// Refuses IPv6 on a network of Swarm. Each dockerd allocates on its own, from the subnet's first address.
 pub(super) fn check_family(ip: IpAddr) -> Result<(), Refusal> {
     let why = "Docker's Swarm gives one IPv6 address on several hosts: create the network without --ipv6";
     if ip.is_ipv6() { Err(Refusal::Invalid(why.to_owned())) } else { Ok(()) }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
-/// The directory in which dockerd looks for plug-ins, and our name there.
+/// dockerd's plug-in discovery directory, and our socket's name there.
 const PLUGINS: &str = "/run/docker/plugins";
 pub(super) const NAME: &str = "vxmesh.sock";
 
@@ -15,8 +15,8 @@ pub(super) fn managed(data_dir: &Path) -> PathBuf {
     data_dir.join("docker")
 }
 
-/// The socket on which `overlay` means vxmesh, beside the socket of the daemon's API. The name
-/// `docker.sock` is dockerd's in /run and in the directory of its socket, also before it starts.
+/// The API proxy's socket, beside the socket of the daemon's API. `docker.sock` is reserved for dockerd in /run and in
+/// the directory of its socket, even before dockerd starts.
 pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
     let directory = |socket: &Path| socket.with_file_name(".").canonicalize().ok();
     let taken = [dockerd, Path::new("/run/docker.sock")].map(directory);
@@ -24,13 +24,13 @@ pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
     api.with_file_name(if is_taken { "vxmesh-docker.sock" } else { "docker.sock" })
 }
 
-/// The socket of the driver without Swarm.
+/// The socket of the driver for standalone Docker.
 pub(super) fn plain(dockerd: &Path) -> PathBuf {
     root_of_dockerd(dockerd).join(PLUGINS.trim_start_matches('/')).join(NAME)
 }
 
-/// The root directory as dockerd sees it: another than ours if dockerd has a mount namespace of
-/// its own. Ours if dockerd does not run yet.
+/// The root directory as dockerd sees it: `/proc/PID/root` if dockerd has its own mount namespace. `/` otherwise, or if
+/// dockerd does not run yet. The PID comes from SO_PEERCRED.
 pub(super) fn root_of_dockerd(socket: &Path) -> PathBuf {
     let peer = std::os::unix::net::UnixStream::connect(socket)
         .ok()

@@ -1,4 +1,4 @@
-//! The calls of dockerd to its network plug-in.
+//! Handles dockerd's calls to the network driver (`NetworkDriver.*` of libnetwork's remote driver protocol).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use crate::daemon::engine::Plug;
 use crate::host::Error;
 use crate::host::error::{blocking, failed};
 
-/// How long a network that Swarm's leader has created may take to this host.
+/// How long CreateNetwork waits for gossip to bring a network from the Swarm leader.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Endpoints that were created and not yet joined.
+/// The limit of endpoints between CreateEndpoint and Join.
 const MOST_CREATED: usize = 4096;
 
-/// The bridge that dockerd makes at its start, if the kernel has bridges and nobody forbids it.
+/// Docker's default bridge. It is missing if the kernel has no bridge support, or dockerd's configuration disables it.
 const DOCKER_BRIDGE: &str = "docker0";
 
 type Shared = State<(Arc<Docker>, Scope)>;
@@ -37,7 +37,6 @@ pub(super) fn router(docker: Arc<Docker>, scope: Scope) -> Router {
     Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::LARGEST)).with_state((docker, scope))
 }
 
-/// Answers a call.
 async fn call(State((docker, scope)): Shared, uri: Uri, body: Bytes) -> Response {
     let path = uri.path().trim_start_matches('/').to_owned();
     let answer = {
@@ -76,8 +75,8 @@ impl Docker {
         done.map(|()| json!({}))
     }
 
-    /// On Swarm's leader, once for all hosts. Docker tells neither the name nor `--internal` here, so
-    /// the network is closed until Swarm's list of networks says more.
+    /// Called on the Swarm leader, once for all hosts. The call carries neither the name nor `--internal`, so the
+    /// network stays internal until Swarm's list of networks says otherwise.
     fn allocate_network(&self, network: &messages::Network) -> Value {
         self.known().freed.remove(&network.id);
         let request = network.request(network.id.clone(), Allocator::Engine);
@@ -139,8 +138,8 @@ impl Docker {
         })
     }
 
-    /// Docker's own bridge leads containers out and opens their ports, where there is one. Not in
-    /// a swarm: answers to clients of a service would leave by that bridge.
+    /// Whether Docker's own bridge provides egress and published ports. Never in a swarm: replies to a service's
+    /// clients would leave through that bridge.
     fn has_bridge(&self, scope: Scope) -> bool {
         scope == Scope::Host && self.control.has_interface(DOCKER_BRIDGE)
     }
@@ -199,13 +198,13 @@ impl Docker {
         Ok(answer)
     }
 
-    /// Takes note of the interface when dockerd has put it into the container.
+    /// Records the interface, on a new thread, once dockerd has moved it into the container.
     fn look_after(&self, id: Id) {
         let control = self.control.clone();
         let noted = thread::Builder::new().name("docker".to_owned()).spawn(move || {
             if let Err(e) = control.note_interface(&id) {
                 let endpoint = control.endpoint(&id.to_string()).map(|endpoint| endpoint.name);
-                tracing::warn!(endpoint = endpoint.ok(), "its interface is not as it should be: {e}");
+                tracing::warn!(endpoint = endpoint.ok(), "cannot record the container's interface: {e}");
             }
         });
         if let Err(e) = noted {
@@ -213,10 +212,10 @@ impl Docker {
         }
     }
 
-    /// The path where a container's namespace will be: dockerd makes it later, and may be the
-    /// only one to see it there.
+    /// The future path of a container's network namespace. dockerd creates it after Join, possibly in its own mount
+    /// namespace.
     fn sandbox(&self, key: &str) -> PathBuf {
-        // /var/run is an absolute link, which would lead out of that root.
+        // /var/run is an absolute symlink, which would resolve outside dockerd's root.
         let key = key.strip_prefix("/var").filter(|key| key.starts_with("/run/")).unwrap_or(key);
         root_of_dockerd(self.api.socket()).join(key.trim_start_matches('/'))
     }
@@ -230,7 +229,8 @@ impl Docker {
 
 fn unknown(network: &str) -> Error {
     Refusal::NotFound(format!(
-        "the vxmesh cluster of this host does not know Docker's network {network}: see `vxmesh node ls` whether this host is in the cluster of the swarm's managers"
+        "the vxmesh cluster of this host does not know Docker's network {network}: \
+         see `vxmesh node ls` whether this host is in the cluster of the swarm's managers"
     ))
     .into()
 }

@@ -13,9 +13,9 @@ use super::sockets;
 use super::state::Docker;
 use crate::core::tables::Allocator;
 
-/// Between two looks. At the host's start, dockerd has this time to start after the daemon.
+/// At boot, this is also dockerd's grace period to start after the daemon.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// How many hosts of a swarm one sentence names.
+/// How many Swarm nodes one problem names, and how many services are reported.
 const NAMED: usize = 5;
 
 #[derive(Deserialize)]
@@ -24,7 +24,6 @@ struct Plugin {
     enabled: bool,
 }
 
-/// A host of the swarm.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node {
@@ -51,14 +50,14 @@ struct Status {
 }
 
 impl Node {
-    /// What people can find the host by.
+    /// The hostname, or else the address, or else the id.
     fn name(self) -> String {
         let names = [self.description.hostname, self.status.addr];
         names.into_iter().find(|name| !name.is_empty()).unwrap_or(self.id)
     }
 }
 
-/// Looks until the runtime ends.
+/// Polls until the runtime shuts down.
 pub(super) async fn run(docker: Arc<Docker>) {
     loop {
         sleep(INTERVAL).await;
@@ -68,7 +67,7 @@ pub(super) async fn run(docker: Arc<Docker>) {
     }
 }
 
-/// Explains a failed question to dockerd.
+/// The problems to report for a failed request to dockerd.
 fn unanswered(failure: &Failure) -> Vec<String> {
     match failure {
         Failure::Away(..) => {
@@ -110,11 +109,12 @@ impl Docker {
 
 fn cut_off(network: &str) -> String {
     format!(
-        "network {network} of this host's Docker is not the network {network} of other hosts, which was created at the same moment: remove its containers here, and start them again"
+        "network {network} of this host's Docker is not the network {network} of other hosts, which was created at \
+         the same moment: remove its containers here, and start them again"
     )
 }
 
-/// The hosts of the swarm that are up and not in the cluster.
+/// The Swarm nodes that are ready, but no members of the vxmesh cluster.
 fn strangers(swarm: Vec<Node>, members: &BTreeSet<String>) -> Vec<String> {
     swarm
         .into_iter()
@@ -133,7 +133,8 @@ fn sentence(strangers: &[String]) -> Option<String> {
         _ => String::new(),
     };
     Some(format!(
-        "hosts of Docker's swarm are not in this cluster, so their containers are on no network of vxmesh: {named}{more}; run there what `vxmesh install docker` prints here"
+        "hosts of Docker's swarm are not in this cluster, so their containers are on no network of vxmesh: \
+         {named}{more}; run there what `vxmesh install docker` prints here"
     ))
 }
 

@@ -1,8 +1,7 @@
-//! The process of the managed plug-in, which passes dockerd's calls on to the daemon.
+//! The managed plug-in's process: relays dockerd's calls to the daemon.
 //!
-//! dockerd runs this process in a container as the first process, and starts it before anything
-//! else. The daemon may start later, or be away for a while. See `without_daemon` for what dockerd
-//! hears then.
+//! dockerd runs this process as PID 1 of a container, and starts it before anything else. The daemon may start later,
+//! or be down for a while. `without_daemon` has the replies for that time.
 
 use std::future::pending;
 use std::path::Path;
@@ -26,21 +25,19 @@ use super::replies::{self, KIND, Scope};
 use super::sockets;
 use crate::host::unix_http;
 
-/// How long a call waits for a daemon that is away. dockerd gives up after 30 seconds.
+/// How long a call waits for a daemon that is down. dockerd gives up after 30 seconds.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// How long other calls do not wait, after one has waited in vain.
+/// After a call has timed out, further calls do not wait for the daemon during this time.
 const IMPATIENCE: Duration = Duration::from_secs(8);
-/// Between two attempts to connect.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The error that `docker` then prints.
 const AWAY: &str = "vxmesh does not run on this host: start it with `systemctl start vxmesh`, or \
     with `vxmesh daemon --docker` where there is no systemd";
 
-/// The daemon, as this process knows it.
 #[derive(Clone)]
 struct Daemon {
     api: Api,
-    /// When a call last waited in vain.
+    /// When a call last timed out waiting for the daemon.
     missed: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -51,7 +48,7 @@ pub fn run(listen: &Path, daemon: &Path) -> anyhow::Result<()> {
     set_capabilities(None, none).context("cannot give up capabilities")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        // The kernel ignores the signal for a first process without a handler.
+        // PID 1 of a PID namespace gets SIGTERM only if it has a handler (pid_namespaces(7)).
         let mut terminate = signal(SignalKind::terminate())?;
         let router = Router::new()
             .fallback(call)
@@ -89,7 +86,7 @@ fn without_daemon(call: &str, body: &[u8]) -> Value {
 }
 
 impl Daemon {
-    /// Sends a call once only, since the daemon may have begun with it when the connection breaks.
+    /// Never retries: the daemon may have begun the call when the connection breaks.
     async fn pass_on(&self, path: &str, body: Bytes) -> Result<Bytes, Failure> {
         self.wait().await;
         self.api.call(path, KIND, body).await

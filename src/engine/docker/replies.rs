@@ -1,4 +1,4 @@
-//! How the plug-in replies to dockerd, and the replies that are always the same.
+//! The plug-in's replies to dockerd: their encoding, the handshake and the capabilities.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
@@ -11,8 +11,8 @@ use crate::core::abridge::abridge;
 /// The media type of calls and replies.
 pub(super) const KIND: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// The longest call that is read, in bytes. `docker run -p 1-65535:1-65535` makes one of 7 MB, and must
-/// be told the limit of ports.
+/// The size limit of a call's body, in bytes. `docker run -p 1-65535:1-65535` sends 7 MB, and must get the error about
+/// too many ports.
 pub(super) const LARGEST: usize = 8 << 20;
 
 /// The networks that a socket serves.
@@ -20,7 +20,7 @@ pub(super) const LARGEST: usize = 8 << 20;
 pub(super) enum Scope {
     /// Networks of a swarm.
     Swarm,
-    /// Networks of one dockerd.
+    /// Networks of a standalone dockerd.
     Host,
 }
 
@@ -28,7 +28,7 @@ pub(super) enum Scope {
 /// crashes or loses the driver without a reply. The managed plug-in therefore replies by itself.
 pub(super) fn constant(scope: Scope, call: &str) -> Option<Value> {
     Some(match call {
-        // Swarm has an allocator of its own.
+        // Swarm has its own IPAM.
         "Plugin.Activate" => match scope {
             Scope::Swarm => json!({ "Implements": ["NetworkDriver"] }),
             Scope::Host => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
@@ -53,7 +53,6 @@ pub(super) fn refusal(why: &str) -> Value {
     json!({ "Err": why, "Error": why })
 }
 
-/// A reply as dockerd wants it.
 pub(super) fn respond(reply: impl Into<Body>) -> Response {
     ([(CONTENT_TYPE, KIND)], reply.into()).into_response()
 }

@@ -1,5 +1,5 @@
-//! Containers that dockerd could not bring back when it started. dockerd tries once, and gives up if
-//! vxmesh is away or the swarm takes long.
+//! Restarts containers that dockerd failed to restore at its start. dockerd tries once, and gives up if vxmesh is down
+//! or the swarm is slow to come up.
 
 use hyper::Method;
 use hyper::body::Bytes;

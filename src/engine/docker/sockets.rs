@@ -1,6 +1,5 @@
-//! Where dockerd finds the plug-in: one socket for plain engines, one for the managed plug-in
-//! that Swarm wants, whose process passes all calls on. Docker's clients find the [`proxy`] beside
-//! the daemon's own socket.
+//! The unix listeners for Docker: one for the standalone driver, one for the relay of the managed plug-in that Swarm
+//! requires, and one for the API [`proxy`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,11 +19,10 @@ use super::{paths, plugin, proxy};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http;
 
-/// The time between two attempts to make a socket.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Serves all sockets until the runtime ends. The daemon can run without them: `status` names a
-/// missing socket, and a task tries again to make it.
+/// Serves all sockets until the runtime shuts down. The daemon can run without them: `status` reports a missing socket,
+/// and a task retries the bind.
 pub(super) fn serve(docker: &Arc<Docker>) {
     for caller in [Caller::Dockerd(Scope::Swarm), Caller::Dockerd(Scope::Host), Caller::Clients] {
         // The first attempt is made here: dockerd may start as soon as the daemon is ready.
@@ -43,7 +41,7 @@ impl Caller {
         }
     }
 
-    /// Makes the socket, or notes why there is none.
+    /// Binds the socket, or records the problem.
     fn listen(self, docker: &Docker) -> Option<(UnixListener, SocketFile)> {
         let path = self.path(docker);
         let listener = listen(&path);
@@ -83,15 +81,16 @@ impl Caller {
     }
 }
 
-/// Problems with the sockets, a sentence each. Call this again and again: dockerd may make its own
-/// socket later, and [`share`] follows it.
+/// Problems with the sockets, a sentence each. Call this periodically: dockerd may create its own socket later, and
+/// [`share`] copies its permissions.
 pub(super) fn problems(docker: &Docker) -> Vec<String> {
     let mut problems: Vec<String> = docker.known().unserved.values().cloned().collect();
     let (path, dockerd) = (Caller::Clients.path(docker), docker.api.socket());
     let is_ours = !docker.known().unserved.contains_key(&Caller::Clients);
     if is_ours && let Err(why) = share(&path, dockerd) {
         problems.push(format!(
-            "only root can use Docker's context vxmesh: {} cannot have the group of {}: {why}; the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it",
+            "only root can use Docker's context vxmesh: {} cannot have the group of {}: {why}; \
+             the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it",
             path.display(),
             dockerd.display()
         ));
@@ -99,7 +98,7 @@ pub(super) fn problems(docker: &Docker) -> Vec<String> {
     problems
 }
 
-/// Lets the users of dockerd's socket use the socket at `path`, if both exist.
+/// Copies the owner, group and mode of dockerd's socket to the socket at `path`, if both exist.
 fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
     let (Ok(own), Ok(model)) = (fs::metadata(path), fs::metadata(dockerd)) else { return Ok(()) };
     let mode = model.mode() & 0o770;
@@ -112,8 +111,8 @@ fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// For root alone. The file goes when the daemon ends: dockerd asks all sockets of plug-ins, for
-/// example for their volumes, and waits 15 seconds at each dead one.
+/// Listens with mode 0600. The file is removed when the daemon exits: dockerd probes all plug-in sockets, for example
+/// to list volumes, and waits 15 seconds at each stale one.
 pub(super) fn listen(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;

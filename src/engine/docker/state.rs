@@ -15,7 +15,7 @@ use crate::core::tables::{Id, Network, NewNetwork};
 use crate::daemon::Control;
 use crate::host::Error;
 
-/// The state of this host's Docker.
+/// The plug-in's shared state.
 #[derive(Debug)]
 pub(super) struct Docker {
     pub(super) control: Arc<Control>,
@@ -23,7 +23,7 @@ pub(super) struct Docker {
     known: Mutex<Known>,
     /// Wakes the task that asks Swarm about networks and services.
     pub(super) changed: Notify,
-    /// Wakes the task that compares the cluster's networks with Docker's, without Swarm.
+    /// Wakes the task that reconciles networks with a standalone dockerd.
     pub(super) networks_changed: Notify,
 }
 
@@ -31,15 +31,15 @@ pub(super) struct Docker {
 pub(super) struct Known {
     /// Our ids of networks, by Docker's.
     pub(super) networks: BTreeMap<String, Id>,
-    /// Endpoints between their creation and their container's start.
+    /// Endpoints between CreateEndpoint and Join.
     pub(super) created: BTreeMap<String, Interface>,
     /// Docker's ids of networks that Swarm has removed.
     pub(super) freed: BTreeSet<String>,
-    /// Subnets that were given out for networks to come, each with its `--ip-range`.
+    /// Pools from RequestPool whose networks do not exist yet, each with its `--ip-range`.
     pub(super) subnets: Vec<(IpNet, Option<IpNet>)>,
-    /// Why the cluster has not taken networks that containers here ask for, by Docker's ids.
+    /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
-    /// On Swarm's leader: a sentence about each network that the cluster has not taken.
+    /// On the Swarm leader: a problem for each network that the cluster has refused.
     pub(super) untaken: Vec<String>,
     /// The same for services.
     pub(super) unbalanced: Vec<String>,
@@ -51,14 +51,14 @@ pub(super) struct Known {
     pub(super) unserved: BTreeMap<Caller, String>,
 }
 
-/// The program at the other end of a socket.
+/// Who connects to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Caller {
     Dockerd(Scope),
     Clients,
 }
 
-/// Gives the cluster a network of Docker, with the options as the user typed them.
+/// Creates a Docker network in the cluster. `new` has the options as the user typed them.
 pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<Network, Error> {
     let vni = options::translate(&mut new.options)?;
     let provide = |new: &NewNetwork| control.provide_network(new, ids::network(id));

@@ -1,5 +1,5 @@
-//! Networks and services as Swarm has them. The leader of the managers tells the cluster of both:
-//! only one host writes, so that nobody brings back what another has changed.
+//! Mirrors Swarm's services, virtual IPs and published ports into the cluster. Only the Swarm leader writes, so that no
+//! host restores what another has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,21 +19,20 @@ use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, Service, S
 use crate::host::Error;
 use crate::host::error::blocking;
 
-/// How often Swarm is asked if no event says that something has changed.
+/// The polling interval, for changes without an event.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// How often while services change. A task has two seconds from the decision to stop it to the
-/// signal, and no event tells of the decision.
+/// The polling interval during a rolling update. A task gets its signal two seconds after Swarm decides to stop it, and
+/// no event announces that decision.
 const BUSY: Duration = Duration::from_millis(500);
-/// For how long a change may have more to come.
+/// How long fast polling lasts after a change.
 const SETTLING: Duration = Duration::from_secs(20);
 /// Tasks that are to stop: `{"desired-state":["shutdown","remove"]}`.
 const STOPPING: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
 /// The most weights that a service's record can have.
 const MOST_WEIGHTS: usize = 64;
-/// Where the kernel has it, dockerd itself opens the ports of services.
+/// If the kernel has IPVS, dockerd's own routing mesh opens the ports of services.
 const IP_VS: &str = "/proc/net/ip_vs";
 
-/// Docker's record of a service.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Record {
@@ -124,7 +123,7 @@ struct ContainerStatus {
     container: String,
 }
 
-/// Follows Swarm until the runtime ends.
+/// Follows Swarm until the runtime shuts down.
 pub(super) async fn run(docker: Arc<Docker>) {
     let mut busy_until = Instant::now();
     loop {
@@ -141,7 +140,7 @@ pub(super) async fn run(docker: Arc<Docker>) {
     }
 }
 
-/// Whether more is to come.
+/// Whether an update is in progress.
 enum Progress {
     Changing,
     Quiet,
@@ -181,12 +180,13 @@ impl Docker {
             gone.try_for_each(|(id, _)| control.remove_service(&id.to_string()))
         });
         if let Err(e) = removed.await {
-            tracing::warn!("a service that Docker has removed stays: {e}");
+            tracing::warn!("cannot delete a service that Docker has removed: {e}");
         }
         Ok(progress)
     }
 
-    /// Tells the cluster of a service. Endpoints whose tasks are to stop get no new connections.
+    /// Writes a service into the cluster. Endpoints of tasks that are about to stop get weight 0, and so no new
+    /// connections.
     async fn take_service(&self, record: &Record, stopping: &[&Task]) -> Result<(), Error> {
         let (mut service, vips) = self.service(record);
         if service.networks.is_empty() {
@@ -242,7 +242,7 @@ impl Record {
             .is_some_and(|status| matches!(status.state.as_str(), "updating" | "rollback_started"))
     }
 
-    /// The ports that all hosts open. Ports of mode `host` belong to endpoints.
+    /// The routing mesh's ports, which all hosts open. Ports of mode `host` belong to endpoints.
     fn published(&self) -> Vec<Published> {
         let ports = self.endpoint.ports.iter().flatten().filter(|_| !Path::new(IP_VS).exists());
         let everywhere = ports.filter(|port| port.publish_mode == PublishMode::Ingress);

@@ -1,5 +1,4 @@
-//! The files of the managed plug-in: this program, the libraries that it needs, and how dockerd
-//! is to run it.
+//! The managed plug-in's bundle: config.json, and a rootfs with this binary and its shared libraries.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -12,18 +11,17 @@ use tar::{Builder, EntryType, Header};
 
 use crate::engine::docker::paths::NAME;
 
-/// This program, also after its file was replaced.
+/// This binary, even after its file was replaced.
 const PROGRAM: &str = "/proc/self/exe";
-/// Names the program by its digest, in the plug-in's environment.
+/// The variable in the plug-in's environment that has the binary's digest.
 pub(super) const DIGEST: &str = "VXMESH_DIGEST";
 
-/// The digest of this program.
 pub(super) fn digest() -> anyhow::Result<String> {
-    let program = fs::read(PROGRAM).context("cannot read this program")?;
+    let program = fs::read(PROGRAM).context("cannot read /proc/self/exe")?;
     Ok(Blake2s256::digest(program)[..8].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A tar archive as dockerd creates plug-ins from. The daemon's socket is in `directory`.
+/// The tar archive for `POST /plugins/create`. The daemon's socket is in `directory`.
 pub(super) fn archive(digest: &str, directory: &Path) -> anyhow::Result<Vec<u8>> {
     let mut tar = Builder::new(Vec::new());
     // dockerd cannot unpack sparse files.
@@ -74,10 +72,10 @@ fn config(digest: &str, directory: &Path) -> Value {
     })
 }
 
-/// The files that the system loads for this program: none if it is linked statically.
+/// This binary's shared libraries and dynamic loader: none if it is linked statically.
 fn libraries() -> anyhow::Result<Vec<String>> {
-    // LD_TRACE_LOADED_OBJECTS makes the loader list the libraries and not run the program; see
-    // ld.so(8). A static program prints its version.
+    // LD_TRACE_LOADED_OBJECTS makes the loader list the libraries instead of running the binary; see ld.so(8). A static
+    // binary prints its version.
     let mut list = Command::new(PROGRAM);
     let list = list.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output()?;
     Ok(files(&String::from_utf8_lossy(&list.stdout)))
@@ -93,7 +91,7 @@ fn files(list: &str) -> Vec<String> {
     list.lines().filter_map(file).collect()
 }
 
-/// Libraries go into one directory. The program itself names the loader's path.
+/// Libraries go into /lib. The dynamic loader keeps its path, which is fixed in the binary.
 fn place(library: &str) -> String {
     let name = library.rsplit('/').next().unwrap_or(library);
     if name.starts_with("ld") { format!("rootfs{library}") } else { format!("rootfs/lib/{name}") }

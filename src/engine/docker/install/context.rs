@@ -29,7 +29,7 @@ pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Where the context leads to, if there is one.
+/// The context's endpoint, if the context exists.
 fn endpoint() -> anyhow::Result<Option<String>> {
     let output = docker(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}", NAME])?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();

@@ -1,4 +1,4 @@
-//! dockerd's API for a command, which waits for each answer.
+//! A blocking client of the Docker Engine API, for the command line.
 
 use std::path::Path;
 
@@ -11,7 +11,6 @@ use tokio::runtime::{Builder, Runtime};
 use crate::client::encode;
 use crate::engine::docker::api::{Api, Failure};
 
-/// This host's dockerd.
 pub(super) struct Dockerd {
     api: Api,
     runtime: Runtime,

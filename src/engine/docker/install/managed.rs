@@ -1,4 +1,4 @@
-//! The plug-in that dockerd manages. Swarm takes no other.
+//! Installs and removes the managed (v2) plug-in. Swarm accepts no other kind.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use super::dockerd::Dockerd;
 use crate::engine::docker::ids::DRIVER as NAME;
 use crate::engine::steps::Steps;
 
-/// The driver of Docker's networks without Swarm.
+/// The driver's name for standalone Docker.
 const PLAIN: &str = "vxmesh";
 
 #[derive(Deserialize)]
@@ -49,8 +49,8 @@ impl Plugin {
     }
 }
 
-/// Creates and enables the plug-in, whose process finds the daemon's socket in `directory`. One of
-/// another program or directory is replaced if no network uses it.
+/// Creates and enables the plug-in, whose process finds the daemon's socket in `directory`. A plug-in with another
+/// binary or directory is replaced if no network uses it.
 pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     let digest = bundle::digest()?;
     let mut plugin = Plugin::find(dockerd)?;
@@ -64,12 +64,14 @@ pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) ->
             plugin = None;
         } else if old.has_directory(directory) {
             steps.note(&format!(
-                "plug-in {NAME} is of another version of vxmesh, and goes on working; to replace it, remove the networks that use it, and repeat this command: {}",
+                "plug-in {NAME} is of another version of vxmesh, and goes on working; \
+                 to replace it, remove the networks that use it, and repeat this command: {}",
                 users.join(", ")
             ));
         } else {
             bail!(
-                "plug-in {NAME} looks for the daemon in another directory than {}: remove the networks that use it, and repeat this command: {}",
+                "plug-in {NAME} looks for the daemon in another directory than {}: \
+                 remove the networks that use it, and repeat this command: {}",
                 directory.display(),
                 users.join(", ")
             );
@@ -87,12 +89,13 @@ pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) ->
     })
 }
 
-/// Removes the plug-in, unless Docker has networks of vxmesh.
+/// Removes the plug-in, unless Docker has vxmesh networks.
 pub(super) fn uninstall(dockerd: &Dockerd, steps: &Steps<'_>) -> anyhow::Result<()> {
     let networks = dockerd.networks(PLAIN)?;
     ensure!(
         networks.is_empty(),
-        "Docker has networks of vxmesh: leave the cluster first with `vxmesh cluster leave`, or remove them on all hosts with `vxmesh network rm {}`",
+        "Docker has networks of vxmesh: leave the cluster first with `vxmesh cluster leave`, or remove them on all \
+         hosts with `vxmesh network rm {}`",
         networks.join(" ")
     );
     let networks = dockerd.networks(NAME)?;

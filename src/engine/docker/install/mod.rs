@@ -1,12 +1,13 @@
-//! `vxmesh install docker`: makes vxmesh the network of this host's Docker, and takes it back.
+//! `vxmesh install docker` and `vxmesh uninstall docker`: set up vxmesh as this host's Docker network driver, or remove
+//! it.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `systemd` | the daemon's configuration, and the order in which the host starts |
+//! | `systemd` | the daemon's configuration, and the start order of the units |
 //! | `managed` | the plug-in that dockerd manages |
 //! | `context` | the Docker context in which `overlay` means vxmesh |
 //! | `bundle` | the files of this plug-in |
-//! | `dockerd` | dockerd's API for a command |
+//! | `dockerd` | a blocking client of dockerd's API |
 
 mod bundle;
 mod context;
@@ -31,7 +32,7 @@ pub use crate::engine::steps::Steps;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
 use crate::host::socket_file;
 
-/// The ports that Docker's Swarm needs on each host.
+/// Swarm's own VXLAN and gossip ports.
 const PORTS_OF_SWARM: [u16; 2] = [4789, 7946];
 /// How long Swarm may take to notice a plug-in.
 const NOTICED: Duration = Duration::from_secs(45);
@@ -44,8 +45,8 @@ pub struct Target<'a> {
     pub docker: Option<String>,
 }
 
-/// Does what is missing. With `join` this host joins a cluster. With `overlay`, the user gets a
-/// Docker context in which `overlay` means vxmesh.
+/// Idempotent. With `join` this host joins a cluster. With `overlay`, the user gets a Docker context in which `overlay`
+/// means vxmesh.
 pub fn install(
     host: &Target<'_>,
     join: Option<&api::ClusterJoin>,
@@ -105,7 +106,7 @@ fn await_swarm(dockerd: &Dockerd, steps: &Steps<'_>) {
     }
 }
 
-/// Takes back what [`install`] has done. The host stays in its cluster.
+/// Undoes what [`install`] has done. The host stays in its cluster.
 pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
     let status = host.daemon.get::<api::Status>(&path(&["status"]));
     let served = status.ok().and_then(|status| status.docker);
@@ -116,7 +117,7 @@ pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
     if systemd::is_in_charge() {
         systemd::uninstall(steps)?;
     }
-    // A daemon that still runs removes the file at its end.
+    // A daemon that still runs removes the file when it exits.
     let plugin = paths::plain(&socket);
     if socket_file::is_dead(&plugin) {
         let step = format!("no {}", plugin.display());
@@ -150,7 +151,8 @@ fn check_ports(status: &api::Status, steps: &Steps<'_>) {
     let ports = [status.underlay.port, status.cluster.control.port()];
     for port in ports.into_iter().filter(|port| PORTS_OF_SWARM.contains(port)) {
         steps.note(&format!(
-            "the daemon has port {port}, which Docker's Swarm needs: leave out --data-port and --gossip-port, and it takes 4790 and 7947"
+            "the daemon has port {port}, which Docker's Swarm needs: \
+             leave out --data-port and --gossip-port, and it takes 4790 and 7947"
         ));
     }
 }

@@ -1,4 +1,4 @@
-//! Hosts on which systemd runs the daemon.
+//! Configures vxmesh.service for Docker, and orders it before docker.service.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, Settings, docker_soc
 
 /// The configuration that the unit gives to the daemon.
 const CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
-/// Additions to the units of Docker and of vxmesh.
+/// Drop-ins for the units of Docker and of vxmesh.
 const DOCKER: &str = "/etc/systemd/system/docker.service.d/vxmesh.conf";
 const VXMESH: &str = "/etc/systemd/system/vxmesh.service.d/docker.conf";
 
@@ -48,7 +48,7 @@ pub(super) fn install(docker: Option<&str>, steps: &Steps<'_>) -> anyhow::Result
     Ok((data_dir, socket.display().to_string()))
 }
 
-/// Takes back what [`install`] has written.
+/// Removes what [`install`] has written.
 pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     let config = fs::read_to_string(CONFIG).unwrap_or_default();
     let rest = without_key(&config);
@@ -92,7 +92,7 @@ ReadWritePaths=/run/docker/plugins
 ExecStopPost=+/bin/rm -f /run/docker/plugins/vxmesh.sock
 ";
 
-/// All keys of the file are on its first level, so a new one can stand at its end.
+/// The file has no TOML tables, so a key can be appended.
 fn with_key(config: &str, docker: &str) -> String {
     let end = if config.is_empty() || config.ends_with('\n') { "" } else { "\n" };
     format!("{config}{end}docker = {docker:?}\n")
