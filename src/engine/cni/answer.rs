@@ -19,6 +19,7 @@ pub(super) fn added(config: &Config, endpoint: &api::Endpoint, call: &Environmen
         if let Some(gateway) = gateway(ipv4) {
             ip["gateway"] = json!(gateway);
         }
+        // CNI 1.0.0 dropped this field.
         if version.starts_with("0.") {
             ip["version"] = json!(if ipv4 { "4" } else { "6" });
         }
@@ -38,7 +39,7 @@ pub(super) fn added(config: &Config, endpoint: &api::Endpoint, call: &Environmen
     })
 }
 
-/// The engine's own choice of a resolver goes before vxmesh's.
+/// DNS servers from the engine's `runtimeConfig` take precedence over vxmesh's.
 pub(super) fn dns(config: &Config) -> Value {
     let mut servers = config.dns("servers");
     if servers.is_empty() {

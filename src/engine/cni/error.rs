@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::core::abridge::abridge;
 
-// Codes of the specification.
+// Error codes that the CNI specification reserves.
 pub(super) const VERSION: u32 = 1;
 pub(super) const UNKNOWN_CONTAINER: u32 = 3;
 pub(super) const ENVIRONMENT: u32 = 4;
@@ -31,7 +31,7 @@ impl Problem {
         Problem { code, why: why.into() }
     }
 
-    /// A call of the daemon has failed. The engine tries again if no daemon runs.
+    /// A request to the daemon at `socket` failed. If no daemon listens there, the code tells the engine to retry.
     pub(super) fn failed(socket: &Path, why: &anyhow::Error) -> Problem {
         let runs = UnixStream::connect(socket).is_ok();
         Problem::new(if runs { OTHER } else { TRY_AGAIN }, why.to_string())

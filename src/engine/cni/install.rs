@@ -1,4 +1,4 @@
-//! `vxmesh install cni`: the plug-in, and the configuration of a network.
+//! `vxmesh install cni`: installs the plug-in's symlink and a network's conflist.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -12,9 +12,9 @@ use crate::api;
 use crate::client::{Client, path};
 use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
 
-/// Where engines look for plug-ins. The first is the specification's.
+/// CNI binary directories. The first is the specification's.
 const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
-/// Where engines look for configurations. The second is Nomad's.
+/// CNI configuration directories. The second is Nomad's.
 const CONFIGURATIONS: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/config"];
 
 /// Makes a network available to container engines, and says if another one comes before it. Pods may choose this
@@ -27,8 +27,8 @@ pub fn install(daemon: &Client, network: &str, allow: &[String], steps: &Steps<'
     Ok(())
 }
 
-/// Puts the plug-in and the configuration of a network in their places, and creates the network if the cluster has none
-/// of this name. Steps that were taken before are left out.
+/// Installs the plug-in and a network's conflist, and creates the network if the cluster has none of this name.
+/// Idempotent.
 pub(in crate::engine) fn provide(
     daemon: &Client,
     network: &str,
@@ -48,7 +48,7 @@ pub(in crate::engine) fn provide(
     for directory in directories() {
         link(&directory.join(NAME), steps)?;
         let loopback = directory.join(loopback::NAME);
-        // A link of vxmesh leads nowhere after the program has moved.
+        // Our own symlink dangles after the binary has moved.
         if !loopback.exists() && (!loopback.is_symlink() || is_own_link(&loopback)) {
             link(&loopback, steps)?;
         }
@@ -75,7 +75,8 @@ fn first_before(directory: &Path, own: &str) -> Option<String> {
     let list: Value = serde_json::from_str(&text).unwrap_or_default();
     let name = list["name"].as_str().unwrap_or("another network");
     Some(format!(
-        "pods get {name}, not this network: containerd and cri-o take the first file, {}; remove it, or rename it so that it comes after {own}",
+        "pods get {name}, not this network: containerd and cri-o take the first file, {}; \
+         remove it, or rename it so that it comes after {own}",
         first.display()
     ))
 }
@@ -133,7 +134,7 @@ fn allowed(network: &str, allow: &[String], before: Option<&str>) -> Option<Valu
     Some(json!(all.collect::<BTreeSet<&str>>()))
 }
 
-/// The configuration of a network. Engines pass only what is under `capabilities`.
+/// A network's conflist. Engines fill `runtimeConfig` only for the keys under `capabilities`.
 fn conflist(network: &str, allowed: Option<Value>, socket: &Path) -> String {
     let mut plugin = json!({
         "type": NAME,

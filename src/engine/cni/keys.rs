@@ -1,5 +1,5 @@
-//! Refuses misspelt keys of a configuration and of a pod's annotations. Without `allowedNetworks`, pods may choose
-//! every network, so a slip in it must not pass as somebody else's key.
+//! Refuses typos in CNI configuration keys and pod annotations. Without `allowedNetworks`, pods may join any network,
+//! so a typo in that key must not pass as another tool's key.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::engine::misspelt;
 
 pub(super) const ALLOWED_NETWORKS: &str = "allowedNetworks";
 const KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
-/// Pods' annotations, behind `vxmesh/`.
+/// Pod annotations, without the prefix `vxmesh/`.
 const ANNOTATIONS: [&str; 4] = ["network", "service", "aliases", "allow-address"];
 
 /// Checks the keys of the plug-in's configuration.

@@ -1,5 +1,5 @@
-//! containerd runs a second plug-in for each pod, `loopback`, which sets the interface `lo` up. vxmesh stands in where
-//! no package has it.
+//! The CNI `loopback` plug-in, which sets `lo` up. containerd runs it for each pod; vxmesh stands in where no package
+//! provides it.
 
 use std::path::Path;
 
@@ -11,7 +11,6 @@ use super::request::{Command, Environment};
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 
-/// The plug-in's name.
 pub(super) const NAME: &str = "loopback";
 
 pub(super) fn run(variable: &dyn Fn(&str) -> Option<String>, version: &str) -> Result<Option<Value>, Problem> {

@@ -1,17 +1,17 @@
-//! The CNI plug-in: containerd, cri-o, Nomad and Podman 4 run this program as `vxmesh-cni` for each container.
+//! The CNI plug-in: containerd, cri-o, Nomad and Podman 4 run this binary as `vxmesh-cni` for each container.
 //!
-//! The [specification](https://github.com/containernetworking/cni/blob/main/SPEC.md) has the words. Each call is a
-//! few calls of the daemon's API.
+//! The [specification](https://github.com/containernetworking/cni/blob/main/SPEC.md) defines the protocol. Each
+//! invocation becomes a few requests to the daemon's API.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `mod` | the commands |
-//! | `request` | requests of engines: environment and configuration |
+//! | `request` | parses the environment and the configuration |
 //! | `keys` | refuses misspelt keys and annotations |
 //! | `answer` | results, in the configuration's version |
 //! | `error` | error codes and error results |
-//! | `loopback` | the plug-in that containerd runs besides |
-//! | [`install`] | the plug-in's place, and the configuration of a network |
+//! | `loopback` | the `loopback` plug-in, which containerd also needs |
+//! | [`install`] | installs the symlink and a network's conflist |
 
 mod answer;
 mod error;
@@ -34,17 +34,16 @@ use super::containers;
 use crate::api;
 use crate::client::{Client, path};
 
-/// The plug-in's name.
 const NAME: &str = "vxmesh-cni";
-/// The most that is read of a configuration, in bytes.
+/// The size limit of the configuration on stdin, in bytes.
 const CONFIG: u64 = 1 << 20;
 
-/// Whether an engine has started this program, by the path in its arguments.
+/// Whether this binary was invoked as a CNI plug-in. `program` is `argv[0]`.
 pub fn is_called(program: &Path) -> bool {
     program.file_name().is_some_and(|name| name == NAME || name == loopback::NAME)
 }
 
-/// Carries out one call of an engine.
+/// Runs one CNI command.
 pub fn main(program: &Path) -> ExitCode {
     let mut text = String::new();
     let read = std::io::stdin().take(CONFIG).read_to_string(&mut text);
@@ -96,7 +95,7 @@ impl Plugin {
         Ok(answer::added(&self.config, &endpoint, call))
     }
 
-    /// Succeeds also if there is nothing to remove: engines repeat the command.
+    /// DEL is idempotent, because engines repeat it.
     fn del(&self, call: &Environment) -> Result<(), Problem> {
         for endpoint in self.endpoints()?.iter().filter(|e| call.is_of(e)) {
             self.detach(endpoint)?;
@@ -121,15 +120,15 @@ impl Plugin {
         Err(Problem::new(error::OTHER, why))
     }
 
-    /// Containers can be added while the configuration is right, the daemon answers, and the network exists.
+    /// STATUS: ready while the configuration is valid, the daemon answers, and the network exists.
     fn status(&self) -> Result<(), Problem> {
         self.config.check_keys().map_err(|why| Problem::new(error::NOT_AVAILABLE, why))?;
         let network = self.client.get::<api::Network>(&path(&["networks", &self.config.network]));
         network.map(drop).map_err(|e| Problem::new(error::NOT_AVAILABLE, e.to_string()))
     }
 
-    /// Removes the endpoints of containers that the engine does not know any more. The engine does not know other engines'
-    /// containers either.
+    /// GC: removes endpoints that are not in the engine's list of valid attachments. That list lacks other engines'
+    /// containers, so only endpoints with this engine's origin are removed.
     fn gc(&self) -> Result<(), Problem> {
         let Some(engine) = self.config.engine() else { return Ok(()) };
         for endpoint in self.endpoints()? {

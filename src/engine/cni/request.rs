@@ -1,4 +1,4 @@
-//! Requests of engines: variables of the environment, and the configuration on standard input.
+//! Parses a CNI invocation: the `CNI_*` environment variables, and the network configuration on stdin.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,10 +16,10 @@ use crate::api::{self, Bind, Origin, Published, Sandbox};
 use crate::engine::containers::{self, nullable};
 use crate::wire::mac::Mac;
 
-/// The versions of the specification that the plug-in has.
+/// The supported CNI versions, oldest first.
 pub(super) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// The command of a call.
+/// `CNI_COMMAND`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Add,
@@ -50,10 +50,10 @@ impl Command {
     }
 }
 
-/// The longest name that DNS knows. The ids that engines make up are longer.
+/// The longest DNS label (RFC 1035). The ids that engines generate are longer.
 const MAX_NAME: usize = 63;
 
-/// The container that a call is about.
+/// The container that an invocation is about, from the environment.
 #[derive(Debug)]
 pub(super) struct Environment {
     pub(super) container: String,
@@ -94,7 +94,7 @@ impl Environment {
         self.arg("K8S_POD_NAMESPACE").filter(|_| self.arg("K8S_POD_NAME").is_some())
     }
 
-    /// The pod's name with its namespace behind, which is unique, if DNS takes it.
+    /// `POD.NAMESPACE`, which is unique. `None` if it is too long.
     fn full_name(&self) -> Option<String> {
         let full = format!("{}.{}", self.arg("K8S_POD_NAME")?, self.pod_namespace()?);
         Some(full).filter(|name| name.len() <= MAX_NAME)
@@ -176,7 +176,7 @@ struct Valid {
     ifname: String,
 }
 
-/// The version that an answer must have.
+/// The `cniVersion` that the result must have.
 pub(super) fn version(text: &str) -> String {
     let value: Value = serde_json::from_str(text).unwrap_or_default();
     value["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
@@ -235,16 +235,16 @@ impl Config {
         })
     }
 
-    /// The engine that has started this program, and its name for the network. `None` if the engine is out of sight.
+    /// The parent process's binary, and the engine's name for the network. `None` if `/proc/PPID/exe` cannot be read.
     pub(super) fn engine(&self) -> Option<String> {
         let program = fs::read_link(format!("/proc/{}/exe", parent_id())).ok()?;
-        // The engine may have been updated since its start.
+        // The kernel appends " (deleted)" if the engine's binary was replaced after it started.
         let program = program.to_string_lossy().trim_end_matches(" (deleted)").to_owned();
         Some(format!("{program} {}", self.name))
     }
 
-    /// What the engine says about the container's resolver: servers, search domains or options. containerd writes the
-    /// keys in capitals.
+    /// What the engine says about the container's resolver: servers, search domains or options. containerd capitalizes
+    /// the keys.
     pub(super) fn dns(&self, key: &str) -> Vec<String> {
         let mut all = self.runtime.dns.iter();
         let found = all.find(|(own, _)| own.eq_ignore_ascii_case(key));
@@ -256,14 +256,15 @@ impl Config {
         keys::check(&self.others).map_err(|why| format!("configuration {}: {why}", self.name))
     }
 
-    /// Refuses a pod that asks for a limit.
+    /// Refuses a pod that asks for a bandwidth limit, which vxmesh does not implement.
     fn check_unlimited(&self) -> Result<(), Problem> {
         if self.runtime.bandwidth.values().all(|limit| *limit == 0) {
             return Ok(());
         }
         Err(Problem::new(
             error::CONFIG,
-            "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth off the pod",
+            "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and \
+             kubernetes.io/egress-bandwidth off the pod",
         ))
     }
 
@@ -285,7 +286,8 @@ impl Config {
         Err(Problem::new(
             error::CONFIG,
             format!(
-                "pods of this host may not choose network {network}: an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
+                "pods of this host may not choose network {network}: \
+                 an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
             ),
         ))
     }
@@ -300,7 +302,7 @@ impl Config {
         given.map(address).collect()
     }
 
-    /// containerd writes the keys in capitals.
+    /// containerd capitalizes the keys, so they are matched in any case.
     fn ports(&self) -> Result<Vec<Published>, Problem> {
         let port = |mapping: &BTreeMap<String, Value>| {
             let get = |key: &str| mapping.iter().find(|(k, _)| k.eq_ignore_ascii_case(key)).map(|(_, value)| value);
@@ -341,5 +343,5 @@ fn parsed<T: std::str::FromStr>(text: Option<&String>, what: &str) -> Result<Opt
 }
 
 fn wrong(what: &str, value: &str) -> Problem {
-    Problem::new(error::CONFIG, format!("{what} {value:?} makes no sense"))
+    Problem::new(error::CONFIG, format!("{what} {value:?} is invalid"))
 }
