@@ -1,4 +1,4 @@
-//! The endpoints of containers, for the plug-ins of CNI and netavark.
+//! Attaches and detaches containers through the daemon's API, for the CNI and netavark plug-ins.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -24,7 +24,7 @@ pub(super) fn attach(daemon: &Client, mut request: api::Attach) -> anyhow::Resul
     };
     request.descriptor = namespace.as_ref().map(AsRawFd::as_raw_fd);
     match daemon.post(&path(&["endpoints"]), &request) {
-        // A daemon of version 0.1 keeps no origins.
+        // A 0.1 daemon refuses the unknown field `origin`.
         Err(e) if request.origin.is_some() && e.is::<Unknown>() => {
             request.origin = None;
             daemon.post(&path(&["endpoints"]), &request)
@@ -41,7 +41,7 @@ pub(super) fn is_of(endpoint: &api::Endpoint, container: &str, ifname: &str) -> 
 
 /// Removes the endpoint of a container that has ended. Succeeds if the endpoint is gone already.
 pub(super) fn detach(daemon: &Client, endpoint: &api::Endpoint) -> anyhow::Result<()> {
-    // No connection can be waited for.
+    // The container has exited, so there are no connections to drain.
     let path = format!("{}?drain=0", path(&["endpoints", &encode(&endpoint.id)]));
     match daemon.delete(&path) {
         Err(e) if endpoints(daemon)?.iter().any(|e| e.id == endpoint.id) => Err(e),
@@ -54,12 +54,14 @@ pub(super) fn protocol(name: &str) -> Option<Protocol> {
     Protocol::named(&name.to_ascii_lowercase())
 }
 
-/// Reads a list of addresses that a container may use besides its own, divided by commas or spaces.
+/// Parses `allow-address`: the source addresses that a container may use besides its own, separated by commas or
+/// spaces.
 pub(super) fn allowed(text: &str) -> Result<Vec<IpNet>, String> {
     text.split([',', ' ']).filter(|part| !part.is_empty()).map(destination).collect()
 }
 
-/// Takes `null` for an empty list or map. Engines are written in Go, which does so.
+/// Deserializes `null` as an empty list or map. The engines are written in Go, which encodes nil slices and maps as
+/// `null`.
 pub(super) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }

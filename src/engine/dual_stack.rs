@@ -1,4 +1,4 @@
-//! `network create --ipv6`, for Podman and for vxmesh's own command line.
+//! Dual-stack networks: `network create --ipv6`, for Podman and for vxmesh's own command line.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -29,7 +29,7 @@ pub(crate) fn create(daemon: &Client, mut request: NetworkCreate) -> anyhow::Res
     added.inspect_err(|_| drop(daemon.delete(&path(&["networks", &network.id])))).context("--ipv6")
 }
 
-/// An IPv6 subnet that no other network has (RFC 4193), made of the network's random id.
+/// A unique local /64 (ULA, RFC 4193), derived from the network's random id.
 fn own_subnet(id: &str) -> IpNet {
     let random = u64::from_str_radix(id.get(..14).unwrap_or_default(), 16).unwrap_or_default();
     let prefix = 0xfd << 56 | random;

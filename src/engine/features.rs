@@ -1,4 +1,4 @@
-//! Features of container engines that fail on kernels without some part.
+//! Maps missing kernel features to the Docker, Podman and Kubernetes features that they break, for `vxmesh doctor`.
 
 use std::path::Path;
 
@@ -6,15 +6,13 @@ use serde::Serialize;
 
 use crate::host::doctor::{Finding, Part};
 
-/// A program with features for container networks.
+/// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Engine {
-    /// vxmesh itself.
     Vxmesh,
     /// Docker, with Swarm and without.
     Docker,
-    /// Podman.
     Podman,
     /// Kubernetes, of any distribution.
     Kubernetes,
@@ -23,7 +21,6 @@ pub enum Engine {
 /// A feature that does not work on this kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Failure {
-    /// The program that has the feature.
     pub engine: Engine,
     /// The feature, as users know it.
     pub feature: &'static str,
@@ -31,7 +28,7 @@ pub struct Failure {
     pub lacks: Part,
     /// Whether the engine reports success all the same.
     pub silent: bool,
-    /// A replacement for this kernel.
+    /// A workaround that works on this kernel.
     pub instead: Option<&'static str>,
 }
 
@@ -50,7 +47,7 @@ const PUBLISH: &str = "docker service: --publish";
 const SWARM: Option<&str> = Some("-d vxmesh:swarm");
 const ATTACH: Option<&str> = Some("vxmesh attach --pid");
 
-/// The first entry is the one of vxmesh.
+/// vxmesh must be the first entry: [`failures`] relies on that.
 const FEATURES: &[Feature] = &[
     feature(Engine::Vxmesh, "vxmesh: all networks", &[Part::Namespaces, Part::Tun], None),
     feature(
@@ -62,7 +59,7 @@ const FEATURES: &[Feature] = &[
     feature(Engine::Docker, "docker network: -d overlay", &[Part::Vxlan], SWARM),
     feature(Engine::Docker, "docker network: --opt encrypted", &[Part::Vxlan, Part::Esp], SWARM),
     feature(Engine::Docker, "docker service: virtual IPs", &[Part::Vxlan, Part::IpVs], SWARM),
-    // Docker's own network `ingress` is of vxlan, except in this context.
+    // Docker's `ingress` network needs the vxlan module; the Docker context `vxmesh` replaces that network.
     feature(Engine::Docker, PUBLISH, &[Part::Vxlan], Some("docker context vxmesh")),
     feature(Engine::Docker, PUBLISH, &[Part::IpVs], SWARM),
     feature(
@@ -88,7 +85,7 @@ pub fn installed() -> Vec<Engine> {
     std::iter::once(Engine::Vxmesh).chain(found.map(|(engine, _)| engine)).collect()
 }
 
-/// Users' PATH often lacks the directories of system programs.
+/// Also searches the sbin directories, which a user's PATH often lacks.
 fn is_program(name: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/local/bin", "/usr/sbin", "/sbin"];
@@ -104,7 +101,7 @@ pub fn failures(engines: &[Engine], findings: &[Finding]) -> Vec<Failure> {
         let lacks = *feature.needs.iter().find(is_missing)?;
         let Feature { engine, name, .. } = *feature;
         let instead = feature.instead.filter(|_| vxmesh_works);
-        // Docker starts the containers of a service, and its commands succeed, without these.
+        // Without IPVS or ESP, Docker still starts a service's containers and reports success.
         let silent = engine == Engine::Docker && matches!(lacks, Part::IpVs | Part::Esp);
         Some(Failure { engine, feature: name, lacks, silent, instead })
     };

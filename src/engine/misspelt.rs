@@ -1,8 +1,8 @@
-//! Finds misspelt keys among those that engines pass on.
+//! Detects typos in the option keys that engines pass to a plug-in.
 //!
 //! Engines, other plug-ins and users put keys of their own beside vxmesh's, so an unknown key alone is no mistake.
 
-/// The shortest beginning of a key that counts as an abbreviation, such as `allow` or `alias`.
+/// The shortest prefix of a key that counts as an abbreviation, such as `allow` or `alias`.
 const MIN_PREFIX: usize = 5;
 
 /// The known key that `key` was probably meant to be. `None` if `key` is known, or like none of them.
@@ -26,7 +26,6 @@ pub(super) fn check<'a>(what: &str, keys: impl IntoIterator<Item = &'a String>, 
     }
 }
 
-/// The refusal of a misspelt key.
 pub(super) fn sentence(what: &str, key: &str, meant: &str) -> String {
     format!("vxmesh has no {what} {key:?}: write {meant:?}, or remove it")
 }

@@ -1,4 +1,5 @@
-//! Container engines: each translates one engine's words into what [`crate::daemon`] does.
+//! Container engine integration: the Docker network and IPAM drivers, the CNI plug-in, and Podman's netavark plug-in.
+//! Each translates its engine's requests into commands of [`crate::daemon`].
 
 pub mod cni;
 mod containers;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use crate::daemon::Control;
 use crate::host::Error;
 
-/// Starts to serve the engines that this host has. To be called on the runtime.
+/// Starts the Docker plug-in, if it is configured. Call this inside the tokio runtime.
 pub fn start(control: &Arc<Control>) -> Result<(), Error> {
     match control.docker() {
         Some(socket) => docker::start(control.clone(), socket.clone()),

@@ -11,12 +11,12 @@ use crate::api;
 use crate::client::{Client, path};
 use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
 
-/// Podman's settings for vxmesh.
+/// vxmesh's drop-in for containers.conf.
 const SETTINGS: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
-/// vxmesh listens at published ports. By default, Podman opens the same ports, to keep other programs out.
+/// By default, Podman binds each published port to reserve it, which would keep vxmesh from listening there.
 const NO_RESERVATION: &str =
     "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
-/// The settings that vxmesh has written have these words.
+/// Identifies a drop-in that vxmesh has written.
 const MARK: &str = "# vxmesh opens the published ports";
 /// Where netavark looks for plug-ins.
 const PLUGINS: [&str; 4] =
@@ -24,7 +24,7 @@ const PLUGINS: [&str; 4] =
 /// The first version in which netavark runs plug-ins.
 const WITH_PLUGINS: (u32, u32) = (4, 5);
 
-/// Makes vxmesh available to Podman, and a network, if one is named. Steps that were taken before are left out.
+/// Makes vxmesh available to Podman, and a network, if one is named. Idempotent.
 pub fn install(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<()> {
     let (version, backend) = version()?;
     match (backend.as_str(), network) {
@@ -33,7 +33,8 @@ pub fn install(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> any
         ),
         ("cni", Some(network)) => cni::install::provide(daemon, network, &[], steps)?,
         _ if !has_plugins(&version) => bail!(
-            "Podman {version} has no plug-ins for networks with netavark: set network_backend = \"cni\" in containers.conf, or update Podman"
+            "Podman {version} has no plug-ins for networks with netavark: \
+             set network_backend = \"cni\" in containers.conf, or update Podman"
         ),
         _ => install_netavark(daemon, network, steps)?,
     }

@@ -1,4 +1,4 @@
-//! The steps of an installation, taken once, and reported on a line each.
+//! Idempotent steps of `vxmesh install` and `vxmesh uninstall`, each reported on one line.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -7,17 +7,17 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 
-/// How steps are taken.
+/// Runs and reports installation steps.
 pub struct Steps<'a> {
     /// Only tell what would be done.
     pub dry_run: bool,
-    /// Takes each line.
+    /// Prints one line of the report.
     pub say: &'a dyn Fn(&str),
 }
 
-/// Makes a link to this program, unless the link exists.
+/// Creates a symlink to this binary, unless it exists.
 pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
-    let program = std::env::current_exe().context("this program has no file")?;
+    let program = std::env::current_exe().context("cannot find the path of the vxmesh binary")?;
     check_own(link, is_own_link(link))?;
     let is_there = fs::read_link(link).is_ok_and(|to| to == program);
     steps.take(&link.display().to_string(), is_there, || {
@@ -28,7 +28,7 @@ pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
     })
 }
 
-/// Whether a file is a link to this program, or to a vxmesh in another place.
+/// Whether a file is a symlink to this binary, or to a vxmesh binary elsewhere.
 pub(super) fn is_own_link(link: &Path) -> bool {
     fs::read_link(link).is_ok_and(|to| {
         to.file_name().is_some_and(|name| name.to_string_lossy().starts_with("vxmesh"))
@@ -51,7 +51,7 @@ pub(super) fn put(file: &Path, text: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Whether a file has the words by which vxmesh knows its own.
+/// Whether a file contains the marker by which vxmesh recognizes its own files.
 pub(super) fn has_mark(file: &Path, mark: &str) -> bool {
     fs::read_to_string(file).is_ok_and(|text| text.contains(mark))
 }

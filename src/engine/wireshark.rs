@@ -1,4 +1,4 @@
-//! `vxmesh install wireshark`: a link by which Wireshark lists containers as interfaces.
+//! `vxmesh install wireshark`: an extcap symlink, through which Wireshark lists containers as capture interfaces.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::steps::{Steps, is_own_link, link, remove};
 
-/// The name of the link. The program answers Wireshark if it runs under this name.
+/// The binary acts as an extcap if it is invoked under this name.
 pub const LINK: &str = "vxmesh-extcap";
 
 /// Makes the link, unless it is there.
@@ -15,7 +15,6 @@ pub fn install(steps: &Steps<'_>) -> anyhow::Result<()> {
     link(&place()?, steps)
 }
 
-/// Removes the link.
 pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     let link = place()?;
     if is_own_link(&link) {
@@ -24,7 +23,7 @@ pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The link's place in the directory that Wireshark names for all users.
+/// The symlink's path in Wireshark's global extcap directory.
 fn place() -> anyhow::Result<PathBuf> {
     let said = Command::new("tshark").args(["-G", "folders"]).output();
     let said = said.context("cannot run tshark, which knows Wireshark's directories: install it first")?;

@@ -53,7 +53,7 @@ fn two_podmans_share_a_network() {
         ("options", json!({ "encrypted": "true" }), "without encrypted=true"),
         ("options", json!({ "vni": "77" }), "with VNI 4096"),
         ("options", json!({ "mtu": "1400" }), "with an MTU of 1450"),
-        ("internal", json!(true), "with a way out"),
+        ("internal", json!(true), "with egress"),
         ("ipv6_enabled", json!(true), "without IPv6"),
     ] {
         let mut other = network.clone();

@@ -1,4 +1,4 @@
-//! `podman network create`. The first host's Podman creates the network for all hosts, and the others take it over.
+//! `podman network create`. The first host's Podman creates the network for all hosts, and the others adopt it.
 
 use anyhow::bail;
 
@@ -26,7 +26,7 @@ pub(super) fn provide(daemon: &Client, asked: &Network) -> anyhow::Result<api::N
     Ok(network)
 }
 
-/// Finds an option that an existing network does not have. Returns how the network is, and the option.
+/// Finds a requested option that the existing network lacks. Returns the network's actual setting, and the flag.
 fn difference(asked: &Network, request: &NetworkCreate, network: &api::Network) -> Option<(String, String)> {
     for subnet in asked.subnets.iter().flatten() {
         let net = subnet.subnet;
@@ -44,7 +44,7 @@ fn difference(asked: &Network, request: &NetworkCreate, network: &api::Network) 
         return Some((format!("with an MTU of {}", network.mtu), "--opt mtu".to_owned()));
     }
     if asked.internal && !network.internal {
-        return Some(("with a way out".to_owned(), "--internal".to_owned()));
+        return Some(("with egress".to_owned(), "--internal".to_owned()));
     }
     if asked.ipv6_enabled && !network.enable_ipv6 {
         return Some(("without IPv6".to_owned(), "--ipv6".to_owned()));

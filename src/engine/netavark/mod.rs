@@ -1,7 +1,7 @@
 //! The netavark plug-in: the network driver `vxmesh` of Podman 4.5 and later.
 //!
 //! netavark runs a plug-in for each container, and names the driver by the plug-in's file. The
-//! [description](https://github.com/containers/netavark/blob/main/plugin-API.md) has the words.
+//! [description](https://github.com/containers/netavark/blob/main/plugin-API.md) defines the protocol.
 
 mod create;
 mod request;
@@ -26,15 +26,15 @@ use crate::core::abridge::abridge;
 pub const DRIVER: &str = "vxmesh";
 /// The name of the directory with netavark's plug-ins.
 pub const DIRECTORY: &str = "netavark";
-/// The most that is read of a request, in bytes.
+/// The size limit of the request on stdin, in bytes.
 const REQUEST: u64 = 1 << 20;
 
-/// Whether netavark or Podman has started this program, by the path in its arguments.
+/// Whether this binary was invoked as a netavark plug-in. `program` is `argv[0]`.
 pub fn is_called(program: &Path) -> bool {
     program.parent().and_then(Path::file_name) == Some(OsStr::new(DIRECTORY))
 }
 
-/// Carries out one call.
+/// Runs one plug-in command: `info`, `create`, `setup` or `teardown`.
 pub fn main() -> ExitCode {
     let mut text = String::new();
     let arguments: Vec<String> = std::env::args().skip(1).collect();

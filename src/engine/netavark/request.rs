@@ -1,4 +1,4 @@
-//! Podman's requests about networks and containers.
+//! The JSON that Podman and netavark pass to the plug-in.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::wire::vxlan::Vni;
 /// The only option of a container on a network.
 const ALLOWED: &str = "allow-address";
 
-/// A network. Podman gets back whatever it has said, with the subnets.
+/// Podman's network definition. `create` returns it with all fields that came in, and with the subnets filled in.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Network {
     pub(super) name: String,
@@ -88,8 +88,8 @@ impl Network {
         Ok(())
     }
 
-    /// Fills in what the daemon has chosen. Podman must choose no addresses, because other hosts would choose
-    /// the same.
+    /// Fills in what the daemon has chosen, and switches Podman's IPAM off: on each host, it would assign the same
+    /// addresses.
     pub(super) fn describe(&mut self, network: &api::Network) {
         let configs = network.ipam.config.iter();
         let subnet = |c: &api::IpamConfig| Subnet { subnet: c.subnet, gateway: Some(c.gateway), lease_range: None };
@@ -102,7 +102,7 @@ impl Network {
     }
 }
 
-/// A container on a network.
+/// The input of `setup` and `teardown`.
 #[derive(Debug, Deserialize)]
 pub(super) struct Call {
     container_id: String,
@@ -135,7 +135,7 @@ struct PortMapping {
     host_ip: String,
     /// One protocol, or several with commas between them.
     protocol: String,
-    /// The number of ports, from the two on.
+    /// The number of consecutive ports, starting at `host_port` and `container_port`.
     range: u16,
 }
 
