@@ -4,5 +4,4 @@ use std::net::Ipv4Addr;
 
 /// The address of the resolver in every sandbox, as in Docker.
 pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The port of the resolver.
 pub(super) const PORT: u16 = 53;

@@ -1,9 +1,8 @@
-//! Names in the sandboxes of a container engine, beside the engine's own resolver.
+//! DNS in a Docker container, in front of Docker's own embedded resolver.
 //!
-//! The engine's resolver knows the containers of one host. The engine's firewall rules lead questions
-//! for 127.0.0.11, port 53, to another port, where its resolver listens. A rule before those leads
-//! datagrams to a port of ours: we answer what the cluster knows, and ask the engine's resolver
-//! everything else. Port 53 itself stays free for a DNS server in the container.
+//! Docker's resolver knows only the containers of one host. Docker DNATs 127.0.0.11:53 to the port where its resolver
+//! listens. Our DNAT rule comes before that one, and redirects UDP to a port of ours: we answer what the cluster knows,
+//! and forward everything else to Docker's resolver. Port 53 itself stays free for a DNS server in the container.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,26 +20,25 @@ use super::sockets::{BATCH, DATAGRAM, PAUSE};
 use crate::core::names::{LARGEST_QUESTION, Verdict};
 use crate::host::error::{Error, failed};
 
-/// How many questions of a sandbox may wait for the engine. A new question replaces the oldest.
+/// How many queries of a sandbox may wait for the engine. A new query replaces the oldest.
 const WAITING: usize = 512;
 /// The longest answer that the engine may give.
 const LARGEST_ANSWER: usize = 4096;
-/// Where a message has its id, and the code of an answer.
+/// The offsets of the ID and of RCODE's byte in the DNS header (RFC 1035, section 4.1.1).
 const ID: std::ops::Range<usize> = 0..2;
 const CODE: usize = 3;
-/// The code of our answer to questions that the engine may know more about.
+/// Our RCODE for queries that the engine may know more about.
 const REFUSED: u8 = 5;
 
-/// The open sockets.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    /// Receives questions from the sandbox's programs.
+    /// Receives queries from the sandbox's processes.
     clients: std::net::UdpSocket,
-    /// Sends questions to the engine's resolver.
+    /// Sends queries to the engine's resolver.
     engine: std::net::UdpSocket,
 }
 
-/// A question that the engine has been asked.
+/// A query that was forwarded to the engine. Its index in the table replaces `id` on the wire.
 #[derive(Clone, Copy)]
 struct Asked {
     client: SocketAddr,
@@ -63,8 +61,8 @@ impl Sockets {
             to_engine.set_nonblocking(true)?;
             io::Result::Ok(Sockets { clients, engine: to_engine })
         };
-        let sockets = bound().map_err(failed("names of other hosts are not served"))?;
-        let port = sockets.clients.local_addr().map_err(failed("names have no port"))?.port();
+        let sockets = bound().map_err(failed("cannot open DNS sockets in the container"))?;
+        let port = sockets.clients.local_addr().map_err(failed("cannot read the DNS socket's port"))?.port();
         match nftables {
             Some(nftables) => nftables.lead_to(port)?,
             None => iptables::lead_to(port)?,
@@ -120,7 +118,7 @@ impl Sockets {
     }
 }
 
-/// Leaves all questions to the engine's resolver again. Call this on a thread in the sandbox's namespace.
+/// Leaves all queries to the engine's resolver again. Call this on a thread in the sandbox's namespace.
 pub(super) fn withdraw() -> Result<(), Error> {
     match Nftables::of_engine() {
         Some(nftables) => nftables.withdraw(),

@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The directory with a directory for each namespace.
 pub(crate) const ALL: &str = "/etc/netns";
-/// The sticky bit marks an /etc/netns that vxmesh has made. Another daemon on this machine may be its last user.
+/// The sticky bit marks an /etc/netns that vxmesh has made. Another daemon on this host may be its last user.
 const MARK: u32 = 0o1000;
 
 /// The namespace's directory that a file is in; `None` for files elsewhere.
@@ -23,7 +23,7 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(MARK | 0o777).create(parent)?;
         fs::create_dir_all(dir)
     };
-    // The first attempt fails if another daemon on this machine removes /etc/netns meanwhile.
+    // The first attempt fails if another daemon on this host removes /etc/netns meanwhile.
     attempt().or_else(|_| attempt())
 }
 

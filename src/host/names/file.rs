@@ -1,8 +1,8 @@
-//! Files in directories that a container's owner can change.
+//! Symlink-safe access to files in directories that a container's owner controls.
 //!
-//! The daemon is root, so a link in place of the file or of a directory above it could lead to any
-//! file of the host. No link is followed: a file is opened from `/` downwards, one directory after
-//! the other. The owner can still replace the file with another of its own files.
+//! The daemon is root, so a symlink in place of the file, or of a directory above it, could lead to any file of the
+//! host. No symlink is followed: the path is walked from `/` with openat(2) and O_NOFOLLOW. The owner can still replace
+//! the file with another of its own files.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, unlinkat};
 
-/// Longer files are something else.
+/// A larger file is no resolv.conf.
 const LARGEST: u64 = 1 << 16;
 
 /// A file's directory, open, and the file's name in it.
@@ -47,7 +47,7 @@ impl Place<'_> {
     }
 
     fn open(&self, flags: OFlags) -> io::Result<File> {
-        // A FIFO must not keep the daemon waiting.
+        // O_NONBLOCK: open(2) of a FIFO would block.
         let flags = flags | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = File::from(openat(&self.directory, self.name, flags, Mode::empty())?);
         match file.metadata()?.is_file() {
@@ -96,7 +96,6 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-/// Removes a file.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     let place = Place::find(path)?;
     Ok(unlinkat(&place.directory, place.name, AtFlags::empty())?)

@@ -1,4 +1,5 @@
-//! The rule in a sandbox whose engine uses iptables. Call these functions on a thread in the sandbox's namespace.
+//! The DNAT rule for DNS in a sandbox whose engine uses iptables. Call these functions on a thread in the sandbox's
+//! namespace.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -9,16 +10,16 @@ use crate::host::error::{Error, failed};
 /// The chain of Docker's rules.
 const CHAIN: &str = "DOCKER_OUTPUT";
 
-/// Leads the sandbox's questions to a port.
+/// Redirects the sandbox's queries to a port.
 pub(super) fn lead_to(port: u16) -> Result<(), Error> {
     let target = format!("--to-destination {ADDRESS}:{port}");
-    // Do this first: the container's program may ask already.
+    // Insert before deleting: the container may already be sending queries.
     iptables(&format!("-I OUTPUT -d {ADDRESS}/32 -p udp --dport {PORT} -j DNAT {target}"))?;
-    // The daemon before this one has left a rule.
+    // Delete the previous daemon's rule.
     delete(|rule| !rule.ends_with(&target))
 }
 
-/// Leaves the questions to the engine.
+/// Leaves the queries to the engine.
 pub(super) fn withdraw() -> Result<(), Error> {
     delete(|_| true)
 }
@@ -31,7 +32,7 @@ fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
     chosen.try_for_each(|rule| iptables(&rule.replacen("-A", "-D", 1)).map(drop))
 }
 
-/// The address to which the engine's rules lead questions.
+/// The target of the engine's own DNAT rule for UDP.
 pub(super) fn resolver_of_engine() -> Result<SocketAddr, Error> {
     let rules = iptables(&format!("-S {CHAIN}"))?;
     let of_datagrams = rules.lines().filter(|rule| rule.contains("-p udp"));
@@ -45,7 +46,7 @@ pub(super) fn resolver_of_engine() -> Result<SocketAddr, Error> {
 fn iptables(arguments: &str) -> Result<String, Error> {
     let mut command = Command::new("iptables");
     command.args(["--wait", "--table", "nat"]).args(arguments.split(' '));
-    // The usual place may be read-only for a service.
+    // The default lock file may be read-only for a systemd service.
     command.env("XTABLES_LOCKFILE", "/run/vxmesh/xtables.lock");
     let output = command.output().map_err(failed("cannot run iptables"))?;
     if output.status.success() {

@@ -1,4 +1,4 @@
-//! Looks a name up as a container's program would, for `vxmesh explain`.
+//! Resolves a name as a container would, for `vxmesh explain`.
 
 use std::net::IpAddr;
 
@@ -11,15 +11,16 @@ use crate::core::names::{Transport, Verdict};
 /// Why a name has no address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unresolved {
-    /// The cluster has answered so.
+    /// The cluster's DNS has no such record.
     Inside,
-    /// The resolvers outside have answered so.
+    /// The upstream resolvers have no such record.
     Outside,
-    /// The resolvers outside do not answer.
+    /// The upstream resolvers time out or fail.
     Silence,
 }
 
-/// The IPv4 addresses of a name, or else its IPv6 addresses. An engine's own resolver asks outside if this one refuses.
+/// The IPv4 addresses of a name, or else its IPv6 addresses. An engine's own resolver asks upstream if ours answers
+/// REFUSED.
 pub(crate) async fn look_up(
     service: &Service,
     (asker, is_of_engine): (&Asker, bool),

@@ -1,19 +1,20 @@
-//! DNS in the sandboxes: sockets at 127.0.0.11, port 53, and questions to upstream resolvers.
+//! The embedded DNS server for service discovery: listens at 127.0.0.11:53 in each container's network namespace
+//! (sandbox), and forwards other queries to upstream resolvers.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `address` | 127.0.0.11, port 53 |
-//! | `beside` | the sockets beside the resolver of a container engine |
-//! | `iptables`, `nftables` | the rule that leads questions there, in the engine's kind of firewall |
+//! | `beside` | DNS in front of Docker's own resolver |
+//! | `iptables`, `nftables` | the DNAT rule for that, in the engine's kind of firewall |
 //! | `directory` | /etc/netns/NAME, where `ip netns exec` takes files from |
-//! | `file` | files that a container's owner can replace |
+//! | `file` | symlink-safe access to a container's files |
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
-//! | `redirect` | leads questions to the sockets, so that they need not hold port 53 |
+//! | `redirect` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
-//! | `lookup` | asks as a container would |
+//! | `lookup` | resolves a name as a container would |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
-//! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and put back |
+//! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and restored |
 //!
 //! All sockets are served on the daemon's runtime.
 
@@ -54,11 +55,11 @@ use crate::core::node::{self, NamespaceId, Sandbox};
 use crate::core::plan::PortId;
 use crate::core::tables::{Id, Network, Tables};
 
-/// The asker behind each TAP, and its network's MTU. On the host's own TAP, the address of the
-/// gateway identifies the network.
+/// The DNS client behind each TAP, and its network's MTU. On the host's own TAP, the gateway's address identifies the
+/// network.
 type Ports = BTreeMap<(PortId, Option<IpAddr>), (Asker, u16)>;
 
-/// The DNS of all sandboxes.
+/// The DNS server of all sandboxes.
 #[derive(Debug)]
 pub(crate) struct NameServer {
     pub(crate) service: Arc<Service>,
@@ -72,7 +73,7 @@ pub(crate) struct NameServer {
 #[derive(Debug)]
 struct Served {
     servers: BTreeMap<NamespaceId, Server>,
-    /// The served sandboxes of container engines, each with a rule of ours.
+    /// The served sandboxes of container engines, each with a DNAT rule of ours.
     ruled: BTreeMap<NamespaceId, Sandbox>,
     /// The files that were written, by their paths.
     files: BTreeMap<PathBuf, Written>,
@@ -81,7 +82,6 @@ struct Served {
 /// The DNS that an attached sandbox needs.
 #[derive(Debug)]
 pub(crate) struct Wanted {
-    /// Where the sandbox is.
     pub(crate) sandbox: Sandbox,
     /// Whether a container engine has a resolver there.
     pub(crate) engine: bool,
@@ -116,7 +116,7 @@ impl NameServer {
         self.follow_host();
     }
 
-    /// Uses the present resolvers of the host.
+    /// Applies the configured resolvers, or else rereads the host's resolv.conf.
     pub(crate) fn follow_host(&self) {
         self.service.set_upstreams(match &self.resolvers.load()[..] {
             [] => resolv::of_host(),
@@ -124,7 +124,7 @@ impl NameServer {
         });
     }
 
-    /// Gives each sandbox the names of its networks.
+    /// Publishes each client's view: the zones of its networks.
     pub(crate) fn publish(&self, host: &mut node::Host) {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
         let known = host.tables.known_names();
@@ -174,19 +174,19 @@ impl NameServer {
         self.service.publish(views);
     }
 
-    /// Returns the asker behind a TAP, and the largest packet for this asker.
+    /// Returns the DNS client behind a TAP, and its MTU.
     pub(crate) fn asker_at(&self, port: PortId, gateway: IpAddr) -> Option<(Asker, u16)> {
         let ports = self.ports.load();
         ports.get(&(port, None)).or_else(|| ports.get(&(port, Some(gateway)))).cloned()
     }
 
-    /// The counters of answered, forwarded and dropped questions.
+    /// The counters of answered, forwarded and dropped queries.
     pub(crate) fn counters(&self) -> [(&'static str, u64); 7] {
         self.service.counters()
     }
 
-    /// Serves names in these sandboxes, and in no other. Returns the reasons for failures. Blocks, in the
-    /// sandboxes' namespaces.
+    /// Serves DNS in these sandboxes, and in no other. Returns the reasons for failures. Blocks, in the sandboxes'
+    /// namespaces.
     pub(crate) fn serve(
         &self,
         store: &Store,
@@ -260,7 +260,7 @@ impl NameServer {
 
     fn open_sockets(&self, runtime: &Handle, identity: NamespaceId, wanted: &Wanted) -> Result<Server, Error> {
         let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
-            return Err(Error::Failed("names are not served in a sandbox that the daemon cannot find".to_owned()));
+            return Err(Error::Failed("cannot serve DNS: the container's network namespace is not found".to_owned()));
         };
         let (service, asker) = (self.service.clone(), Asker::Sandbox(identity));
         Ok(if wanted.engine {
@@ -279,11 +279,11 @@ pub(crate) fn try_sockets() {
     drop(sockets::Sockets::open());
 }
 
-/// Gives a sandbox's questions back to its engine. The container may go on running, on other networks.
+/// Gives a sandbox's queries back to its engine. The container may go on running, on other networks.
 fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
     let namespace = netns::find(sandbox, identity);
     if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(beside::withdraw))) {
-        tracing::warn!("a container that has left its networks may find no names: {e}");
+        tracing::warn!("cannot remove the DNAT rule for DNS, so DNS may fail in a detached container: {e}");
     }
 }
 

@@ -1,5 +1,5 @@
-//! The rule in a sandbox whose engine uses nftables, as Docker 29 can. The host may lack the programs nft and iptables,
-//! so this module speaks netlink (linux/netfilter/nf_tables.h). In the words of nft, the module makes:
+//! The DNAT rule for DNS in a sandbox whose engine uses nftables, as Docker 29 can. The host may lack the nft and
+//! iptables commands, so this module speaks netlink (linux/netfilter/nf_tables.h). In nft's syntax, it creates:
 //!
 //! ```text
 //! table ip vxmesh {
@@ -10,7 +10,8 @@
 //! }
 //! ```
 //!
-//! Programs ask from 127.0.0.1. The daemon asks from 127.0.0.11, so the engine's rule gets the daemon's questions.
+//! Applications send from 127.0.0.1. The daemon sends from 127.0.0.11, so its forwarded queries skip this rule, and
+//! match the engine's.
 
 use std::io::{self, Read};
 
@@ -27,7 +28,7 @@ const TABLE: &str = "vxmesh";
 const CHAIN: &str = "names";
 /// Just before Docker's chain.
 const PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
-/// Bytes of a netlink message's header.
+/// The size of `struct nlmsghdr`.
 const HEADER: usize = 16;
 
 /// A connection to the nftables of one namespace.
@@ -43,12 +44,12 @@ impl Nftables {
         Some(nftables)
     }
 
-    /// Leads the sandbox's questions to a port. Replaces the rule of an earlier daemon in the same transaction.
+    /// Redirects the sandbox's queries to a port. Replaces the rule of an earlier daemon in the same transaction.
     pub(super) fn lead_to(&self, port: u16) -> Result<(), Error> {
         self.commit(&[deletion(), table(libc::NFT_MSG_NEWTABLE, TABLE), chain(), rule(port)])
     }
 
-    /// Leaves the questions to the engine.
+    /// Leaves the queries to the engine.
     pub(super) fn withdraw(&self) -> Result<(), Error> {
         self.commit(&[deletion()])
     }
@@ -56,13 +57,13 @@ impl Nftables {
     fn commit(&self, requests: &[Vec<u8>]) -> Result<(), Error> {
         let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END].map(|kind| message(kind, 0, &[]));
         let sent = self.send(&[begin, requests.concat(), end].concat());
-        sent.map_err(failed("cannot change the rule for names in the container's nftables"))
+        sent.map_err(failed("cannot change the DNAT rule for DNS in the container's nftables"))
     }
 
     /// Sends requests, and returns the first error. The kernel answers before the call to send returns.
     fn send(&self, requests: &[u8]) -> io::Result<()> {
         self.0.send(requests)?;
-        // The kernel drops the rest of each answer.
+        // Read only the header and the errno: the kernel truncates each message to the buffer.
         let mut answer = [0; HEADER + 4];
         loop {
             match (&self.0).read_exact(&mut answer) {
@@ -95,6 +96,7 @@ fn chain() -> Vec<u8> {
 fn rule(port: u16) -> Vec<u8> {
     let (ip, udp) = (libc::NFT_PAYLOAD_NETWORK_HEADER, libc::NFT_PAYLOAD_TRANSPORT_HEADER);
     let expressions = [
+        // Source address, destination address, protocol, destination port.
         compare((ip, 12), libc::NFT_CMP_NEQ, &ADDRESS.octets()),
         compare((ip, 16), libc::NFT_CMP_EQ, &ADDRESS.octets()),
         compare((ip, 9), libc::NFT_CMP_EQ, &[protocol::UDP]),
@@ -113,7 +115,7 @@ fn compare((header, offset): (c_int, c_int), operator: c_int, bytes: &[u8]) -> V
     [expression("payload", &load), expression("cmp", &test)].concat()
 }
 
-/// Translates the packet's destination.
+/// DNAT to our address and `port`.
 fn translate(port: u16) -> Vec<u8> {
     let load = |register, bytes: &[u8]| expression("immediate", &[number(1, register), value(2, bytes)]);
     let (of_address, of_port) = (libc::NFT_REG_1, libc::NFT_REG_2);

@@ -1,9 +1,8 @@
-//! Leads questions for 127.0.0.11, port 53, to sockets with other ports. Port 53 stays free, so that
-//! a DNS server in the container can listen at 0.0.0.0:53.
+//! Steers DNS queries for 127.0.0.11:53 to sockets on other ports, with BPF sk_lookup. Port 53 stays free, so that a
+//! DNS server in the container can bind 0.0.0.0:53.
 //!
-//! The kernel runs a BPF program when it looks for the socket of a packet (sk_lookup, since Linux
-//! 5.9). A connection then has port 53 by itself. Datagrams would leave from the socket's own port,
-//! so a raw socket sends them.
+//! The kernel runs the program when it looks up a packet's socket (since Linux 5.9). An accepted TCP connection then
+//! has port 53 by itself. UDP replies would leave from the socket's own port, so a raw socket sends them.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +17,7 @@ use crate::dataplane::bpf::{self, Instruction, Kind, NewMap, op};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
-/// A program that chooses sockets.
+/// BPF_PROG_TYPE_SK_LOOKUP, and the attach type BPF_SK_LOOKUP.
 const SK_LOOKUP: Kind = Kind(30, 36);
 
 /// The redirection in one namespace, until this value is dropped.
@@ -29,7 +28,7 @@ pub(super) struct Redirect {
 }
 
 impl Redirect {
-    /// Leads questions to these sockets. Call this on a thread in the sandbox's namespace.
+    /// Steers queries to these sockets. Call this on a thread in the sandbox's namespace.
     ///
     /// # Errors
     /// The kernel's error, if it has no such programs or refuses them to this process.
@@ -38,7 +37,7 @@ impl Redirect {
         bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
         bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
         let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd()))?;
-        // The protocol says that the messages have their IP headers.
+        // IPPROTO_RAW implies IP_HDRINCL: we write the IP header (raw(7)).
         let sender = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
         sender.set_nonblocking(true)?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
@@ -56,7 +55,7 @@ impl Redirect {
     }
 }
 
-/// Makes a map of sockets. Each has the number of its protocol as the key.
+/// Creates a BPF_MAP_TYPE_SOCKMAP, keyed by IP protocol number.
 fn make_map() -> io::Result<OwnedFd> {
     const SOCKMAP: u32 = 15;
     let entries = u32::from(protocol::UDP) + 1;

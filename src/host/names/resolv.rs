@@ -1,8 +1,8 @@
 //! resolv.conf(5): reads the host's resolvers, and sets the resolver of sandboxes to 127.0.0.11.
 //!
-//! A sandbox's file is written in place, because engines and `ip netns exec` mount the file itself,
-//! not its name, over /etc/resolv.conf. The daemon stores the old text before overwriting it, and
-//! restores it when the last endpoint goes, unless somebody has changed the file meanwhile.
+//! A sandbox's file is written in place, because engines and `ip netns exec` bind-mount its inode over
+//! /etc/resolv.conf. The daemon stores the old text before overwriting it, and restores it when the last endpoint goes,
+//! unless somebody has changed the file meanwhile.
 //!
 //! A namespace under /run/netns has its file in a [`directory`] under /etc/netns. Other files may
 //! be in a container's own directories, so [`file`] opens them.
@@ -23,7 +23,6 @@ use crate::core::names::{DOMAIN, forward};
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 
-/// The file with the resolvers of the host's programs.
 const HOST: &str = "/etc/resolv.conf";
 /// Where systemd-resolved, NetworkManager and Debian's dnsmasq list the resolvers that they ask.
 const BEHIND_STUB: [&str; 3] =
@@ -33,7 +32,7 @@ const HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
 const MOST: usize = 8;
 
-/// A file that was written.
+/// The stored record of a resolv.conf that the daemon has overwritten.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Written {
     /// The old text; `None` if there was no file.
@@ -44,8 +43,8 @@ pub(crate) struct Written {
     made_directory: bool,
 }
 
-/// The host's resolvers, in order. One on a loopback address works too, because the daemon asks
-/// from the host's namespace. If no resolver listens there, the kernel reports that at once.
+/// The host's resolvers, in order. One on a loopback address works too, because the daemon asks from the host's
+/// namespace. If no resolver listens there, the query fails at once with ECONNREFUSED.
 pub(crate) fn of_host() -> Vec<SocketAddr> {
     resolvers_in(&hosts_text())
 }
@@ -82,7 +81,7 @@ fn resolver(text: &str) -> Option<SocketAddr> {
     }
 }
 
-/// The words behind a keyword, if the line has it.
+/// The words after a keyword, if the line has it.
 fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a str>> {
     let mut words = line.split_whitespace();
     (words.next()? == keyword).then_some(words)
@@ -93,7 +92,8 @@ pub(crate) fn place(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
     let Some(path) = &request.resolv_conf else { return Ok(of_namespace(&request.sandbox)) };
     if matches!(request.sandbox, Sandbox::Tap(_)) {
         return Err(Error::invalid(
-            "a TAP on the host has no resolv.conf: leave --resolv-conf out, and set up the resolver of the virtual machine",
+            "a TAP on the host has no resolv.conf: leave --resolv-conf out, and set up the resolver of the virtual \
+             machine",
         ));
     }
     let path = PathBuf::from(path);
@@ -120,7 +120,7 @@ fn of_namespace(sandbox: &Sandbox) -> Option<PathBuf> {
 
 /// Writes a sandbox's file, and stores what it was before.
 pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Written>) -> Result<(), Error> {
-    let unwritten = || failed(format!("{} does not name {ADDRESS}", path.display()));
+    let unwritten = || failed(format!("cannot write nameserver {ADDRESS} to {}", path.display()));
     let before = file::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
     // Without a file of its own, the sandbox has used the host's.
     let seen = before.clone().unwrap_or_else(hosts_text);
@@ -161,7 +161,7 @@ pub(crate) fn put_back(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf,
     written.remove_directory(path);
     // Delete the record last: after a crash before this line, the next daemon repeats all of it.
     store.commit(|c| c.delete(store::RESOLV_CONFS, &path.to_string_lossy()))?;
-    undone.map_err(failed(format!("{} still names {ADDRESS}", path.display())))
+    undone.map_err(failed(format!("cannot restore {}, which still names {ADDRESS}", path.display())))
 }
 
 impl Written {
@@ -186,11 +186,12 @@ impl Written {
 ///
 /// | library | reads | a name without a dot is looked up |
 /// | --- | --- | --- |
-/// | musl | the first `ndots` | in the search domains, of which the cluster's is the first, then as it is; with `ndots:0`, only as it is |
+/// | musl | the first `ndots` | in the search domains, then as it is; with `ndots:0`, only as it is |
 /// | others | the last `ndots` | as it is, then in the search domains |
 ///
-/// musl never uses the search domains for a name with `ndots` dots or more, so the first `ndots` is the user's, if
-/// that is higher than 1. The other libraries try them for every name that is not found as it is.
+/// The cluster's search domain comes first. musl never uses the search domains for a name with `ndots` dots or more, so
+/// the first `ndots` is the user's, if that is higher than 1. The other libraries try them for every name that is not
+/// found as it is.
 fn text(seen: &str) -> String {
     // The last line with search domains counts, as in the C library.
     let last = seen.lines().rev().find_map(|line| words(line, "search").or(words(line, "domain")));
@@ -219,7 +220,8 @@ mod tests {
 
     #[test]
     fn search_domains_and_options_stay() {
-        let seen = "# of the host\nnameserver 192.0.2.1\nsearch a.example\nsearch b.example c.example\noptions ndots:5 timeout:1\noptions rotate\n";
+        let seen = "# of the host\nnameserver 192.0.2.1\nsearch a.example\nsearch b.example c.example\n\
+                    options ndots:5 timeout:1\noptions rotate\n";
         let text = text(seen);
         assert!(text.lines().any(|l| l == "nameserver 127.0.0.11"), "{text}");
         assert!(text.lines().any(|l| l == "search vxmesh.internal b.example c.example"), "{text}");

@@ -1,4 +1,4 @@
-//! Answers the questions of all sandboxes, and forwards some to upstream resolvers.
+//! Answers the DNS queries of all sandboxes from the published zones, and forwards the rest to upstream resolvers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,18 +16,18 @@ use crate::core::names::{self, Transport, Verdict, View};
 use crate::core::node::NamespaceId;
 use crate::core::tables::Id;
 
-/// The sender of a question.
+/// The sender of a query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Asker {
     /// A sandbox, by its own socket.
     Sandbox(NamespaceId),
     /// An endpoint, by its network's gateway.
     Endpoint(Id),
-    /// A program on this host, by a network's gateway.
+    /// A process on this host, by a network's gateway.
     Programs(Id),
 }
 
-/// Answers questions. Lives as long as the daemon.
+/// Answers queries. Lives as long as the daemon.
 #[derive(Debug)]
 pub(crate) struct Service {
     views: ArcSwap<BTreeMap<Asker, View>>,
@@ -61,7 +61,7 @@ impl Default for Service {
 }
 
 impl Service {
-    /// Replaces the names that each asker sees.
+    /// Replaces each client's view.
     pub(crate) fn publish(&self, views: BTreeMap<Asker, View>) {
         self.views.store(views.into());
     }
@@ -100,8 +100,8 @@ impl Service {
         verdict
     }
 
-    /// Takes a question for the upstream resolvers. If this asker or all askers have too many
-    /// there, the error is the answer for the client.
+    /// Admits a query for forwarding. If this client, or all clients together, have too many in flight, the error is
+    /// the response to send.
     pub(crate) fn begin(&self, asker: Asker, question: Vec<u8>) -> Result<Pending<'_>, Vec<u8>> {
         let begun = self.forwarder().begin(self.now(), asker, question);
         if let Err(refusal) = &begun {
@@ -122,7 +122,7 @@ impl Service {
     }
 }
 
-/// A question on its way upstream. Dropping it makes room for another, also when its sandbox goes.
+/// A query in flight to upstream resolvers. Dropping it frees its slot, also when its sandbox goes away.
 pub(crate) struct Pending<'a> {
     service: &'a Service,
     question: Question<Asker>,
@@ -132,7 +132,7 @@ impl Pending<'_> {
     /// Asks one resolver after the other. Returns the answer for the client.
     pub(crate) async fn forward(mut self, transport: Transport) -> Vec<u8> {
         let (service, mut is_silent) = (self.service, true);
-        // An id that can be guessed would be worse than no answer.
+        // Without randomness, give up: a predictable query ID invites spoofed responses (RFC 5452).
         while let Some(id) = random() {
             let attempt = service.forwarder().next(service.now(), &mut self.question, id as u16);
             let Some(attempt) = attempt else { break };

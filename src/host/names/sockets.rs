@@ -1,4 +1,4 @@
-//! A sandbox's sockets: opened in its namespace, served until they are dropped.
+//! A sandbox's UDP and TCP sockets for DNS: opened in its namespace, served until they are dropped.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,21 +22,20 @@ use crate::dataplane::fallback::Feature;
 use crate::host::error::{Error, failed};
 use crate::host::netlink::Netlink;
 
-/// A container's loopback interface carries datagrams of this size whole.
+/// A container's loopback interface carries datagrams of this size without fragmentation.
 pub(crate) const DATAGRAM: Transport = Transport::Datagram(LARGEST_DATAGRAM);
-/// Questions answered in a row before other sandboxes have their turn.
+/// Queries that are handled before the task yields to other sandboxes.
 pub(crate) const BATCH: usize = 16;
-/// The most connections of one sandbox. Others wait in the kernel's queue.
+/// TCP connections per sandbox. Others wait in the listen backlog.
 const CONNECTIONS: usize = 16;
-/// How long a connection may take to bring a question, or to take an answer.
+/// How long a connection may take to bring a query, or to take an answer.
 const SLOWEST: Duration = Duration::from_secs(5);
-/// The pause after the system had no descriptor for a connection.
+/// The backoff after a socket error, such as EMFILE from accept(2).
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-/// How long a dropped server may take to end. The end comes at once, unless the runtime's own
-/// thread waits for it.
+/// How long [`Server::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's own
+/// thread.
 const END: Duration = Duration::from_secs(1);
 
-/// The open sockets.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     udp: std::net::UdpSocket,
@@ -57,7 +56,7 @@ impl Sockets {
             tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{PORT}: {why}");
             Feature::BpfSkLookup.note_missing(&why);
             Sockets::bind(PORT)
-                .map_err(failed(format!("names are not served at {ADDRESS}:{PORT}; end what else listens there")))
+                .map_err(failed(format!("cannot serve DNS at {ADDRESS}:{PORT}; end what else listens there")))
         })
     }
 
@@ -70,7 +69,7 @@ impl Sockets {
                 let clients = Clients { socket: udp, redirect: self.redirect };
                 tokio::join!(datagrams(&service, &asker, &clients), connections(&service, &asker, &tcp));
             }
-            (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot serve names: {e}"),
+            (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
         }
     }
 
@@ -137,7 +136,7 @@ impl Drop for Server {
 
 async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
     let mut buffer = vec![0; LARGEST_QUESTION + 1];
-    // The forwarder limits the number of waiting questions.
+    // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -181,8 +180,7 @@ async fn connections(service: &Service, asker: &Asker, listener: &TcpListener) {
     }
 }
 
-/// One question after the other (RFC 7766), until the client has no more, is too
-/// slow, or sends something else.
+/// Serves one query after the other (RFC 7766), until the client closes, times out, or sends something else.
 async fn converse(service: &Service, asker: &Asker, mut stream: TcpStream) {
     loop {
         let question = timeout(SLOWEST, read_message(&mut stream, LARGEST_QUESTION)).await;

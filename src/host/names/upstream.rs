@@ -1,4 +1,4 @@
-//! One exchange with an upstream resolver, from the daemon's own namespace.
+//! Sends one DNS query to an upstream resolver, from the daemon's own namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,14 +9,12 @@ use super::framing::{read_message, write_message};
 use crate::core::names::Transport;
 use crate::core::names::forward::{Attempt, Heard};
 
-/// The longest datagram that is read as an answer; we ask for 1232 bytes at most.
+/// The receive buffer. We advertise an EDNS payload size of 1232 bytes at most.
 const LARGEST: usize = 4096;
-/// After this many datagrams that are no answer, a resolver counts as failed: somebody may be
-/// guessing ids.
+/// After this many datagrams that are no answer, a resolver counts as failed: an attacker may be guessing query IDs.
 const MOST_NOISE: usize = 32;
 
-/// Sends a question. `judge` decides what each reply is. An error means that the resolver could not
-/// be reached.
+/// Sends a query. `judge` decides what each reply is. An error means that the resolver could not be reached.
 pub(crate) async fn exchange(
     transport: Transport,
     attempt: &Attempt,
@@ -28,8 +26,8 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Asks from a new socket, and so from a random port. The socket is connected: the kernel then
-/// drops datagrams from other addresses, and reports if no resolver listens.
+/// Asks from a new socket, and so from a random port. The socket is connected: the kernel then drops datagrams from
+/// other addresses, and reports an ICMP port unreachable as ECONNREFUSED.
 async fn by_datagram(attempt: &Attempt, mut judge: impl FnMut(Vec<u8>) -> Heard) -> io::Result<Heard> {
     let any = match attempt.upstream.ip() {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
