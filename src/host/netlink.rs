@@ -31,38 +31,36 @@ use super::error::{Error, failed};
 use crate::wire::mac::Mac;
 pub use routes::Route;
 
-/// The alias of interfaces that vxmesh has made. `ip link` shows it.
+/// The IFLA_IFALIAS that marks vxmesh's interfaces. `ip link` shows it.
 const ALIAS: &str = "vxmesh";
 
 type Answer = NetlinkMessage<RouteNetlinkMessage>;
 
-/// A connection to the kernel's tables.
+/// An rtnetlink socket.
 #[derive(Debug)]
 pub struct Netlink {
     runtime: Runtime,
     handle: Handle,
 }
 
-/// An interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The interface's index in this namespace.
     pub index: u32,
     /// The interface's name.
     pub name: String,
-    /// The Ethernet address, if there is one.
     pub mac: Option<Mac>,
     /// The MTU in bytes.
     pub mtu: u32,
-    /// Whether the interface is up.
+    /// IFF_UP.
     pub up: bool,
-    /// Whether the interface has a carrier, and passes frames.
+    /// Whether the operational state is IF_OPER_UP.
     pub operational: bool,
-    /// Whether the interface is up and has a carrier (IFF_LOWER_UP). Unlike `operational`, this holds for tunnels and `lo`.
+    /// Whether the interface is up and has a carrier (IFF_LOWER_UP). Unlike `operational`, this holds for tunnels and
+    /// `lo`.
     pub carrier: bool,
     /// Whether the interface leads nowhere, as `lo` and dummy interfaces do. Routed hosts have their address on one.
     pub dead_end: bool,
-    /// The alias that somebody has given to the interface.
+    /// IFLA_IFALIAS.
     pub alias: Option<String>,
 }
 
@@ -76,7 +74,7 @@ impl Link {
 /// An address of this namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The interface that has it.
+    /// The ifindex.
     pub index: u32,
     /// The address with its prefix length.
     pub net: IpNet,
@@ -91,7 +89,6 @@ pub struct Address {
 pub struct Setup {
     /// The interface's name.
     pub ifname: String,
-    /// The MAC.
     pub mac: Mac,
     /// The MTU in bytes.
     pub mtu: u16,
@@ -118,7 +115,7 @@ impl Netlink {
         Ok(Netlink { runtime, handle })
     }
 
-    /// Waits for an answer. The box keeps the runtime's code from being compiled for each request.
+    /// Blocks on a request. The box keeps `block_on` from being monomorphized for each request.
     fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
         let answer: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(answer);
         self.runtime.block_on(answer)
@@ -142,7 +139,6 @@ impl Netlink {
         }
     }
 
-    /// All interfaces.
     pub fn links(&self) -> Result<Vec<Link>, Error> {
         let all = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
         let one = |message| match message {
@@ -152,7 +148,7 @@ impl Netlink {
         Ok(all.map_err(refused("cannot list interfaces"))?.into_iter().filter_map(one).collect())
     }
 
-    /// Reads a whole table.
+    /// Dumps a whole table (NLM_F_DUMP).
     fn dump(&self, question: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
         whole(|| self.ask(question.clone(), NLM_F_DUMP))
     }
@@ -164,7 +160,6 @@ impl Netlink {
         self.wait(async { Ok(self.handle.clone().request(request)?.collect().await) })
     }
 
-    /// All addresses.
     pub fn addresses(&self) -> Result<Vec<Address>, Error> {
         let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
         let one = |message| {
@@ -172,7 +167,7 @@ impl Netlink {
             let mut ip = None;
             for attribute in &message.attributes {
                 match attribute {
-                    // On a point-to-point link `Address` is the other end's.
+                    // On a point-to-point link, IFA_ADDRESS is the peer's address, and IFA_LOCAL is ours.
                     AddressAttribute::Local(local) => ip = Some(*local),
                     AddressAttribute::Address(address) => ip = ip.or(Some(*address)),
                     _ => {}
@@ -188,8 +183,7 @@ impl Netlink {
         Ok(all.map_err(refused("cannot list addresses"))?.into_iter().filter_map(one).collect())
     }
 
-    /// Sets what an interface keeps in any namespace: MAC, MTU and the sizes of its queue and
-    /// frames.
+    /// Sets what survives a move to another namespace: MAC, MTU, txqueuelen, alias and `gso_max_size`.
     pub fn prepare(&self, setup: &Setup, queue: u32) -> Result<Link, Error> {
         let name = &setup.ifname;
         let Some(link) = self.link(name)? else {
@@ -213,9 +207,8 @@ impl Netlink {
         Ok(link)
     }
 
-    /// Removes the queueing discipline. A TAP's own ring holds the frames, and never tells a qdisc
-    /// to wait, so a qdisc would only cost memory and time. Call this before the interface is up:
-    /// the kernel then makes no qdisc.
+    /// Sets the root qdisc to `noqueue`. A TAP's own ring holds the frames, and never stops the queue, so a qdisc would
+    /// only cost memory and CPU time. Call this before the interface is up: the kernel then attaches no default qdisc.
     pub fn without_qdisc(&self, link: &Link) {
         let mut message = TcMessage::with_index(link.index as i32);
         message.header.parent = TcHandle::ROOT;
@@ -225,14 +218,14 @@ impl Netlink {
         let _ = self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE);
     }
 
-    /// Switches off ARP on an interface, because all frames go to the switch.
+    /// Sets IFF_NOARP, because all frames go to the switch.
     pub fn without_neighbours(&self, name: &str) -> Result<(), Error> {
         let quiet = LinkUnspec::new_with_name(name).arp(false).build();
         self.change(quiet, format!("cannot switch off ARP on {name}"))
     }
 
-    /// Keeps this host's IP stack away from a virtual machine's interface: no ARP, no IPv6, and no packets to the host's
-    /// own addresses in broadcast frames. The machine does not know the interface's MAC.
+    /// Keeps this host's IP stack off a VM's interface: no ARP, no IPv6, and no packets to the host's own addresses in
+    /// broadcast frames. The VM does not know the interface's MAC.
     pub fn isolate(&self, name: &str) -> Result<(), Error> {
         self.without_neighbours(name)?;
         let set = |key: &str| {
@@ -249,13 +242,11 @@ impl Netlink {
         set("ipv6/conf/*/disable_ipv6")
     }
 
-    /// Makes an interface.
     pub fn add_link(&self, message: LinkMessage) -> io::Result<()> {
         let request = self.handle.link().add(message).execute();
         self.wait(request).map_err(reason)
     }
 
-    /// Sets an interface's MTU.
     pub fn set_mtu(&self, link: &Link, mtu: u16) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into()).build();
         self.change(message, format!("cannot set MTU {mtu} of {}", link.name))
@@ -278,18 +269,15 @@ impl Netlink {
         self.change(message, format!("cannot set the alias of {}", link.name))
     }
 
-    /// Sets an interface up.
     pub fn set_up(&self, name: &str) -> Result<(), Error> {
         self.change(LinkUnspec::new_with_name(name).up().build(), format!("cannot set {name} up"))
     }
 
-    /// Sets an interface down.
     pub fn set_down(&self, link: &Link) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).down().build();
         self.change(message, format!("cannot set {} down", link.name))
     }
 
-    /// Deletes an interface.
     pub fn delete(&self, link: &Link) -> Result<(), Error> {
         let request = self.handle.link().del(link.index).execute();
         self.wait(request).map_err(refused(format!("cannot delete interface {}", link.name)))
@@ -300,7 +288,7 @@ impl Netlink {
         self.wait(self.handle.link().change(message).execute()).map_err(refused(what))
     }
 
-    /// Gives an interface a permanent neighbour.
+    /// Adds a permanent neighbour entry.
     pub fn add_neighbour(&self, link: &Link, ip: IpAddr, mac: Mac) -> Result<(), Error> {
         let request = self.handle.neighbours().add(link.index, ip).link_layer_address(&mac.0);
         self.wait(request.execute()).map_err(refused(format!("cannot add the neighbour {ip}")))
@@ -312,11 +300,12 @@ impl Netlink {
         if address.addr().is_ipv6() {
             if !has_ipv6() {
                 return Err(Error::Failed(format!(
-                    "cannot give address {address} to {}, because this kernel has no IPv6: boot without ipv6.disable=1, or choose a network with IPv4 only",
+                    "cannot give address {address} to {}, because this kernel has no IPv6: \
+                     boot without ipv6.disable=1, or choose a network with IPv4 only",
                     link.name
                 )));
             }
-            // Addresses are unique by allocation; detection would only delay them.
+            // IFA_F_NODAD: IPAM keeps addresses unique, and duplicate address detection would only delay them.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
         self.wait(request.execute()).map_err(refused(format!("cannot give address {address} to {}", link.name)))
@@ -334,11 +323,11 @@ pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
     all.into_iter().map(Into::into).filter(|net| ipv6 || net.addr().is_ipv4()).collect()
 }
 
-/// How often a table is read again because it has changed meanwhile. A table that never rests is taken as it is.
+/// The limit of attempts at a consistent dump. After that, the last dump is taken as it is.
 const READS: usize = 10;
 
-/// Asks for a table until the answer is whole. If the table changes while the kernel writes the answer, entries may
-/// be missing, and the kernel marks the answer.
+/// Repeats a dump until it is consistent. If the table changes during a dump, entries may be missing, and the kernel
+/// sets NLM_F_DUMP_INTR.
 fn whole(
     mut ask: impl FnMut() -> Result<Vec<Answer>, rtnetlink::Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
@@ -392,7 +381,7 @@ fn errno(e: &rtnetlink::Error) -> Option<i32> {
     }
 }
 
-/// For `map_err`: the kernel's reason in words rather than in netlink's.
+/// For `map_err`: reports the errno's text instead of the raw netlink message.
 fn refused(what: impl std::fmt::Display) -> impl FnOnce(rtnetlink::Error) -> Error {
     move |e| failed(what)(reason(e))
 }

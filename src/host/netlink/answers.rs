@@ -1,7 +1,7 @@
-//! Routes for the answers of a container whose default route leads to another network.
+//! Source-based policy routing, for the replies of a container whose default route is on another network.
 //!
-//! Clients of published ports keep their addresses, so answers to them would follow the default route and be lost. Two
-//! rules give packets from the interface's address a default route of their own.
+//! Clients of published ports are not SNATed, so replies to them would follow the default route and be lost. Two `ip
+//! rule`s give packets from the interface's address a default route of their own.
 
 use std::net::IpAddr;
 
@@ -18,8 +18,8 @@ const PRIORITY: u32 = 32_700;
 const TABLES: u32 = 4_789_000;
 
 impl Netlink {
-    /// Leads packets from these addresses to the gateway, instead of the default route. A kernel without policy routing
-    /// refuses, and the container does without.
+    /// Routes packets from these addresses through the gateway, instead of the default route. A kernel without policy
+    /// routing refuses, and the container does without.
     pub(super) fn route_answers(&self, link: &Link, gateway: IpAddr, addresses: &[IpNet]) {
         let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
         let added = own.flat_map(|ip| rules(link, ip)).try_for_each(|rule| {

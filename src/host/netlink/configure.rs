@@ -8,8 +8,8 @@ use super::{Netlink, Setup};
 use crate::host::error::Error;
 
 impl Netlink {
-    /// Configures an interface, which keeps up to `queue` frames for the worker, and sets it up.
-    /// Call this on a thread in the interface's namespace, because sysctls are the thread's own.
+    /// Configures an interface, which keeps up to `queue` frames for the worker, and sets it up. Call this on a thread
+    /// in the interface's namespace, because /proc/sys/net shows the calling thread's namespace.
     pub fn configure(&self, setup: &Setup, queue: u32) -> Result<(), Error> {
         let link = self.prepare(setup, queue)?;
         sysctls(setup);

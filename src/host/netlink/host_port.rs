@@ -21,7 +21,7 @@ use crate::host::error::Error;
 const OWN_TABLE: u32 = 4789;
 /// Just before the kernel's rule for the main table, which has 32766.
 const RULE_PRIORITY: u32 = 32_690;
-/// The next hops in that table. No machine has these addresses.
+/// The next hops in that table. No host has these addresses.
 const NEXT_HOPS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 0, 11)), IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2))];
 

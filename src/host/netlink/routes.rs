@@ -37,7 +37,7 @@ impl Netlink {
         Ok([self.routes()?, others].concat())
     }
 
-    /// `wanted` gets 252 for all tables above 255.
+    /// `wanted` gets RT_TABLE_COMPAT (252) for all tables above 255.
     fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<Route>, Error> {
         let all = self.route_messages()?;
         Ok(all.iter().filter(|message| wanted(message.header.table)).filter_map(route).collect())
@@ -86,8 +86,8 @@ impl Netlink {
         gateways.iter().try_for_each(|gateway| self.add_default_route(link, *gateway).map(drop))
     }
 
-    /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the first
-    /// network.
+    /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the
+    /// first network.
     pub(super) fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<bool, Error> {
         let route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
         match self.wait(self.handle.route().add(route).execute()) {
@@ -113,7 +113,7 @@ impl Netlink {
     pub fn add_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         route.attributes.extend(metrics(to, mtu, None));
-        self.put_route(route).map_err(failed(format!("cannot lead {to} to {}", link.name)))
+        self.put_route(route).map_err(failed(format!("cannot add a route to {to} through {}", link.name)))
     }
 
     /// As [`Netlink::add_route`], and TCP connections over the route use cubic if the kernel has
@@ -144,7 +144,6 @@ impl Netlink {
         self.wait(request).map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
     }
 
-    /// Adds a route as it is.
     pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {
         self.wait(self.handle.route().add(route).execute()).map_err(reason)
     }
@@ -165,8 +164,8 @@ pub(super) fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMe
     via(link, IpNet::new_assert(gateway, 0), gateway).table_id(table).build()
 }
 
-/// Makes a route through a gateway that does not exist. Without a gateway, each neighbour would
-/// take a place in the kernel's small table.
+/// An onlink route through a fictitious gateway. Without a gateway, each destination would take an entry in the
+/// kernel's small neighbour table.
 pub(super) fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
     let gateway = if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
     via(link, to, gateway).onlink().build()
@@ -192,7 +191,7 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
         match attribute {
             RouteAttribute::Destination(destination) => to = ip(destination)?,
             RouteAttribute::Oif(oif) => index = Some(*oif),
-            // The kernel spreads connections over these ways. All are equal, so the first one will do.
+            // ECMP: the next hops are equal, so the first one will do.
             RouteAttribute::MultiPath(ways) => index = ways.first().map(|way| way.interface_index),
             RouteAttribute::PrefSource(address) => source = ip(address),
             RouteAttribute::Priority(priority) => metric = *priority,
