@@ -1,5 +1,5 @@
-//! Finds another machine on the link with this host's IPv4 address (RFC 5227). Packets to the
-//! address reach only one of the two machines, so other hosts cannot warn the second one.
+//! IPv4 address conflict detection by ARP probe (RFC 5227). Packets to a duplicate address reach only one of the two
+//! hosts, so peers cannot warn the other one.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::Ipv4Addr;
@@ -13,11 +13,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::error::nothing_came;
 
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// Asks for a machine with this host's address `ip`, in the calling thread's namespace. Returns its
-/// MAC.
+/// Probes for another owner of `ip`, in the calling thread's namespace, and returns its MAC. Needs CAP_NET_RAW.
 pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<EthernetAddress>> {
     let links: Vec<(String, LinkAddr)> =
         getifaddrs()?.filter_map(|found| Some((found.interface_name, *found.address?.as_link_addr()?))).collect();
@@ -66,7 +64,7 @@ fn question(own: EthernetAddress, ip: Ipv4Addr) -> Vec<u8> {
     bytes
 }
 
-/// The MAC address of a machine that claims `ip` in an ARP frame.
+/// The sender's MAC, if an ARP frame claims `ip`.
 fn holder(frame: &[u8], ip: Ipv4Addr) -> Option<EthernetAddress> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
     let packet = ArpPacket::new_checked(frame.payload()).ok()?;

@@ -32,7 +32,7 @@ pub(crate) fn probe() -> BigTcp {
 
 fn probe_here() -> io::Result<BigTcp> {
     let (tap, _) = Tap::open(IFNAME, TapKind::Fast)?;
-    // The interface then goes with the namespace, in the background. Deleting it here would wait for RCU.
+    // The interface is then deleted with the namespace, in the background. Deleting it here would wait for RCU.
     tap.persist(true)?;
     let netlink = Netlink::open()?;
     let (ifname, addresses, gateways) = (IFNAME.to_owned(), Vec::new(), Vec::new());

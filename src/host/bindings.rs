@@ -1,4 +1,5 @@
-//! Opens the published ports of this host, because the edge process may open none below 1024.
+//! Binds this host's published ports. The daemon does this for the edge process, which is unprivileged and cannot bind
+//! below 1024.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -10,11 +11,9 @@ use socket2::{Domain, Socket, Type};
 use super::netlink::has_ipv6;
 use crate::core::tables::{Bind, Binding, Protocol, Published};
 
-/// Connections that may wait until the edge takes them.
 const BACKLOG: i32 = 4096;
 
-/// Opens a port. An error says why not, in a few words. With `names_holder`, the words name the program that has
-/// the port.
+/// Binds a port. An error has a short reason; with `names_holder`, it names the process that has the port.
 pub(crate) fn open(binding: Binding, names_holder: bool) -> Result<Socket, String> {
     listen(binding).map_err(|e| match e.kind() {
         ErrorKind::AddrInUse => match names_holder.then(|| holder(binding)).flatten() {
@@ -26,7 +25,7 @@ pub(crate) fn open(binding: Binding, names_holder: bool) -> Result<Socket, Strin
     })
 }
 
-/// Opens a port and closes it again. Fails as [`open`] does.
+/// Binds a port and closes it again. Fails as [`open`] does.
 pub(crate) fn try_out(port: &Published, names_holder: bool) -> Result<(), String> {
     let places: Vec<IpAddr> = match port.bind {
         _ if !port.protocol.opens_on_hosts() => Vec::new(),
@@ -47,10 +46,10 @@ fn listen(Binding { at, udp }: Binding) -> io::Result<Socket> {
         socket.set_only_v6(true)?;
     }
     match (udp, at.is_ipv6()) {
-        // Earlier connections may still be closing.
+        // SO_REUSEADDR: earlier connections may still be in TIME_WAIT.
         (false, _) => socket.set_reuse_address(true)?,
-        // An answer leaves from the address that the client has called. Datagrams that came
-        // before this option was set would not say which.
+        // IP_PKTINFO: a reply must leave from the address that the client has sent to. Set it before bind(2), or early
+        // datagrams would lack that address.
         (true, false) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
         (true, true) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?,
     }
@@ -61,7 +60,7 @@ fn listen(Binding { at, udp }: Binding) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The program that has a port, with its process id.
+/// The name and PID of the process that has a port, from /proc/net and /proc/PID/fd.
 fn holder(binding: Binding) -> Option<String> {
     let tables = if binding.udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
     let inode = tables.iter().find_map(|table| {

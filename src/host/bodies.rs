@@ -1,4 +1,4 @@
-//! Reads the bodies of requests, bounded in time and, for all connections together, in memory.
+//! Buffers HTTP request bodies, with a timeout and one memory budget for all connections.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ async fn collect(
             return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
         }
         if len > SMALL_BODY && share.is_none() {
-            // All at once: two bodies that each had a part could wait for each other.
+            // Acquire the whole size at once: two bodies that each held a part could deadlock.
             share = BUDGET.acquire_many(size as u32).await.ok();
             bytes.reserve_exact(size.saturating_sub(bytes.len()));
         }

@@ -1,5 +1,5 @@
-//! Chooses the ciphers that this host offers, the fastest first. AES-GCM and AEGIS are offered only
-//! if the CPU has instructions for them.
+//! Benchmarks the AEAD ciphers, and chooses those that this host offers, the fastest first. AES-GCM and AEGIS are
+//! offered only if the CPU has AES instructions.
 
 use std::fmt;
 use std::hint::black_box;
@@ -17,8 +17,8 @@ use crate::wire::sealed;
 const BACKEND: Backend = Backend::Ring;
 /// The length of the frame in the measurement: that of a full underlay packet.
 const FRAME: usize = 1450;
-/// Frames in a row, and the number of rows. Only the fastest row counts, because a row may be
-/// interrupted. The measurement takes a few milliseconds.
+/// Frames per round, and the number of rounds. Only the fastest round counts, because a round may be preempted. The
+/// benchmark takes a few milliseconds.
 const ROW: u32 = 100;
 const ROWS: usize = 8;
 
@@ -66,11 +66,13 @@ fn choose(
         Cipher::ChaCha20Poly1305 => vec![Suite::ChaCha20Poly1305],
         Cipher::Aes256Gcm => only(
             Suite::Aes256Gcm,
-            "--cipher aes-256-gcm needs a processor with AES instructions, and this one has none: use auto or chacha20-poly1305",
+            "--cipher aes-256-gcm needs a processor with AES instructions, and this one has none: \
+             use auto or chacha20-poly1305",
         )?,
         Cipher::Aegis256X2 => only(
             Suite::Aegis256X2,
-            "--cipher aegis-256x2 needs a processor with AES instructions, and with AVX on x86-64: use auto or chacha20-poly1305",
+            "--cipher aegis-256x2 needs a processor with AES instructions, and with AVX on x86-64: \
+             use auto or chacha20-poly1305",
         )?,
     };
     let mut ciphers: Vec<_> = suites.into_iter().map(|suite| (suite, pace(suite))).collect();
@@ -78,8 +80,8 @@ fn choose(
     Ok(Ability { ciphers })
 }
 
-/// Whether the CPU has the instructions for a cipher. AES in software is slow, or reveals its key
-/// by its timing.
+/// Whether the CPU has the instructions for a cipher. AES in software is slow, or leaks its key through a timing side
+/// channel.
 fn is_supported(suite: Suite) -> bool {
     #[cfg(target_arch = "x86_64")]
     {

@@ -28,19 +28,17 @@ pub use settings::{Cipher, LogFormat, LogLevel, Mode, RemoteCapture, Settings};
 pub(crate) use settings::{address, destination, host};
 pub use workers::Workers;
 
-/// The default configuration file.
 pub const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 
-/// The default data directory.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/vxmesh";
 
-/// The default port of control traffic, UDP and TCP.
+/// The default gossip port, UDP and TCP.
 pub const DEFAULT_GOSSIP_PORT: u16 = 7946;
 
 /// The default address of Docker's API.
 pub const DEFAULT_DOCKER: &str = "unix:///var/run/docker.sock";
 
-/// The default ports of VXLAN and of control traffic. Docker's Swarm has the usual ones.
+/// The default VXLAN and gossip ports. Docker Swarm occupies the usual ones, 4789 and 7946.
 pub(crate) fn default_ports(beside_docker: bool) -> (u16, u16) {
     if beside_docker { (4790, 7947) } else { (vxlan::PORT, DEFAULT_GOSSIP_PORT) }
 }
@@ -48,7 +46,7 @@ pub(crate) fn default_ports(beside_docker: bool) -> (u16, u16) {
 /// The most containers with metrics of their own. Each has six series.
 const MOST_WITH_METRICS: usize = 5000;
 
-/// The cluster that a host joins, or sets up, without a command.
+/// Auto-join: the cluster that a host joins or bootstraps at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fleet {
     /// Names or addresses of hosts, the same list on all of them.
@@ -57,21 +55,19 @@ pub struct Fleet {
     pub token_file: PathBuf,
 }
 
-/// The daemon's options.
+/// The effective configuration, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The data directory.
     pub data_dir: PathBuf,
     /// The socket of the API.
     pub socket: PathBuf,
-    /// The node's name.
     pub name: String,
     /// The VTEP: an address of this host, or an interface that has one; the
     /// default route's if `None`.
     pub advertise: Option<String>,
     /// The VXLAN port, here and at every peer.
     pub data_port: u16,
-    /// The port of this host for control traffic, UDP and TCP.
+    /// The port of this host for gossip and RPCs, UDP and TCP.
     pub gossip_port: u16,
     /// TAPs with virtio headers and super-frames.
     pub offload: Mode,
@@ -89,11 +85,9 @@ pub struct Options {
     pub allow_egress: Vec<IpNet>,
     /// The socket of Docker's API, if vxmesh is the network of this host's Docker.
     pub docker: Option<PathBuf>,
-    /// How the log is written.
     pub log_format: LogFormat,
-    /// The least important lines of the log.
     pub log_level: LogLevel,
-    /// Where Prometheus reads metrics by TCP.
+    /// The listen address of the Prometheus endpoint.
     pub metrics: Option<SocketAddr>,
     /// How many containers have metrics of their own.
     pub container_metrics: usize,
@@ -101,7 +95,6 @@ pub struct Options {
     pub flow_log: Option<PathBuf>,
     /// Which frames other hosts may capture.
     pub remote_capture: RemoteCapture,
-    /// The cluster that this host joins by itself.
     pub fleet: Option<Fleet>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
@@ -231,7 +224,8 @@ fn with_metrics(containers: usize) -> Result<usize, Error> {
     match containers <= MOST_WITH_METRICS {
         true => Ok(containers),
         false => Err(Error::invalid(format!(
-            "{containers} containers cannot have metrics of their own: give container-metrics {MOST_WITH_METRICS} at most"
+            "{containers} containers cannot have metrics of their own: \
+             give container-metrics {MOST_WITH_METRICS} at most"
         ))),
     }
 }

@@ -1,4 +1,4 @@
-//! Why a request was not carried out.
+//! The error type of the daemon's requests, and helpers that run blocking work.
 
 use std::any::Any;
 use std::io::{self, ErrorKind};
@@ -45,8 +45,8 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Whether a receive with a timeout only came back early: nothing had arrived in time, or this process was stopped and
-/// went on, after which the kernel does not resume such calls.
+/// Whether a receive has timed out or was interrupted. With SO_RCVTIMEO, the call fails with EINTR after SIGSTOP and
+/// SIGCONT, even without a handler (signal(7)).
 pub(crate) fn nothing_came(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
@@ -56,11 +56,11 @@ pub(crate) fn failed<E: std::fmt::Display>(what: impl std::fmt::Display) -> impl
     move |why| Error::Failed(format!("{what}: {why}"))
 }
 
-/// Runs work that may block on a thread for it. All requests to the state may block.
+/// Runs work on tokio's blocking pool. All requests to the state may block.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    // In boxes, all work has one type, and tokio's task is compiled once.
+    // Erase the types, so that `spawn_blocking` is monomorphized only once.
     type Done = Box<dyn Any + Send>;
     let work: Box<dyn FnOnce() -> Done + Send> = Box::new(move || Box::new(work()));
     let done = tokio::task::spawn_blocking(work).await;

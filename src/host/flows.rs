@@ -1,6 +1,6 @@
-//! Saves flows and return paths for the next daemon, in a file in the data directory. A daemon that ends
-//! saves all of them. A running daemon saves checkpoints, in case it is killed. The file is only ever
-//! replaced, so a start that fails or is killed leaves it to the next one.
+//! Persists conntrack state (flows and return paths) across daemon restarts, in a file in the data directory. A daemon
+//! saves all of it when it exits, and checkpoints while it runs, in case it is killed. The file is only ever replaced,
+//! so a start that fails or is killed leaves it to the next one.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -15,13 +15,12 @@ use crate::dataplane::Dataplane;
 /// The file in the data directory.
 pub(crate) const NAME: &str = "flows";
 
-/// Returns the flows that the daemon before has saved; empty if there are none, or if the file is
-/// unreadable.
+/// Returns the flows that the previous daemon has saved; empty if there are none, or if the file is unreadable.
 pub(crate) fn read(dir: &Path) -> Vec<u8> {
     let path = dir.join(NAME);
     fs::read(&path).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
-            tracing::warn!("connections to services begin anew: cannot read {}: {e}", path.display());
+            tracing::warn!("cannot restore saved flows from {}: {e}", path.display());
         }
         Vec::new()
     })
@@ -32,7 +31,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 /// How often unchanged flows are saved. Otherwise the next daemon would take a busy UDP flow for timed
 /// out five minutes after the last change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// More flows than this are saved only at the end, because the worker would stop for too long.
+/// A larger table is saved only at exit, because a checkpoint would stall the worker for too long.
 const MOST: u64 = 20_000;
 
 /// What a checkpoint would include, and numbers that change with its content.
@@ -77,7 +76,7 @@ impl Keeper {
         let flows = dataplane.checkpoint_flows(checkpoint.scope);
         match leave(dir, &flows, Durable::No) {
             Ok(()) => self.note_saved(checkpoint, &flows, now),
-            Err(e) => tracing::debug!("connections are not left to the next start: {e}"),
+            Err(e) => tracing::debug!("cannot write the checkpoint of flows: {e}"),
         }
     }
 
@@ -91,14 +90,14 @@ impl Keeper {
     }
 }
 
-/// Whether saved flows must survive a crash of the machine.
+/// Whether to fsync, so that saved flows survive a crash of the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durable {
     Yes,
     No,
 }
 
-/// Saves flows for the next daemon, whole or not at all. Only the owner can read the file.
+/// Saves flows for the next daemon, atomically. Only the owner can read the file.
 pub(crate) fn leave(dir: &Path, flows: &[u8], durable: Durable) -> io::Result<()> {
     if flows.is_empty() && !dir.join(NAME).metadata().is_ok_and(|file| file.len() > 0) {
         return Ok(());

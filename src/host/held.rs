@@ -1,8 +1,8 @@
-//! Interfaces stay open while the daemon restarts.
+//! A file descriptor store: keeps the TAPs open while the daemon restarts.
 //!
-//! The kernel takes a second to close and to open a thousand TAPs, and containers hear nothing meanwhile. A daemon that
-//! ends therefore gives its TAPs to another process. This process holds them until the next daemon takes them, or for a
-//! moment.
+//! The kernel takes a second to close and reopen a thousand TAPs, and containers get no traffic meanwhile. An exiting
+//! daemon therefore passes its TAPs (SCM_RIGHTS) to a `vxmesh hold` process, which keeps them until the next daemon
+//! takes them, or a short timeout expires.
 //!
 //! Both daemons connect to the same socket in the data directory. Later versions read these messages, so the format is
 //! frozen: the endpoints' ids, 32 bytes each, with a descriptor for each id.
@@ -29,21 +29,21 @@ use crate::core::tables::Id;
 
 /// The socket in the data directory.
 const NAME: &str = "interfaces.sock";
-/// How long the next daemon may take to come. Version 0.1 deletes interfaces that are open elsewhere for a second.
+/// How long the holder waits for the next daemon. It is short, because version 0.1 deletes interfaces that are open
+/// elsewhere for a second.
 const ABSENCE: Duration = Duration::from_millis(500);
 /// How long each side waits for the other.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Descriptors in a message. The kernel takes 253.
+/// The kernel's limit, SCM_MAX_FD, is 253 (unix(7)).
 const MOST: usize = 200;
 const ID: usize = size_of::<Id>();
 
-/// A connection to the process that holds the interfaces. The process waits for the next daemon from when the connection
-/// is closed.
+/// A connection to the holder process. Its timeout for the next daemon starts when this connection is closed.
 #[derive(Debug)]
 pub(crate) struct Handover(Socket);
 
 impl Handover {
-    /// Starts the process.
+    /// Spawns the holder, with the listener as its stdin.
     pub(crate) fn start(dir: &Path) -> io::Result<Handover> {
         let path = dir.join(NAME);
         // A killed process leaves its socket.
@@ -71,7 +71,7 @@ impl Handover {
     }
 }
 
-/// The interfaces that the daemon before has left open. Those that are missing must be opened anew.
+/// Takes the TAPs that the previous daemon has left open. The caller must reopen those that are missing.
 pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
     let path = dir.join(NAME);
     let mut taken = Vec::new();
@@ -84,14 +84,14 @@ pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
     });
     match received {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => tracing::debug!("interfaces are opened anew: {e}"),
+        Err(e) => tracing::debug!("cannot take over the previous daemon's TAPs, reopening them: {e}"),
         Ok(()) => tracing::debug!(interfaces = taken.len(), "interfaces have stayed open"),
     }
     socket_file::remove(&path);
     taken
 }
 
-/// The process's whole life. `listener` is the socket to which both daemons connect.
+/// The holder's main function. `listener` is the socket to which both daemons connect.
 pub(crate) fn hold(listener: impl AsFd) -> io::Result<()> {
     let before = accept_own(&listener)?;
     let mut held = Vec::new();
@@ -110,7 +110,7 @@ pub(crate) fn hold(listener: impl AsFd) -> io::Result<()> {
     })
 }
 
-/// Accepts a daemon, which has this process's user.
+/// Accepts a connection, and checks by SO_PEERCRED that the peer has our UID.
 fn accept_own(listener: impl AsFd) -> io::Result<OwnedFd> {
     let daemon = retry_on_intr(|| accept(&listener))?;
     match socket_peercred(&daemon)?.uid == getuid() {

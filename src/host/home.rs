@@ -1,4 +1,4 @@
-//! Finds a container again after its restart.
+//! Finds a container's new network namespace after the container has restarted.
 //!
 //! A named namespace is at the same path again. A container that is only known by a process has a new first process,
 //! in the same cgroup: systemd-nspawn, LXC and Incus name cgroups after their containers.
@@ -10,7 +10,7 @@ use super::error::Error;
 use super::netns::{self, Namespace};
 use crate::core::node::{NamespaceId, Sandbox};
 
-/// Where the kernel's cgroups of versions 2 and 1 are, or those of version 2 beside version 1.
+/// The mount points of cgroup v2, of systemd's v1 hierarchy, and of v2 in hybrid mode.
 const CGROUPS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
 /// How many cgroups of a container are searched. The container can make any number.
 const MOST_CGROUPS: usize = 100;
@@ -31,7 +31,8 @@ pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
     let places = cgroup.iter().flat_map(|path| CGROUPS.map(|root| Path::new(root).join(path)));
     places.into_iter().find(|place| place.is_dir()).map(Some).ok_or_else(|| {
         Error::invalid(format!(
-            "process {pid} has no cgroup of its container, so its next start cannot be seen: name the namespace with --netns"
+            "process {pid} has no cgroup of its container, so its next start cannot be seen: \
+             name the namespace with --netns"
         ))
     })
 }

@@ -1,4 +1,5 @@
-//! HTTP at a TCP port. Anybody who reaches the port can connect, so connections are few and short.
+//! A minimal HTTP server on TCP, for metrics and the web UI. Anybody who reaches the port can connect, so connections
+//! are few and short.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -19,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-/// Open connections. The oldest makes room for the latest.
+/// At this limit, a new connection evicts the oldest.
 const CONNECTIONS: usize = 32;
 /// Bytes of a request's head. hyper would buffer 400 KiB for each connection.
 pub(crate) const MAX_HEAD: usize = 64 << 10;
@@ -29,7 +30,7 @@ pub(crate) type Response = hyper::Response<Full<Bytes>>;
 /// Answers the head of a request. Bodies are not read.
 pub(crate) type Handler = Arc<dyn Fn(Parts) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// Serves one request on each connection, until the runtime ends. A connection may last for `patience`.
+/// Serves one request on each connection, until the runtime shuts down. A connection may last for `patience`.
 pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Handler) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -55,7 +56,7 @@ pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Ha
     }
 }
 
-/// An answer with a body of this media type.
+/// `kind` is the Content-Type.
 pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;

@@ -1,4 +1,4 @@
-//! Interfaces of containers: TAPs, opened, found again, and deleted.
+//! The TAP devices of containers and VMs: creates, reopens and deletes them.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -22,7 +22,7 @@ use crate::dataplane::fallback::Feature;
 use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
 
-/// Frames that wait in each queue of a virtual machine. Each may have 64 KiB.
+/// The txqueuelen of a VM's TAP, for each queue. A frame may have 64 KiB.
 const QUEUE_TO_MACHINE: u32 = 400;
 
 /// An open TAP, and its interface.
@@ -46,7 +46,7 @@ pub(crate) fn own_link(netlink: &Netlink, attachment: &Attachment, endpoint: &En
 }
 
 impl Made {
-    /// Translates the addresses of a virtual machine that was restored from a snapshot.
+    /// Translates the addresses of a VM that was restored from a snapshot.
     pub(crate) fn for_guest(self, attachment: &Attachment, endpoint: &Endpoint) -> Made {
         let own = endpoint.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(GuestAddress { mac: endpoint.mac, ip: *ip }),
@@ -62,7 +62,7 @@ impl Made {
 /// Opens the TAP of an interface that was made before. `None` if the interface is gone for certain.
 pub(crate) fn reopen(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> Result<Option<Made>, Error> {
     at_interface(attachment, endpoint, mtu, |netlink, link| {
-        // The packet socket of a machine's TAP hears nothing then, and fails at each start.
+        // The AF_PACKET socket on a VM's TAP receives nothing while the link is down, and would fail at each start.
         if attachment.kind == TapKind::Machine && !link.up {
             return Err(Error::Failed(format!(
                 "interface {0} is down: set it up with `ip link set {0} up`",
@@ -80,8 +80,7 @@ pub(crate) fn reopen(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> 
     })
 }
 
-/// Gives an interface that was made before the MTU and the [`Tap::queue`] of today, and marks the interface as one of
-/// vxmesh.
+/// Updates an existing interface's MTU and txqueuelen ([`Tap::queue`]), and marks it as vxmesh's.
 pub(crate) fn adjust(attachment: &Attachment, endpoint: &Endpoint, mtu: u16, queue: u32) -> Result<(), Error> {
     let fit = |netlink: &Netlink, link: &Link| {
         fit_queue(netlink, &link.name, attachment.kind, queue);
@@ -122,7 +121,7 @@ fn fit_queue(netlink: &Netlink, ifname: &str, kind: TapKind, frames: u32) {
     }
 }
 
-/// Adjusts an interface that was made before, and does the work in its namespace. `None` if the interface is gone for
+/// Sets an existing interface's MTU and alias, then runs `work` in its namespace. `None` if the interface is gone for
 /// certain.
 fn at_interface<T: Send>(
     attachment: &Attachment,
@@ -149,8 +148,8 @@ fn reopen_tap(ifname: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> 
     once_let_go(|| Tap::open(ifname, kind), |opened| opened.as_ref().is_err_and(is_busy))
 }
 
-/// Repeats an attempt while its interface is held. A daemon that was just killed has its descriptors for a moment, and
-/// one that has ended leaves them to [another process](super::held).
+/// Retries for up to two seconds while the interface is busy. A daemon that was just killed has its descriptors for a
+/// moment, and one that has exited leaves them to [another process](super::held).
 fn once_let_go<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
     let until = Instant::now() + Duration::from_secs(2);
     loop {
@@ -165,8 +164,7 @@ fn once_let_go<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
 /// Deletes what is left of an endpoint's interface, and closes its TAP. A namespace or an
 /// interface that is gone needs nothing.
 pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &Endpoint, tap: Option<Tap>) {
-    // Without `persist`, the kernel deletes the interface when the TAP closes, whatever the
-    // container has made of it.
+    // Without IFF_PERSIST, the kernel deletes the interface when the TAP closes, whatever the container has made of it.
     let closes = tap.as_ref().is_some_and(|tap| tap.persist(false).is_ok());
     // An engine may be moving the interface to another namespace just now.
     if attachment.engine && closes {
@@ -184,7 +182,7 @@ pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &Endpoint, tap
     };
     let namespace = netns::of(attachment);
     if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(delete))) {
-        tracing::warn!(endpoint = endpoint.name, "its interface stays: {e}");
+        tracing::warn!(endpoint = endpoint.name, "cannot delete the interface: {e}");
     }
 }
 
@@ -219,8 +217,8 @@ pub(crate) fn left_behind(ifname: &str) -> Result<Option<(Mac, Vec<IpAddr>)>, Er
     Ok(link.mac.zip(Some(own.map(|a| a.net.addr()).collect())))
 }
 
-/// Makes room for a container's interface: deletes one that an earlier daemon has left behind. Fails if somebody else
-/// has made the interface, or a daemon still has it open.
+/// Deletes a stale interface of this name that an earlier daemon has left behind. Fails if somebody else has made the
+/// interface, or a daemon still has it open.
 pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), Error> {
     let Some(link) = netlink.link(ifname)? else { return Ok(()) };
     if !link.is_ours() {
@@ -230,18 +228,17 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
     tap.persist(false).map_err(failed(format!("cannot delete the earlier interface {ifname}")))
 }
 
-/// Whether a program receives at an interface of the calling thread's namespace, as the daemon of a virtual machine
-/// does.
+/// Whether an AF_PACKET socket is bound to the interface, as a daemon's is to a VM's TAP. Looks in the calling thread's
+/// namespace.
 fn is_heard(link: &Link) -> Result<bool, Error> {
     let index = link.index.to_string();
     let is_there = |line: &str| line.split_whitespace().nth(4) == Some(&index);
     let look = || fs::read_to_string("/proc/thread-self/net/packet").map(|s| s.lines().any(is_there));
-    once_let_go(look, |heard| matches!(heard, Ok(true))).map_err(failed("cannot look for programs at an interface"))
+    once_let_go(look, |heard| matches!(heard, Ok(true))).map_err(failed("cannot read /proc/thread-self/net/packet"))
 }
 
-/// Makes a TAP for a virtual machine's monitor, and opens its interface. Takes over a TAP that an earlier daemon has left
-/// behind, since a machine may run there. `owner` is the user who may open the TAP. A TAP that is taken over keeps
-/// its owner and its queues.
+/// Creates a TAP for a hypervisor, and opens our side of it. Adopts a TAP that an earlier daemon has left behind, since
+/// a VM may run there. `owner` is the user who may open the TAP. An adopted TAP keeps its owner and its queues.
 pub(crate) fn make_for_machine(
     netlink: &Netlink,
     setup: &Setup,
@@ -287,13 +284,14 @@ pub(crate) fn one_per_family(mut gateways: Vec<IpAddr>) -> Vec<IpAddr> {
     gateways
 }
 
-/// Switches the thread on for an interface of the calling thread's namespace.
+/// Enables threaded NAPI on `ifname`, in the calling thread's namespace.
 pub(crate) fn receive_in_thread(ifname: &str) -> io::Result<()> {
     enable_threaded_napi(ifname).inspect_err(|e| Feature::ThreadedNapi.note_missing(e))
 }
 
 fn enable_threaded_napi(ifname: &str) -> io::Result<()> {
-    // A sysfs shows the interfaces of the namespace in which somebody mounted it.
+    // sysfs shows the interfaces of the network namespace that mounted it, so /sys would show the host's. Use a
+    // detached mount of our own.
     let sysfs = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&sysfs)?;
     let root = fsmount(&sysfs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;

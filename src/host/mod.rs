@@ -1,32 +1,32 @@
-//! Access to this machine: the kernel, files, and connections to other hosts. No module here knows the daemon's
-//! state.
+//! The interface to the operating system: network namespaces, netlink, DNS sockets, files, and connections to other
+//! hosts. No module here knows the daemon's state.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | [`config`] | flags over the configuration file over defaults |
-//! | [`text`] | text files as people save them |
-//! | [`store`], [`flows`] | the state on disk, and connections to services that outlive the process |
+//! | [`text`] | decodes UTF-8 and UTF-16 files |
+//! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
 //! | `netns_paths` | whether a namespace is deleted, or only out of this daemon's sight |
-//! | [`descriptors`] | how many files the daemon may have open |
-//! | `held` | interfaces that stay open while the daemon restarts |
+//! | [`descriptors`] | RLIMIT_NOFILE |
+//! | `held` | keeps TAPs open while the daemon restarts |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
-//! | [`home`] | containers that have started again |
-//! | [`underlay`], [`arp`] | this host's address, and whether another machine has it too |
+//! | [`home`] | finds a restarted container's namespace |
+//! | [`underlay`], [`arp`] | the VTEP's address and MTU; address conflict detection |
 //! | `upstream` | this host's gateways and DNS servers |
-//! | [`names`] | DNS sockets in the containers, resolv.conf, upstream resolvers |
+//! | [`names`] | the embedded DNS server, resolv.conf, upstream resolvers |
 //! | `sockets` | sockets inside containers |
 //! | `tx_stats` | what a container's interface has sent and dropped |
-//! | [`ping`] | pings of this host |
-//! | `progress` | one line on a terminal that shows how far a command is |
-//! | `http` | serves metrics, and the page of `vxmesh ui` |
+//! | [`ping`] | ICMP echo |
+//! | `progress` | a progress line on a terminal |
+//! | `http` | serves metrics, and the web UI |
 //! | `unix_http`, `bodies` | serve the API and Docker's plug-in calls, within bounds |
-//! | [`stream`] | encrypted connections to other hosts |
-//! | [`bindings`] | published ports, and who has them |
+//! | [`stream`] | RPCs to other nodes, over Noise |
+//! | [`bindings`] | binds published ports, and finds their owners |
 //! | [`ciphers`] | which ciphers this host can use, and how fast |
-//! | `big_tcp` | a namespace in which the kernel shows whether it takes BIG TCP |
+//! | `big_tcp` | probes the kernel for BIG TCP |
 //! | [`doctor`] | what the kernel and the host lack, without a daemon |
-//! | `static_glibc` | host names in a static program |
+//! | `static_glibc` | name resolution in a static binary |
 
 pub mod arp;
 pub(crate) mod big_tcp;

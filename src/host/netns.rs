@@ -1,7 +1,7 @@
-//! Sandboxes: network namespaces, opened, told apart and entered.
+//! Opens, identifies and enters network namespaces (sandboxes, in Docker's terms).
 //!
-//! Each thread enters a namespace alone (`setns`). Work inside a namespace therefore runs on a
-//! new thread, which ends with the work. No other thread leaves the daemon's namespace.
+//! setns(2) moves only the calling thread. Work inside a namespace therefore runs on a new thread, which ends with the
+//! work. No other thread leaves the daemon's namespace.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -111,13 +111,11 @@ impl Namespace {
         }
     }
 
-    /// Another descriptor of the same namespace.
     pub fn try_clone(&self) -> Result<Namespace, Error> {
         let file = self.file.try_clone().map_err(failed("cannot open a network namespace again"))?;
         Ok(Namespace { file, id: self.id })
     }
 
-    /// The namespace's id.
     pub fn id(&self) -> NamespaceId {
         self.id
     }
@@ -134,7 +132,7 @@ impl Namespace {
         self.run(|| Ok(work()))?
     }
 
-    /// The part of [`Namespace::run`] that is compiled once, and not for each kind of work.
+    /// The part of [`Namespace::run`] that is not generic, so that it is compiled only once.
     fn run_boxed(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<(), Error> {
         thread::scope(|scope| {
             let inside = || {
@@ -241,14 +239,14 @@ fn open_at(path: &Path) -> Result<Option<Namespace>, Error> {
     }
 }
 
-/// Whether a namespace is one of networks, and not of mounts or users.
+/// Whether an nsfs file is a network namespace, rather than a mount or user namespace, say.
 fn is_network_namespace(file: &File) -> Result<bool, Error> {
     // SAFETY: the descriptor is open, and this request takes no argument.
     let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
     if kind >= 0 {
         return Ok(kind == libc::CLONE_NEWNET);
     }
-    // The request came with Linux 4.11. setns(2) checks the type too, and does so before the privileges.
+    // NS_GET_NSTYPE came with Linux 4.11. setns(2) checks the type too, and does so before the privileges.
     thread::scope(|scope| {
         let enter = || setns(file, CloneFlags::CLONE_NEWNET) != Err(nix::Error::EINVAL);
         let thread = thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, enter);

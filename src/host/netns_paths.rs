@@ -1,8 +1,8 @@
 //! Tells a deleted network namespace from one that this daemon cannot see.
 //!
-//! A path that leads nowhere proves a deletion only on the file system where the namespace was seen. A
-//! daemon in a container, or in a unit with a private /run, looks at another one. Each daemon therefore
-//! notes these file systems in the data directory. The file is a hint: without it, only init's view helps.
+//! A path that leads nowhere proves a deletion only on the file system where the namespace was seen. A daemon in a
+//! container, or in a unit with a private /run, looks at another one. Each daemon therefore notes these file systems in
+//! the data directory. The file is a hint: without it, only /proc/1/root can show such a namespace.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -83,7 +83,8 @@ impl NetnsPaths {
         let directory = path.parent()?.display();
         (is_elsewhere || is_at(&of_init)).then(|| {
             format!(
-                "the daemon cannot see {}: start the daemon where it sees the host's {directory}, or detach the endpoint if its container is gone",
+                "the daemon cannot see {}: start the daemon where it sees the host's {directory}, or detach the \
+                 endpoint if its container is gone",
                 path.display()
             )
         })

@@ -1,4 +1,4 @@
-//! Echo requests over IPv4 and IPv6 (RFC 792, RFC 4443).
+//! ping: ICMP echo requests over IPv4 and IPv6 (RFC 792, RFC 4443).
 
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
@@ -9,14 +9,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::error::nothing_came;
 use crate::wire::echo::{self, HEADER};
 
-/// Most echo requests. The first answer ends the ping.
+/// The first reply ends the ping.
 const TRIES: u16 = 3;
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Bytes after the ICMP header, as many as ping(8) sends.
 const PAYLOAD: usize = 56;
 
-/// The round trip to an address; `None` without an answer.
+/// The round-trip time to an address; `None` without a reply.
 pub fn ping(to: IpAddr) -> io::Result<Option<Duration>> {
     let mut echo = Echo::open(to)?;
     for sequence in 0..TRIES {
@@ -31,7 +30,6 @@ pub fn ping(to: IpAddr) -> io::Result<Option<Duration>> {
     Ok(None)
 }
 
-/// The result of a request.
 pub(crate) enum Outcome {
     Answered(Duration),
     Refused,
@@ -52,7 +50,7 @@ impl Echo {
             IpAddr::V4(_) => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)),
             IpAddr::V6(_) => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)),
         }?;
-        // The socket also gets the answers to other programs.
+        // A raw socket also receives the replies to other processes; the id tells ours apart.
         let id = getrandom::u32().map_err(|e| io::Error::other(e.to_string()))? as u16;
         Ok(Echo { socket, to, id })
     }

@@ -20,7 +20,6 @@ impl Progress {
         self.write(&format!("{CLEAR_LINE}{text}"));
     }
 
-    /// Takes the line away.
     pub(crate) fn clear(self) {
         self.write(CLEAR_LINE);
     }

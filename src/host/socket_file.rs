@@ -1,5 +1,5 @@
-//! Files of unix sockets. A killed process leaves its socket's file, so the next process must remove it. Other files,
-//! and sockets that a process has open, stay.
+//! Binds unix sockets, and cleans up their files. A killed process leaves a stale socket file, which the next process
+//! must remove. Other files, and sockets that a process has open, stay.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -60,7 +60,8 @@ pub(crate) fn is_dead(path: &Path) -> bool {
     inode(path).is_some() && probe(path).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// A listener does not notice a datagram socket, and cannot keep it waiting: the kernel answers EPROTOTYPE.
+/// Connects a datagram socket. A stream listener neither notices nor blocks that: the kernel returns EPROTOTYPE if a
+/// listener is there, and ECONNREFUSED for a stale file.
 fn probe(path: &Path) -> io::Result<()> {
     UnixDatagram::unbound()?.connect(path)
 }

@@ -1,4 +1,4 @@
-//! Sockets inside a container: new ones for tests, and those at which its programs listen.
+//! Sockets in a container's namespace: opens new ones for health checks and probes, and lists those that listen.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -11,7 +11,7 @@ use super::netns::{self, Namespace};
 use crate::core::node::Attachment;
 use crate::wire::protocol::Protocol;
 
-/// Most sockets of one family that are read. A container can have as many as it likes.
+/// The limit of rows per address family. A container can open any number of sockets.
 const MOST: usize = 10_000;
 
 /// An unconnected TCP socket in a container's namespace, for the family of `ip`. Blocks.
@@ -20,7 +20,7 @@ pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error>
     namespace(place)?.run(|| open().map_err(failed("cannot open a socket")))
 }
 
-/// The addresses at which programs of a container listen, sorted. Blocks.
+/// The addresses at which a container's processes listen, sorted. Blocks.
 pub(crate) fn listening_in(place: &Attachment, protocol: Protocol) -> Result<Vec<SocketAddr>, Error> {
     namespace(place)?.run(|| {
         let mut found = Vec::new();
@@ -43,7 +43,8 @@ fn namespace(place: &Attachment) -> Result<Namespace, Error> {
     found.ok_or_else(|| Error::Failed("its sandbox is gone".to_owned()))
 }
 
-/// Reads a table of /proc/net. TCP's listeners come first there, and unconnected sockets of UDP count as closed.
+/// Parses /proc/net/tcp or udp. TCP listeners (state 0A) come first there, and unconnected UDP sockets have the state
+/// TCP_CLOSE (07).
 fn listening(table: impl BufRead, protocol: Protocol) -> impl Iterator<Item = SocketAddr> {
     let wanted = if protocol == Protocol::Tcp { "0A" } else { "07" };
     let rows = table.lines().skip(1).take(MOST).map_while(Result::ok).map(move |line| {

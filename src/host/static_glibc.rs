@@ -1,4 +1,4 @@
-//! Host names in a program with glibc inside.
+//! Name resolution in a binary with a statically linked glibc.
 
 use std::ffi::{c_char, c_int};
 
@@ -6,9 +6,8 @@ unsafe extern "C" {
     fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
 }
 
-/// Makes glibc look for host names in /etc/hosts and DNS only. Otherwise glibc loads the modules
-/// that /etc/nsswitch.conf names. Modules of another glibc crash a static program. Call this
-/// before there are threads.
+/// Makes glibc look for host names in /etc/hosts and DNS only. Otherwise glibc loads the NSS modules that
+/// /etc/nsswitch.conf names. Modules of another glibc crash a static binary. Call this before there are threads.
 pub(crate) fn look_up_without_modules() {
     let (database, services) = (c"hosts", c"files dns");
     // SAFETY: Both strings end with a zero byte and live as long as the program. No other thread

@@ -1,7 +1,7 @@
 //! State on disk: one redb file in the data directory, JSON values, and a lock
 //! that keeps a second daemon out.
 //!
-//! A change is on the disk when [`Store::commit`] returns, whole or not at all.
+//! A change is atomic, and durable when [`Store::commit`] returns.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -58,7 +58,6 @@ pub(crate) const OPENER: &str = "state";
 /// How long a start waits for the lock. The kernel takes a moment to end a killed daemon, and keeps
 /// the lock until then.
 const ENDING: Duration = Duration::from_secs(2);
-/// The time between two attempts to lock.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The open data directory. Other daemons cannot open it while this value exists.
@@ -70,7 +69,7 @@ pub struct Store {
     _lock: File,
 }
 
-/// Changes that are made together.
+/// A write transaction.
 pub struct Changes<'a>(&'a WriteTransaction);
 
 impl Store {
@@ -82,18 +81,18 @@ impl Store {
         let path = dir.join("state.redb");
         if was_used && fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
             return Err(Error::Setup(format!(
-                "the state in {} is missing or empty, but a daemon has used {} before: put a copy from a backup in its place, or move the whole directory away to start as a new host",
+                "the state in {} is missing or empty, but a daemon has used {} before: \
+                 put a copy from a backup in its place, or move the whole directory away to start as a new host",
                 path.display(),
                 dir.display()
             )));
         }
         let database = open(&path).map_err(|why| match why {
             // The kernel's error numbers are about the disk, not about what the file contains.
-            DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => {
-                unwritten(e)
-            }
+            DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => unwritten(e),
             why => Error::Setup(format!(
-                "the state in {} cannot be read ({why}): put a copy from a backup in its place, or move the whole directory away to start as a new host",
+                "the state in {} cannot be read ({why}): put a copy from a backup in its place, or move the whole \
+                 directory away to start as a new host",
                 path.display()
             )),
         })?;
@@ -215,7 +214,6 @@ impl Changes<'_> {
         Ok(())
     }
 
-    /// Writes a record.
     pub fn put<T: Serialize>(&self, table: Table, key: &str, value: &T) -> Result<(), Error> {
         let json = serde_json::to_vec(value).map_err(unwritten)?;
         let mut table = self.0.open_table(table).map_err(unwritten)?;
@@ -223,7 +221,6 @@ impl Changes<'_> {
         Ok(())
     }
 
-    /// Writes an entry.
     pub fn put_entry(&self, entry: &Entry) -> Result<(), Error> {
         if let Key::Extension(_) = entry.key {
             self.raise_format(WITH_EXTENSIONS, "0.2")?;
@@ -235,7 +232,6 @@ impl Changes<'_> {
         Ok(())
     }
 
-    /// Deletes all entries.
     pub fn forget_entries(&self) -> Result<(), Error> {
         self.0.delete_table(ENTRIES).map_err(unwritten)?;
         self.0.open_table(ENTRIES).map_err(unwritten)?;
@@ -265,7 +261,8 @@ fn unknown_format(dir: &Path, reader: Option<String>) -> Error {
         None => "the version that has written it".to_owned(),
     };
     Error::Setup(format!(
-        "vxmesh {} cannot read the state in {}: start {reader}, or move the whole directory away to start as a new host",
+        "vxmesh {} cannot read the state in {}: start {reader}, or move the whole directory away to start as a new \
+         host",
         env!("CARGO_PKG_VERSION"),
         dir.display()
     ))
@@ -306,7 +303,8 @@ fn open_private(path: &Path) -> io::Result<File> {
 
 fn unread(why: impl std::fmt::Display) -> Error {
     Error::Setup(format!(
-        "the stored state cannot be read ({why}): put a copy from a backup in its place, or move the whole data directory away to start as a new host"
+        "the stored state cannot be read ({why}): put a copy from a backup in its place, or move the whole data \
+         directory away to start as a new host"
     ))
 }
 
@@ -316,7 +314,7 @@ fn unwritten(why: impl std::fmt::Display) -> Error {
     ))
 }
 
-/// The least that a disk must have left for the next changes, in bytes.
+/// The free space below which a disk counts as full, in bytes.
 const ROOM: u64 = 1 << 20;
 
 /// Whether the disk of a directory is full, or nearly so.
@@ -324,7 +322,7 @@ pub fn is_full(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < ROOM)
 }
 
-/// If other users may put files of their own into a directory, returns the command that ends this.
+/// If other users can write to a directory, returns the command that fixes this.
 pub fn exposure(dir: &Path) -> Option<String> {
     let (found, user) = (fs::metadata(dir).ok()?, nix::unistd::geteuid().as_raw());
     match [0, user].contains(&found.uid()) {
@@ -358,7 +356,7 @@ fn lock(dir: &Path) -> Result<(File, bool), Error> {
     Ok((file, signed || dir.join(flows::NAME).exists()))
 }
 
-/// Writes the process id into the lock, for people.
+/// Writes the PID into the lock file. A lock file that is not empty also shows that the directory has had a state.
 fn sign(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     lock.rewind()?;

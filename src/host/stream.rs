@@ -1,7 +1,7 @@
-//! Requests between hosts: TCP under Noise, one connection for each exchange.
+//! The RPC transport between nodes: Noise over TCP, one connection for each request.
 //!
-//! A stranger costs one handshake message. Callers that prove neither membership nor the token get
-//! no byte in return.
+//! An unauthenticated peer costs one handshake message. Callers that prove neither membership nor the token get no byte
+//! in return.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ async fn initiate(
     .await?
 }
 
-/// An authenticated host.
+/// The server's side of an authenticated connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
     stream: TcpStream,
@@ -99,7 +99,7 @@ impl Caller {
             };
             if !by_token {
                 hear(&mut stream, &mut handshake).await?;
-                // Anybody can make a key, so a stranger's gets no byte.
+                // Anybody can make a key, so do not reply to an unknown one.
                 if !handshake.peer_static().is_some_and(|key| is_known(&key)) {
                     return Err(ErrorKind::PermissionDenied.into());
                 }
@@ -133,7 +133,6 @@ impl Caller {
         }
     }
 
-    /// Answers the request.
     pub(crate) async fn respond(&mut self, response: &Response) -> io::Result<()> {
         timeout(EXCHANGE, send(&mut self.stream, &mut self.session, response)).await?
     }

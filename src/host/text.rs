@@ -1,4 +1,4 @@
-//! Text files as people save them.
+//! Decodes text files: UTF-8, or UTF-16 with a byte order mark.
 
 use std::borrow::Cow;
 

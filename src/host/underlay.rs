@@ -1,4 +1,4 @@
-//! The underlay: this host's VTEP, and the MTU of its interface.
+//! The underlay network: finds this host's VTEP address, and the MTU towards its peers.
 
 mod interfaces;
 mod mtu;
@@ -22,7 +22,7 @@ pub(crate) fn select(netlink: &Netlink, selection: &Selection) -> Result<Underla
     Interfaces::read(netlink)?.select(selection)
 }
 
-/// Finds the VTEP of a host without a past and without peers.
+/// Finds the VTEP of a host without a previous address and without peers.
 pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<Underlay, Error> {
     select(netlink, &Selection { advertise, last: None, peers: &[] })
 }
@@ -35,6 +35,7 @@ pub fn follow(netlink: &Netlink, before: &Underlay, advertise: Option<&str>) -> 
 /// The interface with the source address that the kernel chooses for a destination. Sends nothing.
 pub(crate) fn interface_towards(netlink: &Netlink, to: SocketAddr) -> Option<String> {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
+    // connect(2) on a UDP socket does the route lookup, and binds the source address.
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(to).ok()?;
     let source = socket.local_addr().ok()?.ip();

@@ -1,4 +1,5 @@
-//! HTTP at a unix socket, for the API and for Docker's plug-in calls. Connections, heads and bodies are bounded.
+//! The HTTP server on a unix socket, for the API and for Docker's plug-in calls. Connections, heads and bodies are
+//! bounded.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -27,7 +28,7 @@ use crate::api;
 const MAX_CONNECTIONS: usize = 512;
 /// For a request's head, and so also between two requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// If connections are scarce, one that has waited this long for its client makes room.
+/// At the connection limit, one that has been idle this long is evicted.
 const MIN_IDLE: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY: Duration = Duration::from_millis(20);
 
@@ -64,7 +65,7 @@ pub(crate) async fn serve(listener: UnixListener, router: Router, body_limit: us
     }
     drop((listener, ending));
     for (task, _) in open {
-        // An error means that the connection has made room for another.
+        // An error means that the connection was evicted.
         let _ = task.await;
     }
 }
@@ -77,7 +78,7 @@ async fn accept(listener: &UnixListener, open: &mut Vec<(JoinHandle<()>, IdleSin
         {
             return stream;
         }
-        // No place is left, or no descriptor.
+        // The connection limit is reached, or accept(2) has failed, as it does without free descriptors.
         let idle = open.iter().enumerate().filter_map(|(at, (_, idle))| Some(((*idle.lock())?, at)));
         match idle.min().filter(|(since, _)| since.elapsed() >= MIN_IDLE) {
             Some((_, at)) => {

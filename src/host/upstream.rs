@@ -1,4 +1,4 @@
-//! The machines that this host depends on: its gateways and DNS servers. A cloud has them in subnets to which the host
+//! The servers that this host depends on: its gateways and DNS servers. A cloud has them in subnets to which the host
 //! has only a default route, so the routing table does not show that these subnets are in use.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,6 @@ use super::error::Error;
 use super::names;
 use super::netlink::Netlink;
 
-/// What a machine is to this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Upstream {
     Gateway,

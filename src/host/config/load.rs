@@ -15,7 +15,7 @@ impl Settings {
     /// Reads a configuration file.
     pub fn load(path: &Path) -> Result<Settings, Error> {
         let mut bytes = Vec::new();
-        // The file's length says nothing for a pipe or /dev/zero.
+        // Limit the read itself: stat(2) gives no size for a pipe or /dev/zero.
         File::open(path)
             .and_then(|file| file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes))
             .map_err(failed(format!("cannot read the configuration file {}", path.display())))?;

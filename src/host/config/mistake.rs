@@ -1,10 +1,10 @@
-//! Says what is wrong in a configuration file, and what to write instead.
+//! Diagnostics for the configuration file: what is wrong, and what to write instead.
 
 use super::Settings;
 
 /// The commented file that the packages install. Each of its keys stands there as `#KEY = VALUE`.
 const EXAMPLE: &str = include_str!("../../../dist/vxmesh.toml");
-/// The least likeness of a suggested key, as in clap's suggestions.
+/// The minimum Jaro similarity of a suggested key, as in clap's suggestions.
 const LIKENESS: f64 = 0.7;
 
 /// A sentence about the first mistake in `text`. `error` is what the parser says.
@@ -45,7 +45,7 @@ fn sentence(line: &str, lines: &[&str], message: &str) -> String {
     }
 }
 
-/// Whether a character looks like a blank, or like nothing, and is none for TOML.
+/// Whether a character looks like a space, or like nothing, but is no whitespace in TOML.
 fn is_invisible(c: char) -> bool {
     (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }
@@ -76,7 +76,7 @@ fn own_value(key: &str, value: &str) -> Option<String> {
 /// Whether a line stands for a setting that the daemon takes.
 fn is_right(line: &str) -> bool {
     let settings = toml::from_str::<Settings>(line);
-    // Both keys are needed, and a line has one.
+    // `join` and `token-file` require each other, and a single line has only one of them.
     let alone = |settings| Settings { join: None, token_file: None, ..settings };
     settings.is_ok_and(|settings| settings != Settings::default() && alone(settings).resolve().is_ok())
 }

@@ -1,4 +1,4 @@
-//! Whether the kernel has ESP (RFC 4303): one request on a netlink socket.
+//! Probes for IPsec ESP (RFC 4303) with one XFRM netlink request.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const CIPHER: &[u8] = b"rfc4106(gcm(aes))";
 const KEY: usize = 20;
 const TAG_BITS: u32 = 64;
 
-/// Adds an ESP state to the calling thread's namespace, as Docker does for encrypted networks.
+/// Adds an ESP security association to the calling thread's namespace, as Docker does for encrypted networks.
 pub(crate) fn add_state() -> io::Result<()> {
     let (domain, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(libc::NETLINK_XFRM));
     let mut socket = Socket::new(domain, Type::RAW, Some(protocol))?;

@@ -1,4 +1,4 @@
-//! The kernel features that the daemon would do without on this host.
+//! Probes the optional kernel features, and lists the fallbacks that the daemon would take on this host.
 
 use std::thread;
 

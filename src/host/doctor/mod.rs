@@ -1,4 +1,4 @@
-//! Tries the parts of the kernel and the ports that container networks need. No daemon takes part.
+//! `vxmesh doctor`: probes the kernel features and the ports that container networks need, without a daemon.
 //!
 //! | module | what it tries |
 //! | --- | --- |
@@ -29,25 +29,20 @@ const NAMESPACES: &str = "/proc/self/ns/net";
 const TUN: &str = "/dev/net/tun";
 const IP_VS: &str = "/proc/net/ip_vs";
 
-/// A part of the kernel that container networks are made of.
+/// A kernel feature that container networks need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
-    /// Network namespaces.
     Namespaces,
     /// TUN/TAP devices.
     Tun,
-    /// Pairs of virtual Ethernet devices.
     Veth,
-    /// Bridges.
     Bridge,
-    /// Address translation by iptables or nftables.
+    /// NAT by iptables or nftables.
     Nat,
-    /// VXLAN devices.
     Vxlan,
-    /// The load balancer IPVS.
     IpVs,
-    /// IPsec's encryption.
+    /// IPsec ESP.
     Esp,
 }
 
@@ -57,10 +52,9 @@ impl Part {
         [Part::Namespaces, Part::Tun, Part::Veth, Part::Bridge, Part::Nat, Part::Vxlan, Part::IpVs, Part::Esp];
 }
 
-/// How a part was found.
+/// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// The part.
     pub part: Part,
     /// Whether the part works; `None` if this process cannot find out.
     pub works: Option<bool>,
@@ -138,7 +132,7 @@ fn link(message: LinkMessage) -> io::Result<()> {
     Netlink::open().map_err(io::Error::other)?.add_link(message)
 }
 
-/// Adds a rule as container engines do. `NotFound` if there is no program for it.
+/// Adds a MASQUERADE rule as container engines do. `NotFound` if neither iptables nor nft is installed.
 fn nat() -> io::Result<()> {
     const IPTABLES: &str = "-w 5 -t nat -A POSTROUTING -s 192.0.2.0/24 -j MASQUERADE";
     const NFT: &str = "add table ip t; \
@@ -163,14 +157,14 @@ fn ip_vs() -> io::Result<()> {
     }
 }
 
-/// Runs a program. An error has the first line that the program writes to stderr.
+/// Runs a command. An error has the first line of its stderr.
 fn run(command: &mut Command) -> io::Result<()> {
     let output = command.stdin(Stdio::null()).output()?;
     if output.status.success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(stderr.lines().next().unwrap_or("it fails without a word").to_owned()))
+    Err(io::Error::other(stderr.lines().next().unwrap_or("it fails without an error message").to_owned()))
 }
 
 #[cfg(test)]

@@ -10,21 +10,19 @@ use crate::host::bindings;
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Port {
-    /// Its number.
     pub port: u16,
-    /// TCP or UDP.
     pub protocol: Protocol,
     /// The traffic that uses the port.
     pub purpose: &'static str,
-    /// Whether the daemon could have the port.
+    /// Whether the port could be bound.
     pub free: bool,
-    /// Who has it.
+    /// Why the bind failed, with the owning process if it is known.
     pub why: Option<String>,
     /// Whether the daemon of this host has it.
     pub ours: bool,
 }
 
-/// Tries the ports of containers and of the cluster. `daemon` is the process id of this host's daemon.
+/// Tries the VXLAN and gossip ports. `daemon` is the PID of this host's daemon.
 pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
     let wanted =
         [(data, Protocol::Udp, "containers"), (gossip, Protocol::Udp, "cluster"), (gossip, Protocol::Tcp, "cluster")];

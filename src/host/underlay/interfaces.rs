@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::host::error::Error;
 use crate::host::netlink::{Address, Link, Netlink, Route};
 
-/// The interface by which a host's own programs reach containers.
+/// The TAP through which the host's own processes reach containers.
 pub const HOST_PORT: &str = "vxmesh0";
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ impl Interfaces {
         if !own.dead_end && own_routes.any(leads_out) {
             return Some(own.mtu);
         }
-        // The widest, because probes find narrower paths to single peers.
+        // The largest MTU, because path MTU probes find the smaller ones to single peers.
         let towards = peers.iter().filter_map(|peer| self.link_towards(*peer));
         let widest = towards.filter(|link| is_uplink(link)).map(|link| link.mtu).max();
         let routed = widest.or_else(|| self.uplink(vtep).map(|link| link.mtu));

@@ -1,4 +1,4 @@
-//! Chooses the address that this host advertises.
+//! Chooses the VTEP address that this host advertises.
 //!
 //! Firewalls, `join` lists and hosts that are off know that address, so it must be a stable one. An address that
 //! `--advertise` names counts whatever it is.
@@ -17,7 +17,6 @@ const DEFAULT_MTU: u16 = 1500;
 /// This host's VTEP and the interface that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// The VTEP.
     pub vtep: IpAddr,
     /// The interface's name. Empty if the host has not had the VTEP since the daemon's start.
     pub interface: String,
@@ -62,7 +61,7 @@ impl Selection<'_> {
         self.peers.iter().any(|peer| peer.is_ipv6() == ipv6).then_some(ipv6)
     }
 
-    /// The family for a sentence, with a blank after it.
+    /// The family for a sentence, with a trailing space.
     fn family(&self) -> &'static str {
         self.needs_ipv6().map_or("", |ipv6| if ipv6 { "IPv6 " } else { "IPv4 " })
     }
@@ -78,7 +77,8 @@ fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
             return Err(Error::invalid(format!(
-                "{ip} to advertise is no address of a single host: give --advertise an address of this host, or an interface"
+                "{ip} to advertise is no address of a single host: \
+                 give --advertise an address of this host, or an interface"
             )));
         }
         return Ok(Some(ip));
@@ -89,7 +89,8 @@ fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
         && !text.chars().all(|c| c.is_ascii_digit() || c == '.');
     if !is_name {
         return Err(Error::invalid(format!(
-            "{text:?} to advertise is neither an address nor the name of an interface: give --advertise one like 192.0.2.1 or eth0"
+            "{text:?} to advertise is neither an address nor the name of an interface: \
+             give --advertise one like 192.0.2.1 or eth0"
         )));
     }
     Ok(None)
@@ -108,7 +109,8 @@ impl Interfaces {
         };
         if !link.carrier && !selection.peers.is_empty() {
             return Err(Error::conflict(format!(
-                "interface {} with this host's address {vtep} is down or has no carrier: connect it, or give another --advertise",
+                "interface {} with this host's address {vtep} is down or has no carrier: \
+                 connect it, or give another --advertise",
                 link.name
             )));
         }
@@ -136,7 +138,8 @@ impl Interfaces {
                 let own = self.addresses.iter().filter(|a| a.global);
                 let own: Vec<String> = own.map(|a| a.net.addr().to_string()).collect();
                 format!(
-                    "this host does not have the address {ip} to advertise: it has {}; add it, or give another --advertise",
+                    "this host does not have the address {ip} to advertise: it has {}; \
+                     add it, or give another --advertise",
                     if own.is_empty() { "none".to_owned() } else { own.join(", ") }
                 )
             }
@@ -148,14 +151,16 @@ impl Interfaces {
         // The sentence lists no interfaces: it would change with each container of Docker's bridge.
         let Some(link) = self.links.iter().find(|l| l.name == name) else {
             return Err(Error::conflict(format!(
-                "this host has no interface {name} to advertise: bring it up, or give --advertise another one of `ip link`"
+                "this host has no interface {name} to advertise: \
+                 bring it up, or give --advertise another one of `ip link`"
             )));
         };
         let stable = self.stable_address(link.index, selection.needs_ipv6(), selection);
         let last = || self.last_address(selection).filter(|a| a.index == link.index);
         stable.or_else(last).ok_or_else(|| {
             Error::conflict(format!(
-                "interface {name} has no {}address to advertise that is not temporary, deprecated or floating: give it one, or name an address with --advertise",
+                "interface {name} has no {}address to advertise that is not temporary, deprecated or floating: \
+                 give it one, or name an address with --advertise",
                 selection.family()
             ))
         })
@@ -189,7 +194,8 @@ impl Interfaces {
         // Without any default route, the last address still reaches its LAN.
         best.filter(|a| self.has_carrier(a.index)).or(connected).or(best).or(last).ok_or_else(|| {
             Error::conflict(format!(
-                "this host has no {}default route whose interface has a stable address: connect it to a network, or give --advertise with an address or an interface",
+                "this host has no {}default route whose interface has a stable address: \
+                 connect it to a network, or give --advertise with an address or an interface",
                 selection.family()
             ))
         })
