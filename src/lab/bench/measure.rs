@@ -14,15 +14,9 @@ use super::neighbours::Neighbours;
 use super::process;
 use super::queued;
 use super::rows::Load;
+use super::sample::Sample;
 use super::search::Search;
 use crate::lab::neighbours::Attack;
-
-/// The result of a measurement: the row's value, and details.
-#[derive(Clone, Debug)]
-pub(super) struct Sample {
-    pub(super) value: f64,
-    pub(super) details: Vec<(&'static str, f64)>,
-}
 
 /// Measures the same load on the same lane again and again.
 #[derive(Debug)]
@@ -135,12 +129,5 @@ impl Meter {
         }
         self.rate = search.best() * BACK;
         Ok(search.best())
-    }
-}
-
-impl From<echo::Echoes> for Sample {
-    fn from(echoes: echo::Echoes) -> Sample {
-        let details = vec![("p50_us", echoes.p50_us), ("p99_us", echoes.p99_us)];
-        Sample { value: echoes.per_second, details }
     }
 }

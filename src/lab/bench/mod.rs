@@ -7,10 +7,12 @@
 //! | module | what it has |
 //! | --- | --- |
 //! | [`rows`] | the measurements, with their lanes and targets |
-//! | [`lanes`] | the lanes; `kernel` and `mesh` build them |
+//! | [`lanes`] | the kinds of lanes |
+//! | `setup` | builds a lane of any kind, by `kernel`, `mesh`, `edges` or `vpns` |
 //! | `edges` | the lanes between a container and the outside |
 //! | `vpns` | the lanes through WireGuard and Nebula |
 //! | `programs` | runs such other programs |
+//! | `measure` | runs one load on one lane; `sample` is its result |
 //! | `load` | the traffic generator |
 //! | `idle` | the memory of idle connections |
 //! | `queued` | a daemon alone, with filled queues |
@@ -29,20 +31,21 @@ mod load;
 mod measure;
 mod mesh;
 mod neighbours;
+mod options;
 pub mod plot;
 mod process;
 mod programs;
 mod queued;
 pub mod report;
 pub mod rows;
+mod sample;
 mod search;
+mod setup;
 pub mod stats;
 mod vpns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Context;
 
@@ -51,25 +54,14 @@ use super::interrupt::Interrupt;
 use super::privilege::{self, Standing};
 use crate::host::progress::Progress;
 use lanes::{Kind, Lane, Wire};
-use measure::{Meter, Sample};
+use measure::Meter;
+pub use options::Options;
 use report::{Measured, Outcome, Report};
 use rows::Row;
+use sample::Sample;
 
 /// The exit code of a program that Ctrl-C has ended.
 const INTERRUPTED: i32 = 130;
-
-/// How to measure.
-#[derive(Debug)]
-pub struct Options {
-    /// What to measure.
-    pub rows: Vec<&'static Row>,
-    /// How often each lane is measured for each row; at least once.
-    pub rounds: u32,
-    /// The approximate duration of one measurement.
-    pub time: Duration,
-    /// Another binary of vxmesh, whose daemons are measured in turn with this one's.
-    pub baseline: Option<PathBuf>,
-}
 
 /// Runs all measurements. Must be called from the main thread, before there are others. Fails if
 /// the lab cannot be created, or if a lane of vxmesh does not work. Lanes that this machine does
@@ -138,7 +130,7 @@ fn build(
     let mut lanes = Lanes::new();
     for (kind, wire) in wanted {
         progress.show(&format!("building the lab: {kind}, {wire}"));
-        match lanes::build(kind, wire, custody) {
+        match setup::build(kind, wire, custody) {
             Ok(lane) => drop(lanes.insert((kind, wire), lane)),
             Err(e) if is_unsupported(&e) => report
                 .remarks

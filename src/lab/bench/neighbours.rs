@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::lanes::Lane;
-use super::measure::Sample;
+use super::sample::Sample;
 use crate::lab::neighbours::victim::{LOST, Victim};
 use crate::lab::neighbours::{Attack, Running};
 

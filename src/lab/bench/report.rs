@@ -7,10 +7,10 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use super::Options;
 use super::lanes::{Kind, Wire};
-use super::measure::Sample;
+use super::options::Options;
 use super::rows::{Row, Target};
+use super::sample::Sample;
 use super::stats::{Summary, ratios};
 
 /// The result of a run.

@@ -5,12 +5,14 @@
 //! | `cast` | the hosts, networks and containers |
 //! | `world` | creates and changes the hosts and containers |
 //! | `story` | the steps |
+//! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the step with a service; `calls` has servers and a client |
 //! | `outside` | the step with a computer outside the cluster |
 //! | `report` | the output |
 
 mod calls;
 mod cast;
+mod network;
 mod outside;
 mod report;
 mod service;

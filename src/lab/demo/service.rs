@@ -9,8 +9,8 @@ use anyhow::ensure;
 
 use super::calls::{self, Server};
 use super::cast::{CALLER, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3};
+use super::network::create;
 use super::report::Checks;
-use super::story::create;
 use super::world::World;
 
 /// Number of connections to the service.

@@ -5,10 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 
-use super::cast::{
-    self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, Segment, WEB_1, WEB_2,
-    ip_flags,
-};
+use super::cast::{self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, WEB_1, WEB_2};
+use super::network::create;
 use super::report::{Checks, size, time};
 use super::world::{World, counter, drops};
 use super::{outside, service};
@@ -101,62 +99,6 @@ fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
         let start = Instant::now();
         let met = host.await_status(|s| s.cluster.up == all).map(|_| time(start.elapsed()));
         report.check(format_args!("{} sees all {all} up", host.name), met);
-    }
-    Ok(())
-}
-
-/// Makes a network, attaches its containers, and waits until all hosts know.
-pub(super) fn create(world: &World, report: &mut Checks, segment: &'static Segment, title: &str) -> anyhow::Result<()> {
-    report.step(title);
-    let subnets: String = segment.subnets.iter().map(|s| format!(" --subnet {s}")).collect();
-    let first = &world.hosts[0];
-    report.command(
-        &first.name,
-        format_args!(
-            "vxmesh network create {} --vni {}{subnets}{}",
-            segment.name,
-            segment.vni,
-            if segment.encrypted { " --opt encrypted" } else { "" }
-        ),
-    );
-    let before = world.hosts[1].status()?.networks;
-    let network = world.create_network(first, segment)?;
-    for host in &world.hosts {
-        host.await_status(|s| s.networks > before)?;
-        report.check(
-            format_args!("{} has {}", host.name, segment.name),
-            anyhow::Ok(format_args!("VNI {}, MTU {}", network.vni.get(), network.mtu)),
-        );
-    }
-    if let Some(name) = segment.service {
-        report.command(&first.name, format_args!("vxmesh service create {name} --network {}", segment.name));
-        let vip = first.serve(name, segment.name, Vec::new());
-        report.check(format_args!("{name} has a virtual IP"), vip);
-        for host in &world.hosts {
-            host.await_status(|s| s.services == 1)?;
-        }
-    }
-    let roles = || cast::roles().into_iter().filter(|r| r.network.name == segment.name);
-    for role in roles() {
-        report.command(
-            HOSTS[role.host],
-            format_args!(
-                "vxmesh attach {} --netns {} {}{}",
-                segment.name,
-                role.name,
-                ip_flags(role.ips),
-                role.service().map(|s| format!(" --service {s}")).unwrap_or_default()
-            ),
-        );
-        let endpoint = world.attach(role)?;
-        report.check(
-            format_args!("{} has eth0", role.name),
-            anyhow::Ok(format_args!("{}, MAC {}", role.ips[0], endpoint.mac)),
-        );
-    }
-    for role in roles() {
-        let known = world.await_known(role).map(time);
-        report.check(format_args!("all hosts know where {} is", role.name), known);
     }
     Ok(())
 }

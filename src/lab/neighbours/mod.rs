@@ -5,20 +5,21 @@
 //! | module | what it has |
 //! | --- | --- |
 //! | [`victim`] | a UDP client that counts from when a packet was due |
+//! | `attack` | the workloads, as [`Attack`] |
 //! | `receivers` | containers that are slow to receive |
 //! | `floods` | containers that send as fast as they can |
 //! | `threads` | the attackers' threads, which end when the attack is dropped |
 
+mod attack;
 mod floods;
 mod receivers;
 mod threads;
 pub mod victim;
 
-use std::io;
 use std::net::Ipv4Addr;
 
 use crate::host::netns::Namespace;
-use threads::{Rate, Threads};
+pub use attack::{Attack, Running};
 
 /// A container on a network.
 #[derive(Debug)]
@@ -40,78 +41,4 @@ pub struct Tenant {
     pub remote: Container,
     /// The service's virtual IP.
     pub vip: Ipv4Addr,
-}
-
-/// A way to attack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attack {
-    /// The receiver has packet sockets with slow filters. Needs CAP_NET_RAW.
-    PacketSockets {
-        /// Number of sockets.
-        sockets: usize,
-        /// Packets to the receiver, a second.
-        rate: u32,
-    },
-    /// Many sockets of the receiver have joined one multicast group.
-    Multicast {
-        /// Number of sockets.
-        sockets: usize,
-        /// Datagrams to the group, a second.
-        rate: u32,
-    },
-    /// The receiver has one UDP socket with a slow filter, which the sender floods.
-    SlowFilter {
-        /// Datagrams in one frame (`UDP_SEGMENT`), at most 64. The filter runs for each.
-        segments: usize,
-    },
-    /// TCP SYNs to the virtual IP, from random ports. Needs CAP_NET_RAW.
-    SynFlood,
-    /// Small UDP datagrams to the container on the other host.
-    UdpFlood,
-    /// Small UDP datagrams to the network's broadcast address.
-    Broadcast,
-    /// UDP datagrams to the virtual IP, each of a new flow. Needs CAP_NET_RAW.
-    NewFlows,
-}
-
-impl Attack {
-    /// Prepares the receiver, and starts to send.
-    pub fn start(self, tenant: &Tenant) -> io::Result<Running> {
-        let mut threads = Threads::default();
-        let (sender, receiver) = (&tenant.sender, &tenant.receiver);
-        match self {
-            Attack::PacketSockets { sockets, rate } => {
-                receivers::sink(&mut threads, receiver)?;
-                receivers::packet_sockets(&mut threads, receiver, sockets)?;
-                floods::udp(&mut threads, sender, receiver.ip, Rate::PerSecond(rate))
-            }
-            Attack::Multicast { sockets, rate } => {
-                receivers::multicast(&mut threads, receiver, sockets)?;
-                floods::udp(&mut threads, sender, receivers::GROUP, Rate::PerSecond(rate))
-            }
-            Attack::SlowFilter { segments } => {
-                receivers::slow_filter(&mut threads, receiver)?;
-                floods::gso_batches(&mut threads, sender, receiver.ip, segments)
-            }
-            Attack::SynFlood => floods::syn(&mut threads, sender, tenant.vip),
-            Attack::UdpFlood => {
-                receivers::sink(&mut threads, &tenant.remote)?;
-                floods::udp(&mut threads, sender, tenant.remote.ip, Rate::Unlimited)
-            }
-            Attack::Broadcast => floods::udp(&mut threads, sender, Ipv4Addr::BROADCAST, Rate::Unlimited),
-            Attack::NewFlows => floods::new_flows(&mut threads, sender, tenant.vip),
-        }?;
-        Ok(Running(threads))
-    }
-}
-
-/// An attack under way, which ends when this value is dropped.
-#[derive(Debug)]
-pub struct Running(Threads);
-
-impl Running {
-    /// Packets sent so far. An error if a sender had to give up.
-    pub fn sent(&mut self) -> io::Result<u64> {
-        self.0.sent()
-    }
 }

@@ -1,0 +1,19 @@
+//! The parameters of a benchmark run.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::rows::Row;
+
+/// How to measure.
+#[derive(Debug)]
+pub struct Options {
+    /// What to measure.
+    pub rows: Vec<&'static Row>,
+    /// How often each lane is measured for each row; at least once.
+    pub rounds: u32,
+    /// The approximate duration of one measurement.
+    pub time: Duration,
+    /// Another binary of vxmesh, whose daemons are measured in turn with this one's.
+    pub baseline: Option<PathBuf>,
+}
