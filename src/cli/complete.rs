@@ -9,12 +9,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 use clap_complete::CompleteEnv;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use serde::Deserialize;
 
-use super::Cli;
 use crate::api;
 use crate::client::{Client, path};
 
@@ -25,8 +24,8 @@ pub(super) const VARIABLE: &str = "VXMESH_COMPLETE";
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Answers a shell and ends the process, if a shell has asked.
-pub(super) fn answer_shell() {
-    CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE).complete();
+pub(super) fn answer_shell(command: fn() -> Command) {
+    CompleteEnv::with_factory(|| with_names(command())).var(VARIABLE).complete();
 }
 
 /// Finds arguments by the names of their values, which the help shows too.

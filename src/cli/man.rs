@@ -5,11 +5,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use clap::{Args, Command, CommandFactory};
+use clap::{Args, Command};
 use clap_mangen::Man as Page;
 use clap_mangen::roff::{Roff, bold, roman};
-
-use super::Cli;
 
 /// Variables that no option stands for.
 const ENVIRONMENT: &[(&str, &str)] =
@@ -42,10 +40,10 @@ pub(super) struct Man {
 }
 
 impl Man {
-    pub(super) fn run(self) -> anyhow::Result<()> {
+    pub(super) fn run(self, program: Command) -> anyhow::Result<()> {
         let failed = || format!("cannot write manual pages to {}", self.directory.display());
         fs::create_dir_all(&self.directory).with_context(failed)?;
-        let mut program = Cli::command().disable_help_subcommand(true);
+        let mut program = program.disable_help_subcommand(true);
         program.build();
         write(&program, &self.directory).with_context(failed)
     }

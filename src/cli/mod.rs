@@ -65,7 +65,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::api;
 use crate::client::Client;
@@ -157,7 +157,7 @@ pub fn main() -> ExitCode {
     if netavark::is_called(&program) {
         return netavark::main();
     }
-    complete::answer_shell();
+    complete::answer_shell(Cli::command);
     // Wireshark runs a link too.
     let is_extcap = capture::extcap::is_called(&program);
     match if is_extcap { capture::extcap::run() } else { parse().run() } {
@@ -230,7 +230,7 @@ impl Cli {
             Verb::Demo(verb) => verb.run(),
             Verb::Bench(verb) => verb.run(),
             Verb::Completion(verb) => verb.run(),
-            Verb::Man(verb) => verb.run(),
+            Verb::Man(verb) => verb.run(Cli::command()),
         }
     }
 }
@@ -238,7 +238,6 @@ impl Cli {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_definition_is_consistent() {
