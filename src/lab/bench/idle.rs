@@ -10,16 +10,16 @@ use super::load::{connect, tcp};
 use super::process;
 use crate::lab::custody::until;
 
-/// Few enough for one client's share of an edge process with 20,000 descriptors.
+/// Few enough for one client's quota in an edge process with 20,000 descriptors.
 const CONNECTIONS: usize = 4000;
 /// How long the kernel may take to give back the memory of closed sockets.
 const RELEASE: Duration = Duration::from_secs(5);
 
-/// Measures the same lane again and again.
+/// State that lasts across the rounds on one lane.
 #[derive(Debug)]
 pub(super) struct Idle {
-    /// Memory of the daemons and edge processes before the first connection, in KiB. After it they
-    /// keep some memory for the next connections.
+    /// RSS of the daemons and edge processes before the first connection, in KiB. After it they keep some memory for
+    /// the next connections.
     resident: u64,
 }
 
@@ -30,7 +30,7 @@ impl Idle {
         Ok(Idle { resident: process::resident_with_edges(&lane.daemons)? })
     }
 
-    /// KiB for each connection, with the sockets at both ends.
+    /// KiB per connection, with the sockets at both ends.
     pub(super) fn sample(&self, lane: &Lane) -> io::Result<f64> {
         let to = lane.to.first().ok_or(io::ErrorKind::NotFound)?;
         let before = process::kernel_objects()?;

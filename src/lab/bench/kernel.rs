@@ -1,4 +1,4 @@
-//! Lanes where the kernel does all the work: what vxmesh is measured against.
+//! Reference lanes in which the kernel forwards: veth, bridge and VXLAN.
 
 use std::fs;
 use std::io;
@@ -63,8 +63,8 @@ pub(super) fn bridge() -> io::Result<Lane> {
     Ok(Lane::new(from.namespace.into(), to, vec![host]))
 }
 
-/// A bridge whose frames do not pass iptables, which would slow the kernel down. vxmesh is compared
-/// with the kernel at its best.
+/// A bridge with br_netfilter's hooks off, since they would slow the kernel down. vxmesh is compared with the kernel at
+/// its best.
 fn bridged(host: &Namespace, mtu: u32) -> io::Result<()> {
     link::bridge(host, BRIDGE, mtu)?;
     host.run_io(|| {

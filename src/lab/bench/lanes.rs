@@ -1,4 +1,4 @@
-//! The paths from one container to another that are compared.
+//! Lanes: the paths between two containers that the benchmark compares.
 
 use std::fmt;
 use std::io;
@@ -46,17 +46,17 @@ pub enum Kind {
     VxmeshLocal,
     /// Two hosts; on the first, another tenant's containers run beside the measured one.
     VxmeshShared,
-    /// One host whose daemon cannot reach its resolvers.
+    /// One host whose daemon cannot reach its upstream resolvers.
     VxmeshCutOff,
     /// One host: a vxmesh daemon with 100 endpoints and nothing to do.
     VxmeshIdle,
-    /// From a container to the outside by the kernel's NAT.
+    /// Egress by the kernel's SNAT (masquerade).
     Masquerade,
     /// The same by slirp4netns.
     Slirp4netns,
     /// The same by vxmesh.
     VxmeshOut,
-    /// From the outside to a container by the kernel's NAT.
+    /// Ingress by the kernel's DNAT.
     Dnat,
     /// The same by haproxy.
     Haproxy,
@@ -98,11 +98,11 @@ impl fmt::Display for Kind {
             Kind::Bridge => "kernel bridge",
             Kind::VxmeshLocal => "vxmesh, one host",
             Kind::VxmeshShared => "vxmesh, beside another tenant",
-            Kind::VxmeshCutOff => "vxmesh, resolvers away",
+            Kind::VxmeshCutOff => "vxmesh, upstream DNS down",
             Kind::VxmeshIdle => "vxmesh, idle",
             Kind::Masquerade => "kernel masquerade",
             Kind::Slirp4netns => "slirp4netns",
-            Kind::VxmeshOut => "vxmesh, way out",
+            Kind::VxmeshOut => "vxmesh, egress",
             Kind::Dnat => "kernel DNAT",
             Kind::Haproxy => "haproxy",
             Kind::HaproxySplicing => "haproxy, splicing",
@@ -143,10 +143,9 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Wire {
-    /// Super-frames cross whole, as the kernel's veth does it and no wire can.
+    /// Super-frames cross whole, which a veth allows and no physical link does.
     Whole,
-    /// Nothing above the MTU crosses: the sender's kernel segments, as for a
-    /// network card without tunnel offload.
+    /// Nothing above the MTU crosses: the sender's kernel segments, as for a NIC without tunnel offload.
     Segmenting,
 }
 
@@ -159,9 +158,9 @@ impl fmt::Display for Wire {
     }
 }
 
-/// Offload features that a network card without tunnel offload does not have. Generic segmentation
-/// (GSO) stays on, as with such a card: the kernel segments in software just before the device.
-/// Checksum offload stays on too, because UDP_SEGMENT needs it.
+/// Offload features that a NIC without tunnel offload does not have. Generic segmentation (GSO) stays on, as with such
+/// a card: the kernel segments in software just before the device. Checksum offload stays on too, because UDP_SEGMENT
+/// needs it.
 const SEGMENTATION: [&str; 11] = [
     "tx-tcp-segmentation",
     "tx-tcp-ecn-segmentation",
@@ -175,11 +174,10 @@ const SEGMENTATION: [&str; 11] = [
     "tx-gso-partial",
     "tx-gso-list",
 ];
-/// Network cards have this feature on. A veth has it off, and UDP_GRO would then join nothing at
-/// the receiver.
+/// NICs have this feature on. A veth has it off, and UDP_GRO would then coalesce nothing at the receiver.
 const RECEIVE: [&str; 1] = ["rx-gro"];
 
-/// A lane. A load only needs its two ends.
+/// A built lane. A load only needs its two ends.
 pub(super) struct Lane {
     pub(super) from: Arc<Namespace>,
     /// Two containers, or one.
@@ -188,7 +186,7 @@ pub(super) struct Lane {
     pub(super) daemons: Vec<Host>,
     /// The attackers' containers, on [`Kind::VxmeshShared`] only.
     pub(super) tenant: Option<Tenant>,
-    /// Further containers: one on the first host, and its partner on the second.
+    /// Additional containers: one on the first host, and its partner on the second.
     pub(super) pairs: Vec<[Counterpart; 2]>,
     /// The hosts and their network, which must exist as long as the lane.
     pub(super) _held: Vec<Arc<Namespace>>,

@@ -18,7 +18,7 @@ use super::sample::Sample;
 use super::search::Search;
 use crate::lab::neighbours::Attack;
 
-/// Measures the same load on the same lane again and again.
+/// Measures one load on one lane, and keeps state between the rounds.
 #[derive(Debug)]
 pub(super) struct Meter {
     load: Load,
@@ -31,7 +31,7 @@ pub(super) struct Meter {
     idle: Option<Idle>,
 }
 
-/// A rate that every lane can carry, in packets a second.
+/// A rate that every lane can carry, in packets per second.
 const FIRST_RATE: f64 = 40_000.0;
 /// Most rates in one search. Usually six or seven are enough.
 const PROBES: u32 = 14;
@@ -113,7 +113,7 @@ impl Meter {
         Ok(Sample { value: bulk.gbit_per_second, details })
     }
 
-    /// Datagrams a second, the most that arrive with less than 1 % loss.
+    /// The highest rate, in datagrams per second, with less than 1 % loss.
     fn datagrams(&mut self, lane: &Lane, shape: Shape) -> io::Result<f64> {
         let range = Range::new(&lane.from, &lane.to, shape)?;
         let time = self.time.mul_f64(PROBE);

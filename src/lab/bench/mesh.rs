@@ -22,7 +22,7 @@ pub(super) const NETWORK: &str = "bench";
 /// Another tenant's network.
 const TENANT: &str = "tenant";
 pub(super) const SERVICE: &str = "called";
-/// An unused address in the underlay's subnet. Questions to a resolver there wait for an answer.
+/// An unused address in the underlay's subnet. DNS queries to it get no answer.
 const NOBODY: &str = "192.0.2.77";
 /// The name of the container that receives traffic.
 pub(super) const PEER: &str = "box21";
@@ -60,7 +60,7 @@ pub(super) fn crowd(mut lane: Lane, pairs: u16) -> anyhow::Result<Lane> {
     for n in 0..pairs {
         let near = container(&lane.daemons[0], 1025 + n)?;
         let far = container(&lane.daemons[1], 2049 + n)?;
-        // By default, the kernel learns 1,024 neighbours in all namespaces together.
+        // By default, the kernel learns at most 1,024 neighbours (gc_thresh3) in all namespaces together.
         for (own, other) in [(&near, far.ip), (&far, near.ip)] {
             link::add_neighbour(&own.namespace, "eth0", other, Mac::for_ip(other))?;
         }
@@ -85,13 +85,13 @@ pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow:
     Ok(lane(from, to, hosts, underlay))
 }
 
-/// One container on each host, and beside them another network's containers: two on the
-/// first host, and one on the second that is called by a virtual IP.
+/// One container on each host, and beside them another network's containers: two on the first host, and one on the
+/// second behind a virtual IP.
 pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
     let hosts = start(&underlay, 2, &[], Secrecy::Clear, custody)?;
     create_network(&hosts[0], TENANT, 78, Some("multicast"))?;
     let IpAddr::V4(vip) = hosts[0].serve(SERVICE, TENANT, Vec::new())? else {
-        bail!("the service's virtual IP is not of IPv4");
+        bail!("the service's virtual IP is not an IPv4 address");
     };
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 2 && s.services == 1)?;
@@ -127,7 +127,7 @@ pub(super) fn one_host(underlay: Underlay, custody: &Custody) -> anyhow::Result<
     Ok(lane(from, to, hosts, underlay))
 }
 
-/// A container on a host that cannot reach its resolvers.
+/// A container on a host that cannot reach its upstream resolvers.
 pub(super) fn cut_off(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
     let hosts = start(&underlay, 1, &["--dns", NOBODY], Secrecy::Clear, custody)?;
     let from = container(&hosts[0], 11)?;

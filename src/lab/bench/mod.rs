@@ -1,4 +1,4 @@
-//! `vxmesh bench`: compares vxmesh with the kernel's own overlay on this machine.
+//! `vxmesh bench`: benchmarks throughput, latency and CPU time against the kernel's VXLAN on this machine.
 //!
 //! A lane is a path from one container to another. All lanes exist during the whole run. For each
 //! row, the lanes are measured in turn, in several rounds. If the machine is slow for a while, it
@@ -9,16 +9,16 @@
 //! | [`rows`] | the measurements, with their lanes and targets |
 //! | [`lanes`] | the kinds of lanes |
 //! | `setup` | builds a lane of any kind, by `kernel`, `mesh`, `edges` or `vpns` |
-//! | `edges` | the lanes between a container and the outside |
+//! | `edges` | the egress and ingress lanes |
 //! | `vpns` | the lanes through WireGuard and Nebula |
-//! | `programs` | runs such other programs |
+//! | `programs` | runs the third-party binaries |
 //! | `measure` | runs one load on one lane; `sample` is its result |
 //! | `load` | the traffic generator |
 //! | `idle` | the memory of idle connections |
 //! | `queued` | a daemon alone, with filled queues |
-//! | `neighbours` | a container measured while another tenant attacks |
-//! | `search` | the highest rate with little loss |
-//! | `process` | processor time and memory, of the daemons and of the machine |
+//! | `neighbours` | a container's latency beside a noisy neighbour |
+//! | `search` | the highest packet rate with under 1 % loss |
+//! | `process` | CPU time and memory, of the daemons and of the machine |
 //! | [`stats`] | medians, spreads and ratios |
 //! | [`report`] | the result, as `--format json` shows it |
 //! | [`plot`] | the result as an SVG file |
@@ -60,14 +60,14 @@ use report::{Measured, Outcome, Report};
 use rows::Row;
 use sample::Sample;
 
-/// The exit code of a program that Ctrl-C has ended.
+/// 128 + SIGINT, as shells report it.
 const INTERRUPTED: i32 = 130;
 
 /// Runs all measurements. Must be called from the main thread, before there are others. Fails if
 /// the lab cannot be created, or if a lane of vxmesh does not work. Lanes that this machine does
 /// not support are left out with a remark.
 ///
-/// SIGINT, SIGTERM and SIGHUP take the lab down and end the process with 130.
+/// SIGINT, SIGTERM and SIGHUP take the lab down and exit with status 130.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let standing = privilege::obtain()?;
     let interrupt = Interrupt::hold()?;

@@ -1,4 +1,4 @@
-//! A container measured while another tenant of its host attacks.
+//! Measures a container's latency beside a noisy neighbour on its host.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use super::sample::Sample;
 use crate::lab::neighbours::victim::{LOST, Victim};
 use crate::lab::neighbours::{Attack, Running};
 
-/// The attack needs this share of a measurement's time to fill the queues.
+/// The attack needs 1/`SETTLE` of a measurement's time to fill the queues.
 const SETTLE: u32 = 4;
 
 /// A victim and the attack beside it, if there is one.
@@ -52,8 +52,8 @@ impl Neighbours {
     }
 }
 
-/// Keeps idle cores awake while the file is open. In a virtual machine, waking a core may take
-/// milliseconds, which must not count as a delay by the attack.
+/// Keeps cores out of deep idle states while the file is open (PM QoS). In a VM, waking a core may take milliseconds,
+/// which must not count as latency caused by the attack.
 fn keep_awake() -> Option<File> {
     let mut latency = OpenOptions::new().write(true).open("/dev/cpu_dma_latency").ok()?;
     latency.write_all(&0_i32.to_ne_bytes()).ok()?;

@@ -1,5 +1,5 @@
-//! The result as an SVG picture: a bar for each lane of each row, as long as
-//! its ratio to the kernel, with marks at floor and goal.
+//! The result as an SVG bar chart: a bar for each lane of each row, as long as its ratio to the kernel, with marks at
+//! floor and goal.
 
 use std::fmt::Write;
 
@@ -21,8 +21,7 @@ const MARGIN: f64 = 20.0;
 /// The longest ratio that is drawn to scale; anything above is cut off there.
 const LONGEST: f64 = 5.0;
 
-/// The picture, as the text of an SVG file. Rows without a ratio are left out, and
-/// rows of which less is better.
+/// The picture, as the text of an SVG file. Rows without a ratio are left out, and rows in which less is better.
 pub fn svg(report: &Report) -> String {
     let drawn = |row: &&Outcome| row.reference.is_some() && !matches!(row.target, Target::AtMostMore { .. });
     let rows: Vec<&Outcome> = report.rows.iter().filter(drawn).collect();
@@ -32,7 +31,9 @@ pub fn svg(report: &Report) -> String {
     let height = TOP + rows.iter().map(|row| height_of(row)).sum::<f64>() + MARGIN * 2.0;
 
     let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\" font-family=\"system-ui, 'DejaVu Sans', sans-serif\" font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" fill=\"#ffffff\"/>\n"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
+         height=\"{height}\" font-family=\"system-ui, 'DejaVu Sans', sans-serif\" font-size=\"12\">\n\
+         <rect width=\"100%\" height=\"100%\" fill=\"#ffffff\"/>\n"
     );
     heading(&mut out, report);
     axis.grid(&mut out, height);
@@ -98,7 +99,8 @@ fn heading(out: &mut String, report: &Report) {
 fn draw(out: &mut String, axis: &Axis, row: &Outcome, top: f64) {
     let _ = writeln!(
         out,
-        "<text x=\"{MARGIN}\" y=\"{}\" font-size=\"13\" font-weight=\"600\" fill=\"#1a1a1a\" stroke=\"#ffffff\" stroke-width=\"4\" paint-order=\"stroke\">{}</text>",
+        "<text x=\"{MARGIN}\" y=\"{}\" font-size=\"13\" font-weight=\"600\" fill=\"#1a1a1a\" stroke=\"#ffffff\" \
+         stroke-width=\"4\" paint-order=\"stroke\">{}</text>",
         top + 16.0,
         escaped(row.title)
     );

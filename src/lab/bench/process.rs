@@ -1,4 +1,4 @@
-//! Processor time and memory, of the daemons and of the whole machine, from /proc.
+//! CPU time and memory, of the daemons and of the whole machine, from /proc.
 
 use std::fs;
 use std::io;
@@ -7,7 +7,7 @@ use nix::unistd::{SysconfVar, sysconf};
 
 use crate::lab::host::Host;
 
-/// Processor seconds, user and system, of all daemons and edge processes together.
+/// CPU seconds, user and system, of all daemons and edge processes together.
 pub(super) fn cpu_seconds(daemons: &[Host]) -> io::Result<f64> {
     with_edges(daemons).into_iter().map(cpu_seconds_of).sum()
 }
@@ -17,15 +17,15 @@ fn with_edges(daemons: &[Host]) -> Vec<u32> {
     daemons.iter().filter_map(Host::pid).flat_map(|pid| children(pid).chain([pid])).collect()
 }
 
-/// The processes that one has started; none if the kernel does not tell.
+/// A process's children; none if the kernel has no /proc/PID/task/TID/children.
 fn children(pid: u32) -> impl Iterator<Item = u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let lists = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
     lists.flat_map(|list| list.split_whitespace().flat_map(str::parse).collect::<Vec<_>>())
 }
 
-/// The processor time of a process. Uses the kernel's count in nanoseconds (CONFIG_SCHED_INFO) if
-/// there is one, because the ticks of `stat` are ten milliseconds, and an idle daemon uses less.
+/// The CPU time of a process. Uses the kernel's count in nanoseconds (CONFIG_SCHED_INFO) if there is one, because the
+/// ticks of `stat` are ten milliseconds, and an idle daemon uses less.
 fn cpu_seconds_of(pid: u32) -> io::Result<f64> {
     if let Ok(seconds) = scheduled_seconds(pid) {
         return Ok(seconds);
@@ -34,8 +34,8 @@ fn cpu_seconds_of(pid: u32) -> io::Result<f64> {
     seconds(cpu_ticks(&text).ok_or(io::ErrorKind::InvalidData)?)
 }
 
-/// The running time of all threads. Ended threads are not counted, but a daemon starts no threads
-/// while it carries frames.
+/// The running time of all threads. Threads that have exited are not counted, but a daemon starts no threads while it
+/// carries frames.
 fn scheduled_seconds(pid: u32) -> io::Result<f64> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -45,7 +45,7 @@ fn scheduled_seconds(pid: u32) -> io::Result<f64> {
     Ok(nanoseconds as f64 / 1e9)
 }
 
-/// The first of the three numbers in a schedstat: nanoseconds on a processor.
+/// The first of the three numbers in a schedstat: nanoseconds on a CPU.
 fn running(schedstat: &str) -> Option<u64> {
     schedstat.split_whitespace().next()?.parse().ok()
 }
@@ -60,8 +60,7 @@ fn seconds(ticks: u64) -> io::Result<f64> {
     Ok(ticks as f64 / sysconf(SysconfVar::CLK_TCK)?.unwrap_or(100) as f64)
 }
 
-/// The first line of /proc/stat, without the time in which cores were idle, waited for a
-/// disk or were taken away by the hypervisor. Guests' time is part of user and nice.
+/// The first line of /proc/stat, without idle, iowait and steal. Guest time is part of user and nice.
 fn busy_ticks(stat: &str) -> Option<u64> {
     let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
     let ticks = fields.map(|field| field.parse().ok()).collect::<Option<Vec<u64>>>()?;
@@ -71,13 +70,13 @@ fn busy_ticks(stat: &str) -> Option<u64> {
     Some(user + nice + system + interrupts + soft_interrupts)
 }
 
-/// Resident memory of the daemons, in 10⁶ bytes each (their mean).
+/// RSS of the daemons, in 10⁶ bytes each (their mean).
 pub(super) fn resident_mb(daemons: &[Host]) -> io::Result<f64> {
     let sum = resident(daemons.iter().filter_map(Host::pid))?;
     Ok(sum as f64 * 1024.0 / 1e6 / daemons.len().max(1) as f64)
 }
 
-/// Resident memory of all daemons and edge processes together, in KiB.
+/// RSS of all daemons and edge processes together, in KiB.
 pub(super) fn resident_with_edges(daemons: &[Host]) -> io::Result<u64> {
     resident(with_edges(daemons).into_iter())
 }
@@ -90,18 +89,18 @@ fn resident(pids: impl Iterator<Item = u32>) -> io::Result<u64> {
     .sum()
 }
 
-/// The kernel's memory for its own objects, such as sockets, in KiB.
+/// The kernel's slab memory, which holds sockets, in KiB.
 pub(super) fn kernel_objects() -> io::Result<u64> {
     if let Ok(caches) = fs::read_to_string("/proc/slabinfo") {
         return Ok(caches.lines().filter_map(used).sum::<u64>() / 1024);
     }
-    // Every user may read this. Memory that the kernel keeps for further objects is included.
+    // /proc/slabinfo needs root. `Slab:` also counts free objects that the caches keep.
     let text = fs::read_to_string("/proc/meminfo")?;
     kib(&text, "Slab:").ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// utime and stime of a /proc/PID/stat. The name before them is in brackets
-/// and may hold anything, also brackets.
+/// utime and stime of a /proc/PID/stat. The `comm` field before them is in parentheses and may hold anything, also
+/// parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);

@@ -1,4 +1,4 @@
-//! Runs the programs that vxmesh is compared with. Any of them may be missing.
+//! Runs the third-party binaries that vxmesh is compared with. Any of them may be missing.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -8,14 +8,14 @@ use std::process::{Command, Stdio};
 use crate::host::netns::Namespace;
 use crate::lab::custody::Custody;
 
-/// Starts a program that runs until the lab ends.
+/// Starts a process that runs until the lab ends.
 pub(super) fn start(program: &mut Command, host: &Namespace, custody: &Custody) -> io::Result<()> {
     let name = Path::new(program.get_program()).display().to_string();
     program.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     custody.spawn(program, host.as_fd()).map(drop).map_err(|e| missing(&name, e))
 }
 
-/// Runs a tool of a Debian package to its end, in the calling thread's namespace.
+/// Runs a tool of a Debian package to completion, in the calling thread's namespace.
 pub(super) fn run(tool: &mut Command, package: &str) -> io::Result<()> {
     let output = tool.output().map_err(|e| missing(package, e))?;
     let complaint = String::from_utf8_lossy(&output.stderr);
@@ -23,7 +23,7 @@ pub(super) fn run(tool: &mut Command, package: &str) -> io::Result<()> {
     output.status.success().then_some(()).ok_or_else(|| unsupported(refused()))
 }
 
-/// Names the Debian package of a program that is not installed.
+/// Names the Debian package of a binary that is not installed.
 fn missing(package: &str, e: io::Error) -> io::Error {
     match e.kind() {
         io::ErrorKind::NotFound => unsupported(format!("{package} is not installed")),

@@ -1,5 +1,5 @@
-//! The daemon alone: it is stopped, its containers fill their queues, and it goes on until all are empty. No generator
-//! takes a core meanwhile, so a machine with two cores shows what two workers can do.
+//! Measures the daemon alone: while it is stopped (SIGSTOP), its containers fill their TAP queues; then it drains them.
+//! No generator takes a core meanwhile, so a machine with two cores shows what two workers can do.
 
 use std::io;
 use std::net::UdpSocket;
@@ -17,7 +17,7 @@ use crate::lab::host::Host;
 const QUEUED: usize = 3500;
 const QUEUED_UNPRIVILEGED: usize = 350;
 
-/// A stopped daemon, which goes on when this value is dropped.
+/// Holds a daemon in SIGSTOP, and sends SIGCONT when dropped.
 struct Stopped(Pid);
 
 impl Stopped {
@@ -30,12 +30,12 @@ impl Stopped {
 
 impl Drop for Stopped {
     fn drop(&mut self) {
-        // Fails only if the daemon has ended.
+        // Fails only if the daemon has exited.
         let _ = kill(self.0, Signal::SIGCONT);
     }
 }
 
-/// Returns the first daemon's packets a second, and its processor time for each in microseconds.
+/// Returns the first daemon's packets per second, and its CPU time per packet in microseconds.
 pub(super) fn drain(lane: &Lane) -> io::Result<(f64, f64)> {
     let [sender, receiver] = &lane.daemons[..] else { return Err(io::ErrorKind::NotFound.into()) };
     let status = || sender.status().map_err(io::Error::other);

@@ -22,7 +22,7 @@ pub struct Report {
     pub build: &'static str,
     /// When the run began: RFC 3339, UTC.
     pub date: String,
-    /// Where.
+    /// The machine that ran it.
     pub machine: Machine,
     /// How often each lane was measured for each row.
     pub rounds: u32,
@@ -37,7 +37,7 @@ pub struct Report {
 /// The machine that all this ran on.
 #[derive(Debug, Serialize)]
 pub struct Machine {
-    /// The processor's name.
+    /// The CPU model.
     pub cpu: String,
     /// Cores that this process may use.
     pub cores: usize,
@@ -52,7 +52,7 @@ pub struct Outcome {
     pub id: &'static str,
     /// A description for people.
     pub title: &'static str,
-    /// Of all values.
+    /// The unit of all values.
     pub unit: &'static str,
     /// Whether super-frames crossed the underlay whole.
     pub underlay: Wire,
@@ -80,14 +80,13 @@ pub struct Measured {
     pub lane: Kind,
     /// One value a round, in the row's unit.
     pub samples: Vec<f64>,
-    /// The samples summed up.
+    /// The summary of the samples.
     pub value: Summary,
     /// Ratios to the reference's values, round by round.
     pub ratio: Option<Summary>,
-    /// Medians of what else was measured: `p50_us`, `p99_us` (microseconds),
-    /// `daemons_cpu_s_per_gb` (seconds of all daemons for 10⁹ bytes), `daemon_cpu_us_per_packet`,
-    /// `stream_gbit_per_second` (of the stream beside pings); beside an attacker
-    /// `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
+    /// Medians of what else was measured: `p50_us`, `p99_us` (microseconds), `daemons_cpu_s_per_gb` (CPU seconds of all
+    /// daemons per 10⁹ bytes), `daemon_cpu_us_per_packet`, `stream_gbit_per_second` (of the stream beside pings);
+    /// beside an attacker `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
     /// `attack_per_second` (packets that the attacker sent).
     pub details: BTreeMap<&'static str, f64>,
 }
@@ -135,7 +134,7 @@ impl Machine {
         let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         Machine {
-            cpu: cpu_model(&info).unwrap_or("unknown processor").to_owned(),
+            cpu: cpu_model(&info).unwrap_or("unknown CPU").to_owned(),
             cores: thread::available_parallelism().map_or(1, usize::from),
             kernel: kernel.trim().to_owned(),
         }
@@ -210,7 +209,7 @@ fn verdict(target: Target, subject: &Measured, reference: Option<&Measured>) -> 
     }
 }
 
-/// Sums up what was measured on each lane of a row.
+/// Summarizes what was measured on each lane of a row.
 pub(super) fn measured(row: &Row, lanes: Vec<(Kind, Vec<Sample>)>) -> Vec<Measured> {
     let values = |samples: &[Sample]| -> Vec<f64> { samples.iter().map(|sample| sample.value / row.scale).collect() };
     let reference = row.reference().and_then(|kind| lanes.iter().find(|(k, _)| *k == kind));
@@ -329,7 +328,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn finds_the_processor() {
+    fn finds_the_cpu_model() {
         assert_eq!(cpu_model("processor\t: 0\nmodel name\t: X 1: Y\n"), Some("X 1: Y"));
         assert_eq!(cpu_model("processor\t: 0\n"), None);
     }

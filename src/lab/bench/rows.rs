@@ -40,37 +40,37 @@ pub struct Row {
 pub(super) enum Load {
     /// Gbit/s over so many TCP streams.
     Bulk(Crowd),
-    /// Seconds that the cores are busy for each GB of one TCP stream.
+    /// CPU seconds of all cores per GB of one TCP stream.
     BulkCpu,
-    /// Datagrams a second.
+    /// Datagrams per second.
     Datagrams(Shape),
-    /// Requests a second over TCP.
+    /// Requests per second over TCP.
     EchoTcp,
     /// The same with answers of 64 KiB.
     LongAnswers,
     /// The median round-trip time of pings beside one TCP stream.
     LoadedPing,
-    /// Requests a second over UDP.
+    /// Requests per second over UDP.
     EchoUdp,
     /// The same between all pairs of containers at once.
     EchoCrowd,
-    /// Datagrams a second that a daemon takes from filled queues.
+    /// Datagrams per second that a daemon takes from filled queues.
     Queued,
-    /// TCP connections made and ended a second.
+    /// TCP connections opened and closed per second.
     Connections(Visit),
-    /// Memory for each connection that carries nothing.
+    /// Memory per idle connection.
     IdleConnections,
-    /// Questions for DNS answered a second.
+    /// DNS queries answered per second.
     Names,
     /// The 99th percentile of these answers' latency.
     NamesLatency,
-    /// 99th percentile of a container's delays while another tenant attacks.
+    /// 99th percentile of a container's latency while another tenant attacks.
     Neighbour(Option<Attack>),
-    /// Resident memory of a daemon after bulk traffic.
+    /// RSS of a daemon after bulk traffic.
     Memory,
-    /// Resident memory of a daemon that has nothing to do.
+    /// RSS of a daemon that has nothing to do.
     IdleMemory,
-    /// Processor time of a daemon that has nothing to do, per cent of one core.
+    /// CPU time of a daemon that has nothing to do, per cent of one core.
     IdleCpu,
 }
 
@@ -177,8 +177,7 @@ impl Row {
         self
     }
 
-    /// The lane that the others are compared with: the kernel's, another program's, or the same
-    /// in clear.
+    /// The lane that the others are compared with: the kernel's, another program's, or the same in plaintext.
     pub(super) fn reference(&self) -> Option<Kind> {
         match self.kinds {
             // Ratios are for values of which more is better.
@@ -218,7 +217,7 @@ const MULTICAST: Attack = Attack::Multicast { sockets: 6000, rate: 1000 };
 /// Everything that can be measured.
 pub static ROWS: &[Row] = &[
     Row::new("tcp-1", "TCP, 1 stream", STREAM).ratio(0.65, 1.0),
-    Row::new("tcp-1-cpu", "processor time for TCP, 1 stream; less is better", Load::BulkCpu).on(&[Vxlan, Vxmesh]),
+    Row::new("tcp-1-cpu", "CPU time for TCP, 1 stream; less is better", Load::BulkCpu).on(&[Vxlan, Vxmesh]),
     Row::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", WINDOW).on(&[Vxlan, Vxmesh]),
     Row::new("tcp-4", "TCP, 4 streams", STREAMS).ratio(0.42, 0.6),
     Row::new("tcp-4-threads", "TCP, 4 streams, a thread for each", THREADS),
@@ -244,17 +243,19 @@ pub static ROWS: &[Row] = &[
         .on(WORKERS)
         .ratio(1.4, 1.8),
     Row::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", STREAM).on(WORKERS_AND_KERNEL).ratio(0.9, 1.0),
-    Row::new("workers-tcp-1-cpu", "processor time for the same; less is better", Load::BulkCpu).on(WORKERS_AND_KERNEL),
+    Row::new("workers-tcp-1-cpu", "CPU time for the same; less is better", Load::BulkCpu).on(WORKERS_AND_KERNEL),
     Row::new("workers-rr-tcp", "request/response, TCP, two workers beside one", Load::EchoTcp)
         .on(WORKERS_AND_KERNEL)
         .ratio(0.9, 1.0),
     Row::new("crowd", "request/response, UDP, 1,000 containers at once", Load::EchoCrowd).on(&[VxmeshCrowded]),
-    Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside clear", STREAM).on(AES).ratio(0.60, 0.80),
-    Row::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside clear", SMALL).on(AES).ratio(0.80, 1.0),
-    Row::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside clear", Load::EchoTcp).on(AES).ratio(0.85, 1.0),
-    Row::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside clear", STREAM).on(CHACHA).ratio(0.40, 0.60),
-    Row::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside clear", SMALL).on(CHACHA).ratio(0.80, 1.0),
-    Row::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside clear", Load::EchoTcp)
+    Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside plaintext", STREAM).on(AES).ratio(0.60, 0.80),
+    Row::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside plaintext", SMALL).on(AES).ratio(0.80, 1.0),
+    Row::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside plaintext", Load::EchoTcp)
+        .on(AES)
+        .ratio(0.85, 1.0),
+    Row::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside plaintext", STREAM).on(CHACHA).ratio(0.40, 0.60),
+    Row::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside plaintext", SMALL).on(CHACHA).ratio(0.80, 1.0),
+    Row::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside plaintext", Load::EchoTcp)
         .on(CHACHA)
         .ratio(0.85, 1.0),
     Row::new("encrypted-tcp-1", "TCP, 1 stream, beside other encrypted tunnels", STREAM).on(VPNS),
@@ -263,7 +264,9 @@ pub static ROWS: &[Row] = &[
     Row::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", STREAM).on(VIP).ratio(0.95, 1.0),
     Row::new("vip-rr-tcp", "request/response, TCP, through a virtual IP", Load::EchoTcp).on(VIP),
     Row::new("vip-connect", "TCP connections, through a virtual IP", CONNECTIONS).on(VIP).ratio(0.90, 1.0),
-    Row::new("names", "DNS answers while resolvers are away", Load::Names).on(&[VxmeshCutOff]).at_least(30.0, 60.0),
+    Row::new("names", "DNS answers while upstream resolvers are down", Load::Names)
+        .on(&[VxmeshCutOff])
+        .at_least(30.0, 60.0),
     Row::new("names-p99", "99th percentile of the same answers' latency", Load::NamesLatency)
         .on(&[VxmeshCutOff])
         .at_most(1000.0, 500.0),
@@ -329,7 +332,7 @@ pub static ROWS: &[Row] = &[
         .at_most_more(12.0, 8.0),
     Row::new("memory", "memory of a daemon after bulk traffic", Load::Memory).on(&[Vxmesh]),
     Row::new("idle-memory", "memory, idle with 100 endpoints", Load::IdleMemory).on(&[VxmeshIdle]).at_most(40.0, 20.0),
-    Row::new("idle-cpu", "processor, idle with 100 endpoints", Load::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
+    Row::new("idle-cpu", "CPU, idle with 100 endpoints", Load::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
 ];
 
 /// The rows whose id contains one of the patterns, or all rows without patterns. A pattern that

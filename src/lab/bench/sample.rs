@@ -2,7 +2,7 @@
 
 use super::load::echo::Echoes;
 
-/// The result of a measurement: the row's value, and details.
+/// The row's value, and named details such as `p99_us`.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     pub(super) value: f64,

@@ -1,4 +1,4 @@
-//! Searches for the highest rate that passes with little loss.
+//! Searches for the highest packet rate with at most 1 % loss: ramps up, then bisects.
 
 /// Chooses the rates to try. Has no clock and no socket.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ impl Probe {
         1.0 - self.received as f64 / self.sent.max(1) as f64
     }
 
-    /// Packets received a second.
+    /// Packets received per second.
     pub(super) fn rate(&self) -> f64 {
         self.received as f64 / self.seconds
     }
@@ -48,7 +48,7 @@ const FASTER: f64 = 1.4;
 const SLOWER: f64 = 0.6;
 
 impl Search {
-    /// Begins at `start` packets a second, and tries at most `probes` rates.
+    /// Begins at `start` packets per second, and tries at most `probes` rates.
     pub(super) fn new(start: f64, probes: u32) -> Search {
         Search { passed: 0.0, failed: None, next: start, doubted: false, best: 0.0, left: probes }
     }
@@ -89,8 +89,7 @@ impl Search {
         }
     }
 
-    /// The highest rate received so far with little enough loss, in packets a
-    /// second; zero if there was none.
+    /// The highest rate received so far with little enough loss, in packets per second; zero if there was none.
     pub(super) fn best(&self) -> f64 {
         self.best
     }
@@ -100,8 +99,8 @@ impl Search {
 mod tests {
     use super::*;
 
-    /// Searches on a path that carries `capacity` packets a second and drops
-    /// the rest, with a sender that reaches `sender`.
+    /// Searches on a path that carries `capacity` packets per second and drops the rest, with a sender that reaches
+    /// `sender`.
     fn search(start: f64, capacity: f64, sender: f64) -> (f64, usize) {
         let mut search = Search::new(start, 30);
         let mut probes = 0;

@@ -52,10 +52,10 @@ pub(super) fn build(kind: Kind, wire: Wire, custody: &Custody) -> anyhow::Result
         Kind::Nebula => vpns::nebula(underlay(wire)?, custody).map_err(Into::into),
         Kind::Baseline => bail!("a baseline is built as the lane that it is compared with"),
     };
-    built.with_context(|| format!("the lab for \"{kind}\" cannot be built"))
+    built.with_context(|| format!("cannot build the lab for \"{kind}\""))
 }
 
-/// Two hosts, joined.
+/// Two connected hosts.
 fn underlay(wire: Wire) -> io::Result<Underlay> {
     let underlay = Underlay::new(2, 1500)?;
     for site in &underlay.sites {

@@ -35,7 +35,7 @@ struct VpnHost {
     directory: PathBuf,
 }
 
-/// WireGuard by the kernel, or by a `program` in user space.
+/// The kernel's WireGuard, or a userspace implementation if `program` names one.
 pub(super) fn wireguard(program: Option<&str>, underlay: Underlay, custody: &Custody) -> io::Result<Lane> {
     let hosts = hosts(underlay, program.unwrap_or("wireguard"), custody)?;
     // The keys protect nothing: no packet leaves the lab.
@@ -58,7 +58,8 @@ pub(super) fn wireguard(program: Option<&str>, underlay: Underlay, custody: &Cus
         }
         let file = host.directory.join("wg.conf");
         let settings = format!(
-            "[Interface]\nPrivateKey={}\nListenPort={PORT}\n[Peer]\nPublicKey={}\nEndpoint={}:{PORT}\nAllowedIPs={}/32\n",
+            "[Interface]\nPrivateKey={}\nListenPort={PORT}\n\
+             [Peer]\nPublicKey={}\nEndpoint={}:{PORT}\nAllowedIPs={}/32\n",
             BASE64.encode(keys[own].as_bytes()),
             BASE64.encode(PublicKey::from(&keys[other]).as_bytes()),
             peer.site.vtep,

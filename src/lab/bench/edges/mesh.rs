@@ -1,4 +1,4 @@
-//! The way out of a vxmesh network, and published ports.
+//! Egress and ingress (published port) lanes through vxmesh's edge process.
 
 use anyhow::Context;
 
@@ -8,7 +8,7 @@ use crate::lab::bench::mesh::{self, NETWORK, SERVICE, Secrecy};
 use crate::lab::custody::Custody;
 use crate::lab::underlay::Underlay;
 
-/// From a container to the outside.
+/// Egress.
 pub(in crate::lab::bench) fn out(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
     let outside = super::outside(&underlay.sites[0].namespace)?;
     let hosts = mesh::start(&underlay, 1, &[], Secrecy::Clear, custody)?;
@@ -17,8 +17,7 @@ pub(in crate::lab::bench) fn out(underlay: Underlay, custody: &Custody) -> anyho
     super::answering(lane).context("the container does not reach the outside")
 }
 
-/// From the outside to the published port of the first host. The container is on the last of
-/// `hosts` hosts.
+/// Ingress, to the published port of the first host. The container is on the last of `hosts` hosts.
 pub(in crate::lab::bench) fn published(underlay: Underlay, hosts: usize, custody: &Custody) -> anyhow::Result<Lane> {
     let client = super::outside(&underlay.sites[0].namespace)?;
     let hosts = mesh::start(&underlay, hosts, &[], Secrecy::Clear, custody)?;

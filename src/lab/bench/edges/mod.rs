@@ -1,7 +1,7 @@
-//! Lanes between a container and the world outside, through vxmesh and through others.
+//! Egress and ingress lanes, through vxmesh and through what it is compared with.
 //!
 //! ```text
-//!   container --- host --- a computer outside
+//!   container --- host --- external host
 //! ```
 //!
 //! | module | how the host connects the other two |
@@ -23,16 +23,16 @@ use super::load::connect;
 use crate::host::netns::Namespace;
 use crate::lab::link::{self, End};
 
-/// The host's address that the computer outside sees.
+/// The host's address that the external host sees.
 const HOST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 2);
 /// The host's interface to the outside.
 const IFNAME: &str = "outside";
 const MTU: u32 = 1500;
-/// The port that is open on the host, and that containers listen at.
+/// The published port; containers listen on the same number.
 const PORT: u16 = 8080;
 
-/// Joins a new computer to a host.
+/// Connects a new external host to `host`.
 fn outside(host: &Namespace) -> io::Result<Counterpart> {
     connected(End { namespace: host, name: IFNAME }, HOST, OUTSIDE)
 }
@@ -47,12 +47,12 @@ fn connected(host: End<'_>, near: Ipv4Addr, far: Ipv4Addr) -> io::Result<Counter
     Ok(peer)
 }
 
-/// A container that the computer outside calls at the host's open port.
+/// Makes clients address the container by the host's published port.
 fn published(container: Counterpart) -> Counterpart {
     Counterpart { called: HOST.into(), port: PORT, ..container }
 }
 
-/// A lane that has answered a request.
+/// Returns the lane once it has answered a request.
 fn answering(lane: Lane) -> io::Result<Lane> {
     let to = lane.to.first().ok_or(io::ErrorKind::NotFound)?;
     connect::await_answer(&lane.from, to)?;

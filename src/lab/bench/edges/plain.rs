@@ -1,4 +1,4 @@
-//! A host with a container on a veth pair, and what else connects containers with the outside.
+//! Reference lanes for egress and ingress without vxmesh: nftables SNAT and DNAT, haproxy and slirp4netns.
 
 use std::fs;
 use std::io;
@@ -46,12 +46,12 @@ fn lane(from: Counterpart, to: Counterpart, host: Arc<Namespace>) -> io::Result<
     super::answering(lane).map_err(|e| unsupported(format!("requests are not answered: {e}")))
 }
 
-/// The kernel's NAT, from a container to the outside.
+/// Egress by the kernel's SNAT.
 pub(in crate::lab::bench) fn masquerade() -> io::Result<Lane> {
     nat()?.way_out()
 }
 
-/// The kernel's NAT, from the outside to a container.
+/// Ingress by the kernel's DNAT.
 pub(in crate::lab::bench) fn dnat() -> io::Result<Lane> {
     nat()?.way_in()
 }
@@ -78,7 +78,7 @@ fn nat() -> io::Result<Bare> {
     Ok(host)
 }
 
-/// haproxy on the host, from the outside to a container. `splicing` is its option for `splice`.
+/// Ingress by haproxy on the host. `splicing` is its option for splice(2).
 pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::Result<Lane> {
     let host = Bare::new()?;
     let file = custody.directory().join(format!("haproxy-{splicing}.cfg"));
@@ -99,8 +99,7 @@ pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::R
     host.way_in()
 }
 
-/// slirp4netns on the host, from a container to the outside. The container has no other
-/// interface.
+/// Egress by slirp4netns. The container has no other interface.
 pub(in crate::lab::bench) fn slirp4netns(custody: &Custody) -> io::Result<Lane> {
     let host = Bare::new()?;
     let container = Counterpart::new(CONTAINER.into())?;

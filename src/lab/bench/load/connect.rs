@@ -1,4 +1,4 @@
-//! Connections made and ended, one after the other, by several threads at once.
+//! TCP connection rate: several threads open and close connections back to back.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -28,8 +28,7 @@ pub(in crate::lab::bench) enum Visit {
     Answered,
 }
 
-/// Connections a second. Each begins with a handshake and ends with a reset, so that its port can
-/// be used again at once.
+/// Returns connections per second. Each is closed with RST, so that no TIME_WAIT holds its port.
 pub(in crate::lab::bench) fn rate(from: &Namespace, to: &Counterpart, visit: Visit, time: Duration) -> io::Result<f64> {
     let server = Server::start(to, visit)?;
     let (stop, made) = (Stop::default(), Arc::new(AtomicU64::new(0)));
@@ -56,7 +55,7 @@ pub(in crate::lab::bench) fn rate(from: &Namespace, to: &Counterpart, visit: Vis
     Ok((last - first) as f64 / elapsed.as_secs_f64())
 }
 
-/// Waits until a request is answered: a process on the way may still be starting.
+/// Waits until a request is answered: a proxy on the path may still be starting.
 pub(in crate::lab::bench) fn await_answer(from: &Namespace, to: &Counterpart) -> io::Result<()> {
     let server = Server::start(to, Visit::Answered)?;
     let mut last = Ok(());
@@ -79,7 +78,7 @@ fn call(at: SocketAddr, visit: Visit) -> io::Result<()> {
     reset(&stream)
 }
 
-/// Lets a connection end with a reset, after which its port can be used again at once.
+/// Sets SO_LINGER to zero, so that close(2) sends RST and leaves no TIME_WAIT.
 pub(in crate::lab::bench) fn reset(stream: &TcpStream) -> io::Result<()> {
     Ok(setsockopt(stream, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?)
 }
@@ -87,7 +86,7 @@ pub(in crate::lab::bench) fn reset(stream: &TcpStream) -> io::Result<()> {
 /// Threads that accept connections.
 struct Server {
     listener: TcpListener,
-    /// Where clients call it.
+    /// The address that clients connect to.
     called: SocketAddr,
     stop: Stop,
     threads: Vec<JoinHandle<io::Result<()>>>,
@@ -108,7 +107,7 @@ impl Server {
     fn finish(self, to: &Counterpart) -> io::Result<()> {
         self.stop.raise();
         let local = self.listener.local_addr()?;
-        // Wakes those that wait for a connection.
+        // Wakes the threads that block in accept(2).
         for _ in 0..THREADS {
             to.namespace.run_io(|| TcpStream::connect_timeout(&local, PATIENCE)).map(drop)?;
         }

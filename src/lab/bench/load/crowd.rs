@@ -1,4 +1,4 @@
-//! Many pairs of containers at once. Each pair has one request or its answer under way, over UDP.
+//! UDP request/response between many pairs of containers at once, with one request in flight per pair.
 
 use std::io;
 use std::net::UdpSocket;
@@ -11,7 +11,7 @@ use mio::{Events, Interest, Poll, Token};
 use super::echo::Echoes;
 use super::{Counterpart, PATIENCE};
 
-/// A request goes again if its answer takes longer.
+/// Retransmission timeout.
 const LOST: Duration = Duration::from_millis(250);
 
 /// Connects the two containers of each pair.

@@ -1,4 +1,4 @@
-//! Requests of one byte, each sent when the last was answered.
+//! Request/response latency over TCP and UDP: one-byte requests, one in flight.
 
 use std::io::{self, Read, Write};
 use std::net::UdpSocket;
@@ -12,7 +12,7 @@ use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
 use crate::lab::{joined, received};
 
-/// How long an answer may take before the request goes again (UDP only).
+/// Retransmission timeout (UDP only).
 const LOST: Duration = Duration::from_millis(200);
 
 /// The latency of some requests.
@@ -23,7 +23,7 @@ pub(in crate::lab::bench) struct Echoes {
     pub(in crate::lab::bench) p99_us: f64,
 }
 
-/// Over one TCP connection without Nagle's delay. An answer has `size` bytes.
+/// Over one TCP connection with TCP_NODELAY. An answer has `size` bytes.
 pub(in crate::lab::bench) fn tcp(
     from: &Namespace,
     to: &Counterpart,
@@ -100,7 +100,7 @@ fn ask(time: Duration, mut request: impl FnMut() -> io::Result<bool>) -> io::Res
 }
 
 impl Echoes {
-    /// Sums up the latencies in microseconds of all requests in this time. An error calls a request `what`.
+    /// Summarizes the latencies in microseconds of all requests in this time. An error calls a request `what`.
     pub(super) fn of(what: &str, mut latencies: Vec<f64>, time: Duration) -> io::Result<Echoes> {
         let per_second = latencies.len() as f64 / time.as_secs_f64();
         latencies.sort_by(f64::total_cmp);

@@ -4,11 +4,11 @@
 //! | --- | --- |
 //! | [`tcp`] | bulk streams |
 //! | [`udp`] | paced datagrams, and their receivers |
-//! | [`echo`] | requests of one byte, and their latency |
-//! | [`ping`] | latency beside a bulk stream |
+//! | [`echo`] | request/response latency |
 //! | [`crowd`] | the same between many containers at once |
-//! | [`connect`] | connections made and ended |
-//! | [`names`] | questions for DNS |
+//! | [`ping`] | latency beside a bulk stream |
+//! | [`connect`] | TCP connection rate |
+//! | [`names`] | DNS queries |
 
 pub(super) mod connect;
 pub(super) mod crowd;
@@ -29,14 +29,14 @@ use crate::host::netns::Namespace;
 /// Longer than anything takes on a path that works.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A container that traffic goes to.
+/// A namespace that sends or receives a load: a container or an external host.
 #[derive(Debug)]
 pub(super) struct Counterpart {
     pub(super) namespace: Namespace,
     pub(super) ip: IpAddr,
-    /// The address that clients call: the container's, a service's or a host's.
+    /// The address that clients connect to: the container's, a virtual IP or a host's.
     pub(super) called: IpAddr,
-    /// The port at which it can be called; 0 if any will do.
+    /// The port to listen on; 0 for an ephemeral one.
     pub(super) port: u16,
 }
 
@@ -46,12 +46,12 @@ impl Counterpart {
         Ok(Counterpart { namespace: Namespace::new()?, ip, called: ip, port: 0 })
     }
 
-    /// The address for a socket that clients can call.
+    /// The address to bind a server to.
     fn at(&self) -> SocketAddr {
         SocketAddr::new(self.ip, self.port)
     }
 
-    /// Where clients call a socket that is bound to `local`.
+    /// Where clients reach a socket that is bound to `local`.
     fn called_at(&self, local: SocketAddr) -> SocketAddr {
         SocketAddr::new(self.called, local.port())
     }
@@ -64,8 +64,7 @@ fn udp_client(from: &Namespace, to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Raised when the threads of a measurement shall end, at the latest when it
-/// is dropped.
+/// Tells a measurement's threads to stop. Dropping it does so too.
 #[derive(Debug, Default)]
 struct Stop(Arc<AtomicBool>);
 

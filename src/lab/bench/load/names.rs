@@ -1,4 +1,4 @@
-//! Questions for DNS in a container, while the way to other resolvers is stuck.
+//! DNS query rate and latency in a container, while the upstream resolvers do not answer.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,15 +12,14 @@ use super::{PATIENCE, Stop, udp_client};
 use crate::host::netns::Namespace;
 use crate::lab::{joined, received};
 
-/// The resolver in a container.
+/// The embedded DNS server, as a container sees it.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
-/// Questions that wait at the same time, as in a busy container.
+/// Queries in flight, as in a busy container.
 const WINDOW: usize = 8;
-/// Time between questions that nobody answers.
+/// The longest wait between two queries for the upstream resolvers.
 const PACE: Duration = Duration::from_millis(2);
 
-/// Asks for the address of `name`, which the daemon knows, always with some
-/// questions under way; and all the time for names that it must forward.
+/// Queries `name`, which the daemon answers itself, while another thread keeps sending queries that it must forward.
 pub(in crate::lab::bench) fn rate(from: &Namespace, name: &str, time: Duration) -> io::Result<Echoes> {
     let stop = Stop::default();
     let stuck = udp_client(from, RESOLVER.into())?;
@@ -34,7 +33,7 @@ pub(in crate::lab::bench) fn rate(from: &Namespace, name: &str, time: Duration) 
     echoes
 }
 
-/// A question for an A record, with the id 0.
+/// An A query with ID 0 and RD set (RFC 1035, section 4.1).
 fn question(name: &str) -> Vec<u8> {
     let mut message = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -45,35 +44,35 @@ fn question(name: &str) -> Vec<u8> {
     message
 }
 
-fn ask(socket: &UdpSocket, question: &[u8], time: Duration) -> io::Result<Echoes> {
+fn ask(socket: &UdpSocket, query: &[u8], time: Duration) -> io::Result<Echoes> {
     let mut sent = VecDeque::with_capacity(WINDOW);
     let mut latencies = Vec::new();
     let mut answer = [0; 512];
     let start = Instant::now();
     while start.elapsed() < time {
         while sent.len() < WINDOW {
-            socket.send(question)?;
+            socket.send(query)?;
             sent.push_back(Instant::now());
         }
         let len = socket.recv(&mut answer)?;
-        // One answer, and no error.
+        // RCODE must be 0, and ANCOUNT 1.
         if len < 12 || answer[3] & 0x0f != 0 || answer[6..8] != [0, 1] {
-            return Err(io::Error::other("a question about the cluster was not answered"));
+            return Err(io::Error::other("a DNS query for a container's name got an error or no record"));
         }
-        // The daemon answers the questions in order.
+        // The daemon answers the queries in order.
         latencies.extend(sent.pop_front().map(|sent| sent.elapsed().as_secs_f64() * 1e6));
     }
-    Echoes::of("question", latencies, start.elapsed())
+    Echoes::of("DNS query", latencies, start.elapsed())
 }
 
-/// Fills the limit of forwarded questions with names that no resolver can answer.
+/// Fills the limit of forwarded queries with names that no resolver can answer.
 fn ask_outside(socket: &UdpSocket, ended: &AtomicBool) -> io::Result<()> {
     socket.set_read_timeout(Some(PACE))?;
-    let question = question("nobody.example");
+    let query = question("nobody.example");
     let mut answer = [0; 512];
     while !ended.load(Ordering::Relaxed) {
-        socket.send(&question)?;
-        // The daemon refuses questions above the limit at once, as it should.
+        socket.send(&query)?;
+        // The daemon refuses queries above the limit at once, as it should.
         received(socket.recv(&mut answer))?;
     }
     Ok(())

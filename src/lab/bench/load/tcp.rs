@@ -1,5 +1,5 @@
-//! Bulk TCP as iperf3 does it: cubic, writes and reads of 128 KiB, one thread at each end
-//! that waits for all its streams at once. Nothing is compared.
+//! Bulk TCP as iperf3 does it: cubic, writes and reads of 128 KiB, one thread at each end that waits for all its
+//! streams at once. The data is not verified.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -27,7 +27,7 @@ const WRITES: usize = 10;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::lab::bench) struct Bulk {
     pub(in crate::lab::bench) gbit_per_second: f64,
-    /// Processor seconds for 10⁹ bytes.
+    /// CPU seconds per 10⁹ bytes.
     pub(in crate::lab::bench) cpu_s_per_gb: f64,
 }
 
@@ -46,8 +46,7 @@ impl Crowd {
     pub(in crate::lab::bench) const ONE: Crowd = Crowd { threads: 1, streams: 1, window: None };
 }
 
-/// Sends, lets the streams find their pace for a quarter of `time`, and then measures for
-/// `time`; `cpu` tells the used processor seconds before and after that.
+/// Warms up for a quarter of `time`, and then measures for `time`. `cpu` returns the CPU seconds used so far.
 pub(in crate::lab::bench) fn bulk(
     from: &Namespace,
     to: &Counterpart,
@@ -107,7 +106,7 @@ fn start(
     Ok([thread::spawn(move || send(clients, &stop)), thread::spawn(move || receive(servers, &received))])
 }
 
-/// Connections between two namespaces, one after the other: both ends of each.
+/// Opens `count` connections one after the other, and returns both ends of each.
 pub(in crate::lab::bench) fn connect(
     from: &Namespace,
     to: &Counterpart,
@@ -134,7 +133,7 @@ fn listen(at: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket(at)?;
     // Connections of the last measurement may still have the port.
     socket.set_reuse_address(true)?;
-    // A proxy accepts clients although it cannot reach this listener.
+    // Bounds accept(2): a proxy accepts clients even if it cannot reach this listener.
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.bind(&at.into())?;
     socket.listen(1)?;
@@ -150,7 +149,7 @@ fn socket(at: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Writes in turn to all that have room.
+/// Writes round-robin to all writable streams.
 fn send(to: Vec<TcpStream>, stop: &AtomicBool) -> io::Result<()> {
     let blocks: Vec<_> = to.iter().map(|_| vec![0x5a; BLOCK]).collect();
     while !stop.load(Ordering::Relaxed) {
@@ -164,7 +163,7 @@ fn send(to: Vec<TcpStream>, stop: &AtomicBool) -> io::Result<()> {
     to.iter().try_for_each(|stream| stream.shutdown(Shutdown::Write))
 }
 
-/// Reads in turn from all that have something.
+/// Reads round-robin from all readable streams.
 fn receive(mut from: Vec<TcpStream>, received: &AtomicU64) -> io::Result<()> {
     let mut blocks: Vec<_> = from.iter().map(|_| vec![0; BLOCK]).collect();
     while !from.is_empty() {
@@ -178,7 +177,7 @@ fn receive(mut from: Vec<TcpStream>, received: &AtomicU64) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads until the block is full; less only at the end.
+/// Reads until the block is full; less only at EOF.
 fn fill(mut from: &TcpStream, block: &mut [u8]) -> io::Result<usize> {
     let mut len = 0;
     while len < block.len() {

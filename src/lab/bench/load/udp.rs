@@ -1,4 +1,4 @@
-//! Sends datagrams at a rate, and counts them at the other end.
+//! UDP packet rate: a paced sender, and receivers that count.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::UdpSocket;
@@ -17,16 +17,16 @@ use crate::host::netns::Namespace;
 use crate::lab::bench::search::Probe;
 use crate::lab::{joined, unless_full};
 
-/// Datagrams a call.
+/// Datagrams per sendmmsg(2).
 const BATCH: usize = 32;
 /// The receive buffer in bytes, large enough for the bursts of a sender on the same core.
 const RECEIVE_BUFFER: usize = 4 << 20;
-/// How often a receiver checks whether to end.
+/// How often a receiver checks the stop flag.
 const LOOK: Duration = Duration::from_millis(50);
 /// The pause between batches, when nothing is due.
 const NAP: Duration = Duration::from_micros(20);
-/// A sender that had no core may catch up on this many seconds. More would be a burst that measures
-/// the scheduler, and not the path.
+/// A sender that was descheduled may catch up on this many seconds. More would be a burst that measures the scheduler,
+/// and not the path.
 const CATCH_UP: f64 = 0.002;
 /// How long the last datagrams of a probe may take.
 const UNDER_WAY: Duration = Duration::from_millis(60);
@@ -42,7 +42,7 @@ pub(in crate::lab::bench) enum Shape {
     /// A single flow, with this payload in each datagram. The application sends them in GSO batches
     /// (UDP_SEGMENT), and the peer receives them one by one.
     Gso(usize),
-    /// As [`Shape::Gso`], and the peer receives joined datagrams (UDP_GRO).
+    /// As [`Shape::Gso`], and the peer receives coalesced datagrams (UDP_GRO).
     GsoGro(usize),
 }
 
@@ -51,7 +51,7 @@ const MIXED: [usize; 5] = [64, 200, 64, 600, 1200];
 /// Payload of a GSO batch at most. With its headers the batch must fit 64 KiB.
 const GSO_BYTES: usize = 60_000;
 
-/// Senders and receivers in place, to be asked at several rates.
+/// Senders and receivers in place, to be probed at several rates.
 #[derive(Debug)]
 pub(in crate::lab::bench) struct Range {
     flows: Vec<UdpSocket>,
@@ -88,7 +88,7 @@ impl Range {
     /// Starts to count what arrives at a socket.
     fn count(&mut self, socket: UdpSocket) -> io::Result<()> {
         socket.set_read_timeout(Some(LOOK))?;
-        // Not allowed in a user namespace; the system's limit has to do there.
+        // SO_RCVBUFFORCE is not allowed in a user namespace; net.core.rmem_max has to do there.
         if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
             setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER)?;
         }
@@ -104,8 +104,7 @@ impl Range {
         Ok(())
     }
 
-    /// Offers a rate (datagrams a second) for a while, and waits for what is
-    /// under way.
+    /// Offers `rate` datagrams per second for `time`, and waits for those still in flight.
     pub(in crate::lab::bench) fn probe(&self, rate: f64, time: Duration) -> io::Result<Probe> {
         let before = self.received.load(Ordering::Relaxed);
         let start = Instant::now();
@@ -122,7 +121,7 @@ impl Range {
         Ok(Probe { sent, received: arrived(), seconds })
     }
 
-    /// Ends the receivers.
+    /// Stops the receivers.
     pub(in crate::lab::bench) fn finish(self) -> io::Result<()> {
         self.stop.raise();
         self.receivers.into_iter().try_for_each(joined)
@@ -130,7 +129,7 @@ impl Range {
 
     /// How many datagrams went out.
     fn send(&self, rate: f64, time: Duration) -> io::Result<u64> {
-        // Naps of some microseconds, not of the usual fifty more.
+        // The default timer slack would add 50 µs to each sleep (prctl(2)).
         set_timerslack(1)?;
         let mut sender = Sender::new(&self.flows, self.shape);
         let (mut sent, start) = (0, Instant::now());
@@ -197,7 +196,7 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// Counts received datagrams. If the kernel joins them, `gro_size` is the length of each.
+/// Counts received datagrams. With UDP_GRO, `gro_size` is the length of each.
 fn receive(socket: &UdpSocket, gro_size: Option<usize>, received: &AtomicU64, ended: &AtomicBool) -> io::Result<()> {
     let (slot, slots) = if gro_size.is_some() { (64 << 10, 8) } else { (2048, 64) };
     let mut memory = vec![0; slot * slots];
