@@ -1,4 +1,4 @@
-//! Small TCP servers, and a client for them.
+//! Minimal TCP servers and clients, and a DNS client, for the demo.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -11,14 +11,12 @@ use std::time::Duration;
 use crate::host::netns::Namespace;
 use crate::lab::joined;
 
-/// The servers' port.
 pub(super) const PORT: u16 = 80;
-/// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The resolver in a container.
+/// The embedded DNS server, as a container sees it.
 const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 
-/// A server in a container, which sends a word to each client. Ends when dropped.
+/// A server in a container, which sends a word to each client. Stops when dropped.
 #[derive(Debug)]
 pub(super) struct Server {
     at: SocketAddr,
@@ -56,8 +54,8 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.end.store(true, Ordering::Relaxed);
-        // A connection wakes the server, so that it can end. If its address is gone, the thread
-        // stays until the program ends.
+        // A connection wakes the thread from accept(2). If the server's address is gone, the thread stays until the
+        // process exits.
         let woken = self.sandbox.run_io(|| TcpStream::connect_timeout(&self.at, PATIENCE));
         if let (Ok(_), Some(thread)) = (woken, self.thread.take()) {
             let _ = joined(thread);
@@ -65,7 +63,7 @@ impl Drop for Server {
     }
 }
 
-/// Connects from a container again and again. Returns how often each server has answered.
+/// Connects from a container for as long as `wanted` returns true. Returns how often each server has answered.
 pub(super) fn calls(
     sandbox: &Namespace,
     to: IpAddr,
@@ -85,15 +83,15 @@ pub(super) fn calls(
     })
 }
 
-/// Asks a container's resolver for the IPv4 address of a name.
+/// Sends an A query to a container's resolver.
 pub(super) fn resolve(sandbox: &Namespace, name: &str) -> io::Result<IpAddr> {
-    let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
-    question.extend(name.bytes());
-    question.extend([0, 0, 1, 0, 1]);
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
+    query.extend(name.bytes());
+    query.extend([0, 0, 1, 0, 1]);
     sandbox.run_io(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(PATIENCE))?;
-        socket.send_to(&question, RESOLVER)?;
+        socket.send_to(&query, RESOLVER)?;
         let mut answer = [0; 512];
         let len = socket.recv(&mut answer)?;
         // With a single answer, the address is at the end of the message.

@@ -1,4 +1,4 @@
-//! The demo's hosts, networks and containers.
+//! The demo's topology: its hosts, networks and containers.
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -121,7 +121,7 @@ const fn blue6(n: u16) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x88, 0, 0, 0, 0, 0, n))
 }
 
-/// The lab drawn: a box for each host.
+/// A diagram of the lab, with a box for each host.
 pub(super) fn picture(underlay: &Underlay) -> String {
     const WIDTH: usize = 25;
     let of_host = |host: usize| roles().into_iter().filter(move |role| role.host == host);

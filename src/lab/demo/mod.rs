@@ -1,4 +1,4 @@
-//! `vxmesh demo`: shows vxmesh on one machine, with real daemons.
+//! `vxmesh demo`: a guided end-to-end run on one machine, with real daemons.
 //!
 //! | module | what it has |
 //! | --- | --- |
@@ -6,8 +6,8 @@
 //! | `world` | creates and changes the hosts and containers |
 //! | `story` | the steps |
 //! | `network` | the step that creates a network; it runs once for each |
-//! | `service` | the step with a service; `calls` has servers and a client |
-//! | `outside` | the step with a computer outside the cluster |
+//! | `service` | the load-balancing step; `calls` has TCP servers and a client |
+//! | `outside` | the step with egress and published ports |
 //! | `report` | the output |
 
 mod calls;
@@ -30,13 +30,13 @@ use super::privilege::{self, Standing};
 use report::Checks;
 use world::World;
 
-/// The exit code of a program that Ctrl-C has ended.
+/// 128 + SIGINT, as shells report it.
 const INTERRUPTED: i32 = 130;
 
 /// Runs the demo. With `keep`, the lab stays up until Ctrl-C. Must be called from the main thread,
 /// before there are others. Fails if a check failed, or if the lab could not be created.
 ///
-/// SIGINT, SIGTERM and SIGHUP take the lab down and end the process.
+/// SIGINT, SIGTERM and SIGHUP take the lab down and exit the process.
 pub fn run(keep: bool) -> anyhow::Result<()> {
     let standing = privilege::obtain()?;
     let interrupt = Interrupt::hold()?;
@@ -75,7 +75,7 @@ fn perform(
 ) -> anyhow::Result<()> {
     let mut world = World::new(custody)?;
     if let Err(error) = story::play(&mut world, report, keep) {
-        report.check("the story goes on to its end", Err::<&str, _>(error));
+        report.check("the demo runs to its end", Err::<&str, _>(error));
         show_logs(&world, report);
     }
     if keep {

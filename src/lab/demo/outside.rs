@@ -1,5 +1,4 @@
-//! Connections from containers to the outside, from the outside to containers, and from a host to a
-//! container.
+//! The demo step for egress (container to outside), ingress (outside to a published port), and host to container.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,17 +18,16 @@ use crate::lab::custody::until;
 /// How long a host may take to open a port that another host has published.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Runs this step of the demo.
 pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
-    report.step("The world outside, in three directions");
+    report.step("Egress, published ports, and access from the host");
     let Some(outside) = world.outside() else {
-        report.remark("left out: all hosts share one namespace, and nobody is outside");
+        report.remark("left out: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
     let (client, at) = (&*outside.namespace, outside.vtep);
     let _server = Server::start(client, at, |caller| caller.to_string())?;
     let host = world.host_of(&WEB_1).site.vtep;
-    report.check("web-1 calls out, the server sees host-a", sees(world.sandbox(&WEB_1)?, at, host));
+    report.check("web-1 egress: the server sees host-a", sees(world.sandbox(&WEB_1)?, at, host));
 
     publish(world, report)?;
     let _servers = [&PAGE_1, &PAGE_2, &PAGE_3]
@@ -42,15 +40,15 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     for host in &world.hosts {
         let called = until(PATIENCE, || sees(client, host.site.vtep, at).ok());
         report.check(
-            format_args!("a call by way of {}, seen as its own", host.name),
-            called.context("the page does not see it"),
+            format_args!("ingress at {} keeps the client's IP", host.name),
+            called.context("the backend does not see the client's address"),
         );
     }
 
     let _server = Server::start(world.sandbox(&DB_1)?, DB_1.ips[0], |caller| caller.to_string())?;
     let gateway = DB_1.network.gateways[0];
     report.check(
-        "host-a calls db-1, which sees its gateway",
+        "host-a to db-1, which sees its gateway",
         sees(&world.host_of(&WEB_1).site.namespace, DB_1.ips[0], gateway),
     );
     Ok(())
@@ -70,6 +68,6 @@ fn sees(from: &Namespace, to: IpAddr, expected: IpAddr) -> anyhow::Result<String
     let mut first = true;
     let answers: io::Result<BTreeMap<String, usize>> = calls::calls(from, to, move || std::mem::take(&mut first));
     let seen = answers?.into_keys().next().unwrap_or_default();
-    ensure!(seen == expected.to_string(), "it sees {seen:?}");
+    ensure!(seen == expected.to_string(), "the server sees {seen:?}");
     Ok(seen)
 }

@@ -16,8 +16,7 @@ const BAD: Style = AnsiColor::Red.on_default().bold();
 /// Width of the column with the names of checks.
 const WHAT: usize = 42;
 
-/// Prints, and counts what passed and failed. Colours appear on terminals
-/// only. A reader that has gone away does not disturb the demo.
+/// Prints, and counts what passed and failed. Colours appear on terminals only. A closed stdout does not stop the demo.
 #[derive(Debug)]
 pub(super) struct Checks {
     start: Instant,
@@ -33,7 +32,7 @@ impl Checks {
         Checks { start: Instant::now(), step: 0, passed: 0, failed: 0, figures: Vec::new(), silent: Arc::default() }
     }
 
-    /// A flag that stops all output. While the lab is removed, checks fail for no other reason.
+    /// A flag that suppresses all output: checks would fail just because the lab is being torn down.
     pub(super) fn silencer(&self) -> Arc<AtomicBool> {
         self.silent.clone()
     }
@@ -57,7 +56,6 @@ impl Checks {
         self.text(format_args!("   {DIM}{host}${DIM:#} {command}"));
     }
 
-    /// A remark.
     pub(super) fn remark(&self, text: impl Display) {
         self.text(format_args!("   {DIM}{text}{DIM:#}"));
     }
@@ -82,7 +80,7 @@ impl Checks {
         self.figures.push((name.to_owned(), value.to_string()));
     }
 
-    /// The end: the figures, and how many checks passed.
+    /// Prints the figures, and how many checks passed.
     pub(super) fn summary(&self) {
         let seconds = self.start.elapsed().as_secs_f64();
         self.text(format_args!("\n{TITLE}Summary{TITLE:#}"));

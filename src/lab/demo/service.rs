@@ -1,4 +1,4 @@
-//! The step with a service: load balancing, and draining a container.
+//! The demo step for a service: load balancing over a virtual IP, and connection draining.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,9 +16,8 @@ use super::world::World;
 /// Number of connections to the service.
 const CALLS: usize = 60;
 
-/// Runs this step of the demo.
 pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
-    create(world, report, &GREEN, "A service: one name, one address, three containers behind it")?;
+    create(world, report, &GREEN, "A service: one name, one virtual IP, three load-balanced backends")?;
     let pages = [&PAGE_1, &PAGE_2, &PAGE_3];
     let _servers = pages
         .iter()
@@ -30,10 +29,10 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let (name, caller) = (GREEN.service.unwrap_or_default(), world.sandbox(&CALLER)?);
     report.command(CALLER.name, format_args!("dig +short {name}"));
     let vip = calls::resolve(caller, name)?;
-    report.check(format_args!("caller asks for {name}"), anyhow::Ok(vip));
+    report.check(format_args!("caller resolves {name}"), anyhow::Ok(vip));
 
     let answers = calls::calls(caller, vip, times(CALLS));
-    report.check(format_args!("caller calls {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
+    report.check(format_args!("caller connects to {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
 
     report.command(HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
     let stop = AtomicBool::new(false);
@@ -44,9 +43,9 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
         (gone, calling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     report.check("page-2 is drained and detached", gone.map(|()| "its flows have ended"));
-    report.check("meanwhile no call fails", reached(under_load, &[]));
+    report.check("meanwhile no connection fails", reached(under_load, &[]));
     let answers = calls::calls(caller, vip, times(CALLS));
-    report.check("the other two do its work", reached(answers, &["page-1", "page-3"]));
+    report.check("the other two take its traffic", reached(answers, &["page-1", "page-3"]));
     world.attach(&PAGE_2)?;
     world.await_known(&PAGE_2)?;
     Ok(())
@@ -58,7 +57,7 @@ fn times(count: usize) -> impl FnMut() -> bool {
     move || left.next().is_some()
 }
 
-/// Checks that exactly these servers have answered. Without names, any servers are right.
+/// Checks that exactly these servers have answered. Without names, any servers will do.
 fn reached(answers: io::Result<BTreeMap<String, usize>>, who: &[&str]) -> anyhow::Result<String> {
     let answers = answers?;
     let text: Vec<String> = answers.iter().map(|(name, n)| format!("{n} by {name}")).collect();

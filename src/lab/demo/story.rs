@@ -19,8 +19,7 @@ use crate::lab::ping::Pings;
 use crate::lab::privilege::Standing;
 use crate::wire::vxlan;
 
-/// A mean read or send above this can only come of super-frames: eight
-/// full-sized segments.
+/// Eight full-sized TCP segments. A mean read or send above this proves that super-frames (TSO/GSO) pass.
 const SUPER: f64 = 8.0 * 1448.0;
 
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
@@ -29,7 +28,7 @@ pub(super) fn play(world: &mut World, report: &mut Checks, keep: bool) -> anyhow
     report.text(cast::picture(&world.underlay));
     report.remark(format_args!("joined by {}", world.underlay.kind));
     if cfg!(debug_assertions) {
-        report.remark("a debug build: its figures say little");
+        report.remark("a debug build: its figures are not representative");
     }
     start_daemons(world, report)?;
     join(world, report)?;
@@ -84,7 +83,7 @@ fn start_daemons(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
-    report.step("One cluster of them");
+    report.step("The hosts form a cluster");
     let (first, others) = world.hosts.split_first().context("there is no host")?;
     report.command(&first.name, "vxmesh cluster token");
     for host in others {
@@ -104,7 +103,7 @@ fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 fn pings(world: &World, report: &mut Checks) -> anyhow::Result<()> {
-    report.step("Ping, within a host and across");
+    report.step("Ping, within a host and across hosts");
     report.command("web-1", format_args!("ping {}", DB_1.ips[0]));
     for (from, to) in [(&WEB_1, &WEB_2), (&WEB_1, &DB_1), (&DB_2, &WEB_2)] {
         let how = if from.host == to.host { "same host" } else { "across" };
@@ -143,7 +142,7 @@ fn bulk(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
-    create(world, report, &RED, "A second network, and that it does not reach the first")?;
+    create(world, report, &RED, "A second network, isolated from the first")?;
     report.check("red-1 to red-2, across", answered(world.ping(&RED_1, RED_2.ips[0], 3)?));
 
     let before = world.status_at(&RED_1)?;
@@ -158,14 +157,14 @@ fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let pings = world.ping(&RED_1, WEB_1.ips[0], 1)?;
     let last = world.status_at(&RED_1)?;
     let saw = unanswered(pings).and_then(|_| dropped(&after, &last, Reason::UnknownNeighbour));
-    report.check("red-1 to web-1 on the link: nobody there", saw);
+    report.check("red-1 to web-1 on-link: no ARP reply", saw);
 
     let before = world.status_at(&WEB_1)?;
     forge(world)?;
     let saw = until(Duration::from_secs(2), || {
         world.status_at(&WEB_1).and_then(|now| dropped(&before, &now, Reason::Stranger)).ok()
     });
-    report.check("VXLAN from a stranger's address: dropped", saw.context("the daemon has not counted it"));
+    report.check("VXLAN from an unknown VTEP: dropped", saw.context("the daemon has not counted it"));
     Ok(())
 }
 
@@ -238,7 +237,7 @@ fn crash(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 fn tidy(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
-    report.step("All of it taken away again");
+    report.step("Teardown");
     for role in cast::roles() {
         report.command(HOSTS[role.host], format_args!("vxmesh detach {}", role.name));
         let saw = world.detach(role).map(|()| "only lo is left in it");
@@ -260,7 +259,7 @@ fn tidy(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     for host in &mut world.hosts {
         let start = Instant::now();
         let saw = host.terminate().map(|()| time(start.elapsed()));
-        report.check(format_args!("{}'s daemon ends on SIGTERM", host.name), saw);
+        report.check(format_args!("{}'s daemon exits on SIGTERM", host.name), saw);
     }
     Ok(())
 }
@@ -283,7 +282,7 @@ struct Used {
 }
 
 impl Used {
-    /// Checks that super-frames passed, unless the kernel does not let them.
+    /// Checks that super-frames passed, unless that offload is off.
     fn super_frames(&self, report: &mut Checks, what: &str, mean: &Mean) {
         if let Some(slow) = self.after.offload.iter().find(|o| o.name == mean.path && !o.active) {
             return report.remark(format_args!("{what}: not checked, since {}", slow.reason));
@@ -316,7 +315,7 @@ fn measured(world: &World, from: &Role, to: &Role, limit: Limit) -> anyhow::Resu
     Ok((transfer, Used { before, after: world.status_at(from)? }))
 }
 
-/// Sends host A a frame of blue in VXLAN from an address that is no VTEP.
+/// Sends host-a a VXLAN packet with blue's VNI, from an address that is not a known VTEP.
 fn forge(world: &World) -> anyhow::Result<()> {
     let (target, source) = (&world.host_of(&WEB_1).site, &world.host_of(&DB_1).site);
     let stranger = match source.vtep {
@@ -324,7 +323,7 @@ fn forge(world: &World) -> anyhow::Result<()> {
             let [a, b, c, _] = ip.octets();
             std::net::Ipv4Addr::new(a, b, c, 66).into()
         }
-        v6 => bail!("no stranger's address beside {v6}"),
+        v6 => bail!("cannot derive an unused IPv4 address from {v6}"),
     };
     source.add_address(stranger, 32)?;
     let socket = source.namespace.run_io(|| UdpSocket::bind((stranger, 0)))?;
@@ -344,7 +343,7 @@ fn unanswered(pings: Pings) -> anyhow::Result<Pings> {
     if pings.answered.is_empty() { Ok(pings) } else { Err(anyhow!("{pings}")) }
 }
 
-/// How often a reason was counted between two looks; an error if it was not.
+/// How often a reason was counted between two statuses; an error if it was not.
 fn dropped(before: &Status, after: &Status, reason: Reason) -> anyhow::Result<String> {
     let frames = drops(after, reason).saturating_sub(drops(before, reason));
     ensure!(frames > 0, "no drop was counted as {}", reason.name());

@@ -1,4 +1,4 @@
-//! The demo's hosts and containers, and the actions on them.
+//! The demo's running hosts and containers, and the operations on them.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use crate::lab::ping::{Pings, ping};
 use crate::lab::underlay::{Site, Underlay};
 use crate::wire::vxlan::Vni;
 
-/// How long an answer may take. If a neighbor solicitation is lost, the kernel repeats it after a
-/// second (RFC 4861, RETRANS_TIMER).
+/// How long an echo reply may take. If a neighbor solicitation is lost, the kernel repeats it after a second (RFC 4861,
+/// RETRANS_TIMER).
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// How long gossip about a new container may take. On an idle machine, this is a fraction of a
@@ -36,9 +36,9 @@ pub(super) struct World {
 impl World {
     /// Hosts and containers that are not connected to anything yet.
     pub(super) fn new(custody: &Custody) -> anyhow::Result<World> {
-        // One more site, for a computer outside the cluster.
+        // One more site, for an external host.
         let underlay =
-            Underlay::new(HOSTS.len() as u8 + 1, 1500).context("the hosts' namespaces and links cannot be made")?;
+            Underlay::new(HOSTS.len() as u8 + 1, 1500).context("cannot create the hosts' namespaces and links")?;
         let hosts = HOSTS
             .iter()
             .zip(&underlay.sites)
@@ -49,7 +49,7 @@ impl World {
         Ok(World { underlay, hosts, containers })
     }
 
-    /// A computer outside the cluster. `None` if all hosts share one namespace.
+    /// The host outside the cluster. `None` if all hosts share one namespace.
     pub(super) fn outside(&self) -> Option<&Site> {
         let site = self.underlay.sites.last()?;
         (!site.vtep.is_loopback()).then_some(site)
@@ -109,7 +109,7 @@ impl World {
             all.iter().any(|e| e.name == role.name).then_some(())
         };
         for host in &self.hosts {
-            until(GOSSIP, || knows(host)).with_context(|| format!("{} does not hear of {}", host.name, role.name))?;
+            until(GOSSIP, || knows(host)).with_context(|| format!("{} has not learned of {}", host.name, role.name))?;
         }
         Ok(start.elapsed())
     }
@@ -122,7 +122,7 @@ impl World {
         Ok(())
     }
 
-    /// Pings out of a container.
+    /// Pings from a container.
     pub(super) fn ping(&self, from: &Role, to: IpAddr, count: usize) -> anyhow::Result<Pings> {
         Ok(ping(self.sandbox(from)?, to, count, PATIENCE)?)
     }
