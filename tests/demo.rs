@@ -133,7 +133,7 @@ fn says_what_is_missing() {
     let file = tempfile::NamedTempFile::new().unwrap(); // mode 0600
     let path = file.path().to_owned();
     let said = complaint(move || mount(Some(&path), "/dev/net/tun", None::<&str>, MsFlags::MS_BIND, None::<&str>));
-    let start = "vxmesh: /dev/net/tun must not be opened by this user: run this as root";
+    let start = "vxmesh: this user may not open /dev/net/tun: run this as root";
     assert!(said.starts_with(start), "{said}");
 
     let said = complaint(|| mount(Some("none"), "/dev/net", Some("tmpfs"), MsFlags::empty(), None::<&str>));

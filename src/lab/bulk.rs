@@ -1,8 +1,7 @@
-//! Checked bulk TCP: the receiver compares every byte with what was to come.
+//! Bulk TCP transfers with an integrity check: the receiver verifies every byte.
 //!
-//! The stream is a window that slides over a block of noise, so that sending
-//! costs one write and checking one memcmp a block, and bytes of one place are
-//! never right in another.
+//! The stream is a window that slides over pseudo-random bytes. A block thus costs one write(2) to send and one memcmp
+//! to check, and a block that arrives at the wrong offset does not match.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -20,7 +19,7 @@ const BLOCK: usize = 128 << 10;
 /// A prime number, so that the window reaches every position before any repeats.
 const SLIDE: usize = 8209;
 
-/// Longer than any pause that a living path makes.
+/// Read and write timeout; longer than any pause on a working path.
 const STALLED: Duration = Duration::from_secs(20);
 
 /// When a sender stops, whichever comes first.
@@ -32,7 +31,7 @@ pub struct Limit {
     pub time: Duration,
 }
 
-/// A finished transfer whose every byte was right.
+/// A finished transfer that passed the integrity check.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer {
     /// Bytes received.
@@ -85,12 +84,12 @@ impl Bulk {
         })
     }
 
-    /// Bytes received and found right so far.
+    /// Bytes received and verified so far.
     pub fn received(&self) -> u64 {
         self.shared.received.load(Ordering::Relaxed)
     }
 
-    /// Tells the sender to end after its present block.
+    /// Tells the sender to stop after its current block.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }

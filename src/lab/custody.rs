@@ -1,7 +1,7 @@
-//! Cleans up after the laboratory: ends its processes, and removes its directory.
+//! Lab cleanup: kills the lab's child processes and removes its temporary directory.
 //!
-//! The kernel removes namespaces itself. When the thread that started a child process ends, the
-//! kernel kills the child, so that even after SIGKILL nothing is left running.
+//! The kernel frees an unnamed namespace with its last reference. Children get PR_SET_PDEATHSIG, so they die even if
+//! this process gets SIGKILL. That signal is sent when the *thread* that forked them exits (prctl(2)).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,11 +21,10 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::core::edge::message::{self, Order};
 
-/// How long an edge process may take to end.
+/// How long an edge process may take to exit.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Ends the processes and removes the directory when the last clone is dropped, or when
-/// [`Custody::clean`] is called.
+/// Kills the processes and removes the directory when the last clone is dropped, or when [`Custody::clean`] is called.
 #[derive(Clone, Debug)]
 pub struct Custody {
     held: Arc<Mutex<Held>>,
@@ -40,7 +39,7 @@ struct Held {
 }
 
 impl Custody {
-    /// Creates a directory that only this user can enter.
+    /// Creates the temporary directory, with mode 0700.
     pub fn new() -> io::Result<Custody> {
         let directory = mkdtemp(&std::env::temp_dir().join("vxmesh-lab-XXXXXX"))?;
         let held = Arc::new(Mutex::new(Held { directory, children: BTreeMap::new() }));
@@ -57,8 +56,8 @@ impl Custody {
         self.held().directory.clone()
     }
 
-    /// Starts a process inside a namespace and returns its id. The process ends with the calling
-    /// thread at the latest. Signals from the terminal do not reach it.
+    /// Spawns a process in a network namespace and returns its PID. It is killed when the calling thread exits. It has
+    /// its own process group, so Ctrl-C in the terminal does not reach it.
     pub fn spawn(&self, command: &mut Command, namespace: BorrowedFd<'_>) -> io::Result<u32> {
         let parent = Pid::this();
         let fd = namespace.as_raw_fd();
@@ -66,9 +65,10 @@ impl Custody {
             // SAFETY: the descriptor is borrowed for as long as `spawn` runs
             // below, and the fork has a copy of it.
             setns(unsafe { BorrowedFd::borrow_raw(fd) }, CloneFlags::CLONE_NEWNET)?;
+            // The signal mask survives exec, and `Interrupt::hold` has blocked SIGTERM.
             SigSet::empty().thread_set_mask()?;
             prctl::set_pdeathsig(Signal::SIGKILL)?;
-            // The parent may have died before the line above.
+            // No signal comes if the parent has died before PR_SET_PDEATHSIG was set.
             if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
         };
         // SAFETY: between fork and exec, `prepare` makes system calls only: no
@@ -93,10 +93,10 @@ impl Custody {
         Ok(status)
     }
 
-    /// Sends a signal to one of the processes and waits for its end.
+    /// Sends a signal to one of the processes and waits for it to exit.
     pub fn end(&self, pid: u32, signal: Signal, patience: Duration) -> io::Result<ExitStatus> {
         if self.held().children.contains_key(&pid) {
-            // The process was not waited for, so its id cannot belong to another process.
+            // The child is not reaped yet, so its PID cannot have been reused.
             kill(Pid::from_raw(pid as i32), signal)?;
         }
         until(patience, || self.ended(pid).transpose()).unwrap_or_else(|| {
@@ -112,7 +112,7 @@ impl Custody {
         self.held().clean();
     }
 
-    /// Calls [`Custody::clean`], and ends this process. No process can be started in between.
+    /// Calls [`Custody::clean`], and exits. The lock stays held, so no child can be spawned in between.
     pub fn clean_and_exit(&self, code: i32) -> ! {
         let mut held = self.held();
         held.clean();
@@ -142,8 +142,7 @@ impl Drop for Held {
     }
 }
 
-/// Ends the edge processes of all hosts with data in this directory. Edge processes outlive their
-/// daemons.
+/// Stops the edge processes of all hosts with data in this directory; killing the daemons leaves them running.
 fn stop_edges(directory: &Path) {
     let mut stop = Vec::new();
     message::encode(&Order::Stop, &mut stop);
@@ -153,7 +152,7 @@ fn stop_edges(directory: &Path) {
             edge.connect(&SockAddr::unix(host.path().join("data/edge.sock"))?)?;
             edge.set_read_timeout(Some(PATIENCE))?;
             edge.send(&stop)?;
-            // The edge process may still send reports. The socket closes when it ends.
+            // The edge process may still send reports. EOF means that it has exited.
             while io::Read::read(&mut &edge, &mut [0; 64])? > 0 {}
             io::Result::Ok(())
         };
@@ -162,7 +161,7 @@ fn stop_edges(directory: &Path) {
     }
 }
 
-/// Calls `ask` every few milliseconds until it returns an answer. `None` after `patience`.
+/// Polls `ask` every 3 ms until it returns `Some`. Returns `None` after the timeout `patience`.
 pub fn until<T>(patience: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {

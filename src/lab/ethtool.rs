@@ -1,5 +1,4 @@
-//! Offload features of interfaces, by name, through the ETHTOOL ioctl: what
-//! `ethtool -K` sets.
+//! Sets an interface's offload features by name with the SIOCETHTOOL ioctl, as `ethtool -K` does.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -23,7 +22,7 @@ const SFEATURES_HEADER: usize = 2;
 pub fn set_features(namespace: &Namespace, ifname: &str, names: &[&str], on: bool) -> io::Result<()> {
     namespace.run_io(|| {
         let known = feature_names(ifname)?;
-        // A block is two words: which features are meant, and their values.
+        // struct ethtool_set_features_block: a `valid` mask and a `requested` mask.
         let mut request = vec![0; SFEATURES_HEADER + known.len().div_ceil(32) * 2];
         request[0] = SFEATURES;
         request[1] = known.len().div_ceil(32) as u32;
@@ -39,7 +38,7 @@ pub fn set_features(namespace: &Namespace, ifname: &str, names: &[&str], on: boo
 
 /// The names of the kernel's features, in the order of their bits.
 fn feature_names(ifname: &str) -> io::Result<Vec<String>> {
-    // command, reserved, a 64-bit mask of string sets, one length.
+    // struct ethtool_sset_info: cmd, reserved, the 64-bit sset_mask, and room for one length.
     let mut info = [GSSET_INFO, 0, 0, 0, 0];
     let mask = (1u64 << STRING_SET_FEATURES).to_ne_bytes();
     info[2] = u32::from_ne_bytes([mask[0], mask[1], mask[2], mask[3]]);
@@ -76,7 +75,7 @@ fn ethtool(ifname: &str, request: &mut [u32]) -> io::Result<()> {
     // outlives the call; the kernel writes no more than the lengths in it say,
     // for which the callers above have made room.
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut ifreq) };
-    // Positive results are hints, for example that a feature cannot be changed.
+    // A positive result holds ETHTOOL_F_* flags, for example that a feature cannot be changed.
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 

@@ -1,4 +1,4 @@
-//! Hosts of the laboratory. Each has a namespace, and a real daemon as a child process.
+//! Lab hosts: each is a network namespace with a real daemon as a child process.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use super::underlay::Site;
 use crate::api::{Cluster, ClusterJoin, Published, Service, ServiceCreate, Status, Token};
 use crate::client::Client;
 
-/// Long enough for a daemon on a busy machine.
+/// For a daemon to start, exit or reach a status, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A host and its daemon.
@@ -61,8 +61,8 @@ impl Host {
         self.directory.join("log")
     }
 
-    /// Starts the daemon, and waits until it answers. Returns how long that took. The data
-    /// directory of an earlier start is kept. The daemon ends with the calling thread.
+    /// Starts the daemon, and waits until it answers. Returns how long that took. The data directory of an earlier
+    /// start is kept. The daemon is killed when the calling thread exits.
     pub fn start(&mut self) -> anyhow::Result<Duration> {
         let start = Instant::now();
         let log = File::options().create(true).append(true).open(self.log_path())?;
@@ -83,7 +83,7 @@ impl Host {
         let pid = self
             .custody
             .spawn(&mut daemon, namespace.as_fd())
-            .with_context(|| format!("the daemon of {} cannot be started", self.name))?;
+            .with_context(|| format!("cannot start the daemon of {}", self.name))?;
         self.pid = Some(pid);
         let answer = until(PATIENCE, || match self.custody.ended(pid) {
             Ok(None) => self.status().ok().map(|_| Ok(())),
@@ -92,21 +92,21 @@ impl Host {
         });
         match answer {
             Some(Ok(())) => Ok(start.elapsed()),
-            Some(Err(end)) => bail!("the daemon of {} ended at once: {end}", self.name),
+            Some(Err(end)) => bail!("the daemon of {} exited during startup: {end}", self.name),
             None => bail!("the daemon of {} does not answer", self.name),
         }
     }
 
-    /// Ends the daemon without a warning, as a crash would.
+    /// Sends SIGKILL, to simulate a crash.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         self.end(Signal::SIGKILL).map(drop)
     }
 
-    /// Asks the daemon to end. Fails if it does not end successfully.
+    /// Sends SIGTERM. Fails unless the daemon exits with status 0.
     pub fn terminate(&mut self) -> anyhow::Result<()> {
         match self.end(Signal::SIGTERM)? {
             status if status.success() => Ok(()),
-            status => bail!("the daemon of {} ended with {status}", self.name),
+            status => bail!("the daemon of {} exited with {status}", self.name),
         }
     }
 
@@ -115,7 +115,7 @@ impl Host {
         self.api.get("/v1/status")
     }
 
-    /// Lets this host join another host's cluster.
+    /// Joins the cluster of `member`.
     pub fn join(&self, member: &Host) -> anyhow::Result<()> {
         let token: Token = member.api.get("/v1/cluster/token")?;
         let join = ClusterJoin { token: token.token, hosts: vec![token.address.to_string()] };
@@ -126,10 +126,10 @@ impl Host {
     /// Waits until `wish` accepts the daemon's status.
     pub fn await_status(&self, wish: impl Fn(&Status) -> bool) -> anyhow::Result<Status> {
         let seen = until(PATIENCE, || self.status().ok().filter(&wish));
-        seen.with_context(|| format!("{} does not come that far", self.name))
+        seen.with_context(|| format!("timed out waiting for the expected status of {}", self.name))
     }
 
-    /// The daemon's process id, while it has one.
+    /// The daemon's PID, once started and until it is stopped.
     pub fn pid(&self) -> Option<u32> {
         self.pid
     }

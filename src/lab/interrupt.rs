@@ -1,4 +1,4 @@
-//! Handles Ctrl-C and similar signals on a thread, instead of ending the process at once.
+//! Handles SIGINT, SIGTERM and SIGHUP on a thread with sigwait(3), so that the lab can be cleaned up first.
 
 use std::io;
 use std::thread;

@@ -1,4 +1,4 @@
-//! The kernel's devices that only the laboratory makes, with their addresses and routes.
+//! Creates the kernel devices that only the lab needs (veth, bridge, vxlan, WireGuard), with addresses and routes.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -38,7 +38,7 @@ pub fn veth(a: End<'_>, b: End<'_>, mtu: u32) -> io::Result<()> {
         .set_info_data(InfoData::Veth(InfoVeth::Peer(there)))
         .build();
     add(a.namespace, here)?;
-    // A veth end refuses to be up before it has its peer.
+    // A veth end cannot be set up before it has its peer.
     for end in [a, b] {
         set_up(end.namespace, end.name)?;
     }
@@ -101,19 +101,19 @@ pub fn add_address(namespace: &Namespace, ifname: &str, address: IpNet) -> io::R
     with(namespace, ifname, |netlink, link| Ok(netlink.add_address(link, address)?))
 }
 
-/// Routes a prefix to an interface's own link, with no gateway.
+/// Adds an on-link route for a prefix.
 pub fn add_link_route(namespace: &Namespace, ifname: &str, prefix: IpNet) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| netlink.put_route(link_route(link, prefix)?))
 }
 
-/// Sends everything that has no other route to a gateway.
+/// Adds a default route.
 pub fn add_gateway(namespace: &Namespace, gateway: Ipv4Addr) -> io::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
     namespace.run_io(|| Netlink::open()?.put_route(route))
 }
 
-/// Lets TCP connections to a host on an interface's own link use cubic, whatever the system's
-/// default is. Changes nothing if the kernel has no cubic.
+/// Adds an on-link host route with the congestion control cubic (RTAX_CC_ALGO), whatever the system's default is. Does
+/// nothing if the kernel has no cubic.
 pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| {
         let mut route = link_route(link, to.into())?;
@@ -126,12 +126,12 @@ pub fn use_cubic(namespace: &Namespace, ifname: &str, to: IpAddr) -> io::Result<
     })
 }
 
-/// Gives an interface a neighbour that needs no ARP.
+/// Adds a static neighbour entry.
 pub fn add_neighbour(namespace: &Namespace, ifname: &str, ip: IpAddr, mac: Mac) -> io::Result<()> {
     with(namespace, ifname, |netlink, link| Ok(netlink.add_neighbour(link, ip, mac)?))
 }
 
-/// Sets the largest IP packet of an interface, in bytes.
+/// Sets an interface's MTU.
 pub fn set_mtu(namespace: &Namespace, ifname: &str, mtu: u32) -> io::Result<()> {
     let mtu = mtu.try_into().map_err(io::Error::other)?;
     with(namespace, ifname, |netlink, link| Ok(netlink.set_mtu(link, mtu)?))
@@ -152,7 +152,7 @@ fn add(namespace: &Namespace, device: LinkMessage) -> io::Result<()> {
     namespace.run_io(|| Netlink::open()?.add_link(device))
 }
 
-/// Works on an interface, inside its namespace.
+/// Runs `work` on an interface, inside its namespace.
 fn with<T: Send>(
     namespace: &Namespace,
     ifname: &str,

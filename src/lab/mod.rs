@@ -1,6 +1,6 @@
-//! A laboratory on one machine: hosts and containers are network namespaces, connected by veth
-//! pairs. vxmesh builds all of it without other programs, with the namespaces and netlink of
-//! [`crate::host`]. Only the verbs `demo` and `bench` use the laboratory.
+//! The lab: a test topology on one machine, in which hosts and containers are network namespaces connected by veth
+//! pairs. It needs no external tools, only the namespace and netlink code of [`crate::host`]. Only `vxmesh demo`,
+//! `vxmesh bench` and tests use it.
 //!
 //! | module | what it has |
 //! | --- | --- |
@@ -8,11 +8,11 @@
 //! | [`link`] | veth pairs, a bridge, a VXLAN device, addresses, routes |
 //! | [`ethtool`] | offload features of interfaces |
 //! | [`underlay`] | the hosts' namespaces, and the network between them |
-//! | [`custody`] | child processes and files, which are removed at the end |
+//! | [`custody`] | cleanup of child processes and the temporary directory |
 //! | [`host`] | a daemon on each host |
-//! | [`ping`] | series of echo requests |
+//! | [`ping`] | ICMP echo |
 //! | [`bulk`] | TCP transfers whose every byte is checked |
-//! | [`neighbours`] | attacks from a container, and a victim that measures its delays |
+//! | [`neighbours`] | noisy-neighbour workloads, and a victim that measures its latency |
 //! | [`interrupt`] | handles Ctrl-C, so that the lab is removed first |
 //! | [`demo`] | `vxmesh demo` |
 //! | [`mod@bench`] | `vxmesh bench` |
@@ -34,7 +34,7 @@ use std::io;
 
 use crate::host::error::nothing_came;
 
-/// Waits for a thread, and passes its panic on.
+/// Joins a thread and propagates its panic.
 fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -47,7 +47,7 @@ fn received(result: io::Result<usize>) -> io::Result<bool> {
     }
 }
 
-/// The result of a send, with zero if the sender's own queue was full. Such a loss is no error.
+/// Maps ENOBUFS to zero sent: a full transmit queue is packet loss, not an error.
 fn unless_full<T: Default>(sent: io::Result<T>) -> io::Result<T> {
     match sent {
         Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(T::default()),

@@ -1,4 +1,4 @@
-//! Echo requests out of a namespace, over IPv4 and IPv6 (RFC 792, RFC 4443).
+//! Ping: ICMP echo requests from a namespace, over IPv4 and IPv6 (RFC 792, RFC 4443).
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! Gets the capabilities that the laboratory needs, or explains what is missing.
+//! Obtains the capabilities that the lab needs, if necessary in a user namespace, or explains what is missing.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,7 @@ use anyhow::{anyhow, bail};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
-/// Namespaces, links and TAPs, raw sockets: capability numbers of linux/capability.h.
+/// For links and TAPs, raw sockets, and namespaces. The numbers are those of linux/capability.h.
 const NEEDED: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN];
 const CAP_NET_ADMIN: u32 = 12;
 const CAP_NET_RAW: u32 = 13;
@@ -24,8 +24,8 @@ pub enum Standing {
     UserNamespace,
 }
 
-/// Makes sure that this process can create namespaces, links and TAPs. If necessary, it enters a
-/// user namespace, which is only possible with a single thread. An error says what is missing.
+/// Makes sure that this process can create namespaces, links and TAPs. If necessary, it enters a user namespace, which
+/// unshare(2) allows only while there is a single thread. An error says what is missing.
 pub fn obtain() -> anyhow::Result<Standing> {
     tun_opens()?;
     if has_capabilities()? {
@@ -35,7 +35,7 @@ pub fn obtain() -> anyhow::Result<Standing> {
         Some(why) => anyhow!(
             "an unprivileged user namespace is not allowed here ({why}): run this as root, or change that setting"
         ),
-        None => anyhow!("a user namespace cannot be made ({e}): run this as root"),
+        None => anyhow!("cannot create a user namespace ({e}): run this as root"),
     })?;
     Ok(Standing::UserNamespace)
 }
@@ -44,13 +44,15 @@ fn tun_opens() -> anyhow::Result<()> {
     let Err(e) = File::options().read(true).write(true).open(TUN) else { return Ok(()) };
     match e.kind() {
         io::ErrorKind::PermissionDenied if geteuid().is_root() => {
-            bail!("{TUN} must not be opened here ({e}): allow this container or service the device 10:200")
+            bail!("cannot open {TUN} ({e}): allow this container or service the device 10:200")
         }
         io::ErrorKind::PermissionDenied => bail!(
-            "{TUN} must not be opened by this user: run this as root, or allow everyone to use the device with \"chmod 0666 {TUN}\""
+            "this user may not open {TUN}: run this as root, or allow everyone to use the device with \
+             \"chmod 0666 {TUN}\""
         ),
         _ => bail!(
-            "the TUN driver is missing: {TUN} does not open ({e}); load it with \"modprobe tun\", or give this container the device"
+            "the TUN driver is missing: {TUN} does not open ({e}); load it with \"modprobe tun\", or give \
+             this container the device"
         ),
     }
 }
@@ -70,13 +72,13 @@ fn effective(status: &str) -> Option<u64> {
 fn enter_user_namespace() -> io::Result<()> {
     let (uid, gid) = (geteuid(), getegid());
     unshare(CloneFlags::CLONE_NEWUSER)?;
-    // Without this an unprivileged process may not map its group.
+    // An unprivileged process may write gid_map only after it has denied setgroups(2); see user_namespaces(7).
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {gid} 1"))
 }
 
-/// The system setting that forbids user namespaces, if one does.
+/// The sysctl that forbids unprivileged user namespaces, if one does.
 fn restriction() -> Option<&'static str> {
     let is = |path: &str, value: &str| {
         fs::read_to_string(format!("/proc/sys/{path}")).is_ok_and(|text| text.trim() == value)

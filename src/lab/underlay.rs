@@ -1,5 +1,5 @@
-//! The network between the hosts: a veth pair for two hosts, and a bridge for more. If the kernel
-//! has neither, all hosts share a loopback interface with an address for each.
+//! The lab's underlay network: a veth pair for two hosts, and a bridge for more. If the kernel has neither, all hosts
+//! share a loopback interface with an address for each.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,7 +24,7 @@ pub struct Underlay {
     _wire: Option<Namespace>,
 }
 
-/// The place of a host in the underlay.
+/// A host's namespace and address in the underlay.
 #[derive(Clone, Debug)]
 pub struct Site {
     /// The host's namespace; all hosts have the same one on a loopback underlay.
@@ -80,7 +80,7 @@ impl Underlay {
 }
 
 impl Site {
-    /// Gives the host a further IPv4 address on the underlay.
+    /// Gives the host an additional IPv4 address on the underlay.
     pub fn add_address(&self, ip: IpAddr, prefix_len: u8) -> io::Result<()> {
         let net = ipnet::IpNet::new(ip, prefix_len).map_err(io::Error::other)?;
         link::add_address(&self.namespace, self.ifname, net)

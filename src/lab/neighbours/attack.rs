@@ -6,21 +6,21 @@ use std::net::Ipv4Addr;
 use super::threads::{Rate, Threads};
 use super::{Tenant, floods, receivers};
 
-/// A way to attack.
+/// A noisy-neighbour workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attack {
     /// The receiver has packet sockets with slow filters. Needs CAP_NET_RAW.
     PacketSockets {
         /// Number of sockets.
         sockets: usize,
-        /// Packets to the receiver, a second.
+        /// Packets per second to the receiver.
         rate: u32,
     },
     /// Many sockets of the receiver have joined one multicast group.
     Multicast {
         /// Number of sockets.
         sockets: usize,
-        /// Datagrams to the group, a second.
+        /// Datagrams per second to the group.
         rate: u32,
     },
     /// The receiver has one UDP socket with a slow filter, which the sender floods.
@@ -69,7 +69,7 @@ impl Attack {
     }
 }
 
-/// An attack under way, which ends when this value is dropped.
+/// A running attack, which stops when this value is dropped.
 #[derive(Debug)]
 pub struct Running(Threads);
 

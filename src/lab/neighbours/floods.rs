@@ -1,4 +1,4 @@
-//! Containers that send.
+//! The sending side of the workloads: UDP, GSO and SYN floods.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -17,8 +17,8 @@ const UDP_HEADER: usize = 8;
 const SMALL: usize = 18;
 const SYN: u8 = 0x02;
 
-/// Small datagrams at a rate. The lengths grow, since vxmesh joins datagrams of one length,
-/// and a joined frame costs the receiver less.
+/// Small datagrams at a rate. The lengths vary, because vxmesh coalesces datagrams of equal length, and a coalesced
+/// frame costs the receiver less.
 pub(super) fn udp(threads: &mut Threads, from: &Container, to: Ipv4Addr, rate: Rate) -> io::Result<()> {
     let socket = connect(from, to)?;
     let mut lengths = (SMALL..2 * SMALL).cycle();
@@ -37,7 +37,7 @@ pub(super) fn gso_batches(threads: &mut Threads, from: &Container, to: Ipv4Addr,
     Ok(())
 }
 
-/// A UDP socket that may also send to groups and to everybody.
+/// A UDP socket that may also send multicast and broadcast.
 fn connect(from: &Container, to: Ipv4Addr) -> io::Result<Socket> {
     from.namespace.run_io(|| {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
@@ -62,12 +62,11 @@ pub(super) fn syn(threads: &mut Threads, from: &Container, to: Ipv4Addr) -> io::
 pub(super) fn new_flows(threads: &mut Threads, from: &Container, to: Ipv4Addr) -> io::Result<()> {
     let mut header = [0; UDP_HEADER];
     header[5] = UDP_HEADER as u8;
-    // Without a checksum, as IPv4 allows.
+    // The UDP checksum is optional over IPv4 (RFC 768).
     new_connections(threads, (from, to), libc::IPPROTO_UDP, header, None)
 }
 
-/// Sends a transport header again and again, each time with other ports. The
-/// header's checksum, if it has one, is at `sum`.
+/// Sends a transport header in a loop, with random ports each time. `sum` is the offset of its checksum, if it has one.
 fn new_connections<const N: usize>(
     threads: &mut Threads,
     (from, to): (&Container, Ipv4Addr),
@@ -75,7 +74,7 @@ fn new_connections<const N: usize>(
     mut header: [u8; N],
     sum: Option<usize>,
 ) -> io::Result<()> {
-    // ICMP errors would end a connected socket.
+    // Not connected: ICMP errors would make sends on a connected socket fail.
     let raw = || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol)));
     let (socket, target) = (from.namespace.run_io(raw)?, SocketAddrV4::new(to, 0).into());
     let addresses = [from.ip.octets(), to.octets()].concat();

@@ -1,10 +1,11 @@
-//! A tenant attacks the other containers of its host, and one of them measures its delays.
+//! Noisy-neighbour tests of tenant isolation: one tenant loads its host, and another tenant's container measures its
+//! latency.
 //!
 //! Every attack runs inside the attacker's containers and sends only what they may send.
 //!
 //! | module | what it has |
 //! | --- | --- |
-//! | [`victim`] | a UDP client that counts from when a packet was due |
+//! | [`victim`] | a UDP echo client that measures latency from each packet's scheduled time |
 //! | `attack` | the workloads, as [`Attack`] |
 //! | `receivers` | containers that are slow to receive |
 //! | `floods` | containers that send as fast as they can |
@@ -30,7 +31,7 @@ pub struct Container {
     pub ip: Ipv4Addr,
 }
 
-/// The attacker: three containers on one network, which has `--opt multicast`.
+/// The noisy tenant: three containers on one network, which has `--opt multicast`.
 #[derive(Debug)]
 pub struct Tenant {
     /// Sends, on the victim's host.

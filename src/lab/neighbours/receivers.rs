@@ -1,4 +1,5 @@
-//! Containers that make each received packet expensive, within the receiver's own network stack.
+//! The receiving side of the workloads: containers that make each received packet expensive, within the receiver's own
+//! network stack.
 
 use std::io;
 use std::iter::{once, repeat_with};
@@ -14,20 +15,20 @@ pub(super) const PORT: u16 = 7777;
 /// The multicast group that the receiver's sockets join.
 pub(super) const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 
-/// Divisions in a filter. With the instructions before and after them, the kernel allows no more.
+/// With the load before and the return after them, the filter has BPF_MAXINSNS (4,096) instructions.
 const DIVISIONS: usize = 4094;
 
-/// A classic BPF program that works for long and then refuses the packet.
+/// A classic BPF program that burns CPU time and then drops the packet.
 fn slow_program() -> Vec<SockFilter> {
     let instruction = |class: u32, more: u32, k| SockFilter::new((class | more) as u16, 0, 0, k);
-    // A large quotient takes the processor longer than a small one.
+    // A large quotient takes the CPU longer than a small one.
     let load = instruction(libc::BPF_LD, libc::BPF_IMM, u32::MAX);
     let divide = || instruction(libc::BPF_ALU, libc::BPF_DIV, 1);
     let refuse = instruction(libc::BPF_RET, libc::BPF_K, 0);
     once(load).chain(repeat_with(divide).take(DIVISIONS)).chain(once(refuse)).collect()
 }
 
-/// Packet sockets that hear everything, each with a slow filter.
+/// AF_PACKET sockets for ETH_P_ALL, each with a slow filter.
 pub(super) fn packet_sockets(threads: &mut Threads, at: &Container, count: usize) -> io::Result<()> {
     let program = slow_program();
     threads.hold(&at.namespace, count, move || {
@@ -44,7 +45,7 @@ pub(super) fn multicast(threads: &mut Threads, at: &Container, count: usize) -> 
     threads.hold(&at.namespace, count, move || {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         socket.set_reuse_address(true)?;
-        // The kernel makes this its minimum: full sockets cost as much as others, and no memory.
+        // The kernel rounds this up to its minimum: full sockets cost as much as others, and no memory.
         socket.set_recv_buffer_size(0)?;
         socket.bind(&SocketAddrV4::new(GROUP, PORT).into())?;
         socket.join_multicast_v4(&GROUP, &ip)?;
@@ -63,7 +64,7 @@ pub(super) fn slow_filter(threads: &mut Threads, at: &Container) -> io::Result<(
     })
 }
 
-/// An open UDP socket: without one the container would answer with ICMP errors.
+/// An open UDP socket: without one the container would answer with ICMP port unreachable.
 pub(super) fn sink(threads: &mut Threads, at: &Container) -> io::Result<()> {
     let ip = at.ip;
     threads.hold(&at.namespace, 1, move || UdpSocket::bind((ip, PORT)))

@@ -1,4 +1,4 @@
-//! The attackers' threads.
+//! Threads that send packets or hold sockets for a workload.
 
 use std::io;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(super) enum Rate {
     Unlimited,
 }
 
-/// Threads that end when this is dropped.
+/// Threads that stop when this is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Threads {
     shared: Arc<Shared>,
@@ -46,7 +46,7 @@ impl Threads {
         Ok(self.shared.sent.load(Ordering::Relaxed))
     }
 
-    /// Calls `send` again and again, at most this often.
+    /// Calls `send` in a loop on a new thread, at up to `rate`.
     pub(super) fn send(&mut self, rate: Rate, mut send: impl FnMut() -> io::Result<()> + Send + 'static) {
         let shared = self.shared.clone();
         self.handles.push(thread::spawn(move || {
@@ -109,8 +109,8 @@ impl Drop for Threads {
     }
 }
 
-/// Opens sockets in the namespace at `path`. The thread gets its own descriptor table, because the
-/// descriptor limit is for each table.
+/// Opens sockets in the namespace at `path`. The thread gets its own descriptor table, because RLIMIT_NOFILE applies to
+/// each table.
 fn open_all<S: Send>(path: &Path, count: usize, open: &(impl Fn() -> io::Result<S> + Sync)) -> io::Result<Vec<S>> {
     unshare(CloneFlags::CLONE_FILES)?;
     Namespace::open(path)?.run_io(|| (0..count).map(|_| open()).collect())

@@ -1,7 +1,7 @@
-//! The victim: a UDP client whose packets another host's container sends back.
+//! The victim: a UDP echo client, whose server is a container on another host.
 //!
-//! Packets are due every millisecond, and each delay counts from then. If the client is kept
-//! from sending, or waits for its own full queue, the delays therefore grow.
+//! A packet is due every millisecond, and its latency counts from then, not from the send. This avoids coordinated
+//! omission: if the client is descheduled, or blocks on its own full queue, the latency still grows.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -19,10 +19,10 @@ const INTERVAL: Duration = Duration::from_millis(1);
 const PAYLOAD: usize = 64;
 /// After this time without an answer a packet counts as lost.
 pub const LOST: Duration = Duration::from_secs(2);
-/// How often threads check whether to end.
+/// How often threads check the stop flag.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Delays and losses of one measurement.
+/// Latency and loss of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Delays {
     /// Median of the answered packets' delays. `None` if none was answered.
@@ -82,7 +82,7 @@ impl Victim {
     }
 
     fn send(&self, start: Instant, count: usize) -> io::Result<()> {
-        // Linux wakes sleepers 50 µs late otherwise.
+        // The default timer slack is 50 µs (prctl(2)).
         set_timerslack(1)?;
         let mut payload = [0; PAYLOAD];
         for number in 0..count {
@@ -127,7 +127,7 @@ fn due(number: usize) -> Duration {
     INTERVAL * number as u32
 }
 
-/// Sums up the arrival times of answers, which count from the first packet's due time.
+/// Summarizes the arrival times of answers, which count from the first packet's due time.
 fn sum_up(arrivals: &[Option<Duration>]) -> Delays {
     let delays = arrivals.iter().enumerate().filter_map(|(number, arrival)| {
         arrival.map(|arrival| arrival.saturating_sub(due(number))).filter(|delay| *delay < LOST)
