@@ -1,4 +1,4 @@
-//! `vxmesh attach`: a container interface on a network.
+//! `vxmesh attach`: gives a container or a VM an interface on a network.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -15,9 +15,9 @@ use crate::wire::mac::Mac;
 
 /// Attach a container or a virtual machine to a network
 ///
-/// Makes an interface inside the container's network namespace, with addresses, MAC, MTU and
-/// routes, or a TAP on the host for a virtual machine. Prints the new endpoint's id. The MAC is
-/// 02:42 and the last four bytes of the first address, as Docker's are, unless --mac is given.
+/// Creates an interface inside the container's network namespace, with addresses, MAC, MTU and routes, or a TAP on the
+/// host for a virtual machine. Prints the new endpoint's id. The MAC is 02:42 and the last four bytes of the first
+/// address, as Docker's are, unless --mac is given.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -30,7 +30,7 @@ Examples:
   vxmesh attach web --pid \"$(machinectl show --property Leader --value box4)\" --follow
   vxmesh attach web --tap vm0")]
 pub(super) struct Attach {
-    /// The network's name, id or an unambiguous beginning of its id
+    /// The network's name, id or unique id prefix
     network: String,
     #[command(flatten)]
     sandbox: Sandbox,
@@ -46,7 +46,7 @@ pub(super) struct Attach {
     /// The interface's MAC
     #[arg(long)]
     mac: Option<Mac>,
-    /// A further name; repeat for more
+    /// An additional DNS name; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
     /// The endpoint's service, which must be on the network
@@ -60,15 +60,15 @@ pub(super) struct Attach {
     weight: Option<u16>,
     /// Let the container use this address or subnet besides its own; repeat for more
     ///
-    /// For addresses that keepalived, Patroni or pacemaker move between containers: give the option to each of
-    /// them. A container with a subnet is a router: the network's gateway sends it what is for the subnet.
-    /// 0.0.0.0/0 lets a container send packets from anywhere.
+    /// For addresses that keepalived, Patroni or pacemaker move between containers: give the option to each of them. A
+    /// container with a subnet is a router: the network's gateway routes that subnet to it. 0.0.0.0/0 lets a container
+    /// send from any source address.
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     allow_address: Vec<IpNet>,
     #[arg(long, short, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
     publish: Vec<Ports>,
-    /// Let this resolv.conf name 127.0.0.11, where names are served, until the
-    /// detach [default: /etc/netns/NAME/resolv.conf for --netns NAME]
+    /// Point this resolv.conf at the embedded DNS server, 127.0.0.11, until the detach [default:
+    /// /etc/netns/NAME/resolv.conf for --netns NAME]
     #[arg(long, value_name = "PATH", value_parser = parse::path, conflicts_with = "tap")]
     resolv_conf: Option<String>,
     /// Attach the container again after each restart, with the same name and addresses
@@ -77,18 +77,18 @@ pub(super) struct Attach {
     /// `vxmesh detach` ends this, also while the container does not run.
     #[arg(long, conflicts_with = "tap")]
     follow: bool,
-    /// The user who may open the TAP, for a monitor without privileges [default: root]
+    /// The user who may open the TAP, for an unprivileged hypervisor [default: root]
     #[arg(long, value_name = "USER", requires = "tap", value_parser = parse::user)]
     owner: Option<u32>,
-    /// Make the TAP for a monitor that opens several queues, such as QEMU with queues=4
+    /// Create a multi-queue TAP, for a hypervisor that opens several queues, such as QEMU with queues=4
     ///
-    /// The monitor chooses how many. A monitor with a single queue cannot open such a TAP.
+    /// The hypervisor chooses how many. One with a single queue cannot open such a TAP.
     #[arg(long, requires = "tap")]
     multi_queue: bool,
-    /// The address that the virtual machine believes to have, if it was restored from a snapshot
+    /// The address that is configured inside the VM, if it was restored from a snapshot
     #[arg(long, value_name = "IP", requires_all = ["tap", "guest_mac"])]
     guest_ip: Option<Ipv4Addr>,
-    /// The MAC that the virtual machine believes to have
+    /// The MAC that is configured inside that VM
     #[arg(long, value_name = "MAC", requires_all = ["tap", "guest_ip"])]
     guest_mac: Option<Mac>,
     #[command(flatten)]
@@ -105,7 +105,7 @@ struct Sandbox {
     /// Into the network namespace of a process
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pid: Option<u32>,
-    /// Onto the host: a TAP of this name, for a virtual machine's monitor to open
+    /// Onto the host: a TAP of this name, for a hypervisor to open
     #[arg(long, value_name = "IFNAME", conflicts_with = "ifname")]
     tap: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `vxmesh bench`: how fast vxmesh is beside the kernel, on this machine.
+//! `vxmesh bench`: options and text report of the benchmark in [`crate::lab::bench`].
 
 use std::fs;
 use std::path::{self, PathBuf};
@@ -13,7 +13,7 @@ use crate::lab::bench::rows::{self, Row};
 use crate::lab::bench::stats::three_digits;
 use crate::lab::bench::{self, Options, plot};
 
-/// Measure vxmesh beside the kernel's own overlay, on this machine
+/// Benchmark vxmesh against the kernel's VXLAN, on this machine
 ///
 /// Builds hosts and containers out of network namespaces, as the demo does, and
 /// measures kernel VXLAN, vxmesh and others in turn, so that ratios hold also
@@ -89,7 +89,7 @@ fn list(rows: &[&Row], format: Format) -> anyhow::Result<()> {
     output::print(&output::table(&["ROW", "WHAT", "UNIT"], lines))
 }
 
-/// The page fits a terminal of this width.
+/// The text report fits a terminal of this width.
 const COLUMNS: usize = 80;
 
 fn page(report: &Report) -> String {
@@ -143,7 +143,7 @@ fn detail(name: &str, value: f64) -> String {
         "attack_per_second" => format!("{value:.0} packets/s of attack"),
         "stream_gbit_per_second" => format!("the stream has {value:.1} Gbit/s"),
         "daemons_cpu_s_per_gb" => format!("daemons {value:.2} CPU s/GB"),
-        "daemon_cpu_us_per_packet" => format!("{value:.2} µs of processor time for each"),
+        "daemon_cpu_us_per_packet" => format!("{value:.2} µs of CPU time per packet"),
         name => format!("{name} {value:.2}"),
     }
 }

@@ -40,7 +40,7 @@ Examples:
   vxmesh cluster rotate-key")]
     RotateKey(FormatArg),
     Join(Join),
-    /// Let this host leave its cluster
+    /// Leave the cluster
     ///
     /// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
     /// cluster of one again.
@@ -56,15 +56,15 @@ Examples:
         #[command(flatten)]
         output: FormatArg,
     },
-    /// Go on without nodes that are lost for good
+    /// Recover from a lost quorum, by removing nodes that are gone for good
     ///
     /// Up to seven nodes vote on removals, and more than half of them must agree. If half of the voters or
     /// more are lost, `vxmesh node rm` cannot remove them. `vxmesh cluster recover` removes all nodes that do
     /// not answer. Networks, services and the endpoints of this host stay.
     ///
-    /// Run the command on each node that is left, one after the other. Never run it while the other nodes
-    /// are only out of reach: both parts of the cluster would go on, and could give the same addresses.
-    /// Removed nodes that come back have to join again.
+    /// Run the command on each node that is left, one after the other. Never run it while the other nodes are only
+    /// unreachable: both partitions would go on (split brain), and could allocate the same addresses. Removed nodes
+    /// that come back have to join again.
     #[command(after_help = "\
 Examples:
   vxmesh cluster recover")]
@@ -77,18 +77,17 @@ Examples:
     Inspect(InspectFormatArg),
 }
 
-/// Set a cluster up whose first node is this host
+/// Create a cluster whose first node is this host
 ///
-/// Sets the pools for subnets that nobody chooses, and prints the command by which other hosts
-/// join. On a host that waits for its configured cluster, the command sets up the cluster: run it
-/// on one host only.
+/// Sets the default address pools for subnets, and prints the command by which other hosts join. On a host that waits
+/// for its configured cluster, the command sets up the cluster: run it on one host only.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh cluster init
   vxmesh cluster init --default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26")]
 pub(super) struct Init {
-    /// Take subnets from this pool if nobody chooses them; repeat for more [default: 10.0.0.0/8]
+    /// Take subnets from this pool for networks without --subnet; repeat for more [default: 10.0.0.0/8]
     #[arg(long, value_name = "CIDR", value_parser = parse::pool)]
     default_addr_pool: Vec<Ipv4Net>,
     /// The prefix length of such subnets [default: 24]
@@ -122,10 +121,10 @@ pub(super) struct Token {
     output: FormatArg,
 }
 
-/// Let this host join a cluster
+/// Join a cluster
 ///
-/// The host joins by the first member that answers. `vxmesh cluster token` on a member prints the
-/// whole command. A host that is a member already stays one.
+/// The host joins through the first member that answers. `vxmesh cluster token` on a member prints the whole command. A
+/// host that is a member already stays one.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -199,7 +198,7 @@ pub(super) fn with_token(command: &str, token: &api::Token) -> String {
     format!("    {command}\n\nThe command asks for the token. Paste this one:\n\n    {}\n", token.token)
 }
 
-/// An address as it stands in a command. Shells take brackets for a pattern.
+/// An address as it stands in a command. Shells take the brackets of an IPv6 address for a glob.
 pub(super) fn for_shell(address: SocketAddr) -> String {
     match address {
         SocketAddr::V4(address) => address.to_string(),
@@ -258,7 +257,7 @@ pub(super) fn token(option: String) -> anyhow::Result<String> {
     }
     let typed = io::stdin().is_terminal();
     if typed {
-        // If stderr is closed, the user has to know.
+        // The token can be read even if the prompt cannot be written.
         let _ = write!(anstream::stderr().lock(), "Token: ");
     }
     read_token(io::stdin().lock(), typed)
@@ -266,7 +265,7 @@ pub(super) fn token(option: String) -> anyhow::Result<String> {
 
 /// The token in a stream, without what stands before it. A user ends the input with a line.
 fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
-    // Far longer than a token and the text around it; a stream without an end ends here.
+    // Far longer than a token and the text around it; bounds an endless stream.
     const LIMIT: u64 = 4096;
     let (mut stream, mut read) = (stream.take(LIMIT), Vec::new());
     loop {

@@ -1,6 +1,6 @@
 //! Shell completion of the names that the daemon knows, and of network namespaces.
 //!
-//! The script of `vxmesh completion` calls the program again for each word, with [`VARIABLE`] set.
+//! The script of `vxmesh completion` calls the binary again for each word, with [`VARIABLE`] set.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -20,10 +20,10 @@ use crate::client::{Client, path};
 /// The environment variable that has the shell's name.
 pub(super) const VARIABLE: &str = "VXMESH_COMPLETE";
 
-/// How long a user waits for the daemon after pressing a key.
+/// Short, because the user waits at the prompt.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Answers a shell and ends the process, if a shell has asked.
+/// Prints the completions and exits, if a shell has asked for them.
 pub(super) fn answer_shell(command: fn() -> Command) {
     CompleteEnv::with_factory(|| with_names(command())).var(VARIABLE).complete();
 }
@@ -65,7 +65,7 @@ fn known(kind: &str) -> BTreeSet<String> {
     found.into_iter().flatten().map(|named| named.name).collect()
 }
 
-/// The network namespaces that have a name.
+/// The named network namespaces, as `ip netns` lists them.
 fn namespaces() -> BTreeSet<String> {
     let names = fs::read_dir("/run/netns").into_iter().flatten().flatten();
     names.filter_map(|entry| entry.file_name().into_string().ok()).collect()

@@ -1,4 +1,4 @@
-//! `vxmesh completion`: scripts that let a shell complete this command line.
+//! `vxmesh completion`: prints shell completion scripts.
 
 use anyhow::Context;
 use clap::Args;
@@ -10,8 +10,8 @@ use super::output;
 
 /// Print a completion script for a shell
 ///
-/// The shell then completes verbs, options, and the names of networks, endpoints, services, nodes
-/// and network namespaces. The daemon at VXMESH_SOCKET is asked for them.
+/// The shell then completes commands, options, and the names of networks, endpoints, services, nodes and network
+/// namespaces. The daemon at VXMESH_SOCKET is asked for them.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -28,7 +28,7 @@ pub(super) struct Connect {
     /// An IPv6 address; --ip takes these too
     #[arg(long, value_name = "IP")]
     ip6: Option<Ipv6Addr>,
-    /// A further name; repeat for more
+    /// An additional DNS name; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
     /// The interface's name inside [default: the first ethN that no other endpoint there has]
@@ -57,7 +57,7 @@ pub(super) struct Disconnect {
 
 #[derive(Debug, Args)]
 struct NetworkAndNetns {
-    /// The network's name, id or an unambiguous beginning of its id
+    /// The network's name, id or unique id prefix
     network: String,
     /// The network namespace: a name under /run/netns, or a path
     #[arg(value_name = "NAME|PATH", value_parser = parse::netns)]

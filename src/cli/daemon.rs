@@ -15,9 +15,9 @@ use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, LogFormat, Options, Se
 
 /// Run the daemon of this host
 ///
-/// Stays in the foreground and logs to stderr; SIGTERM and SIGINT end it. The containers keep their
-/// interfaces, and the next start restores them. Options override the configuration file. SIGHUP
-/// reads the file again, applies allow-egress, dns and log-level, and reopens the flow log.
+/// Stays in the foreground and logs to stderr; SIGTERM and SIGINT stop it. The containers keep their interfaces, and
+/// the next start restores them. Options override the configuration file. SIGHUP reads the file again, applies
+/// allow-egress, dns and log-level, and reopens the flow log.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -101,7 +101,8 @@ impl Sources {
         }
         if default_file().is_some_and(|default| self.file() != Some(default)) {
             tracing::info!(
-                "{DEFAULT_CONFIG} is not read, because --config, --data-dir or --socket is given: to read it, give --config {DEFAULT_CONFIG}"
+                "{DEFAULT_CONFIG} is not read, because --config, --data-dir or --socket is given: \
+                 to read it, give --config {DEFAULT_CONFIG}"
             );
         }
     }

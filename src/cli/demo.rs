@@ -1,4 +1,4 @@
-//! `vxmesh demo`: the main job shown on one machine.
+//! `vxmesh demo`: options of the demo in [`crate::lab::demo`].
 
 use clap::Args;
 

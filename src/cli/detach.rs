@@ -15,9 +15,8 @@ const LONGEST_DRAIN: Duration = Duration::from_secs(86_400);
 
 /// Detach endpoints from their networks
 ///
-/// Removes the interface from the container and gives its addresses back. The endpoint can
-/// be on any host of the cluster that answers. A container that has one name on several
-/// networks is detached from all of them.
+/// Removes the interface from the container and releases its addresses. The endpoint can be on any host of the cluster
+/// that answers. A container that has one name on several networks is detached from all of them.
 ///
 /// A backend of a service is drained first: no host gives it new flows, and running flows may
 /// end, for as long as --drain or the service allows. The remaining flows are then reset.
@@ -30,7 +29,7 @@ Examples:
   vxmesh detach --all --drain 0
   vxmesh detach $(vxmesh endpoint ls -q --network web)")]
 pub(super) struct Detach {
-    /// Names, ids or unambiguous beginnings of ids
+    /// Names, ids or unique id prefixes
     #[arg(required_unless_present_any = ["all", "network", "netns"], value_name = "ENDPOINT")]
     endpoints: Vec<String>,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::engine::docker::relay;
 
-/// Pass the calls of dockerd on to the daemon
+/// Relay dockerd's plug-in requests to the daemon
 ///
 /// dockerd runs this in the plug-in that `vxmesh install docker` creates.
 #[derive(Debug, Args)]
@@ -17,7 +17,7 @@ Examples:
   vxmesh docker-plugin /run/docker/plugins/vxmesh.sock /daemon/vxmesh.sock"
 )]
 pub(super) struct DockerPlugin {
-    /// The socket at which dockerd calls
+    /// The socket that dockerd connects to
     listen: PathBuf,
     /// The daemon's socket for Docker
     daemon: PathBuf,

@@ -1,4 +1,4 @@
-//! `vxmesh doctor`: missing parts of the kernel, features that fail without them, and ports.
+//! `vxmesh doctor`: preflight checks for missing kernel features, what fails without them, and port conflicts.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,23 +16,23 @@ use crate::host::doctor::fallbacks::{self, Fallback};
 use crate::host::doctor::ports::{self, Port};
 use crate::host::doctor::{self, Finding, Part};
 
-/// The parts of the kernel without which vxmesh does nothing.
+/// The kernel features that vxmesh cannot work without.
 const NEEDED: [Part; 2] = [Part::Namespaces, Part::Tun];
-/// How long a daemon may take to tell its ports.
+/// How long a daemon may take to report its ports.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Show whether vxmesh works here, what this kernel lacks, and who has the daemon's ports
 ///
-/// Tries each part of the kernel that container networks use, and lists features of vxmesh and of
-/// the installed Docker, Podman or Kubernetes that fail, and the slower ways that vxmesh takes on
-/// this kernel. Needs root, and no daemon. The kernel may load modules; nothing else changes.
+/// Probes each kernel feature that container networks use, and lists features of vxmesh and of the installed Docker,
+/// Podman or Kubernetes that fail, and the slower fallbacks that vxmesh uses on this kernel. Needs root, and no daemon.
+/// The kernel may load modules; nothing else changes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh doctor
   vxmesh doctor --format json | jq -r '.failures[].feature'")]
 pub(super) struct Doctor {
-    /// The daemon's configuration file, for its ports. A daemon that runs tells them itself
+    /// The daemon's configuration file, for its ports. A running daemon reports them itself
     #[arg(long, value_name = "FILE", default_value = crate::host::config::DEFAULT_CONFIG)]
     config: PathBuf,
     #[command(flatten)]

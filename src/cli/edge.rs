@@ -1,4 +1,4 @@
-//! `vxmesh edge`: the process in which connections to the outside end.
+//! `vxmesh edge`: runs the edge process, the socket proxy for egress and published ports.
 
 use std::io::stdin;
 use std::os::fd::AsFd;
@@ -13,11 +13,10 @@ use crate::dataplane;
 use crate::edge::{self, Settings};
 use crate::host::config::LogFormat;
 
-/// Run the edge process, which connects containers with the outside
+/// Run the edge process, the proxy for egress and published ports
 ///
-/// The daemon starts this process and sends it orders. Connections outlive the daemon.
-/// The process gives up all privileges, and ends by itself when nobody needs it. The socket's
-/// file stays then, and the next start replaces it.
+/// The daemon starts this process and sends it orders. Connections outlive the daemon. The process drops all
+/// privileges, and exits when nobody needs it. The socket's file stays then, and the next start replaces it.
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -42,7 +41,7 @@ impl Edge {
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         hangup::ignore()?;
         log::start(verbose, "info", self.log_format);
-        let socket = socket.context("where is the daemon to connect? Give --socket PATH")?;
+        let socket = socket.context("the edge process needs a control socket: give --socket PATH")?;
         let kernel = uname()?;
         let distrust = dataplane::gso_distrust(&kernel.release().to_string_lossy());
         let user = self.user.as_deref();

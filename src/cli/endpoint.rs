@@ -23,7 +23,7 @@ Examples:
   vxmesh endpoint inspect box1
   vxmesh endpoint inspect box1 --format table")]
     Inspect {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "ENDPOINT")]
         endpoints: Vec<String>,
         #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `vxmesh explain`: why a container reaches a destination, or does not.
+//! `vxmesh explain`: traces a connection from a container step by step, for troubleshooting.
 
 use anyhow::bail;
 use clap::Args;
@@ -9,9 +9,9 @@ use crate::client::{Client, path};
 
 /// Show each step from a container to a destination, up to the first that fails
 ///
-/// The container's host looks the name up, follows the route, lists a service's backends and tries the path to their hosts. These
-/// look whether the port is open. For TCP, the container's host then connects in the container's name, and closes at once.
-/// Ends with status 1 if something is wrong, and says what to do.
+/// The container's host resolves the name, follows the route, lists a service's backends and tries the path to their
+/// hosts. These check whether the port is open. For TCP, the container's host then connects on the container's behalf,
+/// and closes at once. Exits with status 1 if something is wrong, and says what to do.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -19,7 +19,7 @@ Examples:
   vxmesh explain web 192.0.2.53:53/udp
   vxmesh explain web example.com:443 --format json")]
 pub(super) struct Explain {
-    /// The container, on any host: name, id or unambiguous beginning of an id
+    /// The container, on any host: name, id or unique id prefix
     #[arg(value_name = "ENDPOINT")]
     from: String,
     /// The destination: a name or an address, and a port

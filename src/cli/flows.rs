@@ -10,15 +10,16 @@ use super::traffic_text::{Warnings, bytes, count, place};
 use crate::api::{Flow, Flows, MOST_FLOWS, PartyKind, Verdict};
 use crate::client::{Client, path};
 
-/// The time between two questions while following.
+/// Poll interval of `--follow`.
 const INTERVAL: Duration = Duration::from_millis(500);
 const HEADER: [&str; 8] = ["TIME", "FROM", "TO", "SENT", "RECV", "PKTS", "FOR", "VERDICT"];
 
 /// Show the open and the latest connections of all hosts
 ///
-/// TIME is the beginning, in UTC. SENT and RECV are the client's bytes of data, and PKTS counts both directions. `shop:80>shop-2`
-/// is a service and the backend that it has chosen. VERDICT is `open` or `closed` if packets pass, `refused` or `unanswered` if
-/// the destination does not take the connection, and `dropped` with a reason if vxmesh stops it. JSON has one connection a line.
+/// TIME is the start, in UTC. SENT and RECV are the client's payload bytes, and PKTS counts both directions.
+/// `shop:80>shop-2` is a service and the backend that it has chosen. VERDICT is `open` or `closed` if packets pass,
+/// `refused` or `unanswered` if the destination does not accept the connection, and `dropped` with a reason if vxmesh
+/// stops it. JSON has one connection a line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,10 +28,10 @@ Examples:
   vxmesh flows --to outside
   vxmesh flows --refused --format json | jq -r .reason")]
 pub(super) struct FlowsVerb {
-    /// Go on with connections as they end; a lasting connection also has a line after two seconds
+    /// Keep printing connections as they end; a long-lived connection also has a line after two seconds
     #[arg(short, long)]
     follow: bool,
-    /// Only connections that this container, service, host or address has begun; or `outside`
+    /// Only connections that this container, service, host or address has opened; or `outside`
     #[arg(long, value_name = "ENDPOINT")]
     from: Option<String>,
     /// Only connections to this one, likewise
@@ -80,7 +81,7 @@ impl FlowsVerb {
     }
 }
 
-/// A table that goes on. Columns only get wider.
+/// A table that is printed in instalments. Columns only get wider.
 #[derive(Default)]
 struct Lines {
     widths: Option<[usize; HEADER.len()]>,

@@ -1,4 +1,4 @@
-//! `vxmesh hold`: the process that keeps interfaces open while the daemon restarts.
+//! `vxmesh hold`: the file descriptor store, a process that keeps the TAPs open while the daemon restarts.
 
 use std::io::stdin;
 
@@ -10,8 +10,8 @@ use crate::host::held;
 
 /// Hold the interfaces of this host's containers until the next daemon takes them
 ///
-/// The daemon starts this process when it ends. The standard input is the socket to which the
-/// next daemon connects. Without one, the process ends after half a second.
+/// The daemon starts this process when it exits. The standard input is the socket to which the next daemon connects.
+/// Without one, the process exits after half a second.
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -24,6 +24,6 @@ pub(super) struct Hold;
 impl Hold {
     pub(super) fn run(self) -> anyhow::Result<()> {
         hangup::ignore()?;
-        held::hold(stdin()).context("interfaces are not held for the next daemon")
+        held::hold(stdin()).context("cannot keep the TAPs open for the next daemon")
     }
 }

@@ -1,4 +1,4 @@
-//! `vxmesh install` and `vxmesh uninstall`.
+//! `vxmesh install` and `vxmesh uninstall`: integration with Docker, Podman, CNI and Wireshark.
 
 use clap::{Args, Subcommand};
 
@@ -22,8 +22,8 @@ pub(super) enum Install {
     Docker(Docker),
     /// Make vxmesh available to Podman
     ///
-    /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all hosts.
-    /// Older ones get the network that is named here. On the next host, run the same command after
+    /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all
+    /// hosts. Older ones get the network that is named here. On the next host, run the same command after
     /// `vxmesh cluster join`.
     #[command(after_help = "\
 Examples:
@@ -56,7 +56,7 @@ Examples:
     },
     /// Add the containers of all hosts to Wireshark's list of interfaces
     ///
-    /// Puts a link to this program where Wireshark and tshark look for such interfaces. Only root may capture there.
+    /// Puts a link to this binary where Wireshark and tshark look for such interfaces. Only root may capture there.
     #[command(after_help = "\
 Examples:
   vxmesh install wireshark")]
@@ -81,14 +81,14 @@ Examples:
     Docker(How),
     /// Remove vxmesh from this host's Podman
     ///
-    /// Containers that run keep their interfaces until they end.
+    /// Running containers keep their interfaces until they stop.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall podman")]
     Podman(How),
     /// Remove the CNI plug-in and its configurations
     ///
-    /// Containers that run keep their interfaces until they end.
+    /// Running containers keep their interfaces until they stop.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall cni")]
@@ -102,9 +102,9 @@ Examples:
 
 /// Make vxmesh the network of this host's Docker
 ///
-/// Sets up the daemon's unit, if systemd runs it, and Docker's plug-in vxmesh:swarm. Steps that were
-/// taken before are left out. The last lines show the command for the next host. DOCKER_HOST names
-/// the socket of a Docker that is not at /var/run/docker.sock.
+/// Sets up the daemon's unit, if systemd runs it, and Docker's plug-in vxmesh:swarm. Steps that are already done are
+/// skipped. The last lines show the command for the next host. DOCKER_HOST names the socket of a Docker that is not at
+/// /var/run/docker.sock.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -118,7 +118,7 @@ pub(super) struct Docker {
     /// Make a Docker context, vxmesh, in which `-d overlay` means vxmesh
     #[arg(long)]
     overlay: bool,
-    /// Join the cluster by this member; the default port is that of this host's daemon
+    /// Join the cluster through this member; the default port is that of this host's daemon
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::host, requires = "token")]
     join: Option<String>,
     /// The cluster's token; - reads it from stdin, so that no process list shows it

@@ -1,4 +1,4 @@
-//! Log lines on stderr, and the list behind `vxmesh events`.
+//! Logging: text or JSON lines on stderr, and the recorder behind `vxmesh events`.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -38,7 +38,7 @@ fn filter(verbose: u8, level: &str) -> Targets {
     asked.unwrap_or_else(|| targets(verbose, level))
 }
 
-/// Starts logging at `level`, or one level lower for each `-v`. `RUST_LOG` overrules both.
+/// Starts logging at `level`, or one level more verbose for each `-v`. `RUST_LOG` overrules both.
 pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> LevelHandle {
     let (filter, handle) = reload::Layer::new(filter(verbose, level));
     let lines = match format {

@@ -1,4 +1,4 @@
-//! `vxmesh man`: manual pages, for those who package the program.
+//! `vxmesh man`: manual pages, for packagers.
 
 use std::fs;
 use std::io::{self, Write};
@@ -17,7 +17,7 @@ const FILES: &[(&str, &str)] = &[
     ("/run/vxmesh/vxmesh.sock", "The daemon's API socket."),
     ("/var/lib/vxmesh", "The daemon's state."),
     ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reads it again."),
-    ("/etc/netns/NAME/resolv.conf", "Leads the programs of the namespace NAME to the names of its networks."),
+    ("/etc/netns/NAME/resolv.conf", "Points the processes in the namespace NAME at the embedded DNS server."),
 ];
 
 const EXIT_STATUS: &[(&str, &str)] = &[
@@ -26,7 +26,7 @@ const EXIT_STATUS: &[(&str, &str)] = &[
     ("2", "The command line is wrong."),
 ];
 
-/// Write the manual pages of all verbs into a directory
+/// Write the manual pages of all commands into a directory
 #[derive(Debug, Args)]
 #[command(
     hide = true,
@@ -56,7 +56,7 @@ fn write(command: &Command, directory: &Path) -> io::Result<()> {
     }
     let usage = command.clone().render_usage().to_string();
     let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    // The library would put the examples into a paragraph.
+    // clap_mangen would put the examples into a paragraph.
     let page = command.clone().after_help(None::<&str>).version(None::<&str>);
     let page = Page::new(page.override_usage(usage.trim_start_matches("Usage: ").to_owned()));
     // Without the quotation marks, the source would take the place of an empty date.
@@ -66,7 +66,7 @@ fn write(command: &Command, directory: &Path) -> io::Result<()> {
     file.write_all(rest(command, &examples).render().as_bytes())
 }
 
-/// The sections that the library does not write.
+/// The sections that clap_mangen does not write.
 fn rest(command: &Command, examples: &str) -> Roff {
     let mut rest = Roff::new();
     rest.control("SH", ["EXAMPLES"]).control("nf", []);

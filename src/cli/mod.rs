@@ -1,22 +1,22 @@
-//! The command line: one file for each verb, every one a thin client of the
-//! API ([`crate::api`]) over the daemon's unix socket.
+//! The command line (CLI): one file for each verb, each a thin client of the HTTP API ([`crate::api`]) on the daemon's
+//! Unix socket.
 //!
 //! | module | what it is for |
 //! | --- | --- |
-//! | `complete` | names that a shell offers |
+//! | `complete` | dynamic shell completion |
+//! | `hangup`, `log` | SIGHUP in helper processes; logging |
 //! | `filter`, `template` | `--filter` and `--format '{{.Name}}'`, as Docker has them |
 //! | `objects` | the common steps of `ls`, `inspect` and `rm` |
 //! | `output` | tables and JSON on stdout, failures on stderr |
-//! | `parse` | values of options into the types that the API uses |
+//! | `parse` | parsers for option values |
 //! | `ports` | published ports, as users write and read them |
 //! | `seal` | encrypted networks, in the tables of other verbs |
 //! | `service_text` | settings of services, as users write and read them |
-//! | `traffic_text` | bytes and ends of connections, in few columns |
+//! | `traffic_text` | compact byte counts and addresses, for `top`, `flows` and `capture` |
 //! | the others | the verb of that name |
 //!
-//! Exit status: 0 if all went well, 1 if something failed (a sentence on stderr
-//! says what), 2 if the command line itself makes no sense, 78 if the daemon cannot start until
-//! somebody changes its configuration or its state.
+//! Exit status: 0 for success, 1 for a failure (a sentence on stderr says what), 2 for a usage error, 78 if the daemon
+//! cannot start until somebody changes its configuration or its state.
 
 mod attach;
 mod bench;
@@ -86,9 +86,8 @@ const GLOBAL: &str = "Global options";
 
 /// A userspace VXLAN overlay network for containers
 ///
-/// One daemon on each host carries Ethernet frames between containers through
-/// TAP devices, VXLAN (RFC 7348) and UDP sockets; no kernel module takes part.
-/// All other verbs talk to the daemon of this host.
+/// One daemon on each host carries Ethernet frames between containers through TAP devices, VXLAN (RFC 7348) and UDP
+/// sockets; no kernel module takes part. All other commands talk to the daemon of this host.
 #[derive(Debug, Parser)]
 #[command(name = "vxmesh", version, after_help = EXAMPLES, max_term_width = 100)]
 pub struct Cli {
@@ -149,7 +148,7 @@ enum Verb {
 
 /// Parses the process's arguments, does what they say, and reports failures.
 pub fn main() -> ExitCode {
-    // Container engines run a link to this program.
+    // A multi-call binary: container engines run it through links with other names.
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     if cni::is_called(&program) {
         return cni::main(&program);
@@ -170,7 +169,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// As [`Parser::parse`], whose errors repeat an argument however long it is.
+/// Like [`Parser::parse`], but abridges errors: clap quotes a bad argument however long it is.
 fn parse() -> Cli {
     Cli::try_parse().unwrap_or_else(|error| {
         let (whole, is_help) = (error.to_string(), error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
@@ -183,7 +182,7 @@ fn parse() -> Cli {
     })
 }
 
-/// EX_CONFIG of sysexits(3). The daemon's unit has this number, and does not start it again then.
+/// EX_CONFIG of sysexits(3). The systemd unit lists it in RestartPreventExitStatus.
 const SETUP: u8 = 78;
 
 fn status_of(error: &anyhow::Error) -> ExitCode {

@@ -45,7 +45,7 @@ Examples:
   vxmesh network inspect web -f '{{range .IPAM.Config}}{{.Subnet}} {{end}}'
   vxmesh network inspect web db --format table")]
     Inspect {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "NETWORK")]
         names: Vec<String>,
         #[command(flatten)]
@@ -58,7 +58,7 @@ Examples:
   vxmesh network rm web
   vxmesh network rm web db")]
     Rm {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "NETWORK")]
         names: Vec<String>,
         #[command(flatten)]
@@ -102,7 +102,7 @@ pub(super) struct Create {
     /// The router's address in a subnet [default: the first of the subnet]
     #[arg(long, value_name = "IP", value_parser = parse::address)]
     gateway: Vec<IpAddr>,
-    /// Hand out addresses from this part of a subnet only
+    /// Allocate addresses from this part of a subnet only
     #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]
     ip_range: Option<IpNet>,
     /// Give the network both IPv4 and IPv6 [default of the IPv6 subnet: a random /64 of fd00::/8]
@@ -111,26 +111,25 @@ pub(super) struct Create {
     /// The VXLAN Network Identifier [default: a free one from 4096]
     #[arg(long, value_name = "N", value_parser = parse::vni)]
     vni: Option<Vni>,
-    /// The largest IP packet inside, bytes [default: the largest that fits the underlay]
+    /// The MTU inside the network [default: the largest that fits the underlay]
     #[arg(long, value_name = "N")]
     mtu: Option<u16>,
     /// Close the network to the outside and to the hosts, in both directions
     ///
-    /// The network gives containers no default route and no way out. No published port leads into
-    /// the network, and programs of the hosts cannot reach it. Containers that are only on internal
-    /// networks cannot look up outside names.
+    /// The network gives containers no default route and no egress. No published port leads into the network, and
+    /// processes on the hosts cannot reach it. Containers that are only on internal networks cannot resolve external
+    /// names.
     #[arg(long)]
     internal: bool,
     /// An option of the network: `encrypted` seals all that leaves a host, `multicast` sends
     /// broadcast and multicast to all its hosts
     ///
-    /// Choose encryption now. It cannot be changed later. Hosts send frames of an encrypted network
-    /// only encrypted, and drop plain ones. Two hosts without a session exchange no frames, and
-    /// `vxmesh status` says why. The hosts make the keys, over the VXLAN port. Containers get an
-    /// MTU that is 26 bytes smaller.
+    /// Choose encryption now. It cannot be changed later. Hosts send frames of an encrypted network only encrypted, and
+    /// drop plaintext ones. Two hosts without a session exchange no frames, and `vxmesh status` says why. The hosts
+    /// negotiate the keys over the VXLAN port. Containers get an MTU that is 26 bytes smaller.
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     opt: Vec<(String, String)>,
-    /// A note for you and your programs
+    /// A label, for you and your scripts
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     label: Vec<(String, String)>,
     /// Accepted for Docker's command lines: all these names mean vxmesh
@@ -145,16 +144,16 @@ pub(super) struct Create {
 
 /// Change a network while containers use it
 ///
-/// Running containers keep their addresses, and reach new subnets through the gateway. New containers get addresses
-/// of a new subnet when the first one is full, or with `--ip`. If two hosts change the network at once, one of the
-/// changes counts, on all hosts. Prints the network's name.
+/// Running containers keep their addresses, and reach new subnets through the gateway. New containers get addresses of
+/// a new subnet when the first one is full, or with `--ip`. If two hosts change the network at once, one of the changes
+/// wins, on all hosts. Prints the network's name.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh network update web --subnet 10.1.1.0/24
   vxmesh network update web --label team=shop --label-rm owner")]
 pub(super) struct Update {
-    /// The network's name, id or an unambiguous beginning of its id
+    /// The network's name, id or unique id prefix
     network: String,
     /// A subnet to add; repeat for more
     #[arg(long, value_name = "CIDR", value_parser = parse::subnet)]

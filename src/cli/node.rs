@@ -21,11 +21,10 @@ Examples:
 pub(super) enum Node {
     /// List the nodes of the cluster
     ///
-    /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this
-    /// host. DATA is how long frames take there and back, or for how long none of this host's frames has
-    /// arrived; `one way` means that only the other node's frames are lost. SEAL is the cipher of
-    /// encrypted networks: `none` if there is no session (`vxmesh status` says why), `-` if none is
-    /// needed.
+    /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this host. DATA is the
+    /// round-trip time of frames, or for how long none of this host's frames has arrived; `one way` means that only the
+    /// other node's frames are lost. SEAL is the cipher of encrypted networks: `none` if there is no session
+    /// (`vxmesh status` says why), `-` if none is needed.
     #[command(alias = "list")]
     #[command(after_help = "\
 Examples:
@@ -39,7 +38,7 @@ Examples:
   vxmesh node inspect host-b
   vxmesh node inspect host-b host-c --format table")]
     Inspect {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         #[command(flatten)]
@@ -47,17 +46,17 @@ Examples:
     },
     /// Remove nodes that are down and will not come back
     ///
-    /// The nodes' endpoints go too. This host takes over their addresses, subnets and VNIs as soon as
-    /// all other nodes answer. Up to seven nodes vote, and more than half of them have to agree: if too
-    /// many are lost, see `vxmesh cluster recover`. A removed host has to join anew. A host that is up
-    /// leaves by `vxmesh cluster leave`, typed there.
+    /// The nodes' endpoints go too. This host takes over their addresses, subnets and VNIs as soon as all other nodes
+    /// answer. Up to seven nodes vote, and more than half of them have to agree (quorum): if too many are lost, see
+    /// `vxmesh cluster recover`. A removed host has to join anew. A host that is up leaves by `vxmesh cluster leave`,
+    /// run there.
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
   vxmesh node rm host-b
   vxmesh node rm host-b host-c")]
     Rm {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         #[command(flatten)]
@@ -154,7 +153,7 @@ fn summary(n: &api::Node) -> String {
     output::columns("", rows.into_iter().chain(seal::summary(n.seal.as_ref())))
 }
 
-/// For whoever removes nodes.
+/// Printed after a removal.
 pub(super) const OLD_TOKEN: &str =
     "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
 

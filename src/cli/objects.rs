@@ -93,8 +93,8 @@ impl InspectFormatArg {
 pub(super) struct Listing {
     /// List only what matches; repeat for more
     ///
-    /// `name=PART` and `id=BEGINNING`. Networks also have `label=KEY[=VALUE]` and `driver=NAME`,
-    /// services `network=NAME`, and endpoints `network=NAME` and `service=NAME`.
+    /// `name=PART` and `id=PREFIX`. Networks also have `label=KEY[=VALUE]` and `driver=NAME`, services `network=NAME`,
+    /// and endpoints `network=NAME` and `service=NAME`.
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
     filter: Vec<(String, String)>,
     /// Print ids only

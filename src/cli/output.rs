@@ -14,10 +14,10 @@ use serde::Serialize;
 use crate::core::abridge::abridge;
 use crate::host::progress::Progress;
 
-/// Requests that the daemon gets at the same time, at most.
+/// Requests that the daemon gets concurrently, at most.
 const AT_ONCE: usize = 64;
 
-/// How a verb prints: for people, or for programs.
+/// How a verb prints: for people, or for scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
     Table,
@@ -33,7 +33,7 @@ pub(super) struct FormatArg {
 }
 
 impl FormatArg {
-    /// Prints `text` for people, or `value` for programs.
+    /// Prints `text` for people, or `value` for scripts.
     pub(super) fn show(&self, value: &impl Serialize, text: &str) -> anyhow::Result<()> {
         match self.format {
             Format::Table => print(text),
@@ -41,14 +41,13 @@ impl FormatArg {
         }
     }
 
-    /// As [`FormatArg::show`], for one line without its end.
+    /// As [`FormatArg::show`], for one line without its newline.
     pub(super) fn line(&self, value: &impl Serialize, line: &str) -> anyhow::Result<()> {
         self.show(value, &format!("{line}\n"))
     }
 }
 
-/// Writes to stdout, with styles only where a terminal shows them. A reader
-/// that has gone away (`| head`) is no failure.
+/// Writes to stdout, with styles only where a terminal shows them. EPIPE (`| head`) is not an error.
 pub(super) fn print(text: &str) -> anyhow::Result<()> {
     write(text).map(drop)
 }
@@ -120,13 +119,13 @@ pub(super) fn columns(indent: &str, rows: impl IntoIterator<Item = Vec<String>>)
     coloured(&fit(rows.collect(), terminal.map(|(width, _)| width.0), indent))
 }
 
-/// Gives what [`bad`] has marked its colour.
+/// Replaces the markers of [`bad`] with ANSI colour.
 pub(super) fn coloured(text: &str) -> String {
     text.replace(BAD, &format!("{RED}")).replace(BAD_END, &format!("{RED:#}"))
 }
 
-/// Draws rows within a width, if no word must be divided for that. Lists get a line for each item, then the sentences
-/// of the last column are folded.
+/// Draws rows within a width, if no word must be split for that. Lists get a line for each item, then the sentences of
+/// the last column are wrapped.
 fn fit(mut rows: Vec<Vec<String>>, width: Option<u16>, indent: &str) -> String {
     let text = draw(&rows, None, indent);
     let Some(width) = width.filter(|width| widest(text.lines()) > usize::from(*width)) else {
@@ -149,7 +148,7 @@ fn widest<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
     lines.map(columns).max().unwrap_or_default()
 }
 
-/// Draws rows. With a width, the last column is folded.
+/// Draws rows. With a width, the last column is wrapped.
 fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING).add_rows(rows);
@@ -166,14 +165,13 @@ fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
     table.lines().map(|line| format!("{indent}{}\n", line.trim_end())).collect()
 }
 
-/// The colour of what is bad.
 const RED: Style = AnsiColor::Red.on_default();
-/// Characters without a width around what is bad. [`coloured`] puts the colour in their place, because a colour has a
-/// width for the table.
+/// Zero-width markers around text to highlight. [`coloured`] replaces them after the layout, because the table would
+/// count ANSI escapes as width.
 const BAD: char = '\u{2061}';
 const BAD_END: char = '\u{2062}';
 
-/// Marks what is bad in a cell, for the eye only: the words must say it, too.
+/// Highlights text in red. The words must carry the meaning too, since pipes get no colour.
 pub(super) fn bad(text: impl fmt::Display) -> String {
     format!("{BAD}{text}{BAD_END}")
 }
@@ -241,7 +239,7 @@ pub(super) fn each<T>(
     sort_out(names.iter().map(|name| work(name)))
 }
 
-/// As [`each`], for all items at the same time: some may take long.
+/// As [`each`], but concurrently: some may take long.
 pub(super) fn each_at_once<I: Sync, T: Send>(
     items: &[I],
     work: impl Fn(&I) -> anyhow::Result<T> + Sync,

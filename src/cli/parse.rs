@@ -72,8 +72,7 @@ pub(super) fn netns(text: &str) -> Result<String, String> {
     path(text)
 }
 
-/// A path, made absolute because the daemon works in another directory than the
-/// caller.
+/// A path, made absolute because the daemon has another working directory than the caller.
 pub(super) fn path(text: &str) -> Result<String, String> {
     let path = std::path::absolute(text).map_err(|e| e.to_string())?;
     if path.starts_with("/proc/self") || path.starts_with("/proc/thread-self") {

@@ -1,4 +1,4 @@
-//! `vxmesh ping`: whether each way to a node or endpoint works.
+//! `vxmesh ping`: tests the control and data paths to a node or an endpoint.
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -8,11 +8,11 @@ use crate::api::{self, EndpointPing, Holder};
 use crate::client::{Client, Unknown, path};
 use crate::host::ping::ping;
 
-/// Show whether each way to another host or to a container works
+/// Test the control and data paths to another host or to a container
 ///
-/// Tries the control traffic over TCP and UDP, the data port in both directions, and how large
-/// packets may be. For an endpoint, its host is tried first, then the endpoint itself with a
-/// ping from this host, whose daemon sends it. Ends with status 1 if something does not work, and says what to do.
+/// Tries the control traffic over TCP and UDP, the data port in both directions, and the path MTU. For an endpoint, its
+/// host is tried first, then the endpoint itself with a ping from this host, whose daemon sends it. Exits with status 1
+/// if something does not work, and says what to do.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,7 +20,7 @@ Examples:
   vxmesh ping db
   vxmesh ping host-b --format json")]
 pub(super) struct Ping {
-    /// A node or an endpoint: name, id or unambiguous beginning of an id
+    /// A node or an endpoint: name, id or unique id prefix
     #[arg(value_name = "NODE|ENDPOINT")]
     target: String,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Published ports as the command line takes them, in Docker's short and long form.
+//! Parses and prints published ports (`--publish`), in Docker's short and long syntax.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,10 @@ fn known(port: &Known<Published>) -> Option<&Published> {
 pub(super) fn ports(text: &str) -> Result<Ports, String> {
     let read = if text.contains('=') { long(text) } else { short(text) };
     read.ok_or_else(|| {
-        format!("{text:?} is no port to publish: write TARGET, PORT:TARGET or ADDRESS:PORT:TARGET with numbers from 1 to 65535, and /udp if it is not tcp")
+        format!(
+            "{text:?} is no port to publish: write TARGET, PORT:TARGET or ADDRESS:PORT:TARGET \
+             with numbers from 1 to 65535, and /udp if it is not tcp"
+        )
     })
 }
 
@@ -151,7 +154,7 @@ fn range(text: &str) -> Option<(u16, u16)> {
     (first <= last).then_some((first, last))
 }
 
-/// A port.
+/// A port number, 1 to 65535.
 pub(super) fn number(text: &str) -> Option<u16> {
     text.parse().ok().filter(|port| *port != 0)
 }

@@ -14,7 +14,7 @@ use crate::api;
 use crate::client::{Client, path};
 use crate::core::tables::Closed;
 
-/// Give sets of endpoints a name, and a virtual IP on each network
+/// Manage services: a DNS name and load-balanced virtual IPs for a set of endpoints
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -42,7 +42,7 @@ Examples:
   vxmesh service ps shop
   vxmesh service ps shop --format '{{.Name}} {{.Node}}'")]
     Ps {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -54,7 +54,7 @@ Examples:
   vxmesh service inspect shop
   vxmesh service inspect shop --format table")]
     Inspect {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -70,7 +70,7 @@ Examples:
   vxmesh service rm shop
   vxmesh service rm $(vxmesh service ls -q)")]
     Rm {
-        /// Names, ids or unambiguous beginnings of ids
+        /// Names, ids or unique id prefixes
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -106,12 +106,12 @@ pub(super) struct Create {
     /// The addresses behind the name: a virtual IP on each network, or the endpoints' own addresses
     #[arg(long, value_enum, value_name = "MODE", default_value_t)]
     endpoint_mode: api::Mode,
-    /// How an endpoint is chosen for a new connection: in turn, by the flow's hash, or by the
-    /// fewest connections
+    /// The load-balancing algorithm for new connections: round robin, consistent hashing of the flow (Maglev), or least
+    /// connections
     #[arg(long, value_enum, value_name = "SCHEDULER", default_value_t)]
     scheduler: api::Scheduler,
-    /// Let a client keep its endpoint for so long after its last new connection [default:
-    /// 10800 seconds, if no number is given]
+    /// Session affinity: a client keeps its endpoint for this long after its last new connection [default: 10800
+    /// seconds, if no number is given]
     #[arg(long, value_name = "client-ip[:SECONDS]", value_parser = affinity)]
     affinity: Option<u32>,
     #[arg(long, value_name = HEALTH, value_parser = health, help = HEALTH_HELP)]
@@ -119,7 +119,7 @@ pub(super) struct Create {
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     drain: u32,
-    /// A further name, which others may share; repeat for more
+    /// An additional DNS name, which others may share; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
     #[arg(long, short, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
@@ -129,13 +129,13 @@ pub(super) struct Create {
 }
 
 const HEALTH: &str = "tcp:PORT|http:PORT/PATH[,interval=…,timeout=…,retries=…]";
-const HEALTH_HELP: &str = "How each endpoint's host tests it, before it takes traffic and from \
-then on [default: interval=5s,timeout=2s,retries=3, if there is a test]";
+const HEALTH_HELP: &str = "The health check that each endpoint's host runs, before the endpoint takes traffic and \
+from then on [default: interval=5s,timeout=2s,retries=3, if there is a check]";
 
 /// Change a service
 ///
-/// Options that are left out change nothing. If two hosts change the service at once, one of the
-/// changes counts, on all hosts.
+/// Options that are left out change nothing. If two hosts change the service at once, one of the changes wins, on all
+/// hosts.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -145,7 +145,7 @@ Examples:
   vxmesh service update shop --weight box1=3 --weight box2=0
   vxmesh service update shop --publish-add 443:8443 --publish-rm 8080")]
 pub(super) struct Update {
-    /// The service's name, id or an unambiguous beginning of its id
+    /// The service's name, id or unique id prefix
     service: String,
     /// A network to join; repeat for more
     #[arg(long, value_name = "NETWORK")]
@@ -156,22 +156,22 @@ pub(super) struct Update {
     /// The addresses behind the name
     #[arg(long, value_enum, value_name = "MODE")]
     endpoint_mode: Option<api::Mode>,
-    /// How an endpoint is chosen for a new connection
+    /// The load-balancing algorithm for new connections
     #[arg(long, value_enum, value_name = "SCHEDULER")]
     scheduler: Option<api::Scheduler>,
-    /// Let a client keep its endpoint; `none` ends that
+    /// Session affinity: a client keeps its endpoint; `none` turns it off
     #[arg(long, value_name = "client-ip[:SECONDS]|none", value_parser = off(affinity))]
     affinity: Option<text::Change<u32>>,
-    /// How endpoints are tested, as a whole; `none` ends that
+    /// The health check, replaced as a whole; `none` turns it off
     #[arg(long, value_name = HEALTH, value_parser = off(health))]
     health: Option<text::Change<api::Health>>,
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS")]
     drain: Option<u32>,
-    /// A further name to add; repeat for more
+    /// An additional DNS name to add; repeat for more
     #[arg(long, value_name = "NAME")]
     alias_add: Vec<String>,
-    /// A further name to remove; repeat for more
+    /// An additional DNS name to remove; repeat for more
     #[arg(long, value_name = "NAME")]
     alias_rm: Vec<String>,
     #[arg(long, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]

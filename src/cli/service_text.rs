@@ -1,4 +1,4 @@
-//! Settings of services, as users write and read them.
+//! Parses and prints the settings of services: scheduler, session affinity and health checks.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use clap::builder::PossibleValue;
 use super::ports::number;
 use crate::api;
 
-/// For how long a client keeps its endpoint if no number is given, in seconds.
+/// The default timeout of session affinity, in seconds.
 const AFFINITY: u32 = 10_800;
 
 impl ValueEnum for api::Mode {
@@ -35,7 +35,7 @@ impl ValueEnum for api::Scheduler {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change<T>(pub(super) Option<T>);
 
-/// Reads `none` too.
+/// Wraps a parser so that it also accepts `none`.
 pub(super) fn off<T: Clone + Send + Sync + 'static>(
     read: fn(&str) -> Result<T, String>,
 ) -> impl Fn(&str) -> Result<Change<T>, String> + Clone + Send + Sync + 'static {
@@ -93,7 +93,6 @@ fn milliseconds(text: &str) -> Option<u32> {
     u32::try_from(humantime::parse_duration(text).ok()?.as_millis()).ok()
 }
 
-/// The scheduler's name.
 pub(super) fn scheduler(scheduler: api::Scheduler) -> &'static str {
     match scheduler {
         api::Scheduler::RoundRobin => "rr",

@@ -1,4 +1,4 @@
-//! `vxmesh status`: the state of the daemon.
+//! `vxmesh status`: the daemon's health, problems, counters and drops.
 
 use anstyle::{AnsiColor, Style};
 use anyhow::ensure;
@@ -20,7 +20,7 @@ pub(super) struct Status {
     /// Show encryption, free addresses, fast paths, traffic and drops too
     #[arg(long)]
     all: bool,
-    /// End with status 1 if there is a problem
+    /// Exit with status 1 if there is a problem
     #[arg(long)]
     check: bool,
     #[command(flatten)]

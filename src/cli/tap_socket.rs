@@ -1,4 +1,4 @@
-//! `vxmesh tap-socket`: a virtual machine's TAP at a unix socket.
+//! `vxmesh tap-socket`: a VM's TAP on a Unix socket.
 
 use std::path::PathBuf;
 
@@ -10,11 +10,10 @@ use super::output;
 use crate::dataplane::monitor::Monitor;
 use crate::host::socket_file;
 
-/// Serve a virtual machine's TAP at a unix socket
+/// Serve a virtual machine's TAP on a Unix socket
 ///
-/// For monitors that take no TAP but connect to a socket, such as libkrun, or QEMU with
-/// `-netdev stream`. Serves one machine at a time until the endpoint is detached. Restarts of the
-/// daemon do not matter.
+/// For hypervisors that take no TAP but connect to a socket, such as libkrun, or QEMU with `-netdev stream`. Serves one
+/// VM at a time until the endpoint is detached. Restarts of the daemon do not matter.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,7 +23,7 @@ pub(super) struct TapSocket {
     /// The TAP that `vxmesh attach --tap` has made
     #[arg(value_name = "IFNAME")]
     tap: String,
-    /// Where the machine connects
+    /// The socket that the hypervisor connects to
     #[arg(value_name = "PATH")]
     path: PathBuf,
 }

@@ -12,16 +12,17 @@ use super::traffic_text::{Warnings, bytes, count, warning};
 use crate::api::{ContainerTraffic, Traffic};
 use crate::client::{Client, path};
 
-/// The workers report as often.
+/// Matches the workers' reporting interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the top, and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Show the containers of all hosts by their traffic, live
 ///
-/// SENT/S and RECV/S are bytes of data in the last second, and TOTAL is their sum since the attach or the daemon's start.
-/// CONNS are the present connections. REFUSED counts the container's failed connections of the last minute. A terminal
-/// shows the table anew each second, until Ctrl-C. Pipes get the table once. JSON is printed once, and also lists who talks to whom.
+/// SENT/S and RECV/S are payload bytes in the last second, and TOTAL is their sum since the attach or the daemon's
+/// start. CONNS are the open connections. REFUSED counts the container's failed connections of the last minute. A
+/// terminal redraws the table each second, until Ctrl-C. Pipes get the table once. JSON is printed once, and also lists
+/// who talks to whom.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -47,10 +48,10 @@ impl Top {
             };
             let warnings = traffic.missing.iter().take(3).map(|missing| warning(missing) + "\n");
             let warnings: Vec<String> = warnings.collect();
-            // The header, the line about the rest, and the cursor. Warnings may be folded.
+            // The header, the line about the rest, and the cursor. Warnings may wrap.
             let rows = usize::from(height.0).saturating_sub(3 + 2 * warnings.len());
             let screen = table(&traffic.containers, rows) + &warnings.concat();
-            // Without colours, `output` would take the clearing out too.
+            // Bypasses `output`, which strips escape sequences when colours are off.
             io::Write::write_all(&mut io::stdout(), CLEAR.as_bytes())?;
             output::print(&screen)?;
             sleep(INTERVAL);

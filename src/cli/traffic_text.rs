@@ -1,4 +1,4 @@
-//! Traffic as people read it, in few columns.
+//! Compact formatting of traffic for `top`, `flows` and `capture`.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +34,12 @@ pub(super) fn place(name: &str, port: Option<u16>) -> String {
     }
 }
 
-/// A line about a host that is not in a list.
+/// The warning about a host whose data is missing.
 pub(super) fn warning(missing: &MissingNode) -> String {
     output::visible(&format!("warning: without {}: {}", missing.node_name, missing.reason))
 }
 
-/// Names hosts that are not in a list on stderr, each once.
+/// Warns on stderr about hosts whose data is missing, once for each.
 #[derive(Debug, Default)]
 pub(super) struct Warnings(BTreeSet<String>);
 

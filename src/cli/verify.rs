@@ -1,4 +1,4 @@
-//! `vxmesh network verify`.
+//! `vxmesh network verify`: tests a network's encryption against eavesdropping, replay and forgery.
 
 use anyhow::bail;
 use clap::Args;
@@ -7,21 +7,21 @@ use super::output::{self, FormatArg};
 use crate::api::{self, Verification};
 use crate::client::{Client, path};
 
-/// Show that nobody on the underlay can read, repeat or forge an encrypted network's frames
+/// Show that nobody on the underlay can read, replay or forge an encrypted network's frames
 ///
-/// Sends marked frames to the other hosts of the network, which send them back, and listens to the
-/// underlay meanwhile. Then sends the captured frames again, changed ones, and frames in clear,
-/// both to this host and to the others: none may get through. Ends with status 1 if one does. Needs
-/// an endpoint of the network here and on another host, and the right to listen (CAP_NET_RAW).
+/// Sends marked frames to the other hosts of the network, which send them back, and captures the underlay meanwhile.
+/// Then replays the captured frames, and sends modified and plaintext ones, both to this host and to the others: none
+/// may get through. Exits with status 1 if one does. Needs an endpoint of the network here and on another host, and
+/// CAP_NET_RAW.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh network verify secret
   vxmesh network verify secret --node host2 --format json")]
 pub(super) struct Verify {
-    /// Name, id or unambiguous beginning of an id
+    /// Name, id or unique id prefix
     network: String,
-    /// With this host only: name, id or unambiguous beginning of an id
+    /// With this host only: name, id or unique id prefix
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `vxmesh vtep`: foreign VXLAN endpoints.
+//! `vxmesh vtep`: static foreign VXLAN tunnel endpoints (VTEPs).
 
 use std::net::IpAddr;
 
@@ -26,7 +26,7 @@ Examples:
   vxmesh vtep add web 192.0.2.9
   vxmesh vtep add web fd00::9")]
     Add(Which),
-    /// Remove a foreign VTEP from a network, and what was learned from it
+    /// Remove a foreign VTEP from a network, and the FDB entries learned from it
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
@@ -38,7 +38,7 @@ Examples:
 Examples:
   vxmesh vtep ls web")]
     Ls {
-        /// The network's name, id or an unambiguous beginning of its id
+        /// The network's name, id or unique id prefix
         network: String,
         #[command(flatten)]
         output: FormatArg,
@@ -47,7 +47,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct Which {
-    /// The network's name, id or an unambiguous beginning of its id
+    /// The network's name, id or unique id prefix
     network: String,
     /// The VTEP's underlay address
     #[arg(value_parser = parse::address)]

@@ -1,4 +1,4 @@
-//! Says in words who has sent a captured frame to whom, and what has become of it.
+//! Describes captured frames in text: source and destination by name, and vxmesh's verdict.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,12 +11,12 @@ use crate::client::{Client, encode, path};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::protocol::Protocol;
 
-/// The least time between two questions for the names.
+/// The names are fetched again after this long.
 const FRESH: Duration = Duration::from_secs(2);
 /// TCP's flags as tcpdump shows them, from the lowest bit on.
 const FLAGS: [char; 5] = ['F', 'S', 'R', 'P', '.'];
 
-/// The names on the captured endpoint's network.
+/// Maps addresses to names on the captured endpoint's network.
 pub(super) struct Names<'a> {
     client: &'a Client,
     endpoint: api::Endpoint,

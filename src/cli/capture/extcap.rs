@@ -1,4 +1,4 @@
-//! Answers Wireshark, which runs a link to this program: each container is an interface (Wireshark's extcap(4)).
+//! Wireshark's extcap(4) interface: Wireshark runs a link to this binary, and lists each container as an interface.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::cli::output;
 use crate::client::{Client, path};
 use crate::engine::wireshark::LINK;
 
-/// Wireshark's interfaces are this, and the beginning of an endpoint's id.
+/// An interface's name is this prefix and an endpoint's short id.
 const PREFIX: &str = "vxmesh-";
 
 /// The options that Wireshark gives. Later versions may add others.
@@ -38,12 +38,12 @@ struct Call {
     socket: Option<PathBuf>,
 }
 
-/// Whether the program runs as Wireshark's link.
+/// Whether the binary was started through Wireshark's link.
 pub(in crate::cli) fn is_called(program: &Path) -> bool {
     program.file_name().is_some_and(|name| name == LINK)
 }
 
-/// Carries out one call of Wireshark.
+/// Handles one invocation by Wireshark.
 pub(in crate::cli) fn run() -> anyhow::Result<()> {
     let call = Call::parse();
     let client = Client::new(call.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()))?;

@@ -1,4 +1,4 @@
-//! `vxmesh capture`: the packets of one container, as text or for Wireshark.
+//! `vxmesh capture`: packet capture on one container, as text or as pcapng.
 
 mod describe;
 pub(super) mod extcap;
@@ -19,9 +19,9 @@ use crate::wire::pcapng;
 
 /// Show the packets of a container, or write them for tcpdump and Wireshark
 ///
-/// Packets are as the container sends and receives them, so those of encrypted networks are in clear. Each has names and vxmesh's
-/// verdict. Only root may capture. Containers of encrypted networks can be captured on their own host only, unless its daemon has
-/// `--remote-capture all`. Runs until Ctrl-C.
+/// Packets are as the container sends and receives them, so those of encrypted networks are in plaintext. Each has
+/// names and vxmesh's verdict. Only root may capture. Containers of encrypted networks can be captured on their own
+/// host only, unless its daemon has `--remote-capture all`. Runs until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -30,13 +30,13 @@ Examples:
   vxmesh capture web -w - | tcpdump -nr - port 5432
   sudo vxmesh capture web -w - | wireshark -k -i -")]
 pub(super) struct Capture {
-    /// The container, on any host: name, id or unambiguous beginning of an id
+    /// The container, on any host: name, id or unique id prefix
     #[arg(value_name = "ENDPOINT")]
     endpoint: String,
     /// Write pcapng to this file; - is stdout
     #[arg(short, long, value_name = "FILE", conflicts_with = "format")]
     write: Option<PathBuf>,
-    /// End after so many packets
+    /// Stop after this many packets
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     #[command(flatten)]
@@ -55,7 +55,7 @@ impl Capture {
     }
 }
 
-/// A file that only its owner can read, or stdout.
+/// Opens the output: stdout for `-`, or else a file, which is created with mode 0600.
 fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
     if file == Path::new("-") {
         ensure!(!io::stdout().is_terminal(), "a terminal cannot show pcapng: add a pipe, or leave -w out");
@@ -65,7 +65,7 @@ fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
     Ok(Box::new(opened.with_context(|| format!("cannot write {}", file.display()))?))
 }
 
-/// A capture that runs.
+/// A running capture, which is polled for frames.
 struct Reader<'a> {
     client: &'a Client,
     path: String,

@@ -1,4 +1,4 @@
-//! Asks all hosts for their events at the same time, each in a thread of its own.
+//! Long-polls all hosts for their events, with a thread for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::client::{Client, path};
 const REVIEW: Duration = Duration::from_secs(5);
 /// How long events of several hosts are collected before they are printed.
 const COLLECT: Duration = Duration::from_millis(300);
-/// Between two requests to a host that does not wait for events.
+/// Between two requests to a host that answers at once instead of long-polling.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The hosts whose events are shown.
@@ -25,9 +25,9 @@ pub(super) struct Hosts<'a> {
     nodes: BTreeMap<String, api::Node>,
     /// The last event of each host that has been shown.
     last: BTreeMap<String, u64>,
-    /// Hosts that a thread asks at present.
+    /// Hosts that have a polling thread.
     asked: BTreeSet<String>,
-    /// Hosts that stderr has named.
+    /// Hosts for which a warning has been printed.
     named: BTreeSet<String>,
     answers: (Sender<Answer>, Receiver<Answer>),
     reviewed: Instant,
@@ -77,7 +77,7 @@ impl<'a> Hosts<'a> {
         Ok(events)
     }
 
-    /// Waits for new events. Fails when this host's daemon has ended.
+    /// Waits for new events. Fails when this host's daemon has exited.
     pub(super) fn next(&mut self) -> anyhow::Result<Vec<api::Event>> {
         if let Some(error) = self.ended.take() {
             return Err(error);
@@ -115,7 +115,7 @@ impl<'a> Hosts<'a> {
         }
     }
 
-    /// Asks all hosts of the cluster that no thread asks yet.
+    /// Refreshes the list of nodes, and starts a thread for each that has none.
     fn review(&mut self) -> anyhow::Result<()> {
         self.reviewed = Instant::now();
         let nodes: Vec<api::Node> = self.client.get(&path(&["nodes"]))?;
@@ -140,7 +140,7 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// Names a host that does not answer on stderr, once. Fails if it is this host.
+    /// Warns once about a host that does not answer. Fails if it is this host.
     fn take(&mut self, Answer { id, events }: Answer) -> anyhow::Result<Vec<api::Event>> {
         let error = match events {
             Ok(events) => {
@@ -163,7 +163,7 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Asks one host for the events after `last`, again and again while `tell` returns true.
+/// Polls one host for the events after `last`, for as long as `tell` returns true.
 fn ask(socket: PathBuf, place: &str, mut last: Option<u64>, tell: &dyn Fn(anyhow::Result<Vec<api::Event>>) -> bool) {
     let client = match Client::new(socket) {
         Ok(client) => client,

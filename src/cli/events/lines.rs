@@ -1,4 +1,4 @@
-//! Events as lines of a table. Events that several hosts tell alike share a line.
+//! Events as lines of a table. Events that several hosts report alike share a line.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -12,7 +12,7 @@ const TOGETHER: Duration = Duration::from_secs(10);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Line {
     event: api::Event,
-    /// How many more hosts tell the same.
+    /// How many more hosts report the same.
     others: usize,
 }
 
@@ -36,7 +36,7 @@ type Sentence = (String, String, BTreeMap<String, String>);
 /// Lines for events that are in the order of their times.
 pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
     let mut lines: Vec<Line> = Vec::new();
-    // The last line of each sentence, and the hosts that tell it.
+    // The last line of each sentence, and the hosts that report it.
     let mut latest: HashMap<Sentence, (usize, Vec<String>)> = HashMap::new();
     for event in events {
         let sentence = (event.level.clone(), event.message.clone(), event.fields.clone());

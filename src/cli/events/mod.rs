@@ -15,10 +15,9 @@ use crate::client::Client;
 
 /// Show what has changed on the hosts of the cluster
 ///
-/// Shows up to 1000 events of each host since its daemon's start: hosts, networks, endpoints and
-/// services that came, changed or went, warnings, and containers that were refused a destination
-/// outside. If several hosts report the same event, the table has one line for `host-a +2`. JSON has
-/// every event, one a line.
+/// Shows up to 1000 events of each host since its daemon's start: hosts, networks, endpoints and services that came,
+/// changed or went, warnings, and containers that were denied egress to a destination. If several hosts report the same
+/// event, the table has one line for `host-a +2`. JSON has every event, one a line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,7 +26,7 @@ Examples:
   vxmesh events --follow
   vxmesh events --format json | jq -r 'select(.level != \"info\") | .message'")]
 pub(super) struct Events {
-    /// Go on with new events as they happen
+    /// Keep printing new events as they happen
     #[arg(short, long)]
     follow: bool,
     /// Leave out the events of other hosts

@@ -1,7 +1,7 @@
-//! `vxmesh ui`: serves one page, and what the page asks the daemon.
+//! `vxmesh ui`: the web UI. Serves one HTML page, and proxies its requests to the daemon.
 //!
-//! All users of a host reach its loopback address, and so do pages of other sites in a browser there. Every path therefore
-//! begins with a secret.
+//! All users of a host reach its loopback address, and so do other sites' pages in a browser there. Every path
+//! therefore begins with a secret token.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -25,17 +25,17 @@ use crate::client::{Client, path};
 use crate::host::http::{self, Response};
 
 const PAGE: &str = include_str!("page.html");
-/// Stands in the page where its script and its style have their nonce.
+/// Placeholder for the Content-Security-Policy nonce of the page's script and style.
 const NONCE: &str = "@NONCE@";
-/// Longer than an explanation takes.
+/// Longer than `explain` takes.
 const PATIENCE: Duration = Duration::from_secs(40);
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
-/// Serve a page that shows hosts, containers and their traffic
+/// Serve a web UI that shows hosts, containers and their traffic
 ///
-/// Prints the page's address, and runs until Ctrl-C. The page is at 127.0.0.1 only, and its address has a secret that is new at each
-/// start. The page changes nothing, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
+/// Prints the URL, and runs until Ctrl-C. The web UI listens on 127.0.0.1 only, and its URL has a secret that is new at
+/// each start. It is read-only, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -49,7 +49,7 @@ pub(super) struct Ui {
 
 impl Ui {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        // Without a daemon that knows traffic, the terminal is the place to say so.
+        // Fail in the terminal, not in the browser, if the daemon is down or too old to report traffic.
         client.get::<api::Traffic>(&path(&["traffic"]))?;
         let port = self.port.unwrap_or_default();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
@@ -57,7 +57,7 @@ impl Ui {
         listener.set_nonblocking(true)?;
         let site = Arc::new(Site { socket: client.socket().to_owned(), token: secret()?, nonce: secret()? });
         output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
-        anstream::eprintln!("Open this address in a browser. Ctrl-C ends the page.");
+        anstream::eprintln!("Open this address in a browser. Ctrl-C stops the web UI.");
         let handler = move |request| {
             let site = site.clone();
             let answer = tokio::task::spawn_blocking(move || site.answer(&request));
@@ -83,7 +83,7 @@ struct Site {
     nonce: String,
 }
 
-/// All that the page shows.
+/// All that the web UI shows.
 #[derive(Serialize)]
 struct State {
     node: String,
@@ -109,7 +109,8 @@ impl Site {
         };
         let own = format!("'nonce-{}'", self.nonce);
         let policy = format!(
-            "default-src 'none'; script-src {own}; style-src {own}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+            "default-src 'none'; script-src {own}; style-src {own}; connect-src 'self'; img-src data:; \
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         );
         let headers = response.headers_mut();
         headers.extend(HeaderValue::try_from(policy).map(|policy| (header::CONTENT_SECURITY_POLICY, policy)));
@@ -119,7 +120,7 @@ impl Site {
         response
     }
 
-    /// Takes the same time for all wrong tokens of the right length.
+    /// Compares in constant time, for tokens of the right length.
     fn is_token(&self, given: &str) -> bool {
         let differences = given.bytes().zip(self.token.bytes()).fold(0, |all, (a, b)| all | (a ^ b));
         given.len() == self.token.len() && std::hint::black_box(differences) == 0
