@@ -1,5 +1,5 @@
-//! A member that sends any content in sealed datagrams and requests. No content causes a panic or changes this host's own entries. The tables and the plan follow,
-//! and the host still carries out commands.
+//! A member that sends any content in sealed datagrams and requests. No content causes a panic or changes this host's
+//! own entries. The tables and the plan follow, and the host still carries out commands.
 //!
 //! Input: the transport (even: a datagram, odd: a request), then the content.
 #![no_main]

@@ -364,7 +364,8 @@ fn status_reads_well_and_as_json() {
         "Underlay\n  VTEP        192.0.2.1\n",
         "Ciphers\n  AES-256-GCM         285 ns for a full packet\n",
         "  NETWORK   SEALED   OPENED   CLEAR REFUSED   CLEAR SENT   CLEAR TAKEN   STATE\n",
-        "  red       12       11       3               0            0             no traffic to host-c: host-c sleeps\n",
+        "  red       12       11       3               0            0             no traffic to host-c: \
+         host-c sleeps\n",
         "  host-b   AES-256-GCM   1h 2m 3s   1m 1s ago   12       11       replayed=4\n",
         "  host-c   none          -          -           0        0        -            host-c sleeps\n",
         "  udp-gso   off   turned off by --udp-gso off\n",

@@ -102,10 +102,10 @@ fn describe(command: &Command, depth: usize, page: &mut String) {
 #[test]
 fn the_command_line_is_up_to_date() {
     let mut page = "# Command-line reference\n\n\
-        All commands and options, as `--help` and the manual pages have them. [Docker's commands](../docker-commands.md) \
-        has filters and templates.\n\n\
-        The exit status is 0 for success, 1 for a failure, 2 for a wrong command line, and 78 if the daemon refuses its \
-        configuration or its state.\n"
+        All commands and options, as `--help` and the manual pages have them. \
+        [Docker's commands](../docker-commands.md) has filters and templates.\n\n\
+        The exit status is 0 for success, 1 for a failure, 2 for a wrong command line, and 78 if the daemon refuses \
+        its configuration or its state.\n"
         .to_owned();
     describe(&command_line(), 0, &mut page);
     check_generated("cli.md", "src/cli", &page);
@@ -114,8 +114,9 @@ fn the_command_line_is_up_to_date() {
 #[test]
 fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
     let mut page = "# Configuration reference: vxmesh.toml\n\n\
-        The daemon reads `/etc/vxmesh/vxmesh.toml`, unless it gets `--config`, `--data-dir` or `--socket`. Every key may be \
-        left out, and unknown keys are refused. Each key is also an [option](cli.md#vxmesh-daemon) of that name, which \
+        The daemon reads `/etc/vxmesh/vxmesh.toml`, unless it gets `--config`, `--data-dir` or `--socket`. \
+        Every key may be left out, \
+        and unknown keys are refused. Each key is also an [option](cli.md#vxmesh-daemon) of that name, which \
         overrides the file. Some keys can be [reloaded](../guide.md#reload-the-configuration).\n\n\
         The value shown is the default, unless the text says what holds if the key is left out.\n\n\
         | key | |\n| --- | --- |\n"
@@ -140,8 +141,8 @@ fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
 #[test]
 fn the_drop_reasons_are_up_to_date() {
     let mut page = "# Drop reasons\n\n\
-        Each dropped packet counts under one reason. `vxmesh status --all` lists those that have occurred, `vxmesh flows` \
-        names the connection, and Prometheus has `vxmesh_drops_total`. Many drops are right: \
+        Each dropped packet counts under one reason. `vxmesh status --all` lists those that have occurred, \
+        `vxmesh flows` names the connection, and Prometheus has `vxmesh_drops_total`. Many drops are right: \
         [monitoring.md](../monitoring.md#limits-and-dropped-traffic) says which become a problem in `status`.\n\n\
         | reason | |\n| --- | --- |\n"
         .to_owned();

@@ -267,7 +267,7 @@ impl Host {
     /// Starts the daemon with an option, and waits until it answers.
     pub(crate) fn start_daemon(&self, option: &str) {
         let log = "/var/log/vxmesh.log";
-        // As under systemd, the kernel gives the daemon its own share of the processors.
+        // As under systemd, the kernel gives the daemon its own share of the CPUs.
         let daemon = "setsid vxmesh daemon";
         self.run(&format!("{daemon} {option} >>{log} 2>&1 & echo $! >/run/vxmesh.pid"));
         wait_until("vxmesh answers", || self.try_run("vxmesh status").status.success());

@@ -51,7 +51,7 @@ fn two_dockerds_without_a_swarm_share_networks() {
     assert!(said.contains("-d vxmesh --ipam-driver vxmesh"), "{said}");
 
     // A network that is created on one host exists on both. Names work across hosts, and so do
-    // Docker's published ports and the way out.
+    // Docker's published ports and egress.
     a.docker(&["network", "create", "-d", "vxmesh", "--ipam-driver", "vxmesh", "blue"]);
     eventually(&b, "docker network inspect blue");
     let web = "mkdir /www; hostname >/www/index.html; exec httpd -f -h /www";

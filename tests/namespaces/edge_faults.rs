@@ -136,7 +136,7 @@ fn connections_are_reset_when_the_edge_process_dies() {
         pairs.extend([1, 2].map(|host| call_in(&lab, &container, host)));
         pairs.iter_mut().for_each(talk);
         strike(&lab.hosts[host], Signal::SIGKILL);
-        // Egress is by the container's host, and each client has called one host.
+        // Egress goes through the container's host, and each client has called one host.
         let lost = [host == 0, host == 0, host == 1];
         for (i, (mut pair, lost)) in pairs.into_iter().zip(lost).enumerate() {
             if !lost {

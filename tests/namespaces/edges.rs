@@ -1,4 +1,4 @@
-//! Containers and the world outside: egress, and published ports.
+//! Egress and published ports.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

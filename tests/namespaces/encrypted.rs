@@ -74,7 +74,7 @@ impl Lab {
         pass(b"the end");
     }
 
-    /// Checks that no frame was sent or accepted in clear.
+    /// Checks that no frame was sent or accepted in plaintext.
     fn assert_nothing_clear(&self) {
         for host in [&self.pair.a, &self.pair.b] {
             for network in host.status().encrypted.networks {

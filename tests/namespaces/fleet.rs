@@ -185,7 +185,7 @@ fn a_token_file_that_others_can_read_is_a_warning() {
     let fleet = Fleet::new(1);
     fs::set_permissions(fleet.token(), fs::Permissions::from_mode(0o644)).unwrap();
     let host = fleet.host(1);
-    wait_until("the log has the way out", || host.log().contains("chmod 600"));
+    wait_until("the log names the remedy", || host.log().contains("chmod 600"));
     wait_until("the host is a cluster of one", || host.vx(&["status", "--check"]).ok());
     let token = fs::read_to_string(fleet.token()).unwrap();
     assert_eq!(host.token(), token.trim());

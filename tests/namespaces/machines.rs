@@ -58,7 +58,7 @@ fn a_machine_has_four_queues() {
     machine.configure();
     let shown = lab.pair.a.ns.ip("-details link show vm0");
     assert!(shown.contains("numqueues 4"), "{shown}");
-    // Each processor sends through its own queue.
+    // Each CPU sends through its own queue.
     let ping = |mask| format!("taskset {mask} ping -c 1 -W 60 10.1.0.9");
     machine.run(&[1, 2, 4, 8].map(ping).join(" && "));
     lab.pair.a.kill_9();

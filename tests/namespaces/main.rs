@@ -55,7 +55,7 @@
 //! | [`extensions`] | entries of a later version |
 //! | [`fleet`] | hosts that become a cluster by their configuration files |
 //! | [`encrypted`] | encrypted networks: secrecy on the underlay, forged frames |
-//! | [`edges`] | containers and the world outside: the way out, published ports |
+//! | [`edges`] | egress and published ports |
 //! | [`host_routes`] | the host's routes to containers: who may use them, and what they must not hide |
 //! | [`ports`] | source ports that are used again, addresses that move |
 //! | [`source_ports`] | the source ports of VXLAN beside published and reserved ports |

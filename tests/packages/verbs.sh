@@ -12,7 +12,7 @@ ip netns exec host-b vxmesh daemon --name host-b --advertise eth0 \
 eventually on-b status
 on-b cluster join --token "$(vxmesh cluster token --quiet)" 192.0.2.1
 
-# An encrypted network, names, the way out.
+# An encrypted network, DNS, egress.
 vxmesh network create blue --opt encrypted --subnet 10.1.0.0/24
 vxmesh attach blue --netns web --publish 80:80
 on-b attach blue --netns db

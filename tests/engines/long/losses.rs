@@ -157,7 +157,7 @@ fn settle(hosts: &[Host], replicas: usize) {
     let ready = format!("vxmesh service ls | grep ' {replicas}/{replicas} '");
     let running = |host: &Host| host.api("/containers/json").to_string().matches("\"/web.").count();
     wait_until(&format!("{replicas} containers serve"), || {
-        // Frequent questions would take the processors from the requests.
+        // Frequent polling would take CPU time from the requests.
         sleep(Duration::from_millis(300));
         hosts.iter().all(|host| host.try_run(&ready).status.success())
             && hosts.iter().map(running).sum::<usize>() == replicas

@@ -87,8 +87,9 @@ impl<const N: usize> Site<N> {
         String::from_utf8_lossy(&name[..len]).into_owned()
     }
 
-    /// Takes all hosts out of their swarm, and restarts dockerd. Without the restart, dockerd now and then gossips in its
-    /// next swarm with the wrong keys ("No installed keys could decrypt the message"), and knows no names of other hosts.
+    /// Takes all hosts out of their swarm, and restarts dockerd. Without the restart, dockerd now and then gossips in
+    /// its next swarm with the wrong keys ("No installed keys could decrypt the message"), and knows no names of other
+    /// hosts.
     fn leave_swarm(&self) {
         for host in self.hosts.iter().rev() {
             host.run("docker swarm leave --force");

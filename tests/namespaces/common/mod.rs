@@ -51,8 +51,8 @@ pub(crate) fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool)
     }
 }
 
-/// Calls `receive` again if it was interrupted. The kernel does not resume receives with a timeout after this process was
-/// stopped, as a paused machine or container does.
+/// Calls `receive` again if it was interrupted. The kernel does not resume receives with a timeout after this process
+/// was stopped, as a paused machine or container does.
 pub(crate) fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match receive() {

@@ -149,7 +149,8 @@ impl Netns {
         self.run(&format!("ping -c 3 -i 0.2 -W 5 {to}"));
     }
 
-    /// Binds a socket here. A process that another test is just starting may still have a copy of the port's last socket.
+    /// Binds a socket here. A process that another test is just starting may still have a copy of the port's last
+    /// socket.
     pub(crate) fn bind<T: Send>(&self, bind: impl Fn() -> std::io::Result<T> + Sync) -> T {
         let mut bound = None;
         wait_until("the port is free", || {

@@ -117,7 +117,10 @@ fn each_refusal_has_its_verdict_and_its_reason() {
     wait_network("blue", &[&lab.hosts[0]]);
     let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&lab.hosts, host, "red", name, ""));
     let _far = named(&lab.hosts, 1, "blue", "far", "");
-    db.run("nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; add rule ip wall in tcp dport 7 drop");
+    db.run(
+        "nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; \
+         add rule ip wall in tcp dport 7 drop",
+    );
     let outside = |port| SocketAddr::new(Fabric::vtep(OUTSIDE), port);
     let refusals = [
         (at(host, "db", 1), Verdict::Refused, None),

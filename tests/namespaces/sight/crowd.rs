@@ -157,7 +157,8 @@ mod long {
             assert!(top_of(host, "server").connections >= 100_000);
             let grown = grown(host, before);
             println!(
-                "by virtual IP: {service}; top {top:.0} ms, the page {state:.0} ms, flows {list:.0} ms, {grown} MB more, one TCP stream {ratio:.2} of an idle host's"
+                "by virtual IP: {service}; top {top:.0} ms, the web UI {state:.0} ms, flows {list:.0} ms, \
+                 {grown} MB more, one TCP stream {ratio:.2} of an idle host's"
             );
             assert!(grown <= 60);
         }

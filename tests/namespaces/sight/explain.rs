@@ -93,7 +93,10 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
     let _others = lab.db.enter(|| (TcpListener::bind("127.0.0.1:6379").unwrap(), UdpSocket::bind("[::]:514").unwrap()));
     lab.fails("web db:6379", "listener", "listens at 127.0.0.1 only: let it listen at 0.0.0.0");
     lab.passes("web db:514/udp", "source name route path listener");
-    lab.db.run("nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; add rule ip wall in tcp dport 5432 drop");
+    lab.db.run(
+        "nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; \
+         add rule ip wall in tcp dport 5432 drop",
+    );
     lab.fails("web db:5432", "connect", "look at the firewalls and routes inside web and db");
     assert!(lab.hosts[0].try_line("explain nobody db:1").err.contains("there is no endpoint \"nobody\""));
     assert_eq!(lab.hosts[0].try_line("explain web db:x").code, Some(2));

@@ -110,7 +110,8 @@ fn the_page_shows_who_fills_the_line_and_who_is_refused() {
     browser.wait_text("#refused", "agent-5 → host-b:22 (3 times)");
     assert!(browser.text("#refused").contains("the host keeps this destination closed"));
     assert!(browser.text("#services").contains("3 of 3 ready"));
-    let widest = "[...document.querySelectorAll('#map path')].sort((a, b) => b.getAttribute('stroke-width') - a.getAttribute('stroke-width'))";
+    let widest = "[...document.querySelectorAll('#map path')]\
+                  .sort((a, b) => b.getAttribute('stroke-width') - a.getAttribute('stroke-width'))";
     assert!(browser.value(&format!("{widest}[0].textContent")).as_str().unwrap().starts_with("backup → files"));
     assert_eq!((browser.count("#map path.refused"), browser.text("#map .bad")), (1, "refused".to_owned()));
     let background = || browser.value("getComputedStyle(document.body).backgroundColor");
