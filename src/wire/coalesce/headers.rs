@@ -1,0 +1,114 @@
+//! Compares the headers of two frames for GRO: the fields that advance from segment to segment, and masks for the rest.
+
+use crate::wire::frame::tcp::{ACK, ECE, FIN, PSH};
+use crate::wire::frame::{Net, View};
+use crate::wire::get16;
+use crate::wire::vnet::Kind;
+
+/// IPv6 without extension headers, and full TCP options.
+pub(super) const MAX_HEADERS: usize = View::L3 + 40 + 60;
+
+/// The headers of a frame, or a mask for them.
+pub(super) type Headers = [u8; MAX_HEADERS];
+
+/// The different bits of two headers under a mask. 0 if the headers are equal. All three have the same length, of 16
+/// bytes or more.
+#[inline(always)]
+pub(super) fn differing(a: &[u8], b: &[u8], mask: &[u8]) -> u128 {
+    let of = |words: [&[u8; 16]; 3]| {
+        let [a, b, mask] = words.map(|word| u128::from_ne_bytes(*word));
+        (a ^ b) & mask
+    };
+    // The last 16 bytes overlap the words before, which is faster than a loop over the remainder.
+    let (Some(a_last), Some(b_last), Some(mask_last)) = (a.last_chunk(), b.last_chunk(), mask.last_chunk()) else {
+        return u128::MAX;
+    };
+    let words = a.as_chunks().0.iter().zip(b.as_chunks().0).zip(mask.as_chunks().0);
+    words.fold(of([a_last, b_last, mask_last]), |bits, ((a, b), mask)| bits | of([a, b, mask]))
+}
+
+/// The fields that determine a frame's position in its flow.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Segment {
+    net: Net,
+    pub(super) kind: Kind,
+    /// IPv4 identification.
+    pub(super) id: Option<u16>,
+    /// TCP sequence number.
+    pub(super) sequence: Option<u32>,
+    /// FIN and PSH.
+    pub(super) flags: u8,
+}
+
+impl Segment {
+    /// `None` if the frame can never be coalesced: it has IP options or no payload, TCP flags such as SYN, or a UDP
+    /// header without a checksum or with another length than the packet's.
+    #[inline(always)]
+    pub(super) fn read(frame: &[u8], view: &View) -> Option<Segment> {
+        let kind = Kind::of(view)?;
+        let ip_len = if view.net == Net::V4 { 20 } else { 40 };
+        if view.l4 != View::L3 + ip_len || view.payload == view.end {
+            return None;
+        }
+        let id = (view.net == Net::V4).then(|| get16(frame, View::L3 + 4));
+        let transport = &frame[view.l4..view.payload];
+        let (sequence, flags) = match kind {
+            Kind::Tcp => read_tcp(transport)?,
+            Kind::Udp if get16(transport, 6) == 0 => return None,
+            Kind::Udp if usize::from(get16(transport, 4)) != view.end - view.l4 => return None,
+            Kind::Udp => (None, 0),
+        };
+        Some(Segment { net: view.net, kind, id, sequence, flags })
+    }
+
+    /// The mask of the header bits that must be equal in all frames of a super-frame.
+    #[inline]
+    pub(super) fn constant(&self) -> &'static Headers {
+        static TCP4: Headers = constant_tcp(CONSTANT_V4, View::L3 + 20);
+        static TCP6: Headers = constant_tcp(CONSTANT_V6, View::L3 + 40);
+        static UDP4: Headers = constant_udp(CONSTANT_V4, View::L3 + 20);
+        static UDP6: Headers = constant_udp(CONSTANT_V6, View::L3 + 40);
+        match (self.kind, self.net) {
+            (Kind::Tcp, Net::V6) => &TCP6,
+            (Kind::Tcp, _) => &TCP4,
+            (Kind::Udp, Net::V6) => &UDP6,
+            (Kind::Udp, _) => &UDP4,
+        }
+    }
+}
+
+/// Returns the sequence number, FIN and PSH. Segments with CWR are not coalesced, because RFC 3168 and AccECN treat
+/// such super-frames differently.
+#[inline]
+fn read_tcp(tcp: &[u8]) -> Option<(Option<u32>, u8)> {
+    let sequence = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
+    let flags = tcp[13];
+    let ordinary = flags & ACK != 0 && flags & !(ACK | ECE | PSH | FIN) == 0;
+    ordinary.then_some((Some(sequence), flags & (PSH | FIN)))
+}
+
+/// All but length, identification and checksum.
+const CONSTANT_V4: Headers = without(without([0xff; MAX_HEADERS], View::L3 + 2, 4), View::L3 + 10, 2);
+/// All but the length.
+const CONSTANT_V6: Headers = without([0xff; MAX_HEADERS], View::L3 + 4, 2);
+
+/// All but sequence number, FIN, PSH and checksum.
+const fn constant_tcp(network: Headers, l4: usize) -> Headers {
+    let mut mask = without(without(network, l4 + 4, 4), l4 + 16, 2);
+    mask[l4 + 13] = !(PSH | FIN);
+    mask
+}
+
+/// All but length and checksum.
+const fn constant_udp(network: Headers, l4: usize) -> Headers {
+    without(network, l4 + 4, 4)
+}
+
+const fn without(mut mask: Headers, at: usize, len: usize) -> Headers {
+    let mut i = at;
+    while i < at + len {
+        mask[i] = 0;
+        i += 1;
+    }
+    mask
+}
