@@ -96,3 +96,8 @@ impl ReadAhead {
         self.exhausted = false;
     }
 }
+
+/// Probes io_uring reads on a TAP, so that [`fallback`](super::fallback) knows if they are missing.
+pub(crate) fn try_read_ahead(tap: &Tap) {
+    ReadAhead::default().fetch(tap, 1);
+}

@@ -133,6 +133,26 @@ pub(crate) fn gso_unsupported() -> Option<String> {
     Some(format!("the kernel does not segment datagrams (UDP_SEGMENT): {error}"))
 }
 
+/// Probes each optional feature of the underlay's sockets, so that [`fallback`](super::fallback) knows the missing
+/// ones. Call this in an empty network namespace.
+pub(crate) fn try_underlay() {
+    gso_unsupported();
+    if let Ok(underlay) = Underlay::bind([0; 4].into(), 0, 0, true) {
+        overflow(&underlay.receivers[0]);
+    }
+}
+
+/// Why UDP_SEGMENT should not be used on a kernel of this release (as
+/// `uname -r` prints it): 7.0 to 7.1.4 corrupt segmented datagrams.
+pub fn gso_distrust(release: &str) -> Option<String> {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().unwrap_or(0));
+    let mut next = || numbers.next().unwrap_or(0);
+    let version = (next(), next(), next());
+    ((7, 0, 0)..=(7, 1, 4))
+        .contains(&version)
+        .then(|| format!("Linux {release} corrupts datagrams that it segments; 7.1.5 has the correction"))
+}
+
 /// The queueing delay of the last datagram read.
 pub(super) fn waited(receiver: &Socket) -> Duration {
     // SAFETY: timespec is two integers for which 0 is a value.
@@ -322,6 +342,16 @@ mod tests {
             let underlay = Underlay::bind(vtep, 0, 4, false).unwrap();
             let bound = underlay.receivers[0].local_addr().unwrap().as_socket().unwrap();
             assert_eq!(bound.ip(), vtep);
+        }
+    }
+
+    #[test]
+    fn known_bad_kernels_are_distrusted() {
+        for bad in ["7.0", "7.0.0-rc1", "7.0.12-1-amd64", "7.1.4"] {
+            assert!(gso_distrust(bad).is_some(), "{bad}");
+        }
+        for good in ["6.18.44-fc-v657", "7.1.5", "7.10.2", "5.10.0", "unknown", ""] {
+            assert_eq!(gso_distrust(good), None, "{good}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! | from | to a TAP of this host | to another VTEP |
 //! | --- | --- | --- |
-//! | a TAP | super-frames as they are, small frames of a flow coalesced (GRO) | super-frames segmented (GSO) into one message |
-//! | the underlay | frames of a flow coalesced into a super-frame (GRO) | – |
+//! | a TAP | super-frames as they are; GRO for small frames of a flow | GSO: a super-frame becomes one message |
+//! | the underlay | GRO: frames of a flow become a super-frame | – |
 //!
 //! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`Buffers`]).
 

@@ -1,0 +1,147 @@
+//! Configures the running shards: TAPs, peers, keys and captures, and the channels back to the daemon.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crossbeam::channel;
+use tokio::sync::mpsc;
+use zeroize::Zeroizing;
+
+use super::{Dataplane, EVENTS};
+use crate::core::connections::{Connection, Cursor, Report};
+use crate::core::group::Group;
+use crate::core::plan::PortId;
+use crate::core::seal;
+use crate::dataplane::answer::Answer;
+use crate::dataplane::big_tcp::BigTcp;
+use crate::dataplane::capture::Capture;
+use crate::dataplane::command::Command;
+use crate::dataplane::edge::Link;
+use crate::dataplane::tap::Tap;
+use crate::wire::vxlan::Vni;
+
+/// Path probes in the queue to the daemon. More are lost.
+const PROBES: usize = 256;
+/// DNS queries in the queue to the daemon. More are lost.
+const QUESTIONS: usize = 1024;
+/// Lists of reports in the queue to the daemon. Each shard sends one a second. More are lost.
+const REPORTS: usize = 64;
+
+impl Dataplane {
+    /// Hands a TAP to its worker. `group` is the container's ([`Group::of`]), or the common one for other TAPs.
+    /// [`Event::PortGone`](crate::dataplane::Event::PortGone) follows if the TAP cannot be polled.
+    pub fn add_port(&self, id: PortId, group: Group, tap: Tap) {
+        let group = if self.shared.is_grouped() { group } else { Group::COMMON };
+        self.ports().insert(id, group);
+        self.tell(group, Command::Add(id, tap));
+    }
+
+    /// Takes a TAP back from the worker. Closing the TAP of a slow container may take seconds,
+    /// because the kernel first delivers the frames in progress. Hold no lock then.
+    #[must_use = "closing the TAP may take seconds: decide where"]
+    pub fn remove_port(&self, id: PortId) -> Option<Tap> {
+        self.begin_removal(id).wait()
+    }
+
+    /// As [`Dataplane::remove_port`], without waiting for the TAP. From now on, another TAP can have the number.
+    pub fn begin_removal(&self, id: PortId) -> Answer<Option<Tap>> {
+        let group = self.ports().remove(&id).unwrap_or(Group::COMMON);
+        self.ask(group, |done| Command::Remove(id, done))
+    }
+
+    /// Sets the other hosts. This host keeps encrypted sessions with those that are wanted.
+    pub fn set_peers(&self, config: seal::Config) {
+        let pending = self.pending_peers.load_full();
+        if pending.swap(Some(Box::new(config))).is_none() {
+            self.command(Command::SetPeers(pending));
+        }
+    }
+
+    /// Ends all sessions, and derives the keys of new ones from another secret. Call
+    /// [`Dataplane::set_peers`] afterwards.
+    pub fn renew_keys(&self, generation: u64, secret: Zeroizing<[u8; 32]>) {
+        // A later `set_peers` must not overtake the renewal by way of a `SetPeers` that is still queued.
+        self.pending_peers.store(Arc::default());
+        self.command(Command::RenewKeys(generation, secret));
+    }
+
+    /// Sends a complete frame of a network to another host's VTEP, as if a container had sent it.
+    /// [`Dataplane::hear`] receives the answer to a [`verify`](crate::wire::verify) frame.
+    pub fn send(&self, to: IpAddr, vni: Vni, frame: Vec<u8>) {
+        self.command(Command::Send(to, vni, frame));
+    }
+
+    /// Returns a new channel for replies to `network verify`, which replaces the previous one. Frames that do not fit
+    /// are lost.
+    pub fn hear(&self) -> channel::Receiver<Vec<u8>> {
+        let (tell, told) = channel::bounded(EVENTS);
+        self.command(Command::Hear(tell));
+        told
+    }
+
+    /// Returns a new channel for DNS queries to a gateway, each with its port, which replaces the previous one. Queries
+    /// that do not fit are lost.
+    pub fn questions(&self) -> mpsc::Receiver<(PortId, Vec<u8>)> {
+        let (tell, told) = mpsc::channel(QUESTIONS);
+        self.command(Command::Questions(tell));
+        told
+    }
+
+    /// Returns a new channel for the bytes that other hosts send behind
+    /// [`PROBE`](crate::wire::sealed::PROBE). Probes that do not fit are lost.
+    pub fn probes(&self) -> mpsc::Receiver<Vec<u8>> {
+        let (tell, told) = mpsc::channel(PROBES);
+        self.command(Command::Probes(tell));
+        told
+    }
+
+    /// Returns a new channel for reports about the containers' connections. Their times are of [`Dataplane::now`].
+    pub fn reports(&self) -> mpsc::Receiver<Vec<Report>> {
+        let (tell, told) = mpsc::channel(REPORTS);
+        self.shared.groups().for_each(|group| self.tell(group, Command::Reports(tell.clone())));
+        told
+    }
+
+    /// Gives all present connections to `take`, some thousands at a time. Waits for the workers.
+    pub fn connections(&self, take: &mut dyn FnMut(Vec<Connection>)) {
+        for group in self.shared.groups() {
+            let mut next = Some(Cursor::default());
+            while let Some(from) = next {
+                let listed;
+                (listed, next) = self.ask(group, |tell| Command::Connections(from, tell)).wait();
+                take(listed);
+            }
+        }
+    }
+
+    /// Copies frames to these captures from now on, and to no others.
+    pub fn capture(&self, all: &[Arc<Capture>]) {
+        self.shared.groups().for_each(|group| self.tell(group, Command::Capture(all.to_vec())));
+    }
+
+    /// Lets the workers write TCP super-frames above 64 KiB. Until this call, they write none.
+    pub(crate) fn allow_big_tcp(&self, families: BigTcp) {
+        self.shared.groups().for_each(|group| self.tell(group, Command::BigTcp(families)));
+    }
+
+    /// Writes a complete frame to a TAP.
+    pub fn answer(&self, id: PortId, frame: Vec<u8>) {
+        self.command(Command::Answer(id, frame));
+    }
+
+    /// Sets the socket to the edge process; `None` if there is none. The switch forgets the flows of the previous one.
+    pub fn set_edge(&self, link: Option<Link>) {
+        self.command(Command::SetEdge(link));
+    }
+
+    /// Wakes the workers after a new plan. Without this call, a shard would see the plan only
+    /// with the next frame, and flows whose backends are gone would wait for one.
+    pub fn replan(&self) {
+        self.shared.ring_all();
+    }
+
+    /// Gives a container shard to a worker, counted from 0. The shard moves again if that worker gets too busy.
+    pub fn assign(&self, group: Group, worker: usize) {
+        self.crew.iter().for_each(|crew| crew.change(|roster| roster.assign(group, worker)));
+    }
+}

@@ -1,0 +1,165 @@
+//! What `status`, the metrics and the watchdog read of the data plane. Nothing here waits for a stalled worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use crossbeam::channel;
+
+use super::{Dataplane, Door};
+use crate::core::drops::Reason;
+use crate::core::group::Group;
+use crate::core::plan::PortId;
+use crate::core::seal;
+use crate::core::traffic::Traffic;
+use crate::dataplane::command::Command;
+use crate::dataplane::counters::{Counters, Snapshot};
+use crate::dataplane::crew::Crew;
+use crate::dataplane::{fallback, udp};
+
+/// A worker thread, for `status`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerState {
+    /// The worker's number, from 1 on. `None` for the thread of the common shard, beside several workers.
+    pub number: Option<usize>,
+    /// For how long the thread has worked in the last second.
+    pub busy: Duration,
+    /// The TAPs of containers that the thread serves.
+    pub containers: usize,
+}
+
+/// An offload of the underlay, and whether it is in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffloadState {
+    /// `udp-gso`, `udp-gro`, or the name of something else that is missing.
+    pub name: &'static str,
+    pub active: bool,
+    /// Why not; empty if the offload works.
+    pub reason: String,
+}
+
+impl Dataplane {
+    pub fn workers(&self) -> Vec<WorkerState> {
+        let (loads, ports) = (self.shared.last_loads(), self.ports());
+        let state = |number, groups: &[Group]| WorkerState {
+            number,
+            busy: groups.iter().map(|group| loads[group.index()]).sum(),
+            containers: ports.range(PortId::FIRST..).filter(|(_, g)| groups.contains(g)).count(),
+        };
+        let Some(crew) = &self.crew else { return vec![state(Some(1), &[Group::COMMON])] };
+        let workers = (1..).zip(crew.groups()).map(|(number, groups)| state(Some(number), &groups));
+        workers.chain([state(None, &[Group::COMMON])]).collect()
+    }
+
+    /// Checks that each shard has had a turn since the last call, and wakes it. Call this once a second.
+    pub(crate) fn check_workers(&self) {
+        self.shared.groups().for_each(|group| self.shared.heartbeats[group.index()].check());
+        self.shared.ring_all();
+    }
+
+    /// The stalled threads, numbered as in [`WorkerState::number`].
+    pub(crate) fn stalled_workers(&self) -> Vec<Option<usize>> {
+        let stalled = self.shared.groups().filter(|group| self.shared.is_stalled(*group));
+        let worker = |group| match &self.crew {
+            None => Some(1),
+            Some(crew) => (group != Group::COMMON).then(|| crew.worker_of(group) + 1),
+        };
+        stalled.map(worker).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The state of all sessions with other hosts. Waits for the common shard, unless it is stalled. The other
+    /// shards' numbers may be a tenth of a second old.
+    pub fn sessions(&self) -> Vec<seal::SessionReport> {
+        self.query(Group::COMMON, Command::Sessions, &self.last_sessions)().to_vec()
+    }
+
+    /// The datagrams exchanged with each VTEP. Waits for the workers that are not stalled.
+    pub fn peer_traffic(&self) -> BTreeMap<IpAddr, Traffic> {
+        let mut sums: BTreeMap<IpAddr, Traffic> = BTreeMap::new();
+        let query = |group: Group| self.query(group, Command::PeerTraffic, &self.doors[group.index()].last_traffic);
+        for wait in self.shared.groups().map(query).collect::<Vec<_>>() {
+            for (vtep, traffic) in wait().iter() {
+                *sums.entry(*vtep).or_default() += *traffic;
+            }
+        }
+        sums
+    }
+
+    /// The sums over all shards.
+    pub fn counters(&self) -> Snapshot {
+        let of_crew = Counters::default();
+        of_crew.groups_moved.set(self.crew.as_deref().map_or(0, Crew::moves));
+        let of_group = |door: &Door| door.counters.snapshot(udp::overflow(&door.receiver.load()));
+        self.doors.iter().map(of_group).fold(of_crew.snapshot(0), Snapshot::plus)
+    }
+
+    /// For each shard, a container's TAP that had more frames than a batch takes, since the last call.
+    pub(crate) fn take_backlogged_ports(&self) -> Vec<PortId> {
+        self.doors.iter().filter_map(|door| door.counters.backlogged.take()).collect()
+    }
+
+    /// Frames of a VM that its packet socket has queued and dropped since the last call. Waits for the worker.
+    pub(crate) fn take_vm_stats(&self, id: PortId) -> Option<(u64, u64)> {
+        let group = *self.ports().get(&id)?;
+        self.ask(group, |tell| Command::VmStats(id, tell)).wait_unless(|| self.shared.is_stalled(group))?
+    }
+
+    /// A TAP at which a frame was dropped for this reason since the last call.
+    pub(crate) fn take_dropping_port(&self, reason: Reason) -> Option<PortId> {
+        // Takes from every shard, so that none names an old port later.
+        self.doors.iter().filter_map(|door| door.counters.take_dropping_port(reason)).max()
+    }
+
+    /// The offloads of the underlay, followed by all other fallbacks that are in use.
+    pub fn offload(&self) -> Vec<OffloadState> {
+        let refused = self.gso_refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let state = |name, never: Option<&String>, reason: Option<String>| OffloadState {
+            name,
+            active: never.is_none(),
+            reason: reason.or(never.cloned()).unwrap_or_default(),
+        };
+        let mut all =
+            vec![state("udp-gso", self.no_gso.as_ref(), refused), state("udp-gro", self.no_gro.as_ref(), None)];
+        let off = |name, reason| OffloadState { name, active: false, reason };
+        all.extend(self.source_ports.load().shortage().map(|why| off("source-ports", why)));
+        for (feature, error) in fallback::missing() {
+            if all.iter().all(|state| state.name != feature.name()) {
+                let (fallback, since) = (feature.fallback(), feature.since());
+                all.push(off(feature.name(), format!("{fallback} (needs Linux {since}): {error}")));
+            }
+        }
+        all
+    }
+
+    /// Why UDP_SEGMENT is never used on this host. `None` if it is.
+    pub(crate) fn why_no_udp_gso(&self) -> Option<&str> {
+        self.no_gso.as_deref()
+    }
+
+    /// Requests numbers for `status` and the metrics. The returned closure waits for the reply. If the shard is
+    /// stalled, it returns the `last` reply, so that no counter seems to fall to 0.
+    fn query<'a, T>(
+        &'a self,
+        group: Group,
+        question: fn(channel::Sender<T>) -> Command,
+        last: &'a ArcSwap<T>,
+    ) -> impl FnOnce() -> Arc<T> {
+        let is_stalled = move || self.shared.is_stalled(group);
+        let asked = (!is_stalled()).then(|| self.ask(group, question));
+        move || {
+            if let Some(answer) = asked.and_then(|asked| asked.wait_unless(is_stalled)) {
+                last.store(Arc::new(answer));
+            }
+            last.load_full()
+        }
+    }
+}
+
+impl fmt::Debug for Dataplane {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dataplane").field("workers", &self.workers()).finish_non_exhaustive()
+    }
+}
