@@ -56,14 +56,25 @@
 //! * `unsafe` stands only in the few files that talk to the kernel, and in the one
 //!   that wipes keys.
 
+#[warn(missing_docs)]
 pub mod api;
+#[doc(hidden)]
 pub mod cli;
+#[warn(missing_docs)]
 pub mod client;
+#[doc(hidden)]
 pub mod core;
+#[doc(hidden)]
 pub mod daemon;
+#[doc(hidden)]
 pub mod dataplane;
+#[doc(hidden)]
 pub mod edge;
+#[doc(hidden)]
 pub mod engine;
+#[doc(hidden)]
 pub mod host;
+#[doc(hidden)]
 pub mod lab;
+#[warn(missing_docs)]
 pub mod wire;
