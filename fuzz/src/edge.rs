@@ -13,7 +13,7 @@ use crate::core::plan::{Entrance, Exit, Network, Plan, Port, PortId, Remote, Spe
 use crate::core::switch::{Encap, Switch, Verdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
-use crate::wire::readdress::{Side, translate};
+use crate::wire::nat::{Side, translate};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::mac::Mac;
+use crate::wire::nat::{Side, is_partial, readdress, readdress_error};
 use crate::wire::quote::Quote;
-use crate::wire::readdress::{Side, is_partial, readdress, readdress_error};
 use crate::wire::vnet::{self, Header, Offload};
 
 /// The offsets of MAC and IPv4 address in an ARP frame: the sender's, then the target's.

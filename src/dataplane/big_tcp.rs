@@ -12,7 +12,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 
 use super::tap::Tap;
 use crate::core::envelope::Envelope;
-use crate::wire::coalesce::MAX_BIG_PACKET;
+use crate::wire::coalesce::MAX_BIG_TCP_PACKET;
 use crate::wire::frame::{Net, View, protocol, tcp};
 use crate::wire::vnet::{Kind, Offload};
 
@@ -36,9 +36,10 @@ impl BigTcp {
 /// Sends the longest frame that a worker would write. The TAP's namespace must have no TCP sockets, and know the
 /// envelope's sender as a neighbour.
 pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
-    let refused =
-        |why: &dyn std::fmt::Display| io::Error::other(format!("a packet of {MAX_BIG_PACKET} bytes is refused: {why}"));
-    let big = send(tap, envelope, MAX_BIG_PACKET).map_err(|e| refused(&e))?;
+    let refused = |why: &dyn std::fmt::Display| {
+        io::Error::other(format!("a packet of {MAX_BIG_TCP_PACKET} bytes is refused: {why}"))
+    };
+    let big = send(tap, envelope, MAX_BIG_TCP_PACKET).map_err(|e| refused(&e))?;
     // A flow is not reordered. If the big frame was dropped, the RST for this ordinary one arrives first, and saves the
     // timeout.
     send(tap, envelope, 2 * usize::from(SEGMENT))?;

@@ -235,7 +235,7 @@ impl Port {
             return false;
         }
         let bytes = frame.iter().map(|s| s.len()).sum();
-        let is_big = bytes > View::L3 + coalesce::MAX_PACKET;
+        let is_big = bytes > View::L3 + coalesce::MAX_GRO_PACKET;
         match self.put(&offload.header(view).to_bytes(), frame) {
             // The frame needs contiguous blocks of 32 KiB, and the kernel does not compact memory for them.
             Err(e) if is_big && matches!(e.raw_os_error(), Some(libc::ENOBUFS | libc::ENOMEM)) => {

@@ -17,21 +17,21 @@ use super::frame::{Net, View};
 use super::partial;
 use super::vnet::{Kind, Offload};
 use super::{checksum, get16, put16};
-use headers::{Headers, MAX_HEADERS, Segment, differing};
+use headers::{GroHeaders, GroSegment, MAX_GRO_HEADERS, differing};
 
 /// The most frames in one super-frame: as many as every Linux with UDP GSO segments.
 pub const MAX_SEGMENTS: usize = 64;
 
 /// The longest super-frame, in bytes of IP packet.
-pub(crate) const MAX_PACKET: usize = 65_535;
+pub(crate) const MAX_GRO_PACKET: usize = 65_535;
 /// The same for BIG TCP: eight super-frames of a sender. A TAP puts a frame into at most 17 page fragments
 /// (MAX_SKB_FRAGS) of 32 KiB, and needs up to three smaller ones for the remainder.
-pub(crate) const MAX_BIG_PACKET: usize = 500_000;
+pub(crate) const MAX_BIG_TCP_PACKET: usize = 500_000;
 /// The most frames in one BIG TCP super-frame. writev(2) takes 1,024 iovecs (IOV_MAX).
-const MAX_BIG_SEGMENTS: usize = 512;
+const MAX_BIG_TCP_SEGMENTS: usize = 512;
 /// BIG TCP needs segments of this many payload bytes, so that the work of a container that forwards, and segments the
 /// frame again, stays in proportion to the bytes.
-const MIN_BIG_SEGMENT: usize = 1000;
+const MIN_BIG_TCP_MSS: usize = 1000;
 
 /// The state of a frame's checksum (see [`vnet`](super::vnet)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,11 +69,11 @@ pub enum Append {
 #[derive(Clone, Debug)]
 pub struct GroFlow {
     view: View,
-    first: Segment,
+    first: GroSegment,
     /// The state of each frame's checksum.
     checksum: Checksum,
     /// The first frame's headers, padded with zeros.
-    headers: Headers,
+    headers: GroHeaders,
     /// Payload bytes of each segment but the last.
     size: usize,
     /// The end of the packet with all payloads.
@@ -90,11 +90,11 @@ impl GroFlow {
     /// FIN, and UDP with a checksum, can be. The IP header must have no options or extension headers, and complete
     /// checksums must be correct. `view` and `checksum` must be of this `frame`.
     pub fn start(frame: &[u8], view: &View, checksum: Checksum) -> Option<GroFlow> {
-        let first = Segment::read(frame, view)?;
+        let first = GroSegment::read(frame, view)?;
         if first.flags != 0 || !is_correct(frame, view, checksum) {
             return None;
         }
-        let mut headers = [0; MAX_HEADERS];
+        let mut headers = [0; MAX_GRO_HEADERS];
         headers[..view.payload].copy_from_slice(&frame[..view.payload]);
         Some(GroFlow {
             view: *view,
@@ -114,7 +114,7 @@ impl GroFlow {
     /// super-frame of the sender may end. If the result is segmented again, it has the same bytes, with other
     /// boundaries.
     pub fn allow_big_tcp(&mut self) {
-        self.big_tcp = self.first.kind == Kind::Tcp && self.size >= MIN_BIG_SEGMENT;
+        self.big_tcp = self.first.kind == Kind::Tcp && self.size >= MIN_BIG_TCP_MSS;
     }
 
     /// Appends the frame if it continues the flow. `view` and `checksum` must be of this
@@ -128,23 +128,23 @@ impl GroFlow {
 
     /// The frame's segment, if it continues the flow.
     #[inline(always)]
-    fn as_next(&self, frame: &[u8], view: &View) -> Option<Segment> {
-        let next = Segment::read(frame, view)?;
+    fn as_next(&self, frame: &[u8], view: &View) -> Option<GroSegment> {
+        let next = GroSegment::read(frame, view)?;
         let len = view.end - view.payload;
-        let most = if self.big_tcp { MAX_BIG_PACKET } else { MAX_PACKET };
-        let fits = !self.closed && len <= self.size && self.end + len <= View::L3 + most;
+        let max = if self.big_tcp { MAX_BIG_TCP_PACKET } else { MAX_GRO_PACKET };
+        let fits = !self.closed && len <= self.size && self.end + len <= View::L3 + max;
         let continues = fits && self.is_next(&next) && self.has_headers_of(frame, view);
         (continues && is_correct(frame, view, self.checksum)).then_some(next)
     }
 
     /// Adds a segment with `len` bytes of payload.
     #[inline(always)]
-    fn add(&mut self, next: &Segment, len: usize) -> Append {
+    fn add(&mut self, next: &GroSegment, len: usize) -> Append {
         self.end += len;
         self.segments += 1;
         self.flags |= next.flags;
         self.closed = match self.big_tcp {
-            true => next.flags & FIN != 0 || self.segments == MAX_BIG_SEGMENTS,
+            true => next.flags & FIN != 0 || self.segments == MAX_BIG_TCP_SEGMENTS,
             false => len < self.size || next.flags != 0 || self.segments == MAX_SEGMENTS,
         };
         if self.closed { Append::Last } else { Append::Joined }
@@ -193,7 +193,7 @@ impl GroFlow {
     }
 
     /// Whether sequence number and identification continue the flow.
-    fn is_next(&self, next: &Segment) -> bool {
+    fn is_next(&self, next: &GroSegment) -> bool {
         let joined = (self.end - self.view.payload) as u32;
         next.sequence == self.first.sequence.map(|s| s.wrapping_add(joined)) && self.id_follows(next.id)
     }
@@ -211,7 +211,7 @@ impl GroFlow {
     #[inline(always)]
     fn has_headers_of(&self, frame: &[u8], view: &View) -> bool {
         let len = self.view.payload;
-        view.payload == len && differing(&frame[..len], &self.headers[..len], &self.first.constant()[..len]) == 0
+        view.payload == len && differing(&frame[..len], &self.headers[..len], &self.first.header_mask()[..len]) == 0
     }
 }
 

@@ -15,9 +15,9 @@ use super::{checksum, get16, partial, put16};
 pub const MAX_HEADERS: usize = 256;
 
 /// TCP flags that belong to the last segment only: FIN and PSH.
-const LAST_ONLY: u8 = 0x09;
+const LAST_SEGMENT_FLAGS: u8 = 0x09;
 /// The TCP flag that belongs to the first segment only: CWR (RFC 3168 6.1.2).
-const FIRST_ONLY: u8 = 0x80;
+const FIRST_SEGMENT_FLAGS: u8 = 0x80;
 
 /// A super-frame, and the size of its segments.
 #[derive(Clone, Copy, Debug)]
@@ -102,10 +102,10 @@ impl<'a> Split<'a> {
             let tcp = &mut headers[view.l4..];
             advance_sequence(tcp, (payload.start - view.payload) as u32);
             if i > 0 {
-                tcp[13] &= !FIRST_ONLY;
+                tcp[13] &= !FIRST_SEGMENT_FLAGS;
             }
             if payload.end < view.end {
-                tcp[13] &= !LAST_ONLY;
+                tcp[13] &= !LAST_SEGMENT_FLAGS;
             }
         }
         self.complete(headers, &self.frame[payload.clone()]);

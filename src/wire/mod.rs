@@ -36,7 +36,7 @@
 //! | [`ufo`] | UFO: fragments a VM's long UDP datagram | RFC 791, 8200 |
 //! | [`coalesce`] | GRO: coalesces the frames of a flow into a super-frame | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
-//! | [`readdress`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
+//! | [`nat`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
 //! | [`pcapng`] | capture files | draft-ietf-opsawg-pcapng |
 //! | [`partial`] | received frames whose checksum or segmentation offload never ran | – |
 //!
@@ -50,11 +50,11 @@ pub mod frame;
 pub mod gso;
 pub mod mac;
 pub mod mss;
+pub mod nat;
 pub mod partial;
 pub mod pcapng;
 pub mod protocol;
 pub mod quote;
-pub mod readdress;
 pub mod sealed;
 #[cfg(test)]
 pub mod testing;

@@ -10,10 +10,10 @@ use super::vnet::Kind;
 use super::{checksum, get16, put16};
 
 /// Where TCP's options start.
-const OPTIONS: usize = 20;
-const END_OF_OPTIONS: u8 = 0;
-const NO_OPERATION: u8 = 1;
-const MAXIMUM_SEGMENT_SIZE: u8 = 2;
+const TCP_OPTIONS_OFFSET: usize = 20;
+const TCPOPT_EOL: u8 = 0;
+const TCPOPT_NOP: u8 = 1;
+const TCPOPT_MSS: u8 = 2;
 
 /// Lowers the segment size in a SYN so that segments fit IP packets of `mtu` bytes. RFC 6691
 /// subtracts only the fixed headers, not the options. The size is never raised. If the option is
@@ -30,7 +30,7 @@ pub fn clamp(frame: &mut [u8], view: &View, mtu: u16, partial: bool) {
         return;
     }
     let tcp = &mut frame[view.l4..view.payload];
-    let mut from = OPTIONS;
+    let mut from = TCP_OPTIONS_OFFSET;
     while let Some(at) = next_size(tcp, from) {
         from = at + 2;
         let old = get16(tcp, at);
@@ -53,14 +53,14 @@ fn next_size(tcp: &[u8], from: usize) -> Option<usize> {
     let mut at = from;
     loop {
         at += match *tcp.get(at)? {
-            END_OF_OPTIONS => return None,
-            NO_OPERATION => 1,
+            TCPOPT_EOL => return None,
+            TCPOPT_NOP => 1,
             kind => {
                 let len = usize::from(*tcp.get(at + 1)?);
                 if len < 2 || at + len > tcp.len() {
                     return None;
                 }
-                if kind == MAXIMUM_SEGMENT_SIZE && len == 4 {
+                if kind == TCPOPT_MSS && len == 4 {
                     return Some(at + 2);
                 }
                 len

@@ -3,28 +3,28 @@
 
 use std::net::IpAddr;
 
-const SECTION: u32 = 0x0a0d_0d0a;
-const INTERFACE: u32 = 1;
-const NAMES: u32 = 4;
-const PACKET: u32 = 6;
+const SECTION_HEADER_BLOCK: u32 = 0x0a0d_0d0a;
+const INTERFACE_DESCRIPTION_BLOCK: u32 = 1;
+const NAME_RESOLUTION_BLOCK: u32 = 4;
+const ENHANCED_PACKET_BLOCK: u32 = 6;
 
-const COMMENT: u16 = 1;
-const INTERFACE_NAME: u16 = 2;
-const PACKET_FLAGS: u16 = 2;
-const APPLICATION: u16 = 4;
+const OPT_COMMENT: u16 = 1;
+const OPT_IF_NAME: u16 = 2;
+const OPT_EPB_FLAGS: u16 = 2;
+const OPT_SHB_USERAPPL: u16 = 4;
 
-const BYTE_ORDER: u32 = 0x1a2b_3c4d;
-const ETHERNET: u16 = 1;
+const BYTE_ORDER_MAGIC: u32 = 0x1a2b_3c4d;
+const LINKTYPE_ETHERNET: u16 = 1;
 /// More than any captured super-frame.
-const LONGEST: u32 = 256 << 10;
+const PCAPNG_SNAPLEN: u32 = 256 << 10;
 
 /// The Section Header Block and the Interface Description Block of a file with one interface.
 pub fn header(application: &str, interface: &str) -> Vec<u8> {
     // Version 1.0, and a section of unknown length.
-    let section = [&BYTE_ORDER.to_le_bytes()[..], &[1, 0, 0, 0], &[0xff; 8]].concat();
-    let link = [&ETHERNET.to_le_bytes()[..], &[0, 0], &LONGEST.to_le_bytes()].concat();
-    let section = block(SECTION, &section, &[(APPLICATION, application.as_bytes())]);
-    [section, block(INTERFACE, &link, &[(INTERFACE_NAME, interface.as_bytes())])].concat()
+    let section = [&BYTE_ORDER_MAGIC.to_le_bytes()[..], &[1, 0, 0, 0], &[0xff; 8]].concat();
+    let link = [&LINKTYPE_ETHERNET.to_le_bytes()[..], &[0, 0], &PCAPNG_SNAPLEN.to_le_bytes()].concat();
+    let section = block(SECTION_HEADER_BLOCK, &section, &[(OPT_SHB_USERAPPL, application.as_bytes())]);
+    [section, block(INTERFACE_DESCRIPTION_BLOCK, &link, &[(OPT_IF_NAME, interface.as_bytes())])].concat()
 }
 
 /// A Name Resolution Block: the name of an address, for all packets that follow.
@@ -34,7 +34,7 @@ pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
         IpAddr::V6(ip) => (2, ip.octets().to_vec()),
     };
     // Records have the form of options.
-    block(NAMES, &[], &[(kind, &[&address, name.as_bytes(), &[0]].concat())])
+    block(NAME_RESOLUTION_BLOCK, &[], &[(kind, &[&address, name.as_bytes(), &[0]].concat())])
 }
 
 /// An Enhanced Packet Block: a frame that the interface has sent or received, at a Unix time in microseconds.
@@ -42,8 +42,8 @@ pub fn packet(microseconds: u64, is_sent: bool, frame: &[u8], comment: &str) -> 
     let len = frame.len() as u32;
     let head = [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);
     let direction: u32 = if is_sent { 2 } else { 1 };
-    let options = [(PACKET_FLAGS, &direction.to_le_bytes()[..]), (COMMENT, comment.as_bytes())];
-    block(PACKET, &[head.as_flattened(), frame].concat(), &options)
+    let options = [(OPT_EPB_FLAGS, &direction.to_le_bytes()[..]), (OPT_COMMENT, comment.as_bytes())];
+    block(ENHANCED_PACKET_BLOCK, &[head.as_flattened(), frame].concat(), &options)
 }
 
 fn block(kind: u32, body: &[u8], options: &[(u16, &[u8])]) -> Vec<u8> {

@@ -21,23 +21,23 @@ pub enum Protocol {
 }
 
 /// Each protocol with its name and its number in IP headers, in the order of the variants.
-const ALL: [(Protocol, &str, u8); 3] =
+const PROTOCOL_TABLE: [(Protocol, &str, u8); 3] =
     [(Protocol::Tcp, "tcp", TCP), (Protocol::Udp, "udp", UDP), (Protocol::Sctp, "sctp", SCTP)];
 
 impl Protocol {
     /// The protocol with this name, in lower case.
     pub fn named(name: &str) -> Option<Protocol> {
-        ALL.iter().find(|(_, own, _)| *own == name).map(|(protocol, ..)| *protocol)
+        PROTOCOL_TABLE.iter().find(|(_, own, _)| *own == name).map(|(protocol, ..)| *protocol)
     }
 
     /// The protocol with this number in IP headers.
     pub fn numbered(number: u8) -> Option<Protocol> {
-        ALL.iter().find(|(.., own)| *own == number).map(|(protocol, ..)| *protocol)
+        PROTOCOL_TABLE.iter().find(|(.., own)| *own == number).map(|(protocol, ..)| *protocol)
     }
 
     /// The protocol's number in IP headers.
     pub fn number(self) -> u8 {
-        ALL[self as usize].2
+        PROTOCOL_TABLE[self as usize].2
     }
 
     /// Whether hosts open published ports of this protocol.
@@ -48,7 +48,7 @@ impl Protocol {
 
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(ALL[*self as usize].1)
+        f.write_str(PROTOCOL_TABLE[*self as usize].1)
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn names_and_numbers_lead_back_to_their_protocol() {
-        for (protocol, name, _) in ALL {
+        for (protocol, name, _) in PROTOCOL_TABLE {
             assert_eq!(Protocol::named(&protocol.to_string()), Some(protocol));
             assert_eq!(Protocol::numbered(protocol.number()), Some(protocol));
             assert_eq!(serde_json::to_value(protocol).unwrap(), name);

@@ -34,11 +34,11 @@ pub const PROBE: u8 = 5;
 /// Bytes of the header that is authenticated and not encrypted.
 pub const HEADER: usize = 14;
 /// Bytes in front of the Ethernet frame.
-pub const HEADROOM: usize = HEADER + WORD;
+pub const HEADROOM: usize = HEADER + VNI_WORD_LEN;
 /// Bytes of the tag behind the Ethernet frame.
 pub const TAG: usize = 16;
 /// The VNI and a reserved byte, as in VXLAN.
-const WORD: usize = 4;
+const VNI_WORD_LEN: usize = 4;
 
 /// Bytes that sealing adds to plain VXLAN.
 pub const OVERHEAD: u16 = (HEADROOM + TAG - vxlan::LEN) as u16;
@@ -74,20 +74,20 @@ impl Header {
     pub fn parse(datagram: &[u8]) -> Option<Header> {
         let (header, sealed) = datagram.split_first_chunk::<HEADER>()?;
         let [DATA, lane, i0, i1, i2, i3, counter @ ..] = *header else { return None };
-        let fits = sealed.len() == TAG || sealed.len() > WORD + TAG;
+        let fits = sealed.len() == TAG || sealed.len() > VNI_WORD_LEN + TAG;
         let index = u32::from_be_bytes([i0, i1, i2, i3]);
         fits.then_some(Header { lane, index, counter: u64::from_be_bytes(counter) })
     }
 }
 
 /// The word between header and frame, before it is encrypted.
-pub fn word(vni: Vni) -> [u8; WORD] {
+pub fn word(vni: Vni) -> [u8; VNI_WORD_LEN] {
     let [_, a, b, c] = vni.get().to_be_bytes();
     [a, b, c, 0]
 }
 
 /// The VNI in this word. The reserved byte is ignored, as in VXLAN.
-pub fn vni([a, b, c, _]: [u8; WORD]) -> Vni {
+pub fn vni([a, b, c, _]: [u8; VNI_WORD_LEN]) -> Vni {
     Vni::from_bytes([a, b, c])
 }
 

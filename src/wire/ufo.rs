@@ -6,9 +6,9 @@ use super::vnet::Kind;
 use super::{checksum, put16};
 
 /// The Next Header value of IPv6's fragment header.
-const FRAGMENT: u8 = 44;
+const NEXTHDR_FRAGMENT: u8 = 44;
 /// The least data in a fragment but the last, in bytes. Long headers must not make thousands of fragments.
-const LEAST: usize = 256;
+const MIN_FRAGMENT_PAYLOAD: usize = 256;
 
 /// Completes a datagram's checksum, and returns frames with packets of at most `mtu` bytes. `id` identifies the
 /// fragments of IPv6. `None` if the frame is no UDP datagram, or its headers cannot be repeated in each fragment.
@@ -28,7 +28,7 @@ pub fn cut(frame: &mut [u8], mtu: u16, id: u32) -> Option<Vec<Vec<u8>>> {
         fragment
     };
     let datagram = &frame[view.l4..view.end];
-    (size >= LEAST).then(|| datagram.chunks(size).enumerate().map(fragment).collect())
+    (size >= MIN_FRAGMENT_PAYLOAD).then(|| datagram.chunks(size).enumerate().map(fragment).collect())
 }
 
 /// The headers of each fragment.
@@ -43,7 +43,7 @@ fn headers(frame: &[u8], view: &View, id: u32) -> Option<Vec<u8>> {
         if headers[next] != protocol::UDP {
             return None;
         }
-        headers[next] = FRAGMENT;
+        headers[next] = NEXTHDR_FRAGMENT;
         headers.extend([protocol::UDP, 0, 0, 0]);
         headers.extend(id.to_be_bytes());
     }

@@ -13,12 +13,12 @@ use super::frame::View;
 use super::mac::Mac;
 
 /// Local Experimental EtherType 1 (IEEE 802, clause 9.2.4).
-const ETHERTYPE: u16 = 0x88b5;
-const MAGIC: &[u8; 16] = b"vxmesh verify 1\0";
-const KIND: usize = View::L3 + MAGIC.len();
+const VERIFY_ETHERTYPE: u16 = 0x88b5;
+const VERIFY_MAGIC: &[u8; 16] = b"vxmesh verify 1\0";
+const VERIFY_KIND_OFFSET: usize = View::L3 + VERIFY_MAGIC.len();
 
 /// Bytes in front of the mark.
-pub const HEADER: usize = KIND + 1;
+pub const HEADER: usize = VERIFY_KIND_OFFSET + 1;
 
 /// The direction of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub fn frame(router: Mac, kind: Kind, mark: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(HEADER + mark.len());
     frame.extend(router.0);
     frame.extend(router.0);
-    frame.extend(ETHERTYPE.to_be_bytes());
-    frame.extend(MAGIC);
+    frame.extend(VERIFY_ETHERTYPE.to_be_bytes());
+    frame.extend(VERIFY_MAGIC);
     frame.push(kind as u8);
     frame.extend(mark);
     frame
@@ -44,13 +44,13 @@ pub fn frame(router: Mac, kind: Kind, mark: &[u8]) -> Vec<u8> {
 /// The direction and the mark of a frame. `None` if it is no frame of `network verify` for this
 /// network.
 pub fn parse<'a>(router: Mac, view: &View, frame: &'a [u8]) -> Option<(Kind, &'a [u8])> {
-    if view.ethertype != ETHERTYPE || view.src != router || view.dst != router {
+    if view.ethertype != VERIFY_ETHERTYPE || view.src != router || view.dst != router {
         return None;
     }
     let (magic, rest) = frame.get(View::L3..)?.split_first_chunk::<16>()?;
     let (kind, mark) = rest.split_first()?;
     let kind = [Kind::Request, Kind::Reply].into_iter().find(|k| *k as u8 == *kind)?;
-    (magic == MAGIC).then_some((kind, mark))
+    (magic == VERIFY_MAGIC).then_some((kind, mark))
 }
 
 #[cfg(test)]

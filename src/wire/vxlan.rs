@@ -20,7 +20,7 @@ pub const OVERHEAD_V4: u16 = 20 + 8 + LEN as u16 + 14;
 /// Bytes of the outer headers over IPv6.
 pub const OVERHEAD_V6: u16 = OVERHEAD_V4 + 20;
 
-const FLAG_I: u8 = 0x08;
+const VXLAN_FLAG_I: u8 = 0x08;
 
 /// A VXLAN Network Identifier: 24 bits that name one network on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -80,20 +80,20 @@ pub enum Error {
 /// The header in front of a frame of `vni`; reserved bits are zero.
 pub fn header(vni: Vni) -> [u8; LEN] {
     let [_, a, b, c] = vni.0.to_be_bytes();
-    [FLAG_I, 0, 0, 0, a, b, c, 0]
+    [VXLAN_FLAG_I, 0, 0, 0, a, b, c, 0]
 }
 
 /// The VNI of a datagram that is VXLAN.
 pub fn peek(datagram: &[u8]) -> Option<Vni> {
     let header = datagram.first_chunk::<LEN>()?;
-    (header[0] & FLAG_I != 0).then(|| Vni::from_bytes([header[4], header[5], header[6]]))
+    (header[0] & VXLAN_FLAG_I != 0).then(|| Vni::from_bytes([header[4], header[5], header[6]]))
 }
 
 /// Splits a datagram into its VNI and the inner frame. Reserved bits are
 /// ignored, as RFC 7348 asks of a receiver.
 pub fn parse(datagram: &mut [u8]) -> Result<(Vni, &mut [u8]), Error> {
     let (header, frame) = datagram.split_at_mut_checked(LEN).ok_or(Error::Truncated)?;
-    if header[0] & FLAG_I == 0 {
+    if header[0] & VXLAN_FLAG_I == 0 {
         return Err(Error::NoVni);
     }
     Ok((Vni::from_bytes([header[4], header[5], header[6]]), frame))

@@ -9,7 +9,7 @@ use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::core::names::gateway;
 use crate::core::plan::{Network, Plan, Target};
 use crate::wire::frame::View;
-use crate::wire::readdress::is_partial;
+use crate::wire::nat::is_partial;
 use crate::wire::vnet::Offload;
 use crate::wire::{checksum, partial};
 

@@ -21,7 +21,7 @@ use crate::core::plan::{Network, PortId, Target};
 use crate::wire::frame::{Net, SMALLEST_MTU_V6};
 use crate::wire::mac::Mac;
 use crate::wire::mss;
-use crate::wire::readdress::is_partial;
+use crate::wire::nat::is_partial;
 
 /// DNS queries to the gateway from one container. No resolver sends as many, and a single
 /// container cannot keep the daemon busy.

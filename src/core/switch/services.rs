@@ -8,9 +8,9 @@ use crate::core::balance::{Called, Ends, Packet, Route, Vip};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
 use crate::wire::frame::{Net, View, protocol};
+use crate::wire::nat::{Side, readdress, translate, translate_quoted};
 use crate::wire::partial::looks_partial;
 use crate::wire::quote::Quote;
-use crate::wire::readdress::{Side, readdress, translate, translate_quoted};
 use crate::wire::vxlan::Vni;
 
 impl Inside {

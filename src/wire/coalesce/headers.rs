@@ -6,10 +6,10 @@ use crate::wire::get16;
 use crate::wire::vnet::Kind;
 
 /// IPv6 without extension headers, and full TCP options.
-pub(super) const MAX_HEADERS: usize = View::L3 + 40 + 60;
+pub(super) const MAX_GRO_HEADERS: usize = View::L3 + 40 + 60;
 
 /// The headers of a frame, or a mask for them.
-pub(super) type Headers = [u8; MAX_HEADERS];
+pub(super) type GroHeaders = [u8; MAX_GRO_HEADERS];
 
 /// The different bits of two headers under a mask. 0 if the headers are equal. All three have the same length, of 16
 /// bytes or more.
@@ -29,7 +29,7 @@ pub(super) fn differing(a: &[u8], b: &[u8], mask: &[u8]) -> u128 {
 
 /// The fields that determine a frame's position in its flow.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Segment {
+pub(super) struct GroSegment {
     net: Net,
     pub(super) kind: Kind,
     /// IPv4 identification.
@@ -40,11 +40,11 @@ pub(super) struct Segment {
     pub(super) flags: u8,
 }
 
-impl Segment {
+impl GroSegment {
     /// `None` if the frame can never be coalesced: it has IP options or no payload, TCP flags such as SYN, or a UDP
     /// header without a checksum or with another length than the packet's.
     #[inline(always)]
-    pub(super) fn read(frame: &[u8], view: &View) -> Option<Segment> {
+    pub(super) fn read(frame: &[u8], view: &View) -> Option<GroSegment> {
         let kind = Kind::of(view)?;
         let ip_len = if view.net == Net::V4 { 20 } else { 40 };
         if view.l4 != View::L3 + ip_len || view.payload == view.end {
@@ -58,21 +58,21 @@ impl Segment {
             Kind::Udp if usize::from(get16(transport, 4)) != view.end - view.l4 => return None,
             Kind::Udp => (None, 0),
         };
-        Some(Segment { net: view.net, kind, id, sequence, flags })
+        Some(GroSegment { net: view.net, kind, id, sequence, flags })
     }
 
     /// The mask of the header bits that must be equal in all frames of a super-frame.
     #[inline]
-    pub(super) fn constant(&self) -> &'static Headers {
-        static TCP4: Headers = constant_tcp(CONSTANT_V4, View::L3 + 20);
-        static TCP6: Headers = constant_tcp(CONSTANT_V6, View::L3 + 40);
-        static UDP4: Headers = constant_udp(CONSTANT_V4, View::L3 + 20);
-        static UDP6: Headers = constant_udp(CONSTANT_V6, View::L3 + 40);
+    pub(super) fn header_mask(&self) -> &'static GroHeaders {
+        static TCP4_MASK: GroHeaders = tcp_mask(IPV4_HEADER_MASK, View::L3 + 20);
+        static TCP6_MASK: GroHeaders = tcp_mask(IPV6_HEADER_MASK, View::L3 + 40);
+        static UDP4_MASK: GroHeaders = udp_mask(IPV4_HEADER_MASK, View::L3 + 20);
+        static UDP6_MASK: GroHeaders = udp_mask(IPV6_HEADER_MASK, View::L3 + 40);
         match (self.kind, self.net) {
-            (Kind::Tcp, Net::V6) => &TCP6,
-            (Kind::Tcp, _) => &TCP4,
-            (Kind::Udp, Net::V6) => &UDP6,
-            (Kind::Udp, _) => &UDP4,
+            (Kind::Tcp, Net::V6) => &TCP6_MASK,
+            (Kind::Tcp, _) => &TCP4_MASK,
+            (Kind::Udp, Net::V6) => &UDP6_MASK,
+            (Kind::Udp, _) => &UDP4_MASK,
         }
     }
 }
@@ -88,23 +88,23 @@ fn read_tcp(tcp: &[u8]) -> Option<(Option<u32>, u8)> {
 }
 
 /// All but length, identification and checksum.
-const CONSTANT_V4: Headers = without(without([0xff; MAX_HEADERS], View::L3 + 2, 4), View::L3 + 10, 2);
+const IPV4_HEADER_MASK: GroHeaders = without(without([0xff; MAX_GRO_HEADERS], View::L3 + 2, 4), View::L3 + 10, 2);
 /// All but the length.
-const CONSTANT_V6: Headers = without([0xff; MAX_HEADERS], View::L3 + 4, 2);
+const IPV6_HEADER_MASK: GroHeaders = without([0xff; MAX_GRO_HEADERS], View::L3 + 4, 2);
 
 /// All but sequence number, FIN, PSH and checksum.
-const fn constant_tcp(network: Headers, l4: usize) -> Headers {
+const fn tcp_mask(network: GroHeaders, l4: usize) -> GroHeaders {
     let mut mask = without(without(network, l4 + 4, 4), l4 + 16, 2);
     mask[l4 + 13] = !(PSH | FIN);
     mask
 }
 
 /// All but length and checksum.
-const fn constant_udp(network: Headers, l4: usize) -> Headers {
+const fn udp_mask(network: GroHeaders, l4: usize) -> GroHeaders {
     without(network, l4 + 4, 4)
 }
 
-const fn without(mut mask: Headers, at: usize, len: usize) -> Headers {
+const fn without(mut mask: GroHeaders, at: usize, len: usize) -> GroHeaders {
     let mut i = at;
     while i < at + len {
         mask[i] = 0;

@@ -212,9 +212,9 @@ fn big_tcp_joins_past_push_and_short_segments_until_fin() {
 #[test]
 fn big_tcp_has_limits_and_is_for_full_sized_tcp_segments() {
     let tcp = |len| Packet::tcp(&vec![7; len]);
-    for (first, len, most) in [
+    for (first, len, max) in [
         (tcp(1_400), 1_400, 357),
-        (tcp(1_400), 1, MAX_BIG_SEGMENTS),
+        (tcp(1_400), 1, MAX_BIG_TCP_SEGMENTS),
         (tcp(999), 999, MAX_SEGMENTS),
         (Packet::udp(&[7; 1_400]), 1_400, 46),
     ] {
@@ -224,7 +224,7 @@ fn big_tcp_has_limits_and_is_for_full_sized_tcp_segments() {
         while append(&mut flow, &packet) == Append::Joined {
             packet = next(&packet);
         }
-        assert_eq!(flow.segments, most, "{len} bytes each");
+        assert_eq!(flow.segments, max, "{len} bytes each");
     }
 }
 
@@ -287,7 +287,7 @@ fn push_fin_and_a_short_one_end_the_train() {
 
 #[test]
 fn trains_are_of_64_segments_and_65535_bytes_at_most() {
-    for (v6, len, most) in [(false, 1_000, 64), (true, 1, 64), (false, 1_460, 44), (true, 1_440, 45)] {
+    for (v6, len, max) in [(false, 1_000, 64), (true, 1, 64), (false, 1_460, 44), (true, 1_440, 45)] {
         let mut packet = Packet { v6, ..Packet::tcp(&vec![7; len]) };
         let mut frame = packet.build(Sum::Complete);
         let view = View::parse(&frame).unwrap();
@@ -301,7 +301,7 @@ fn trains_are_of_64_segments_and_65535_bytes_at_most() {
                 break;
             }
         }
-        assert_eq!(count, most, "{len} bytes each");
+        assert_eq!(count, max, "{len} bytes each");
         flow.finish(&mut frame);
         frame.resize(view.payload + count * len, 0);
         assert_eq!(View::parse(&frame).unwrap().end, frame.len());

@@ -12,8 +12,8 @@ use crate::core::plan::Target;
 use crate::core::switch::arrival::{Arrival, Verdict};
 use crate::core::switch::router::rewrite;
 use crate::core::switch::services::{readdress_both, turn_back};
+use crate::wire::nat::{Side, translate, translate_quoted};
 use crate::wire::quote::Quote;
-use crate::wire::readdress::{Side, translate, translate_quoted};
 use crate::wire::vnet::Offload;
 
 impl Translator<'_> {

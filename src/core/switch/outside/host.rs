@@ -14,7 +14,7 @@ use crate::core::plan::{PortId, Target};
 use crate::core::switch::arrival::{Arrival, Verdict};
 use crate::wire::frame::tcp::RST;
 use crate::wire::frame::{View, protocol};
-use crate::wire::readdress::{Side, is_partial, translate};
+use crate::wire::nat::{Side, is_partial, translate};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 

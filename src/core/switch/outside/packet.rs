@@ -12,7 +12,7 @@ use crate::core::switch::arrival::Arrival;
 use crate::core::switch::icmp::{self, Seen};
 use crate::core::switch::router::rewrite;
 use crate::wire::frame::{Net, View, protocol};
-use crate::wire::readdress::{Side, translate};
+use crate::wire::nat::{Side, translate};
 use crate::wire::vnet::{self, Offload};
 use crate::wire::vxlan::Vni;
 

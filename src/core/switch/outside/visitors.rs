@@ -9,8 +9,8 @@ use crate::core::conntrack::{Ends, Segment};
 use crate::core::drops::Reason;
 use crate::core::plan::Target;
 use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::wire::nat::{Side, translate};
 use crate::wire::partial::looks_partial;
-use crate::wire::readdress::{Side, translate};
 
 impl Translator<'_> {
     /// Accepts a packet that another host has routed here, or returns its verdict. External clients and containers of

@@ -8,8 +8,8 @@ use crate::core::edge::message::{Container, Failure, Order, Origin, Report};
 use crate::core::edge::{EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
 use crate::core::group::Group;
 use crate::core::plan::{Entrance, Exit, Rules};
+use crate::wire::nat::{Side, readdress, translate};
 use crate::wire::partial::{is_complete, looks_partial};
-use crate::wire::readdress::{Side, readdress, translate};
 use crate::wire::testing::{Packet, Sum, flag};
 
 const EDGE: PortId = PortId(4);

@@ -8,8 +8,8 @@ use crate::core::edge::message::{Order, Origin, Report};
 use crate::core::edge::{Flow, HOST_MAC, HOST_NEXT_HOP_MAC, HOST_TTL, INCOMING, PORT};
 use crate::core::plan::Rules;
 use crate::core::plan::{Entrance, Exit};
+use crate::wire::nat::{Side, translate};
 use crate::wire::quote::Quote;
-use crate::wire::readdress::{Side, translate};
 use crate::wire::testing::{Packet, Sum, flag};
 
 mod moved_hosts;
