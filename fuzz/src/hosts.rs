@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::core::cluster::entry::{NodeId, Secret};
+use crate::core::cluster::entry::{ClusterSecret, NodeId};
 use crate::core::group::Group;
 use crate::core::seal::cipher::{Backend, Suite};
 use crate::core::seal::{Config, Offer, Peer, Seal};
@@ -74,7 +74,7 @@ impl Hosts {
                 vtep: vtep(other),
                 wanted: true,
             }],
-            keys: BTreeMap::from([(7, Secret([42; 32]))]),
+            keys: BTreeMap::from([(7, ClusterSecret([42; 32]))]),
             primary: 7,
             port: 4789,
         };

@@ -3,13 +3,13 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::cluster::entry::Entry;
+use vxmesh_fuzz::core::cluster::entry::SignedEntry;
 use vxmesh_fuzz::core::cluster::secret::identity::verify;
 
 fuzz_target!(|input: &[u8]| {
-    let Ok(entry) = postcard::from_bytes::<Entry>(input) else { return };
+    let Ok(entry) = postcard::from_bytes::<SignedEntry>(input) else { return };
     let bytes = postcard::to_stdvec(&entry).expect("it was read");
-    let again: Entry = postcard::from_bytes(&bytes).expect("it was written");
+    let again: SignedEntry = postcard::from_bytes(&bytes).expect("it was written");
     assert_eq!(again, entry);
     assert_eq!(verify(&again), verify(&entry));
 });

@@ -5,22 +5,24 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::cluster::entry::{NodeId, Secret};
-use vxmesh_fuzz::core::cluster::secret::envelope::{DatagramRefusal, OVERHEAD, Opener, Sealer};
+use vxmesh_fuzz::core::cluster::entry::{ClusterSecret, NodeId};
+use vxmesh_fuzz::core::cluster::secret::envelope::{
+    DatagramRefusal, ENVELOPE_OVERHEAD, EnvelopeOpener, EnvelopeSealer,
+};
 use vxmesh_fuzz::core::cluster::secret::ring::KeyRing;
 
 const NODE: NodeId = NodeId([1; 32]);
 
 fuzz_target!(|input: &[u8]| {
-    let ring = KeyRing::new(7, Secret([42; 32]));
-    let mut opener = Opener::default();
+    let ring = KeyRing::new(7, ClusterSecret([42; 32]));
+    let mut opener = EnvelopeOpener::default();
     let mut strange = input.to_vec();
     assert!(opener.open(&ring, &mut strange).is_err());
     assert_eq!(strange, input);
 
     let Some((which, plaintext)) = input.split_first_chunk::<2>() else { return };
-    let sealed = Sealer::new(NODE, [5; 16]).seal(&ring, plaintext).expect("counters are left");
-    assert_eq!(sealed.len(), plaintext.len() + OVERHEAD);
+    let sealed = EnvelopeSealer::new(NODE, [5; 16]).seal(&ring, plaintext).expect("counters are left");
+    assert_eq!(sealed.len(), plaintext.len() + ENVELOPE_OVERHEAD);
     let mut flipped = sealed.clone();
     let bit = usize::from(u16::from_be_bytes(*which)) % (flipped.len() * 8);
     flipped[bit / 8] ^= 1 << (bit % 8);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::balance::Scheduler;
-use vxmesh_fuzz::core::cluster::entry::{Body, Extension, Key, Realm, Version};
-use vxmesh_fuzz::core::cluster::rpc::Request;
+use vxmesh_fuzz::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, Realm};
+use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
 use vxmesh_fuzz::core::ipam::Pool;
 use vxmesh_fuzz::core::tables::{
     Allocator, EndpointBody, Id, MOST_ALLOWED, MOST_PORTS, Mode, NetworkBody, ServiceBody,
@@ -32,15 +32,15 @@ fuzz_target!(|input: &[u8]| {
         0 => (Some(peer.id()), Realm::Network(NETWORK), ENDPOINT),
         _ => (None, Realm::Cluster, SERVICE),
     };
-    let extension = Extension { owner, realm, kind: (*kind).into(), id };
+    let extension = ExtensionKey { owner, realm, kind: (*kind).into(), id };
     let entries = [
-        (Key::Network(NETWORK), Body::Network(network())),
-        (Key::Service(SERVICE), Body::Service(service())),
-        (Key::Endpoint(peer.id(), NETWORK, ENDPOINT), Body::Endpoint(endpoint())),
-        (Key::Extension(extension), Body::Extension(content.to_vec())),
+        (EntryKey::Network(NETWORK), EntryBody::Network(network())),
+        (EntryKey::Service(SERVICE), EntryBody::Service(service())),
+        (EntryKey::Endpoint(peer.id(), NETWORK, ENDPOINT), EntryBody::Endpoint(endpoint())),
+        (EntryKey::Extension(extension), EntryBody::Extension(content.to_vec())),
     ];
-    let entries = entries.map(|(key, body)| peer.sign_entry(key, Version(3), Some(body))).to_vec();
-    let request = Request::Exchange { entries, want: Vec::new() };
+    let entries = entries.map(|(key, body)| peer.sign_entry(key, EntryVersion(3), Some(body))).to_vec();
+    let request = RpcRequest::Exchange { entries, want: Vec::new() };
     host.machine.request(Duration::from_secs(1), peer.id(), request);
     go_on(&mut host);
     host.tables.openings(&[]);

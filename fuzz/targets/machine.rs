@@ -7,11 +7,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::cluster::entry::{Key, NodeId, Secret, Version};
-use vxmesh_fuzz::core::cluster::machine::Machine;
-use vxmesh_fuzz::core::cluster::rpc::Request;
-use vxmesh_fuzz::core::cluster::secret::envelope::Sealer;
+use vxmesh_fuzz::core::cluster::entry::{ClusterSecret, EntryKey, EntryVersion, NodeId};
+use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
+use vxmesh_fuzz::core::cluster::secret::envelope::EnvelopeSealer;
 use vxmesh_fuzz::core::cluster::secret::ring::KeyRing;
+use vxmesh_fuzz::core::cluster::state::ClusterState;
 use vxmesh_fuzz::core::node::{Errand, Host};
 use vxmesh_fuzz::core::tables::NewNetwork;
 use vxmesh_fuzz::member::{KEY, cluster, go_on};
@@ -23,18 +23,18 @@ fuzz_target!(|input: &[u8]| {
     let before: Vec<_> = mine(&host.machine, own);
     let now = Duration::from_secs(1);
     if way % 2 == 0 {
-        let ring = KeyRing::new(1, Secret(KEY));
-        let sealed = Sealer::new(other, [5; 16]).seal(&ring, bytes);
+        let ring = KeyRing::new(1, ClusterSecret(KEY));
+        let sealed = EnvelopeSealer::new(other, [5; 16]).seal(&ring, bytes);
         host.machine.datagram(now, &mut sealed.expect("counters are left"));
-    } else if let Ok((request, [])) = postcard::take_from_bytes::<Request>(bytes) {
+    } else if let Ok((request, [])) = postcard::take_from_bytes::<RpcRequest>(bytes) {
         // Only these requests change the host's own entries.
         let trade = matches!(
             request,
-            Request::Share { .. }
-                | Request::Promise { .. }
-                | Request::Vote { .. }
-                | Request::Ranges(_)
-                | Request::Leave(_)
+            RpcRequest::Share { .. }
+                | RpcRequest::Promise { .. }
+                | RpcRequest::Vote { .. }
+                | RpcRequest::Ranges(_)
+                | RpcRequest::Leave(_)
         );
         host.machine.request(now, other, request);
         if trade {
@@ -57,7 +57,7 @@ fn command(host: &mut Host) {
 }
 
 /// The entries that only this host may write.
-fn mine(machine: &Machine, me: NodeId) -> Vec<(Key, Version)> {
+fn mine(machine: &ClusterState, me: NodeId) -> Vec<(EntryKey, EntryVersion)> {
     let own = machine.replica().entries().filter(|e| e.key.owner() == Some(me));
     own.map(|e| (e.key, e.version)).collect()
 }

@@ -4,19 +4,19 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::cluster::secret::identity::Identity;
-use vxmesh_fuzz::core::cluster::secret::noise::{Handshake, Kind, opening};
-use vxmesh_fuzz::core::cluster::secret::session::{Frames, Session};
-use vxmesh_fuzz::core::cluster::secret::token::{Tag, Token};
+use vxmesh_fuzz::core::cluster::secret::identity::NodeIdentity;
+use vxmesh_fuzz::core::cluster::secret::noise::{HandshakeKind, RpcHandshake, opening};
+use vxmesh_fuzz::core::cluster::secret::session::{NoiseFrameReader, RpcSession};
+use vxmesh_fuzz::core::cluster::secret::token::{ClusterTag, JoinToken};
 
-const TAG: Tag = Tag(*b"mesh1");
+const TAG: ClusterTag = ClusterTag(*b"mesh1");
 
 fuzz_target!(|input: &[u8]| {
     let Some((kind, bytes)) = input.split_first() else { return };
-    let me = Identity::from_seed(&[2; 32]);
+    let me = NodeIdentity::from_seed(&[2; 32]);
     let mut responder = match opening(*kind) {
-        Some(Kind::Member) => Handshake::respond_member(&me, TAG, &[12; 32]),
-        Some(Kind::Join) => Handshake::respond_join(&me, &Token::new([7; 32], TAG), &[12; 32]),
+        Some(HandshakeKind::Member) => RpcHandshake::respond_member(&me, TAG, &[12; 32]),
+        Some(HandshakeKind::Join) => RpcHandshake::respond_join(&me, &JoinToken::new([7; 32], TAG), &[12; 32]),
         None => return after_handshake(&me, bytes),
     };
     let Some(message) = bytes.get(..responder.awaits()) else { return };
@@ -27,8 +27,8 @@ fuzz_target!(|input: &[u8]| {
     }
 });
 
-fn after_handshake(me: &Identity, bytes: &[u8]) {
-    let mut frames = Frames::default();
+fn after_handshake(me: &NodeIdentity, bytes: &[u8]) {
+    let mut frames = NoiseFrameReader::default();
     let (mut rest, mut again) = (bytes, Vec::new());
     let refused = loop {
         match frames.push(&mut rest) {
@@ -56,10 +56,10 @@ fn after_handshake(me: &Identity, bytes: &[u8]) {
     }
 }
 
-fn pair(me: &Identity) -> (Session, Session) {
-    let peer = Identity::from_seed(&[1; 32]);
-    let mut a = Handshake::initiate_member(&peer, &me.exchange_public(), TAG, &[11; 32]);
-    let mut b = Handshake::respond_member(me, TAG, &[12; 32]);
+fn pair(me: &NodeIdentity) -> (RpcSession, RpcSession) {
+    let peer = NodeIdentity::from_seed(&[1; 32]);
+    let mut a = RpcHandshake::initiate_member(&peer, &me.exchange_public(), TAG, &[11; 32]);
+    let mut b = RpcHandshake::respond_member(me, TAG, &[12; 32]);
     b.read(&a.write().expect("first")).expect("the right keys");
     a.read(&b.write().expect("second")).expect("the right keys");
     (a.into_session().expect("finished"), b.into_session().expect("finished"))

@@ -2,11 +2,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::cluster::secret::token::Token;
+use vxmesh_fuzz::core::cluster::secret::token::JoinToken;
 
 fuzz_target!(|input: &[u8]| {
     let Ok(text) = str::from_utf8(input) else { return };
-    match Token::parse(text) {
+    match JoinToken::parse(text) {
         Ok(token) => assert!(text.to_ascii_lowercase().contains(&*token.reveal())),
         Err(error) => assert!(!error.to_string().is_empty()),
     }

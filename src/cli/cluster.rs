@@ -14,7 +14,7 @@ use super::output::{self, Format, FormatArg, row};
 use super::parse;
 use crate::api;
 use crate::client::{Client, path};
-use crate::core::cluster::secret::token::{Tag, Token as Secret, TokenError};
+use crate::core::cluster::secret::token::{ClusterTag, JoinToken as Secret, TokenError};
 use crate::host::text;
 
 /// Set up, join and leave a cluster
@@ -227,7 +227,7 @@ impl Token {
 fn new_token() -> anyhow::Result<String> {
     let (mut secret, mut tag) = ([0; 32], [0; 5]);
     getrandom::fill(&mut secret).and_then(|()| getrandom::fill(&mut tag))?;
-    Ok(Secret::new(secret, Tag(tag)).reveal().to_string())
+    Ok(Secret::new(secret, ClusterTag(tag)).reveal().to_string())
 }
 
 fn rotate_key(client: &Client, output: &FormatArg) -> anyhow::Result<()> {

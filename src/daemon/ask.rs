@@ -4,19 +4,24 @@ use std::io;
 use std::net::SocketAddr;
 
 use super::state::Shared;
-use crate::core::cluster::entry::Entry;
-use crate::core::cluster::rpc::{Request, Response};
-use crate::core::cluster::secret::token::Token;
+use crate::core::cluster::entry::SignedEntry;
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::token::JoinToken;
 use crate::host::stream;
 
 impl Shared {
     /// The cluster's join token.
-    pub(super) fn token(&self) -> Option<Token> {
+    pub(super) fn token(&self) -> Option<JoinToken> {
         self.lock().token()
     }
 
     /// Sends a request to a member. First waits until every entry that the request may reveal is on disk.
-    pub(super) async fn ask(&self, exchange: &[u8; 32], at: SocketAddr, request: &Request) -> io::Result<Response> {
+    pub(super) async fn ask(
+        &self,
+        exchange: &[u8; 32],
+        at: SocketAddr,
+        request: &RpcRequest,
+    ) -> io::Result<RpcResponse> {
         let (identity, tag) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.cluster.tag)
@@ -24,8 +29,8 @@ impl Shared {
         if !tells_nothing(request) {
             self.stored().await.map_err(io::Error::other)?;
         }
-        let joins = |entries: &[Entry]| entries.first().is_some_and(|e| e.author == identity.id());
-        if let Request::Join { entries, .. } = request
+        let joins = |entries: &[SignedEntry]| entries.first().is_some_and(|e| e.author == identity.id());
+        if let RpcRequest::Join { entries, .. } = request
             && joins(entries)
             && let Some(token) = self.token()
         {
@@ -36,6 +41,6 @@ impl Shared {
 }
 
 /// Whether neither the request nor its response reveals this node's entries.
-pub(super) fn tells_nothing(request: &Request) -> bool {
-    request.is_without_entries() || matches!(request, Request::Digests { .. } | Request::Detach { .. })
+pub(super) fn tells_nothing(request: &RpcRequest) -> bool {
+    request.is_without_entries() || matches!(request, RpcRequest::Digests { .. } | RpcRequest::Detach { .. })
 }

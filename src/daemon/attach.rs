@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use super::Control;
 use super::state::{State, new_id};
 use crate::api::{self, Sandbox};
-use crate::core::cluster::replica::MAX_CONTAINER_ID;
+use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
 use crate::core::group::Group;
 use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
@@ -327,10 +327,10 @@ fn check_options_of_machines(request: &api::Attach) -> Result<(), Error> {
 }
 
 fn check_container_id(id: Option<&str>) -> Result<(), Error> {
-    match id.filter(|id| id.len() > MAX_CONTAINER_ID || id.chars().any(char::is_control)) {
+    match id.filter(|id| id.len() > MAX_CONTAINER_ID_LEN || id.chars().any(char::is_control)) {
         None => Ok(()),
         Some(id) => Err(Error::invalid(format!(
-            "{id:?} cannot be a container's id: give at most {MAX_CONTAINER_ID} printable bytes"
+            "{id:?} cannot be a container's id: give at most {MAX_CONTAINER_ID_LEN} printable bytes"
         ))),
     }
 }

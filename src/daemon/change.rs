@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::state::{Batch, Before, Journal, Progress, Shared, State, locked, random};
-use crate::core::cluster::entry::Key;
+use crate::core::cluster::entry::EntryKey;
 use crate::host::error::Error;
 
 /// How often entries received from peers are flushed to disk.
@@ -95,7 +95,7 @@ impl Shared {
         let changes = state.host.follow(self.now());
         let own = state.host.has_made(&changes) || state.journal.writes_anew();
         state.cluster.logged.note(&state.host.machine, &changes.entries);
-        let of_peers = |key: &Key| matches!(key, Key::Member(_) | Key::Secret(_) | Key::Node(_));
+        let of_peers = |key: &EntryKey| matches!(key, EntryKey::Member(_) | EntryKey::Secret(_) | EntryKey::Node(_));
         if std::mem::take(&mut state.host.stale) {
             self.publish(state);
         } else if changes.entries.iter().any(of_peers) {

@@ -1,6 +1,6 @@
 //! Detaches an endpoint on any node of the cluster.
 //!
-//! The node that has the interface does the work. Any other node sends it a [`Request::Detach`], and waits until the
+//! The node that has the interface does the work. Any other node sends it a [`RpcRequest::Detach`], and waits until the
 //! endpoint's entry disappears from its own replica.
 
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::Control;
 use super::drain::patience;
 use super::state::State;
 use crate::core::Now;
-use crate::core::cluster::entry::{Key, NodeId};
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{Endpoint, Holder, Id, Refusal};
 use crate::host::error::{Error, blocking};
 
@@ -133,10 +133,10 @@ impl Control {
     async fn detach_there(&self, remote: &Remote, drain: Option<u32>) -> Result<(), Error> {
         let contact = self.lock().host.machine.contact(&remote.node);
         let Some((exchange, at)) = contact else { return Err(remote.is_away()) };
-        let request = Request::Detach { endpoint: remote.id, drain };
+        let request = RpcRequest::Detach { endpoint: remote.id, drain };
         match self.ask(&exchange, at, &request).await {
-            Ok(Response::Done) => self.await_detached(remote).await,
-            Ok(Response::Refused(why)) => {
+            Ok(RpcResponse::Done) => self.await_detached(remote).await,
+            Ok(RpcResponse::Refused(why)) => {
                 Err(Error::conflict(format!("host {} does not detach endpoint {}: {why}", remote.host, remote.name)))
             }
             _ => Err(remote.is_away()),
@@ -145,7 +145,7 @@ impl Control {
 
     /// Waits until the endpoint's entry is gone from the local replica.
     async fn await_detached(&self, remote: &Remote) -> Result<(), Error> {
-        let key = Key::Endpoint(remote.node, remote.network, remote.id);
+        let key = EntryKey::Endpoint(remote.node, remote.network, remote.id);
         let end = Instant::now() + remote.patience + MARGIN;
         while Instant::now() < end {
             {
@@ -166,18 +166,18 @@ impl Control {
         )))
     }
 
-    /// Handles a peer's [`Request::Detach`]. Responds when the endpoint is gone, or when its drain has begun. A later
+    /// Handles a peer's [`RpcRequest::Detach`]. Responds when the endpoint is gone, or when its drain has begun. A later
     /// request replaces the drain timeout.
-    pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> Response {
+    pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> RpcResponse {
         let begun = self.clone();
         let patience = match blocking(move || begun.begin_drain(&id, drain)).await {
             Ok(Some(patience)) => patience,
-            Ok(None) => return Response::Done,
-            Err(why) => return Response::Refused(why.to_string()),
+            Ok(None) => return RpcResponse::Done,
+            Err(why) => return RpcResponse::Refused(why.to_string()),
         };
         let end = self.clone().end_drain(id, patience);
         self.drains.replace_task(id, self.runtime.spawn(end).abort_handle());
-        Response::Done
+        RpcResponse::Done
     }
 }
 

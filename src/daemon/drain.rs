@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 use super::health::set_standing;
 use super::state::{Shared, State, locked};
 use crate::core::balance::Standing;
-use crate::core::cluster::entry::{Key, NodeId};
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{Endpoint, Id};
 use crate::host::error::blocking;
 
@@ -88,7 +88,7 @@ impl Drains {
         let ask = async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
         for (node, answer) in join_all(contacts.into_iter().map(ask)).await {
             match answer {
-                Ok(Response::Flows(0)) => {
+                Ok(RpcResponse::Flows(0)) => {
                     done.insert(node);
                 }
                 _ => all = false,
@@ -116,14 +116,14 @@ impl Drains {
         blocking(ask_workers).await.unwrap_or_default()
     }
 
-    /// Handles a peer's [`Request::Drain`]. The request's entries have already been applied to the tables.
-    pub(super) async fn answer(&self, peer: NodeId, id: Id, reset: bool) -> Response {
+    /// Handles a peer's [`RpcRequest::Drain`]. The request's entries have already been applied to the tables.
+    pub(super) async fn answer(&self, peer: NodeId, id: Id, reset: bool) -> RpcResponse {
         let holder = self.shared.lock().host.remote_nodes.get(&id).copied();
         match holder {
-            Some(holder) if holder == peer => Response::Flows(self.flows_to(&id, reset).await),
-            Some(_) => Response::Refused("another host holds that endpoint".to_owned()),
+            Some(holder) if holder == peer => RpcResponse::Flows(self.flows_to(&id, reset).await),
+            Some(_) => RpcResponse::Refused("another host holds that endpoint".to_owned()),
             // The endpoint is unknown here, or hidden, so this host sends nothing to it.
-            None => Response::Flows(0),
+            None => RpcResponse::Flows(0),
         }
     }
 }
@@ -137,14 +137,14 @@ pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
 }
 
 /// `None` while writes to the disk fail, since the request carries an entry that may not be stored.
-fn request(state: &State, endpoint: &Endpoint, reset: bool) -> Option<Request> {
+fn request(state: &State, endpoint: &Endpoint, reset: bool) -> Option<RpcRequest> {
     let machine = &state.host.machine;
     if machine.store_failed() {
         return None;
     }
     let (network, id) = (endpoint.network, endpoint.id);
-    let entry = machine.replica().entry(&Key::Endpoint(machine.me(), network, id))?.clone();
-    Some(Request::Drain { entries: vec![entry], endpoint: id, reset })
+    let entry = machine.replica().entry(&EntryKey::Endpoint(machine.me(), network, id))?.clone();
+    Some(RpcRequest::Drain { entries: vec![entry], endpoint: id, reset })
 }
 
 /// The other live members but those in `done`, each with its public key and address.

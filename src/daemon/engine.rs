@@ -16,7 +16,7 @@ pub use self::gateway::WantedPort;
 use super::Control;
 use super::state::State;
 use crate::core::balance::Standing;
-use crate::core::cluster::entry::Node;
+use crate::core::cluster::entry::NodeBody;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service};
 use crate::host::error::Error;
@@ -148,7 +148,7 @@ impl Control {
     /// The names and addresses of the cluster's hosts.
     pub fn member_names(&self) -> BTreeSet<String> {
         let state = self.lock();
-        let names = |n: &Node| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()];
+        let names = |n: &NodeBody| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()];
         state.nodes().flat_map(names).collect()
     }
 

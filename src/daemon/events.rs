@@ -18,7 +18,7 @@ use super::Control;
 use super::cluster::verbs::find_node;
 use super::state::locked;
 use crate::api;
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::host::error::Error;
 
 const MOST: usize = 1000;
@@ -103,15 +103,15 @@ impl Control {
         events
     }
 
-    /// Handles a peer's [`Request::Events`].
-    pub(super) async fn tell_events(&self, after: Option<u64>) -> Response {
+    /// Handles a peer's [`RpcRequest::Events`].
+    pub(super) async fn tell_events(&self, after: Option<u64>) -> RpcResponse {
         let events = match (after, WAITING.try_acquire()) {
             (Some(after), Ok(_permit)) => EVENTS.wait(after, PATIENCE_FOR_HOSTS).await,
             (after, _) => EVENTS.after(after.unwrap_or_default()),
         };
         match serde_json::to_string(&events) {
-            Ok(json) => Response::Events(json),
-            Err(e) => Response::Refused(format!("the events cannot be written as JSON: {e}")),
+            Ok(json) => RpcResponse::Events(json),
+            Err(e) => RpcResponse::Refused(format!("the events cannot be written as JSON: {e}")),
         }
     }
 
@@ -127,10 +127,10 @@ impl Control {
             return Ok(self.events(after).await);
         }
         let (exchange, at) = contact.ok_or_else(|| silent("it is down"))?;
-        let answer = self.ask(&exchange, at, &Request::Events { after }).await;
+        let answer = self.ask(&exchange, at, &RpcRequest::Events { after }).await;
         match answer.map_err(silent)? {
-            Response::Events(json) => read_answer(&json, &name),
-            Response::Refused(why) => Err(silent(why)),
+            RpcResponse::Events(json) => read_answer(&json, &name),
+            RpcResponse::Refused(why) => Err(silent(why)),
             _ => Err(silent("it answers something else: run the same version on all hosts")),
         }
     }

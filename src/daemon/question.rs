@@ -9,20 +9,20 @@ use super::state::Shared;
 pub(super) use crate::api::{Question, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::release::Release;
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::host::error::Error;
 
 impl UnderlayAnswer {
-    pub(super) fn of(response: &Response) -> Option<UnderlayAnswer> {
-        let Response::Answer(json) = response else { return None };
+    pub(super) fn of(response: &RpcResponse) -> Option<UnderlayAnswer> {
+        let RpcResponse::Answer(json) = response else { return None };
         serde_json::from_slice(json.as_bytes()).ok()
     }
 }
 
 impl Question {
-    pub(super) fn underlay(call_back: bool) -> Request {
+    pub(super) fn underlay(call_back: bool) -> RpcRequest {
         // Serializing a variant with one bool cannot fail.
-        Request::Question(serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default())
+        RpcRequest::Question(serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default())
     }
 
     /// The query's timeout. A slow node must not delay the results of all others.
@@ -54,10 +54,10 @@ impl Shared {
         if release == Release::FIRST {
             return Err(format!("host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"));
         }
-        let request = Request::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
+        let request = RpcRequest::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
         match timeout(question.patience(), self.ask(&exchange, at, &request)).await {
-            Ok(Ok(Response::Answer(json))) => Ok(json),
-            Ok(Ok(Response::Refused(why))) => Err(why),
+            Ok(Ok(RpcResponse::Answer(json))) => Ok(json),
+            Ok(Ok(RpcResponse::Refused(why))) => Err(why),
             _ => Err(silent()),
         }
     }

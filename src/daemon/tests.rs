@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::server::Socket;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::rpc::Response;
+use crate::core::cluster::rpc::RpcResponse;
 use crate::core::ipam::Pool;
 use crate::core::tables::{Id, Network, Service};
 use crate::host::config::{Options, Settings};
@@ -285,10 +285,10 @@ async fn only_the_host_that_holds_an_endpoint_drains_it() {
     let [holder, other] = [NodeId([1; 32]), NodeId([2; 32])];
     control.lock().host.remote_nodes.insert(Id([7; 32]), holder);
     for reset in [false, true] {
-        assert_eq!(control.drains.answer(holder, Id([7; 32]), reset).await, Response::Flows(0));
+        assert_eq!(control.drains.answer(holder, Id([7; 32]), reset).await, RpcResponse::Flows(0));
         let refused = control.drains.answer(other, Id([7; 32]), reset).await;
-        assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
-        assert_eq!(control.drains.answer(other, Id([8; 32]), reset).await, Response::Flows(0), "unknown");
+        assert!(matches!(refused, RpcResponse::Refused(_)), "{refused:?}");
+        assert_eq!(control.drains.answer(other, Id([8; 32]), reset).await, RpcResponse::Flows(0), "unknown");
     }
 }
 

@@ -20,12 +20,12 @@ use serde::de::DeserializeOwned;
 
 use super::error::{Error, failed};
 use super::flows;
-use crate::core::cluster::entry::{Body, Entry, Key, Node, NodeId};
+use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
 
 /// A table of JSON records by id.
 pub type Table = TableDefinition<'static, &'static str, &'static [u8]>;
 
-/// The cluster's [`Entry`]s by their keys: networks, endpoints and everything else that hosts
+/// The cluster's [`SignedEntry`]s by their keys: networks, endpoints and everything else that hosts
 /// gossip. Keys and values are postcard.
 const ENTRIES: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("entries");
 /// [`Attachment`](crate::core::node::Attachment) by endpoint id.
@@ -152,7 +152,7 @@ impl Store {
     }
 
     /// All entries, in the order of their keys' bytes.
-    pub fn entries(&self) -> Result<Vec<Entry>, Error> {
+    pub fn entries(&self) -> Result<Vec<SignedEntry>, Error> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(unread)?;
             let records = transaction.open_table(ENTRIES).map_err(unread)?;
@@ -166,8 +166,8 @@ impl Store {
     }
 
     /// The nodes' descriptions of themselves. Reads no other entries, of which there can be megabytes.
-    pub(crate) fn nodes(&self) -> Result<Vec<(NodeId, Node)>, Error> {
-        let key = |byte| postcard::to_allocvec(&Key::Node(NodeId([byte; 32]))).map_err(unread);
+    pub(crate) fn nodes(&self) -> Result<Vec<(NodeId, NodeBody)>, Error> {
+        let key = |byte| postcard::to_allocvec(&EntryKey::Node(NodeId([byte; 32]))).map_err(unread);
         let (first, last) = (key(0)?, key(u8::MAX)?);
         self.with(|database| {
             let transaction = database.begin_read().map_err(unread)?;
@@ -175,8 +175,8 @@ impl Store {
             let mut out = Vec::new();
             for record in records.range(first.as_slice()..=last.as_slice()).map_err(unread)? {
                 let (_, value) = record.map_err(unread)?;
-                let entry: Entry = postcard::from_bytes(value.value()).map_err(unread)?;
-                if let (Key::Node(id), Some(Body::Node(node))) = (entry.key, entry.body) {
+                let entry: SignedEntry = postcard::from_bytes(value.value()).map_err(unread)?;
+                if let (EntryKey::Node(id), Some(EntryBody::Node(node))) = (entry.key, entry.body) {
                     out.push((id, node));
                 }
             }
@@ -221,8 +221,8 @@ impl Changes<'_> {
         Ok(())
     }
 
-    pub fn put_entry(&self, entry: &Entry) -> Result<(), Error> {
-        if let Key::Extension(_) = entry.key {
+    pub fn put_entry(&self, entry: &SignedEntry) -> Result<(), Error> {
+        if let EntryKey::Extension(_) = entry.key {
             self.raise_format(WITH_EXTENSIONS, "0.2")?;
         }
         let key = postcard::to_allocvec(&entry.key).map_err(unwritten)?;
@@ -239,7 +239,7 @@ impl Changes<'_> {
     }
 
     /// Deletes an entry; it need not exist.
-    pub fn delete_entry(&self, key: &Key) -> Result<(), Error> {
+    pub fn delete_entry(&self, key: &EntryKey) -> Result<(), Error> {
         let key = postcard::to_allocvec(key).map_err(unwritten)?;
         let mut table = self.0.open_table(ENTRIES).map_err(unwritten)?;
         table.remove(key.as_slice()).map_err(unwritten)?;
@@ -377,8 +377,8 @@ fn lock_soon(file: &File) -> Result<(), TryLockError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::cluster::entry::{Body, Extension, Realm, Secret, Version};
-    use crate::core::cluster::secret::identity::Identity;
+    use crate::core::cluster::entry::{ClusterSecret, EntryBody, EntryVersion, ExtensionKey, Realm};
+    use crate::core::cluster::secret::identity::NodeIdentity;
     use crate::core::tables::Id;
 
     #[test]
@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn earlier_versions_can_read_the_state_until_it_has_an_extension() {
         let dir = tempfile::tempdir().unwrap();
-        let identity = Identity::from_seed(&[1; 32]);
+        let identity = NodeIdentity::from_seed(&[1; 32]);
         let format = |store: &Store| {
             let mut format = Vec::new();
             store
@@ -426,16 +426,16 @@ mod tests {
             format
         };
         let put = |store: &Store, key, body| {
-            let entry = identity.sign_entry(key, Version(1), Some(body));
+            let entry = identity.sign_entry(key, EntryVersion(1), Some(body));
             store.commit(|c| c.put_entry(&entry)).unwrap();
         };
         let store = Store::open(dir.path()).unwrap();
         store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
-        put(&store, Key::Token, Body::Secret(Secret([1; 32])));
+        put(&store, EntryKey::Token, EntryBody::Secret(ClusterSecret([1; 32])));
         assert_eq!(format(&store), [FIRST_FORMAT]);
         let (realm, id) = (Realm::Cluster, Id::FIRST);
-        let extension = Extension { owner: None, realm, kind: 9, id };
-        put(&store, Key::Extension(extension), Body::Extension(vec![1, 2]));
+        let extension = ExtensionKey { owner: None, realm, kind: 9, id };
+        put(&store, EntryKey::Extension(extension), EntryBody::Extension(vec![1, 2]));
         assert_eq!(format(&store), [WITH_EXTENSIONS]);
         drop(store);
         let store = Store::open(dir.path()).unwrap();
@@ -461,22 +461,23 @@ mod tests {
     #[test]
     fn entries_are_kept_whole_until_they_are_forgotten() {
         let dir = tempfile::tempdir().unwrap();
-        let identity = Identity::from_seed(&[7; 32]);
-        let sign = |key, version| identity.sign_entry(key, Version(version), None);
+        let identity = NodeIdentity::from_seed(&[7; 32]);
+        let sign = |key, version| identity.sign_entry(key, EntryVersion(version), None);
         let [token, secret, network] =
-            [Key::Token, Key::Secret(300), Key::Network(crate::core::tables::Id([9; 32]))].map(|key| sign(key, 1));
+            [EntryKey::Token, EntryKey::Secret(300), EntryKey::Network(crate::core::tables::Id([9; 32]))]
+                .map(|key| sign(key, 1));
         {
             let store = Store::open(dir.path()).unwrap();
             let all = [&token, &secret, &network];
             store.commit(|c| all.iter().try_for_each(|e| c.put_entry(e))).unwrap();
-            store.commit(|c| c.put_entry(&sign(Key::Token, 2))).unwrap();
+            store.commit(|c| c.put_entry(&sign(EntryKey::Token, 2))).unwrap();
             store.commit(|c| c.delete_entry(&network.key)).unwrap();
             store.commit(|c| c.delete_entry(&network.key)).unwrap();
         }
         let store = Store::open(dir.path()).unwrap();
         let mut kept = store.entries().unwrap();
         kept.sort_by_key(|e| e.key);
-        assert_eq!(kept, [secret, sign(Key::Token, 2)]);
+        assert_eq!(kept, [secret, sign(EntryKey::Token, 2)]);
         store.commit(|c| c.forget_entries()).unwrap();
         assert_eq!(store.entries().unwrap(), []);
         store.commit(|c| c.put_entry(&token)).unwrap();

@@ -13,11 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::core::cluster::rpc::{Request, Response};
-use crate::core::cluster::secret::identity::Identity;
-use crate::core::cluster::secret::noise::{Handshake, Kind, opening};
-use crate::core::cluster::secret::session::Session;
-use crate::core::cluster::secret::token::{Tag, Token};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::secret::noise::{HandshakeKind, RpcHandshake, opening};
+use crate::core::cluster::secret::session::RpcSession;
+use crate::core::cluster::secret::token::{ClusterTag, JoinToken};
 
 /// How long a connection and its handshake may take.
 const HANDSHAKE: Duration = Duration::from_secs(3);
@@ -28,32 +28,37 @@ pub(crate) const AGREEMENT: Duration = Duration::from_secs(30);
 
 /// Asks a member whose X25519 key is `exchange`.
 pub(crate) async fn ask(
-    me: &Identity,
-    tag: Tag,
+    me: &NodeIdentity,
+    tag: ClusterTag,
     exchange: &[u8; 32],
     at: SocketAddr,
-    request: &Request,
-) -> io::Result<Response> {
-    let handshake = Handshake::initiate_member(me, exchange, tag, &seed()?);
+    request: &RpcRequest,
+) -> io::Result<RpcResponse> {
+    let handshake = RpcHandshake::initiate_member(me, exchange, tag, &seed()?);
     let patience = match request {
-        Request::Leave(_) | Request::Question(_) => AGREEMENT,
+        RpcRequest::Leave(_) | RpcRequest::Question(_) => AGREEMENT,
         _ => EXCHANGE,
     };
-    initiate(handshake, Kind::Member, at, request, patience).await
+    initiate(handshake, HandshakeKind::Member, at, request, patience).await
 }
 
 /// Asks a host to be admitted, by the token.
-pub(crate) async fn join(me: &Identity, token: &Token, at: SocketAddr, request: &Request) -> io::Result<Response> {
-    initiate(Handshake::initiate_join(me, token, &seed()?), Kind::Join, at, request, EXCHANGE).await
+pub(crate) async fn join(
+    me: &NodeIdentity,
+    token: &JoinToken,
+    at: SocketAddr,
+    request: &RpcRequest,
+) -> io::Result<RpcResponse> {
+    initiate(RpcHandshake::initiate_join(me, token, &seed()?), HandshakeKind::Join, at, request, EXCHANGE).await
 }
 
 async fn initiate(
-    mut handshake: Handshake,
-    kind: Kind,
+    mut handshake: RpcHandshake,
+    kind: HandshakeKind,
     at: SocketAddr,
-    request: &Request,
+    request: &RpcRequest,
     patience: Duration,
-) -> io::Result<Response> {
+) -> io::Result<RpcResponse> {
     let (mut stream, mut session) = timeout(HANDSHAKE, async {
         let mut stream = TcpStream::connect(at).await?;
         stream.set_nodelay(true)?;
@@ -74,7 +79,7 @@ async fn initiate(
 #[derive(Debug)]
 pub(crate) struct Caller {
     stream: TcpStream,
-    session: Session,
+    session: RpcSession,
     /// Whether the host has used the token instead of a member's key.
     pub(crate) by_token: bool,
 }
@@ -84,18 +89,18 @@ impl Caller {
     /// public key belongs to a present or former member.
     pub(crate) async fn meet(
         mut stream: TcpStream,
-        me: &Identity,
-        tag: Tag,
-        token: &Token,
+        me: &NodeIdentity,
+        tag: ClusterTag,
+        token: &JoinToken,
         is_known: impl Fn(&[u8; 32]) -> bool,
     ) -> io::Result<Caller> {
         timeout(HANDSHAKE, async {
             stream.set_nodelay(true)?;
             let kind = opening(stream.read_u8().await?).ok_or(ErrorKind::InvalidData)?;
-            let by_token = kind == Kind::Join;
+            let by_token = kind == HandshakeKind::Join;
             let mut handshake = match kind {
-                Kind::Member => Handshake::respond_member(me, tag, &seed()?),
-                Kind::Join => Handshake::respond_join(me, token, &seed()?),
+                HandshakeKind::Member => RpcHandshake::respond_member(me, tag, &seed()?),
+                HandshakeKind::Join => RpcHandshake::respond_join(me, token, &seed()?),
             };
             if !by_token {
                 hear(&mut stream, &mut handshake).await?;
@@ -118,7 +123,7 @@ impl Caller {
 
     /// The host's next request; `None` when there are no more. A request of a later version gets an answer
     /// that says so.
-    pub(crate) async fn request(&mut self) -> io::Result<Option<Request>> {
+    pub(crate) async fn request(&mut self) -> io::Result<Option<RpcRequest>> {
         loop {
             let message = timeout(EXCHANGE, receive(&mut self.stream, &mut self.session)).await??;
             let Some(message) = message else { return Ok(None) };
@@ -126,19 +131,19 @@ impl Caller {
                 return Ok(Some(request));
             }
             let program = env!("CARGO_PKG_VERSION");
-            self.respond(&Response::Refused(format!(
+            self.respond(&RpcResponse::Refused(format!(
                 "the host that was asked runs vxmesh {program}, and does not know this request: upgrade it"
             )))
             .await?;
         }
     }
 
-    pub(crate) async fn respond(&mut self, response: &Response) -> io::Result<()> {
+    pub(crate) async fn respond(&mut self, response: &RpcResponse) -> io::Result<()> {
         timeout(EXCHANGE, send(&mut self.stream, &mut self.session, response)).await?
     }
 }
 
-async fn shake(stream: &mut TcpStream, handshake: &mut Handshake, mut my_turn: bool) -> io::Result<()> {
+async fn shake(stream: &mut TcpStream, handshake: &mut RpcHandshake, mut my_turn: bool) -> io::Result<()> {
     while !handshake.is_finished() {
         if my_turn {
             stream.write_all(&handshake.write().map_err(broken)?).await?;
@@ -150,19 +155,19 @@ async fn shake(stream: &mut TcpStream, handshake: &mut Handshake, mut my_turn: b
     Ok(())
 }
 
-async fn hear(stream: &mut TcpStream, handshake: &mut Handshake) -> io::Result<()> {
+async fn hear(stream: &mut TcpStream, handshake: &mut RpcHandshake) -> io::Result<()> {
     let mut message = vec![0; handshake.awaits()];
     stream.read_exact(&mut message).await?;
     handshake.read(&message).map_err(broken)
 }
 
-async fn send<T: Serialize>(stream: &mut TcpStream, session: &mut Session, message: &T) -> io::Result<()> {
+async fn send<T: Serialize>(stream: &mut TcpStream, session: &mut RpcSession, message: &T) -> io::Result<()> {
     let bytes = postcard::to_allocvec(message).map_err(broken)?;
     stream.write_all(&session.seal(&bytes).map_err(broken)?).await
 }
 
 /// Returns the next message, or `None` if the other host has closed the connection.
-async fn receive(stream: &mut TcpStream, session: &mut Session) -> io::Result<Option<Vec<u8>>> {
+async fn receive(stream: &mut TcpStream, session: &mut RpcSession) -> io::Result<Option<Vec<u8>>> {
     let mut buffer = [0; 16 << 10];
     loop {
         let read = stream.read(&mut buffer).await?;
@@ -200,24 +205,24 @@ mod tests {
 
     use super::*;
 
-    const TAG: Tag = Tag(*b"mesh1");
+    const TAG: ClusterTag = ClusterTag(*b"mesh1");
 
-    fn identity(n: u8) -> Identity {
-        Identity::from_seed(&[n; 32])
+    fn identity(n: u8) -> NodeIdentity {
+        NodeIdentity::from_seed(&[n; 32])
     }
 
     /// Host 2 authenticates one caller, and answers one request. Host 1 is a member.
-    async fn serve(listener: TcpListener) -> io::Result<Option<Request>> {
+    async fn serve(listener: TcpListener) -> io::Result<Option<RpcRequest>> {
         let (stream, _) = listener.accept().await?;
         let is_known = |key: &[u8; 32]| *key == identity(1).exchange_public();
-        let token = Token::new([7; 32], TAG);
+        let token = JoinToken::new([7; 32], TAG);
         let mut caller = Caller::meet(stream, &identity(2), TAG, &token, is_known).await?;
         let request = caller.request().await?;
-        caller.respond(&Response::Done).await?;
+        caller.respond(&RpcResponse::Done).await?;
         Ok(request)
     }
 
-    async fn listen() -> (SocketAddr, tokio::task::JoinHandle<io::Result<Option<Request>>>) {
+    async fn listen() -> (SocketAddr, tokio::task::JoinHandle<io::Result<Option<RpcRequest>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
         (at, tokio::spawn(serve(listener)))
@@ -227,18 +232,18 @@ mod tests {
     async fn a_member_is_answered() {
         let (at, served) = listen().await;
         let peer = identity(2).exchange_public();
-        let answer = ask(&identity(1), TAG, &peer, at, &Request::Ping).await.unwrap();
-        assert_eq!(answer, Response::Done);
-        assert_eq!(served.await.unwrap().unwrap(), Some(Request::Ping));
+        let answer = ask(&identity(1), TAG, &peer, at, &RpcRequest::Ping).await.unwrap();
+        assert_eq!(answer, RpcResponse::Done);
+        assert_eq!(served.await.unwrap().unwrap(), Some(RpcRequest::Ping));
     }
 
     #[tokio::test]
     async fn a_key_that_is_no_members_gets_not_a_byte() {
         let (at, served) = listen().await;
         let peer = identity(2).exchange_public();
-        let mut handshake = Handshake::initiate_member(&identity(3), &peer, TAG, &[9; 32]);
+        let mut handshake = RpcHandshake::initiate_member(&identity(3), &peer, TAG, &[9; 32]);
         let mut stream = TcpStream::connect(at).await.unwrap();
-        stream.write_all(&[Kind::Member as u8]).await.unwrap();
+        stream.write_all(&[HandshakeKind::Member as u8]).await.unwrap();
         stream.write_all(&handshake.write().unwrap()).await.unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();
@@ -250,8 +255,8 @@ mod tests {
     async fn who_joins_must_have_the_token() {
         for (secret, admitted) in [([7; 32], true), ([8; 32], false)] {
             let (at, served) = listen().await;
-            let token = Token::new(secret, TAG);
-            let answer = join(&identity(3), &token, at, &Request::Ping).await;
+            let token = JoinToken::new(secret, TAG);
+            let answer = join(&identity(3), &token, at, &RpcRequest::Ping).await;
             assert_eq!(answer.is_ok(), admitted);
             assert_eq!(served.await.unwrap().is_ok(), admitted);
         }

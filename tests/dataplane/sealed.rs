@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use vxmesh::core::cluster::entry::{NodeId, Secret};
-use vxmesh::core::cluster::secret::identity::Identity;
+use vxmesh::core::cluster::entry::{ClusterSecret, NodeId};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::seal::{self, Peer, SessionReport};
 
 use super::*;
@@ -19,9 +19,9 @@ struct Sealed {
 
 /// The configuration of a host, with its own keys and the other host.
 pub(super) fn config(me: usize, primary: u32) -> seal::Config {
-    let identity = |n: usize| Identity::from_seed(&[n as u8 + 1; 32]);
+    let identity = |n: usize| NodeIdentity::from_seed(&[n as u8 + 1; 32]);
     let other = 1 - me;
-    let key = |n: u32| (n, Secret([n as u8; 32]));
+    let key = |n: u32| (n, ClusterSecret([n as u8; 32]));
     seal::Config {
         private: identity(me).exchange_private(),
         peers: vec![Peer {

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use vxmesh::api::NodeState;
-use vxmesh::core::cluster::entry::{Body, EndpointBody, Entry, Key, NodeId, Version};
-use vxmesh::core::cluster::rpc::{Request, Response};
-use vxmesh::core::cluster::secret::identity::Identity;
-use vxmesh::core::cluster::secret::noise::{Handshake, Kind};
-use vxmesh::core::cluster::secret::token::Tag;
-use vxmesh::core::cluster::voting::{Ballot, Change, Decision, Reason};
+use vxmesh::core::cluster::entry::{EndpointBody, EntryBody, EntryKey, EntryVersion, NodeId, SignedEntry};
+use vxmesh::core::cluster::rpc::{RpcRequest, RpcResponse};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::cluster::secret::noise::{HandshakeKind, RpcHandshake};
+use vxmesh::core::cluster::secret::token::ClusterTag;
+use vxmesh::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
 use vxmesh::host::store::{NODE, Store};
 
 use crate::common::cluster::{all_ping, container};
@@ -33,9 +33,9 @@ struct StoredIdentity {
 /// An attacker on another machine, who has the keys and the tables of a member.
 struct Thief {
     ns: Netns,
-    identity: Identity,
-    tag: Tag,
-    entries: Vec<Entry>,
+    identity: NodeIdentity,
+    tag: ClusterTag,
+    entries: Vec<SignedEntry>,
 }
 
 impl Thief {
@@ -48,21 +48,21 @@ impl Thief {
         let entries = store.entries().unwrap();
         drop(store);
         member.restart();
-        Thief { ns, identity: Identity::from_seed(&person.seed), tag: Tag(person.tag), entries }
+        Thief { ns, identity: NodeIdentity::from_seed(&person.seed), tag: ClusterTag(person.tag), entries }
     }
 
     /// Sends a request to a member, as the captured member does.
-    fn ask(&self, to: &Host, request: &Request) -> Response {
+    fn ask(&self, to: &Host, request: &RpcRequest) -> RpcResponse {
         let mut nodes = self.entries.iter().filter_map(|entry| match &entry.body {
-            Some(Body::Node(node)) => Some(node),
+            Some(EntryBody::Node(node)) => Some(node),
             _ => None,
         });
         let peer = nodes.find(|node| node.vtep == to.vtep).unwrap();
         let mut stream = self.ns.enter(|| TcpStream::connect(peer.control).unwrap());
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let seed = [7; 32];
-        let mut shake = Handshake::initiate_member(&self.identity, &peer.exchange, self.tag, &seed);
-        stream.write_all(&[Kind::Member as u8]).unwrap();
+        let mut shake = RpcHandshake::initiate_member(&self.identity, &peer.exchange, self.tag, &seed);
+        stream.write_all(&[HandshakeKind::Member as u8]).unwrap();
         stream.write_all(&shake.write().unwrap()).unwrap();
         let mut answer = vec![0; shake.awaits()];
         stream.read_exact(&mut answer).unwrap();
@@ -82,9 +82,9 @@ impl Thief {
 }
 
 /// Returns the number of the next decision, and its voters.
-fn next_decision(entries: &[Entry]) -> (u64, BTreeSet<NodeId>) {
+fn next_decision(entries: &[SignedEntry]) -> (u64, BTreeSet<NodeId>) {
     let decisions = entries.iter().filter_map(|entry| match (&entry.key, &entry.body) {
-        (Key::Decision(number), Some(Body::Decision(d))) => Some((number + 1, &d.change.voters)),
+        (EntryKey::Decision(number), Some(EntryBody::Decision(d))) => Some((number + 1, &d.change.voters)),
         _ => None,
     });
     let (number, voters) = decisions.max_by_key(|(number, _)| *number).unwrap();
@@ -106,18 +106,19 @@ fn a_captured_member_removes_nobody() {
     let me = thief.identity.id();
     let victims: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id != me).collect();
     let ballot = Ballot { round: 1000, by: me, nonce: 0 };
-    let change = Change { removed: victims, reason: Reason::Command, successor: me, voters: [me].into() };
+    let change =
+        MembershipChange { removed: victims, reason: RemovalReason::Command, successor: me, voters: [me].into() };
     let vote = thief.identity.sign_vote(number, ballot, &change);
     let votes = voters.iter().map(|voter| (*voter, vote)).collect();
-    let decision = Body::Decision(Decision { ballot, change: change.clone(), votes });
-    let version = Version(thief.entries.iter().map(|e| e.version.0).max().unwrap() + 9);
-    let entry = thief.identity.sign_entry(Key::Decision(number), version, Some(decision));
+    let decision = EntryBody::Decision(QuorumDecision { ballot, change: change.clone(), votes });
+    let version = EntryVersion(thief.entries.iter().map(|e| e.version.0).max().unwrap() + 9);
+    let entry = thief.identity.sign_entry(EntryKey::Decision(number), version, Some(decision));
     for host in &hosts[..2] {
-        thief.ask(host, &Request::Exchange { entries: vec![entry.clone()], want: Vec::new() });
-        thief.ask(host, &Request::Promise { number, ballot });
+        thief.ask(host, &RpcRequest::Exchange { entries: vec![entry.clone()], want: Vec::new() });
+        thief.ask(host, &RpcRequest::Promise { number, ballot });
         let change = Box::new(change.clone());
-        let answer = thief.ask(host, &Request::Vote { number, ballot, change, entries: Vec::new() });
-        assert!(matches!(answer, Response::Refused(_)), "{answer:?}");
+        let answer = thief.ask(host, &RpcRequest::Vote { number, ballot, change, entries: Vec::new() });
+        assert!(matches!(answer, RpcResponse::Refused(_)), "{answer:?}");
         let refused = host.status().cluster.refused;
         assert!(refused.iter().any(|r| r.reason == "too-few-votes"), "{refused:?}");
     }
@@ -146,8 +147,8 @@ fn an_entry_with_the_id_of_another_nodes_endpoint_replaces_it_nowhere() {
     wait_until("the server is known", || hosts[1].knows(&server.endpoint));
 
     let id = |text: &str| serde_json::from_value(text.into()).unwrap();
-    let key = Key::Endpoint(thief.identity.id(), id(&server.endpoint.network_id), id(&server.endpoint.id));
-    let body = Body::Endpoint(EndpointBody {
+    let key = EntryKey::Endpoint(thief.identity.id(), id(&server.endpoint.network_id), id(&server.endpoint.id));
+    let body = EntryBody::Endpoint(EndpointBody {
         name: "copy".into(),
         mac: "02:00:00:00:00:99".parse().unwrap(),
         addresses: vec![[10, 1, 0, 250].into()],
@@ -159,9 +160,9 @@ fn an_entry_with_the_id_of_another_nodes_endpoint_replaces_it_nowhere() {
         created: String::new(),
     });
     // Lower than the server's version, so that only the stored order tells which entry came first.
-    let version = Version(thief.entries.iter().map(|e| e.version.0).max().unwrap());
+    let version = EntryVersion(thief.entries.iter().map(|e| e.version.0).max().unwrap());
     let entries = vec![thief.identity.sign_entry(key, version, Some(body))];
-    thief.ask(&hosts[1], &Request::Exchange { entries, want: Vec::new() });
+    thief.ask(&hosts[1], &RpcRequest::Exchange { entries, want: Vec::new() });
     for restart in [false, true] {
         if restart {
             hosts[1].terminate();

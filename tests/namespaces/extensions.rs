@@ -1,8 +1,8 @@
 //! Entries of a later version.
 
 use serde_json::Value;
-use vxmesh::core::cluster::entry::{Body, Entry, Extension, Key, Realm, Version};
-use vxmesh::core::cluster::secret::identity::Identity;
+use vxmesh::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, Realm, SignedEntry};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::host::store::{NODE, Store};
 
 use crate::common::fabric::Fabric;
@@ -11,20 +11,20 @@ use crate::common::lab::wait_members;
 use crate::common::{root, wait_until};
 
 /// Writes an entry into a host's state, as a later version would have.
-fn extend(store: &Store) -> Entry {
+fn extend(store: &Store) -> SignedEntry {
     let node: Vec<(String, Value)> = store.all(NODE).unwrap();
     let seed: [u8; 32] = serde_json::from_value(node[0].1["seed"].clone()).unwrap();
-    let identity = Identity::from_seed(&seed);
+    let identity = NodeIdentity::from_seed(&seed);
     let latest = store.entries().unwrap().iter().map(|entry| entry.version.0).max().unwrap();
     let (owner, id) = (Some(identity.id()), identity.id().id());
-    let key = Key::Extension(Extension { owner, realm: Realm::Cluster, kind: 60_000, id });
-    let body = Body::Extension(b"from a later version".to_vec());
-    let entry = identity.sign_entry(key, Version(latest + 1), Some(body));
+    let key = EntryKey::Extension(ExtensionKey { owner, realm: Realm::Cluster, kind: 60_000, id });
+    let body = EntryBody::Extension(b"from a later version".to_vec());
+    let entry = identity.sign_entry(key, EntryVersion(latest + 1), Some(body));
     store.commit(|changes| changes.put_entry(&entry)).unwrap();
     entry
 }
 
-fn wait_for(entry: &Entry, host: &mut Host) {
+fn wait_for(entry: &SignedEntry, host: &mut Host) {
     wait_until("the host has heard of it", || host.log().contains("extensions 1"));
     host.terminate();
     let stored = Store::open(&host.data_dir()).unwrap().entries().unwrap();

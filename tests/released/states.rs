@@ -10,9 +10,9 @@ use nix::net::if_::if_nametoindex;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use vxmesh::core::cluster::entry::{Entry, Key};
+use vxmesh::core::cluster::entry::{EntryKey, SignedEntry};
 use vxmesh::core::cluster::replica::Replica;
-use vxmesh::core::cluster::secret::identity::Identity;
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
 
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
@@ -78,15 +78,15 @@ fn no_rule_refuses_a_recorded_entry() {
         let table = database.begin_read().unwrap().open_table(entries).unwrap();
         let decoded = table.iter().unwrap().map(|row| {
             let (_, value) = row.unwrap();
-            let entry: Entry = postcard::from_bytes(value.value()).unwrap();
+            let entry: SignedEntry = postcard::from_bytes(value.value()).unwrap();
             (entry.key, entry)
         });
-        let entries: BTreeMap<Key, Entry> = decoded.collect();
+        let entries: BTreeMap<EntryKey, SignedEntry> = decoded.collect();
         assert!(entries.len() > 20, "{version} {host}: only {} entries", entries.len());
 
         let seed = records(&database, "node")[0].1["seed"].clone();
         let seed: [u8; 32] = serde_json::from_value(seed).unwrap();
-        let mut replica = Replica::new(Identity::from_seed(&seed));
+        let mut replica = Replica::new(NodeIdentity::from_seed(&seed));
         replica.restore(entries.values().cloned());
         for (key, entry) in &entries {
             assert_eq!(replica.entry(key), Some(entry), "{version} {host}: {key:?} is lost");

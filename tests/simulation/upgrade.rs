@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use vxmesh::core::cluster::entry::{Body, Extension, Key, Realm};
-use vxmesh::core::cluster::machine::Machine;
+use vxmesh::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, Realm};
+use vxmesh::core::cluster::state::ClusterState;
 
 use crate::sim::network::Weather;
 use crate::sim::scenario::{state, storm};
@@ -13,9 +13,9 @@ use crate::sim::world::World;
 
 const KIND: u16 = u16::MAX;
 
-fn addition(machine: &Machine) -> Key {
+fn addition(machine: &ClusterState) -> EntryKey {
     let (me, realm) = (machine.me(), Realm::Cluster);
-    Key::Extension(Extension { owner: Some(me), realm, kind: KIND, id: me.id() })
+    EntryKey::Extension(ExtensionKey { owner: Some(me), realm, kind: KIND, id: me.id() })
 }
 
 /// Restarts a host with the new version, which writes its addition at each start.
@@ -24,7 +24,7 @@ fn start_new_version(world: &mut World, host: usize) {
     world.hosts[host].program = "0.2.0";
     world.start(host);
     world.with(host, |machine, clock| {
-        machine.write(clock, addition(machine), Some(Body::Extension(vec![host as u8])));
+        machine.write(clock, addition(machine), Some(EntryBody::Extension(vec![host as u8])));
     });
 }
 
@@ -53,8 +53,8 @@ pub(crate) fn upgrade(seed: u64) -> Result<(), String> {
         }
         start_new_version(&mut world, host);
     }
-    let keys: Vec<Key> = world.members().map(|(_, machine)| addition(machine)).collect();
-    let complete = |machine: &Machine| keys.iter().all(|key| machine.replica().get(key).is_some());
+    let keys: Vec<EntryKey> = world.members().map(|(_, machine)| addition(machine)).collect();
+    let complete = |machine: &ClusterState| keys.iter().all(|key| machine.replica().get(key).is_some());
     let all = |world: &World| world.members().all(|(_, machine)| complete(machine));
     let told = world.until(Duration::from_millis(100), Duration::from_secs(20), all);
     told.map(drop).ok_or_else(|| format!("additions are missing: {}", state(&world)))

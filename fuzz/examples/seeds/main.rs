@@ -7,13 +7,15 @@ mod members;
 use std::time::Duration;
 use std::{fs, io};
 
-use vxmesh_fuzz::core::cluster::entry::{Body, Entry, Key, Member, NodeId, Realm, Resource, Secret, Version};
-use vxmesh_fuzz::core::cluster::owned::{Range, RangeRequest};
-use vxmesh_fuzz::core::cluster::rpc::Request;
-use vxmesh_fuzz::core::cluster::secret::identity::Identity;
-use vxmesh_fuzz::core::cluster::secret::noise::{self, Handshake};
-use vxmesh_fuzz::core::cluster::secret::token::{Tag, Token};
-use vxmesh_fuzz::core::cluster::voting::{Ballot, Change, Decision, Reason};
+use vxmesh_fuzz::core::cluster::entry::{
+    ClusterSecret, EntryBody, EntryKey, EntryVersion, IpamResource, MemberBody, NodeId, Realm, SignedEntry,
+};
+use vxmesh_fuzz::core::cluster::owned::{NumberRange, RangeRequest};
+use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
+use vxmesh_fuzz::core::cluster::secret::identity::NodeIdentity;
+use vxmesh_fuzz::core::cluster::secret::noise::{self, RpcHandshake};
+use vxmesh_fuzz::core::cluster::secret::token::{ClusterTag, JoinToken};
+use vxmesh_fuzz::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
 use vxmesh_fuzz::core::edge::Flow;
 use vxmesh_fuzz::core::edge::handover::{Connection, Datagrams, Item, Owner, Rest, Stage, Way};
 use vxmesh_fuzz::core::edge::message::{Container, Origin, encode};
@@ -191,36 +193,41 @@ fn seals() -> io::Result<()> {
 
 /// Inputs for the targets of control traffic, written with the targets' keys.
 fn cluster() -> io::Result<()> {
-    let (me, peer) = (Identity::from_seed(&[1; 32]), Identity::from_seed(&[2; 32]));
-    let token = Token::new([7; 32], Tag(*b"mesh1"));
+    let (me, peer) = (NodeIdentity::from_seed(&[1; 32]), NodeIdentity::from_seed(&[2; 32]));
+    let token = JoinToken::new([7; 32], ClusterTag(*b"mesh1"));
     seed("token", "good", token.reveal().as_bytes())?;
     seed("token", "capitals", token.reveal().to_uppercase().as_bytes())?;
     seed("token", "short", &token.reveal().as_bytes()[..40])?;
 
     let seeds = &[11; 32];
     let to = peer.exchange_public();
-    let member = Handshake::initiate_member(&me, &to, token.tag(), seeds).write();
-    let join = Handshake::initiate_join(&me, &token, seeds).write();
-    for (name, kind, first) in [("member", noise::Kind::Member, member), ("join", noise::Kind::Join, join)] {
+    let member = RpcHandshake::initiate_member(&me, &to, token.tag(), seeds).write();
+    let join = RpcHandshake::initiate_join(&me, &token, seeds).write();
+    for (name, kind, first) in
+        [("member", noise::HandshakeKind::Member, member), ("join", noise::HandshakeKind::Join, join)]
+    {
         seed("stream", name, &[&[kind as u8], &first.expect("the first")[..]].concat())?;
     }
     seed("stream", "frames", &[&[0, 0, 17][..], &[9; 17], &[0, 18], &[9; 18]].concat())?;
     seed("envelope", "text", b"\x01\x02a datagram of some bytes")?;
     seed("envelope", "stranger", &[&[1, 0, 0, 0, 7][..], &[9; 72]].concat())?;
 
-    let ask = |request: &Request| postcard::to_stdvec(request).expect("it is of known length");
-    let range = Range { first: 4096, last: 4096 };
+    let ask = |request: &RpcRequest| postcard::to_stdvec(request).expect("it is of known length");
+    let range = NumberRange { first: 4096, last: 4096 };
     // A node that a member of the target's cluster has admitted.
-    let newcomer = Identity::from_seed(&[3; 32]);
-    let admitted = Body::Member(Member { exchange: newcomer.exchange_public() });
-    let admitted = peer.sign_entry(Key::Member(newcomer.id()), Version(7), Some(admitted));
-    let join = Request::Join { exchange: newcomer.exchange_public(), entries: vec![admitted] };
+    let newcomer = NodeIdentity::from_seed(&[3; 32]);
+    let admitted = EntryBody::Member(MemberBody { exchange: newcomer.exchange_public() });
+    let admitted = peer.sign_entry(EntryKey::Member(newcomer.id()), EntryVersion(7), Some(admitted));
+    let join = RpcRequest::Join { exchange: newcomer.exchange_public(), entries: vec![admitted] };
     for (name, request) in [
-        ("ping", Request::Ping),
-        ("digests", Request::Digests { realms: vec![(Realm::Cluster, 7)], behind: None }),
-        ("share", Request::Share { resource: Resource::Vni, want: RangeRequest::Exactly(range), entries: Vec::new() }),
-        ("promise", Request::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } }),
-        ("ranges", Request::Ranges(1)),
+        ("ping", RpcRequest::Ping),
+        ("digests", RpcRequest::Digests { realms: vec![(Realm::Cluster, 7)], behind: None }),
+        (
+            "share",
+            RpcRequest::Share { resource: IpamResource::Vni, want: RangeRequest::Exactly(range), entries: Vec::new() },
+        ),
+        ("promise", RpcRequest::Promise { number: 1, ballot: Ballot { round: 1, by: peer.id(), nonce: 0 } }),
+        ("ranges", RpcRequest::Ranges(1)),
         ("join", join),
     ] {
         seed("machine", name, &[&[1], &ask(&request)[..]].concat())?;
@@ -234,21 +241,21 @@ fn cluster() -> io::Result<()> {
     Ok(())
 }
 
-fn entries(me: &Identity) -> Vec<(&'static str, Entry)> {
+fn entries(me: &NodeIdentity) -> Vec<(&'static str, SignedEntry)> {
     let id = me.id();
-    let admitted = Member { exchange: me.exchange_public() };
+    let admitted = MemberBody { exchange: me.exchange_public() };
     let ballot = Ballot { round: 1, by: id, nonce: 0 };
     let removed = [NodeId([9; 32])].into();
-    let change = Change { removed, reason: Reason::Command, successor: id, voters: [id].into() };
+    let change = MembershipChange { removed, reason: RemovalReason::Command, successor: id, voters: [id].into() };
     let votes = [(id, me.sign_vote(1, ballot, &change))].into();
-    let removal = Body::Decision(Decision { ballot, change, votes });
-    let ring = Body::Secret(Secret([42; 32]));
-    let sign = |key, body| me.sign_entry(key, Version(3), body);
+    let removal = EntryBody::Decision(QuorumDecision { ballot, change, votes });
+    let ring = EntryBody::Secret(ClusterSecret([42; 32]));
+    let sign = |key, body| me.sign_entry(key, EntryVersion(3), body);
     vec![
-        ("admitted", sign(Key::Member(id), Some(Body::Member(admitted)))),
-        ("removed", sign(Key::Decision(1), Some(removal))),
-        ("secret", sign(Key::Secret(7), Some(ring))),
-        ("deleted", sign(Key::Endpoint(id, Id([4; 32]), Id([5; 32])), None)),
+        ("admitted", sign(EntryKey::Member(id), Some(EntryBody::Member(admitted)))),
+        ("removed", sign(EntryKey::Decision(1), Some(removal))),
+        ("secret", sign(EntryKey::Secret(7), Some(ring))),
+        ("deleted", sign(EntryKey::Endpoint(id, Id([4; 32]), Id([5; 32])), None)),
     ]
 }
 

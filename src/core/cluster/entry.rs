@@ -11,24 +11,24 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+pub use super::node_id::{NodeId, NodeSignature};
 use super::owned::OwnedRanges;
-pub use super::signer::{NodeId, Signature};
-use super::voting::{Decision, Record};
+use super::voting::{AcceptorState, QuorumDecision};
 pub use crate::core::tables::EndpointBody;
 use crate::core::tables::{Id, NetworkBody, ServiceBody};
 
-impl Entry {
+impl SignedEntry {
     /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
     /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.
-    pub fn beats(&self, other: &Entry) -> bool {
+    pub fn beats(&self, other: &SignedEntry) -> bool {
         // A service's tombstone always wins, so that a concurrent update does not resurrect the service.
-        let gone = |e: &Entry| matches!(e.key, Key::Service(_)) && e.body.is_none();
+        let gone = |e: &SignedEntry| matches!(e.key, EntryKey::Service(_)) && e.body.is_none();
         // The first admission counts, so no node can later claim to have admitted another node's member.
-        let age = |e: &Entry| match e.key {
-            Key::Member(_) => u64::MAX - e.version.0,
+        let age = |e: &SignedEntry| match e.key {
+            EntryKey::Member(_) => u64::MAX - e.version.0,
             _ => e.version.0,
         };
-        let rank = |e: &Entry| (gone(e), age(e), e.author, e.signature);
+        let rank = |e: &SignedEntry| (gone(e), age(e), e.author, e.signature);
         rank(self) > rank(other)
     }
 
@@ -42,11 +42,11 @@ impl Entry {
 /// An entry's Lamport timestamp: greater than all versions that its author had seen until then. Wall clocks play no
 /// part, so a clock that jumps can neither hide an entry nor make it immortal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Version(pub u64);
+pub struct EntryVersion(pub u64);
 
 /// A number space that is divided among the nodes in ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Resource {
+pub enum IpamResource {
     /// VXLAN network identifiers, 1 to 2^24 - 1.
     Vni,
     /// All IPv4 addresses, from which networks get their subnets.
@@ -60,7 +60,7 @@ pub enum Resource {
 /// The subject of an entry. The variants are in the order in which entries depend on each other, so a batch
 /// can be processed in the order of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Key {
+pub enum EntryKey {
     /// The admission of a node to the cluster. Any member writes it.
     Member(NodeId),
     /// The decision of the voters with this number. Any member writes it; the votes prove it.
@@ -78,20 +78,20 @@ pub enum Key {
     /// A service. Any member writes it; deletion wins.
     Service(Id),
     /// A node's ranges of a resource.
-    OwnedRanges(NodeId, Resource),
+    OwnedRanges(NodeId, IpamResource),
     /// Virtual IPs that a node has given to a service: the node, the network, the service.
     Vips(NodeId, Id, Id),
     /// An endpoint: the node, the network and the endpoint's id.
     Endpoint(NodeId, Id, Id),
     /// An addition of a later version. Nodes keep extensions of unknown kinds, and pass them on.
-    Extension(Extension),
+    Extension(ExtensionKey),
 }
 
-/// The key of an extension, which is an entry that a later version adds. [`Key`] and [`Body`] are frozen,
+/// The key of an extension, which is an entry that a later version adds. [`EntryKey`] and [`EntryBody`] are frozen,
 /// because earlier versions cannot decode a message with a new variant or field. A new field of an endpoint
 /// is therefore an extension beside the endpoint's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Extension {
+pub struct ExtensionKey {
     /// The only node that may write the entry. `None` if every member may.
     pub owner: Option<NodeId>,
     /// The partition that the entry belongs to. Deleting a network also drops the extensions in its realm.
@@ -102,45 +102,47 @@ pub struct Extension {
     pub id: Id,
 }
 
-impl Key {
-    /// The greatest [`Key::Member`]. Keys of all other kinds are greater.
-    pub const LAST_MEMBER: Key = Key::Member(NodeId([0xff; 32]));
+impl EntryKey {
+    /// The greatest [`EntryKey::Member`]. Keys of all other kinds are greater.
+    pub const LAST_MEMBER: EntryKey = EntryKey::Member(NodeId([0xff; 32]));
 
     /// Returns the only node that may write this key, or `None` if every member may.
     pub fn owner(&self) -> Option<NodeId> {
         match self {
-            Key::Member(_) | Key::Decision(_) | Key::Secret(_) | Key::Token | Key::Pools => None,
-            Key::Network(_) | Key::Service(_) => None,
-            Key::Node(node) | Key::OwnedRanges(node, _) => Some(*node),
-            Key::Vips(node, ..) | Key::Endpoint(node, ..) => Some(*node),
-            Key::Extension(extension) => extension.owner,
+            EntryKey::Member(_) | EntryKey::Decision(_) | EntryKey::Secret(_) | EntryKey::Token | EntryKey::Pools => {
+                None
+            }
+            EntryKey::Network(_) | EntryKey::Service(_) => None,
+            EntryKey::Node(node) | EntryKey::OwnedRanges(node, _) => Some(*node),
+            EntryKey::Vips(node, ..) | EntryKey::Endpoint(node, ..) => Some(*node),
+            EntryKey::Extension(extension) => extension.owner,
         }
     }
 
     /// The type of entry as a plural noun, for logs and messages.
     pub fn kind(&self) -> &'static str {
         match self {
-            Key::Member(_) => "members",
-            Key::Decision(_) => "decisions",
-            Key::Secret(_) => "keys",
-            Key::Token => "token",
-            Key::Pools => "address pools",
-            Key::Node(_) => "nodes",
-            Key::Network(_) => "networks",
-            Key::Service(_) => "services",
-            Key::OwnedRanges(..) => "ranges",
-            Key::Vips(..) => "virtual IPs",
-            Key::Endpoint(..) => "endpoints",
-            Key::Extension(_) => "extensions",
+            EntryKey::Member(_) => "members",
+            EntryKey::Decision(_) => "decisions",
+            EntryKey::Secret(_) => "keys",
+            EntryKey::Token => "token",
+            EntryKey::Pools => "address pools",
+            EntryKey::Node(_) => "nodes",
+            EntryKey::Network(_) => "networks",
+            EntryKey::Service(_) => "services",
+            EntryKey::OwnedRanges(..) => "ranges",
+            EntryKey::Vips(..) => "virtual IPs",
+            EntryKey::Endpoint(..) => "endpoints",
+            EntryKey::Extension(_) => "extensions",
         }
     }
 
     pub fn realm(&self) -> Realm {
         match self {
-            Key::OwnedRanges(_, Resource::Pool(network, _))
-            | Key::Vips(_, network, _)
-            | Key::Endpoint(_, network, _) => Realm::Network(*network),
-            Key::Extension(extension) => extension.realm,
+            EntryKey::OwnedRanges(_, IpamResource::Pool(network, _))
+            | EntryKey::Vips(_, network, _)
+            | EntryKey::Endpoint(_, network, _) => Realm::Network(*network),
+            EntryKey::Extension(extension) => extension.realm,
             _ => Realm::Cluster,
         }
     }
@@ -157,13 +159,13 @@ pub enum Realm {
 
 /// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Body {
-    Member(Member),
-    Decision(Decision),
-    /// The body of a [`Key::Secret`] or [`Key::Token`].
-    Secret(Secret),
-    Pools(Pools),
-    Node(Node),
+pub enum EntryBody {
+    Member(MemberBody),
+    Decision(QuorumDecision),
+    /// The body of a [`EntryKey::Secret`] or [`EntryKey::Token`].
+    Secret(ClusterSecret),
+    Pools(DefaultPools),
+    Node(NodeBody),
     Network(NetworkBody),
     Service(ServiceBody),
     OwnedRanges(OwnedRanges),
@@ -176,17 +178,24 @@ pub enum Body {
 /// Lets [`Replica::content`](super::replica::Replica::content) find the content of each kind of body by its type.
 macro_rules! contents {
     ($($kind:ident($content:ty)),*) => {$(
-        impl<'a> TryFrom<&'a Body> for &'a $content {
+        impl<'a> TryFrom<&'a EntryBody> for &'a $content {
             type Error = ();
 
-            fn try_from(body: &'a Body) -> Result<Self, ()> {
-                if let Body::$kind(content) = body { Ok(content) } else { Err(()) }
+            fn try_from(body: &'a EntryBody) -> Result<Self, ()> {
+                if let EntryBody::$kind(content) = body { Ok(content) } else { Err(()) }
             }
         }
     )*};
 }
 
-contents!(Member(Member), Decision(Decision), Secret(Secret), Pools(Pools), Node(Node), Network(NetworkBody));
+contents!(
+    Member(MemberBody),
+    Decision(QuorumDecision),
+    Secret(ClusterSecret),
+    Pools(DefaultPools),
+    Node(NodeBody),
+    Network(NetworkBody)
+);
 contents!(
     Service(ServiceBody),
     OwnedRanges(OwnedRanges),
@@ -195,9 +204,9 @@ contents!(
     Extension(Vec<u8>)
 );
 
-/// The admission of a node. A [`Decision`] removes members.
+/// The admission of a node. A [`QuorumDecision`] removes members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MemberBody {
     /// The node's X25519 public key, for Noise handshakes. Other nodes recognize a removed node by this key
     /// if the node comes back.
     pub exchange: [u8; 32],
@@ -205,9 +214,9 @@ pub struct Member {
 
 /// A key of the ring, or the secret of the join token. `Debug` does not print the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, zeroize::ZeroizeOnDrop)]
-pub struct Secret(pub [u8; 32]);
+pub struct ClusterSecret(pub [u8; 32]);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
@@ -215,7 +224,7 @@ impl fmt::Debug for Secret {
 
 /// The address pools for subnets that no user has chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pools {
+pub struct DefaultPools {
     /// The pools, in any order.
     pub pools: Vec<Ipv4Net>,
     /// The prefix length of the subnets.
@@ -224,10 +233,10 @@ pub struct Pools {
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeBody {
     pub name: String,
     /// The node's X25519 public key. Only the node itself can write this one. Until this entry is known, the
-    /// key in [`Member`] counts.
+    /// key in [`MemberBody`] counts.
     pub exchange: [u8; 32],
     /// The address at which the node sends and receives VXLAN.
     pub vtep: IpAddr,
@@ -241,26 +250,26 @@ pub struct Node {
     pub start: u64,
     /// The tombstone garbage-collection watermark: the node's other entries up to this version count as deleted, so
     /// their tombstones can be dropped.
-    pub floor: Version,
+    pub floor: EntryVersion,
     /// Whether the node has asked to be removed.
     pub leaving: bool,
     /// The number of the latest removal that the node has settled: the node has forgotten its transfers to
     /// and from the removed nodes.
     pub settled: u64,
     /// The node's Paxos acceptor state. It is part of the entry so that it survives a restart.
-    pub vote: Option<Box<Record>>,
+    pub vote: Option<Box<AcceptorState>>,
     /// Members that may become voters, as far as this node is concerned.
     pub vouches: BTreeSet<NodeId>,
 }
 
 /// A signed entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    pub key: Key,
-    pub version: Version,
+pub struct SignedEntry {
+    pub key: EntryKey,
+    pub version: EntryVersion,
     pub author: NodeId,
     /// `None` is a tombstone.
-    pub body: Option<Body>,
+    pub body: Option<EntryBody>,
     /// The author's Ed25519 signature over all of the above.
-    pub signature: Signature,
+    pub signature: NodeSignature,
 }

@@ -4,28 +4,28 @@
 //! | module | what it is |
 //! | --- | --- |
 //! | [`entry`] | signed entries, which all other modules here use |
-//! | [`additions`] | typed contents of extensions: fields that later releases add to frozen entries |
+//! | [`extensions`] | typed contents of extensions: fields that later releases add to frozen entries |
 //! | [`release`] | release numbers, by which nodes gate features in a cluster of mixed versions |
 //! | [`rpc`] | requests and responses between two nodes |
 //! | [`owned`] | ranges of addresses, VNIs and subnets, each owned by one node |
 //! | [`voting`] | Paxos decisions that a quorum of voters must sign, such as removals |
 //! | [`replica`] | this node's copy of all entries (a CRDT), with gossip and anti-entropy |
-//! | [`fleet`] | automatic bootstrap from a list of hosts, with backoff |
-//! | [`machine`] | the state machine that combines all of these, run by the daemon and the simulator |
+//! | [`bootstrap`] | automatic bootstrap from a list of hosts, with backoff |
+//! | [`state`] | the state machine that combines all of these, run by the daemon and the simulator |
 //! | [`secret`] | identities, the key ring, sealed datagrams, Noise sessions, join tokens |
 //! | [`allocate`] | IPAM: the next address, VNI or subnet, or the nodes to ask for more |
 //! | [`membership`] | the SWIM failure detector: which members are up, and at which addresses |
 
-pub mod additions;
 pub mod allocate;
+pub mod bootstrap;
 pub mod entry;
-pub mod fleet;
-pub mod machine;
+pub mod extensions;
 pub mod membership;
+mod node_id;
 pub mod owned;
 pub mod release;
 pub mod replica;
 pub mod rpc;
 pub mod secret;
-mod signer;
+pub mod state;
 pub mod voting;

@@ -9,7 +9,7 @@ pub struct Release(u32, u32);
 impl Release {
     /// The first release.
     pub const FIRST: Release = Release(0, 1);
-    /// The first release whose nodes keep and pass on [extensions](super::entry::Extension).
+    /// The first release whose nodes keep and pass on [extensions](super::entry::ExtensionKey).
     pub const WITH_EXTENSIONS: Release = Release(0, 2);
     /// The first release whose nodes tell their data port, and call back on request.
     pub const WITH_UNDERLAY_QUESTION: Release = Release(0, 3);

@@ -8,30 +8,32 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Body, Entry, Key, Node, NodeId, Realm, Resource, Signature, Version};
+use super::entry::{
+    EntryBody, EntryKey, EntryVersion, IpamResource, NodeBody, NodeId, NodeSignature, Realm, SignedEntry,
+};
 use super::owned::RangeRequest;
-use super::secret::identity::Identity;
-use super::voting::{Ballot, Change, Record};
+use super::secret::identity::NodeIdentity;
+use super::voting::{AcceptorState, Ballot, MembershipChange};
 use crate::core::tables::Id;
 
 /// The longest encoded request or response, in bytes. Longer ones are refused unread. A longer sync takes
 /// several rounds.
-pub const MAX_MESSAGE: usize = 4 << 20;
+pub const MAX_RPC_MESSAGE_LEN: usize = 4 << 20;
 
 /// The realms that differ between two nodes, and the keys in them. A long list is sent in parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summaries {
+pub struct SyncSummaries {
     /// The differing realms in this part.
     pub realms: Vec<Realm>,
     /// The keys that the responding node has in this part, with versions and fingerprints.
-    pub have: Vec<(Key, Version, u64)>,
+    pub have: Vec<(EntryKey, EntryVersion, u64)>,
     /// The last key of the part, ordered by realm and key. `None` if no further part follows.
-    pub end: Option<Key>,
+    pub end: Option<EntryKey>,
 }
 
 /// One run of a node's daemon. Clone detection compares these to find hosts that share a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Started {
+pub struct DaemonStart {
     /// A random number, new at each start.
     pub number: u64,
     /// The address at which this start receives control traffic.
@@ -42,39 +44,39 @@ pub struct Started {
 
 /// A request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
+pub enum RpcRequest {
     /// The failure detector's TCP fallback, after a UDP probe timed out. From a host that connects with the token: asks
     /// whether the receiver can admit the host.
     Ping,
     /// Clone detection: announces a start of the sender, and asks for the node's other starts. A request to the
     /// sender's own node id is for a host with a copy of its data directory.
-    Start(Started),
+    Start(DaemonStart),
     /// Anti-entropy, first round: compares the digests of all realms.
     Digests {
         /// The digests of all realms in which the sender has entries.
         realms: Vec<(Realm, u64)>,
         /// The last key compared so far, ordered by realm and key. `None` at first.
-        behind: Option<Box<Key>>,
+        behind: Option<Box<EntryKey>>,
     },
     /// Anti-entropy, second round: sends entries that the receiver lacks or has in an older version, and asks
     /// for others.
     Exchange {
         /// The entries, in the order of their keys.
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
         /// Keys that the sender lacks or has in an older version.
-        want: Vec<Key>,
+        want: Vec<EntryKey>,
     },
     /// Asks for a part of the receiver's ranges.
     Share {
-        resource: Resource,
+        resource: IpamResource,
         want: RangeRequest,
         /// The sender's own ranges of the resource. The receiver repeats a transfer until it knows that the
         /// sender has taken the transfer, and gossip may be late.
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
     },
     /// Asks for the sender's removal. The entries are all that the sender has written, such as admissions and
     /// networks.
-    Leave(Vec<Entry>),
+    Leave(Vec<SignedEntry>),
     /// Paxos phase 1 (prepare): asks a voter to reject earlier ballots for this decision, and to report the change that
     /// it has accepted.
     Promise {
@@ -87,10 +89,10 @@ pub enum Request {
         /// The number of the decision.
         number: u64,
         ballot: Ballot,
-        change: Box<Change>,
-        /// The [`Key::Node`] entries of the voters and of the members to remove: they show who vouches for a new voter,
+        change: Box<MembershipChange>,
+        /// The [`EntryKey::Node`] entries of the voters and of the members to remove: they show who vouches for a new voter,
         /// and who wants to leave.
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
     },
     /// Asks for a digest of all ranges that the receiver knows, once the receiver has settled the removal
     /// with this number. The sender is the successor of the removed nodes.
@@ -100,15 +102,15 @@ pub enum Request {
     Join {
         /// The host's X25519 public key.
         exchange: [u8; 32],
-        /// The host's own [`Key::Node`] entry. A member that joins again adds the admission of itself, of the
+        /// The host's own [`EntryKey::Node`] entry. A member that joins again adds the admission of itself, of the
         /// member by which it was admitted, and so on.
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
     },
     /// Announces that the sender will detach an endpoint. Asks for the number of the receiver's flows to the
     /// endpoint, or for their reset.
     Drain {
         /// The endpoint's entry.
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
         endpoint: Id,
         /// Whether to reset the flows now.
         reset: bool,
@@ -131,35 +133,35 @@ pub enum Request {
     Question(String),
 }
 
-impl Request {
+impl RpcRequest {
     /// The request's name in the log.
     pub fn name(&self) -> &'static str {
         match self {
-            Request::Ping => "a probe",
-            Request::Start(_) => "a question for starts",
-            Request::Digests { .. } => "a comparison of tables",
-            Request::Exchange { .. } => "an exchange of entries",
-            Request::Share { .. } => "a request for a share",
-            Request::Leave(_) => "a request to leave",
-            Request::Promise { .. } => "a ballot",
-            Request::Vote { .. } => "a request to vote",
-            Request::Ranges(_) => "a question for ranges",
-            Request::Join { .. } => "a request to join",
-            Request::Drain { .. } => "a request to drain an endpoint",
-            Request::Detach { .. } => "a request to detach an endpoint",
-            Request::Events { .. } => "a request for events",
-            Request::Routes => "a question for routes",
-            Request::Question(_) => "a question about traffic",
+            RpcRequest::Ping => "a probe",
+            RpcRequest::Start(_) => "a question for starts",
+            RpcRequest::Digests { .. } => "a comparison of tables",
+            RpcRequest::Exchange { .. } => "an exchange of entries",
+            RpcRequest::Share { .. } => "a request for a share",
+            RpcRequest::Leave(_) => "a request to leave",
+            RpcRequest::Promise { .. } => "a ballot",
+            RpcRequest::Vote { .. } => "a request to vote",
+            RpcRequest::Ranges(_) => "a question for ranges",
+            RpcRequest::Join { .. } => "a request to join",
+            RpcRequest::Drain { .. } => "a request to drain an endpoint",
+            RpcRequest::Detach { .. } => "a request to detach an endpoint",
+            RpcRequest::Events { .. } => "a request for events",
+            RpcRequest::Routes => "a question for routes",
+            RpcRequest::Question(_) => "a question about traffic",
         }
     }
 
     /// Returns the request of a host to become a member under an identity. `node` describes the host.
-    pub fn to_join(identity: &Identity, node: &Node) -> Request {
+    pub fn to_join(identity: &NodeIdentity, node: &NodeBody) -> RpcRequest {
         let exchange = identity.exchange_public();
-        let node = Node { exchange, ..node.clone() };
-        let key = Key::Node(identity.id());
-        let entry = identity.sign_entry(key, Version(1), Some(Body::Node(node)));
-        Request::Join { exchange, entries: vec![entry] }
+        let node = NodeBody { exchange, ..node.clone() };
+        let key = EntryKey::Node(identity.id());
+        let entry = identity.sign_entry(key, EntryVersion(1), Some(EntryBody::Node(node)));
+        RpcRequest::Join { exchange, entries: vec![entry] }
     }
 
     /// Whether request and response are free of entries. A node that cannot write its state can still send
@@ -167,41 +169,45 @@ impl Request {
     pub fn is_without_entries(&self) -> bool {
         matches!(
             self,
-            Request::Ping | Request::Start(_) | Request::Events { .. } | Request::Routes | Request::Question(_)
+            RpcRequest::Ping
+                | RpcRequest::Start(_)
+                | RpcRequest::Events { .. }
+                | RpcRequest::Routes
+                | RpcRequest::Question(_)
         )
     }
 }
 
-/// The response to a [`Request`].
+/// The response to a [`RpcRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Response {
-    /// The response to [`Request::Ping`], and to requests that need no data.
+pub enum RpcResponse {
+    /// The response to [`RpcRequest::Ping`], and to requests that need no data.
     Done,
-    /// The response to [`Request::Start`]: the known other starts, or the receiver's own.
-    Starts(Vec<Started>),
-    /// The response to [`Request::Digests`].
-    Summaries(Summaries),
+    /// The response to [`RpcRequest::Start`]: the known other starts, or the receiver's own.
+    Starts(Vec<DaemonStart>),
+    /// The response to [`RpcRequest::Digests`].
+    Summaries(SyncSummaries),
     /// Entries, in the order of their keys.
-    Entries(Vec<Entry>),
+    Entries(Vec<SignedEntry>),
     /// A refusal, with the reason in one sentence.
     Refused(String),
     /// A refusal because the requesting node was removed from the cluster: the decision, and those before it.
-    Removed(Vec<Entry>),
-    /// The response to [`Request::Promise`]: the voter's promise, and the change that it has accepted.
-    Promise(Record),
-    /// The response to [`Request::Vote`].
-    Vote(Signature),
-    /// The response to [`Request::Ranges`].
+    Removed(Vec<SignedEntry>),
+    /// The response to [`RpcRequest::Promise`]: the voter's promise, and the change that it has accepted.
+    Promise(AcceptorState),
+    /// The response to [`RpcRequest::Vote`].
+    Vote(NodeSignature),
+    /// The response to [`RpcRequest::Ranges`].
     Ranges(u64),
-    /// The response to [`Request::Drain`]: how many flows this node has to the endpoint.
+    /// The response to [`RpcRequest::Drain`]: how many flows this node has to the endpoint.
     Flows(u64),
-    /// The response to [`Request::Events`]: the events as JSON, as the API has them.
+    /// The response to [`RpcRequest::Events`]: the events as JSON, as the API has them.
     Events(String),
     /// The response to a host that connects with the token, if this node belongs to no cluster yet and waits
     /// too.
     Waiting(NodeId),
-    /// The response to [`Request::Routes`], without default routes.
+    /// The response to [`RpcRequest::Routes`], without default routes.
     Routes(Vec<IpNet>),
-    /// The response to [`Request::Question`], in JSON.
+    /// The response to [`RpcRequest::Question`], in JSON.
     Answer(String),
 }

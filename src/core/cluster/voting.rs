@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::signer::{NodeId, Signature};
+use super::node_id::{NodeId, NodeSignature};
 
-pub const MOST_VOTERS: usize = 7;
+pub const MAX_VOTERS: usize = 7;
 
 /// A Paxos ballot (proposal number). The greater of two is the later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Ballot {
 
 /// Why members are removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum RemovalReason {
     /// An operator has removed them.
     #[default]
     Command,
@@ -42,46 +42,46 @@ pub enum Reason {
 
 /// The effects of a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct MembershipChange {
     /// Members that do not belong to the cluster any more.
     pub removed: BTreeSet<NodeId>,
-    pub reason: Reason,
+    pub reason: RemovalReason,
     /// The node that takes over the removed members' address ranges, networks and services.
     pub successor: NodeId,
     /// The voters of the next decision.
     pub voters: BTreeSet<NodeId>,
 }
 
-impl Change {
+impl MembershipChange {
     /// Returns a change by `successor` that removes nobody.
-    pub fn of_voters(successor: NodeId, voters: BTreeSet<NodeId>) -> Change {
-        Change { removed: BTreeSet::new(), reason: Reason::Command, successor, voters }
+    pub fn of_voters(successor: NodeId, voters: BTreeSet<NodeId>) -> MembershipChange {
+        MembershipChange { removed: BTreeSet::new(), reason: RemovalReason::Command, successor, voters }
     }
 }
 
 /// A change that a quorum has signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
+pub struct QuorumDecision {
     pub ballot: Ballot,
-    pub change: Change,
-    pub votes: BTreeMap<NodeId, Signature>,
+    pub change: MembershipChange,
+    pub votes: BTreeMap<NodeId, NodeSignature>,
 }
 
 /// A voter's Paxos acceptor state for one decision. It must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct AcceptorState {
     /// The number of the decision.
     pub number: u64,
     /// The voter rejects earlier ballots.
     pub promised: Ballot,
     /// The change that the voter has signed last.
-    pub accepted: Option<(Ballot, Change)>,
+    pub accepted: Option<(Ballot, MembershipChange)>,
 }
 
-impl Record {
+impl AcceptorState {
     /// The record of a voter that receives the first ballot for a number.
-    pub fn new(number: u64, promised: Ballot) -> Record {
-        Record { number, promised, accepted: None }
+    pub fn new(number: u64, promised: Ballot) -> AcceptorState {
+        AcceptorState { number, promised, accepted: None }
     }
 }
 
@@ -97,8 +97,8 @@ pub fn is_majority(count: usize, voters: &BTreeSet<NodeId>) -> bool {
 /// have accepted it, so that one compromised voter cannot block decisions by claiming a vote.
 pub fn must_repeat<'a>(
     voters: &BTreeSet<NodeId>,
-    promises: impl Iterator<Item = &'a Record> + Clone,
-) -> Option<&'a Change> {
+    promises: impl Iterator<Item = &'a AcceptorState> + Clone,
+) -> Option<&'a MembershipChange> {
     let accepted = promises.clone().filter_map(|record| record.accepted.as_ref());
     let (_, latest) = accepted.clone().max_by_key(|(ballot, _)| ballot)?;
     // Voters that have not answered may have accepted the change, too.
@@ -117,16 +117,21 @@ mod tests {
         NodeId([n as u8; 32])
     }
 
-    fn change(value: usize) -> Change {
-        Change { removed: [id(value)].into(), reason: Reason::Command, successor: id(0), voters: [].into() }
+    fn change(value: usize) -> MembershipChange {
+        MembershipChange {
+            removed: [id(value)].into(),
+            reason: RemovalReason::Command,
+            successor: id(0),
+            voters: [].into(),
+        }
     }
 
     /// The state of a proposer.
     #[derive(Clone, Debug, Default)]
     struct Attempt {
         ballot: Option<Ballot>,
-        promises: BTreeMap<NodeId, Record>,
-        proposed: Option<Change>,
+        promises: BTreeMap<NodeId, AcceptorState>,
+        proposed: Option<MembershipChange>,
     }
 
     #[derive(Clone, Debug)]
@@ -159,9 +164,9 @@ mod tests {
             steps in prop::collection::vec(steps(), 0..120),
         ) {
             let all: BTreeSet<NodeId> = (0..voters).map(id).collect();
-            let mut records: Vec<Option<Record>> = vec![None; voters];
+            let mut records: Vec<Option<AcceptorState>> = vec![None; voters];
             let mut attempts = vec![Attempt::default(); 3];
-            let mut signed: BTreeMap<Ballot, (Change, BTreeSet<usize>)> = BTreeMap::new();
+            let mut signed: BTreeMap<Ballot, (MembershipChange, BTreeSet<usize>)> = BTreeMap::new();
             let mut round = 0;
             for step in steps {
                 match step {
@@ -172,7 +177,7 @@ mod tests {
                     }
                     Step::Promise(p, v, lost) if v < voters => {
                         let Some(ballot) = attempts[p].ballot else { continue };
-                        let record = records[v].get_or_insert_with(|| Record::new(1, ballot));
+                        let record = records[v].get_or_insert_with(|| AcceptorState::new(1, ballot));
                         if ballot >= record.promised {
                             record.promised = ballot;
                             if !lost && attempts[p].proposed.is_none() {
@@ -188,7 +193,7 @@ mod tests {
                         let Attempt { ballot: Some(ballot), proposed: Some(change), .. } = &attempts[p] else {
                             continue;
                         };
-                        let record = records[v].get_or_insert_with(|| Record::new(1, *ballot));
+                        let record = records[v].get_or_insert_with(|| AcceptorState::new(1, *ballot));
                         if *ballot >= record.promised {
                             record.promised = *ballot;
                             record.accepted = Some((*ballot, change.clone()));
@@ -198,7 +203,7 @@ mod tests {
                     _ => {}
                 }
                 let decided = signed.values().filter(|(_, votes)| is_majority(votes.len(), &all));
-                let decided: Vec<&Change> = decided.map(|(change, _)| change).collect();
+                let decided: Vec<&MembershipChange> = decided.map(|(change, _)| change).collect();
                 prop_assert!(decided.windows(2).all(|two| two[0] == two[1]), "{decided:?}");
             }
         }
@@ -210,8 +215,8 @@ mod tests {
     fn an_abandoned_change_does_not_stand_in_the_way() {
         let voters: BTreeSet<NodeId> = (0..3).map(id).collect();
         let ballot = |round| Ballot { round, by: id(1), nonce: 0 };
-        let empty = Record::new(1, ballot(2));
-        let accepted = Record { accepted: Some((ballot(1), change(1))), ..empty.clone() };
+        let empty = AcceptorState::new(1, ballot(2));
+        let accepted = AcceptorState { accepted: Some((ballot(1), change(1))), ..empty.clone() };
         assert_eq!(must_repeat(&voters, [&accepted, &empty].into_iter()), Some(&change(1)));
         assert_eq!(must_repeat(&voters, [&accepted, &empty, &empty].into_iter()), None);
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Choice, Host, Missing};
+use super::{Host, IpamError, IpamResult};
 use crate::core::Now;
-use crate::core::cluster::entry::Resource;
-use crate::core::cluster::owned::Range;
+use crate::core::cluster::entry::IpamResource;
+use crate::core::cluster::owned::NumberRange;
 use crate::core::tables::{Allocator, Endpoint, Id, Network, NewNetwork, Refusal};
 use crate::wire::vxlan::Vni;
 
@@ -18,18 +18,18 @@ const RESERVED: Duration = Duration::from_secs(60);
 
 impl Host {
     /// Chooses a subnet for a network that an engine is about to create here. The subnet overlaps none of `taken`.
-    pub fn find_subnet(&self, now: Now, taken: &[IpNet]) -> Choice<IpNet> {
+    pub fn find_subnet(&self, now: Now, taken: &[IpNet]) -> IpamResult<IpNet> {
         let Some(pools) = self.machine.pools() else {
             let why = "the cluster has no address pools: see `vxmesh cluster init`";
             return Err(Refusal::Conflict(why.to_owned()).into());
         };
         let nets: Vec<IpNet> = pools.pools.iter().map(|p| (*p).into()).collect();
-        self.machine.view(now, Resource::Ipv4).subnet(&nets, pools.length, taken)
+        self.machine.view(now, IpamResource::Ipv4).subnet(&nets, pools.length, taken)
     }
 
     /// Reserves an address for an endpoint that an engine is about to create here: the one asked for, or the
     /// lowest free one of the pool. No other endpoint gets the address for a while.
-    pub fn reserve_address(&mut self, now: Now, pool: IpNet, wanted: Option<IpAddr>) -> Choice<IpAddr> {
+    pub fn reserve_address(&mut self, now: Now, pool: IpNet, wanted: Option<IpAddr>) -> IpamResult<IpAddr> {
         let of_pool = |n: &&Network| n.pools.iter().any(|p| p.net == pool);
         let Some(network) = self.tables.networks().find(of_pool) else {
             return Err(Refusal::NotFound(format!("no network has subnet {pool}")).into());
@@ -55,13 +55,18 @@ impl Host {
     }
 
     /// Chooses the VNI and the subnets of a new network.
-    pub(super) fn choose_for_network(&self, now: Now, new: &NewNetwork, routes: &[IpNet]) -> Choice<(NewNetwork, Vni)> {
+    pub(super) fn choose_for_network(
+        &self,
+        now: Now,
+        new: &NewNetwork,
+        routes: &[IpNet],
+    ) -> IpamResult<(NewNetwork, Vni)> {
         let mut new = new.clone();
-        let vnis = self.machine.view(now, Resource::Vni);
+        let vnis = self.machine.view(now, IpamResource::Vni);
         let vni = match new.vni {
             Some(vni) => {
                 let number = u128::from(vni.get());
-                let wanted = Range { first: number, last: number };
+                let wanted = NumberRange { first: number, last: number };
                 vnis.exactly(wanted, &format!("VNI {vni}"))?;
                 vni
             }
@@ -75,16 +80,16 @@ impl Host {
     }
 
     /// Fails if this node does not own the subnets, or if a network has one already.
-    pub(super) fn claim_subnets(&self, now: Now, subnets: &[IpNet]) -> Choice<()> {
+    pub(super) fn claim_subnets(&self, now: Now, subnets: &[IpNet]) -> IpamResult<()> {
         for net in subnets {
-            let resource = if net.addr().is_ipv4() { Resource::Ipv4 } else { Resource::Ipv6 };
+            let resource = if net.addr().is_ipv4() { IpamResource::Ipv4 } else { IpamResource::Ipv6 };
             self.machine.view(now, resource).exactly((*net).into(), &format!("subnet {net}"))?;
         }
         Ok(())
     }
 
     /// Chooses the addresses of a new endpoint: those asked for, and the lowest free one for each other family.
-    pub(super) fn choose_addresses(&self, now: Now, network: &Network, asked: &[IpAddr]) -> Choice<Vec<IpAddr>> {
+    pub(super) fn choose_addresses(&self, now: Now, network: &Network, asked: &[IpAddr]) -> IpamResult<Vec<IpAddr>> {
         self.tables.check_addresses(network, asked)?;
         let mut ips = asked.to_vec();
         if network.allocator == Allocator::Engine {
@@ -105,7 +110,7 @@ impl Host {
 
     /// Keeps IPAM on all nodes from allocating an endpoint's allowed addresses. The first endpoint that may use an
     /// address moves its ownership to this node, and all nodes then skip it.
-    pub(super) fn claim_shared_addresses(&self, now: Now, network: &Network, endpoint: &Endpoint) -> Choice<()> {
+    pub(super) fn claim_shared_addresses(&self, now: Now, network: &Network, endpoint: &Endpoint) -> IpamResult<()> {
         if network.allocator == Allocator::Engine {
             return Ok(());
         }
@@ -123,7 +128,7 @@ impl Host {
 
     /// This node's virtual IPs for a service on a network: those allocated before, and a new one for each family
     /// that has none.
-    pub(super) fn choose_vips(&self, now: Now, service: &Id, network: &Id) -> Choice<BTreeSet<IpAddr>> {
+    pub(super) fn choose_vips(&self, now: Now, service: &Id, network: &Id) -> IpamResult<BTreeSet<IpAddr>> {
         let mut own = self.machine.own_vips(network, service);
         let Some(network) = self.tables.get_network(network) else { return Ok(own) };
         if network.allocator == Allocator::Engine {
@@ -139,7 +144,7 @@ impl Host {
 
     /// The lowest free address in the first pool of a family that is not exhausted; `None` if the network has no
     /// pool of that family.
-    fn choose_lowest(&self, now: Now, network: &Network, ipv4: bool) -> Choice<Option<IpAddr>> {
+    fn choose_lowest(&self, now: Now, network: &Network, ipv4: bool) -> IpamResult<Option<IpAddr>> {
         let mut full = Ok(None);
         for (index, pool) in network.pools.iter().enumerate() {
             if pool.net.addr().is_ipv4() != ipv4 {
@@ -148,19 +153,19 @@ impl Host {
             match self.choose_of_pool(now, network, index) {
                 Ok(ip) => return Ok(Some(ip)),
                 // Ask peers for a range of this pool before falling back to the next pool.
-                Err(missing @ Missing::Share(_)) => return Err(missing),
+                Err(missing @ IpamError::Share(_)) => return Err(missing),
                 Err(refused) => full = full.and(Err(refused)),
             }
         }
         full
     }
 
-    fn choose_of_pool(&self, now: Now, network: &Network, index: usize) -> Choice<IpAddr> {
+    fn choose_of_pool(&self, now: Now, network: &Network, index: usize) -> IpamResult<IpAddr> {
         self.machine.view(now, resource_of(network, index)).address(&network.pools[index])
     }
 
     /// Fails if this node does not own an address of a pool, or if the address is in use.
-    fn claim_address(&self, now: Now, network: &Network, index: usize, ip: IpAddr) -> Choice<()> {
+    fn claim_address(&self, now: Now, network: &Network, index: usize, ip: IpAddr) -> IpamResult<()> {
         self.check_not_away(now, network, ip)?;
         let known = self.machine.view(now, resource_of(network, index));
         known.exactly(IpNet::from(ip).into(), &format!("address {ip}")).map(drop)
@@ -181,6 +186,6 @@ impl Host {
 }
 
 /// The addresses of a network's pool.
-fn resource_of(network: &Network, index: usize) -> Resource {
-    Resource::Pool(network.id, index as u8)
+fn resource_of(network: &Network, index: usize) -> IpamResource {
+    IpamResource::Pool(network.id, index as u8)
 }

@@ -2,7 +2,7 @@
 //! each, and only one of them has the default route.
 
 use super::{Host, Sandbox};
-use crate::core::cluster::entry::Key;
+use crate::core::cluster::entry::EntryKey;
 use crate::core::tables::{Endpoint, Id};
 
 impl Host {
@@ -42,7 +42,7 @@ impl Host {
     /// Whether the cluster knows an endpoint of this host. An endpoint that is still being attached is
     /// unknown.
     fn is_published(&self, endpoint: &Endpoint) -> bool {
-        let key = Key::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
+        let key = EntryKey::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
         self.machine.replica().get(&key).is_some()
     }
 }

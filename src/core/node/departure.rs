@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use super::{Call, Host};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{Holder, Refusal};
 
 /// An attempt to leave. Send each request of [`Departure::next`], pass the answers to [`Departure::answered`], and
 /// call [`Departure::end`].
 #[derive(Debug)]
 pub struct Departure {
-    request: Option<Request>,
+    request: Option<RpcRequest>,
     to_ask: VecDeque<NodeId>,
     asked: Option<NodeId>,
     /// Whether the cluster has removed this host.
@@ -52,11 +52,11 @@ impl Departure {
     }
 
     /// Handles the response to the last request, or its error.
-    pub fn answered(&mut self, host: &mut Host, now: Now, answer: Result<Response, String>) {
+    pub fn answered(&mut self, host: &mut Host, now: Now, answer: Result<RpcResponse, String>) {
         let Some(node) = self.asked.take() else { return };
         match answer {
-            Ok(Response::Done) => self.removed = true,
-            Ok(Response::Refused(why)) => self.why = why,
+            Ok(RpcResponse::Done) => self.removed = true,
+            Ok(RpcResponse::Refused(why)) => self.why = why,
             Ok(response) => {
                 // The entries may say that this host was removed. If not, the next member is asked.
                 let _ = host.machine.absorb(now, node, response);

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::cluster::entry::{Key, NodeId};
+use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::replica::Replica;
 use crate::core::tables::Id;
 
@@ -24,8 +24,8 @@ pub struct EndpointOwner {
 
 impl EndpointOwner {
     /// The key of this owner's entry for an endpoint.
-    pub fn key(self, id: Id) -> Key {
-        Key::Endpoint(self.node, self.network, id)
+    pub fn key(self, id: Id) -> EntryKey {
+        EntryKey::Endpoint(self.node, self.network, id)
     }
 }
 
@@ -51,18 +51,19 @@ impl EndpointOwners {
     }
 
     /// The keys of all known entries.
-    pub(super) fn keys(&self) -> impl Iterator<Item = Key> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = EntryKey> {
         self.0.iter().flat_map(|(id, owners)| owners.iter().map(|owner| owner.key(*id)))
     }
 
     /// Applies changed entries. Returns the ids whose stored order is outdated.
-    pub(super) fn update(&mut self, replica: &Replica, changed: &BTreeSet<Key>) -> BTreeSet<Id> {
-        let mut endpoints: Vec<&Key> = changed.iter().filter(|key| matches!(key, Key::Endpoint(..))).collect();
+    pub(super) fn update(&mut self, replica: &Replica, changed: &BTreeSet<EntryKey>) -> BTreeSet<Id> {
+        let mut endpoints: Vec<&EntryKey> =
+            changed.iter().filter(|key| matches!(key, EntryKey::Endpoint(..))).collect();
         // Of entries that arrive together, as at a join, the one with the lower version is most likely the older.
         endpoints.sort_by_cached_key(|key| replica.entry(key).map(|entry| entry.version));
         let mut outdated = BTreeSet::new();
         for key in endpoints {
-            let Key::Endpoint(node, network, id) = *key else { continue };
+            let EntryKey::Endpoint(node, network, id) = *key else { continue };
             let (owner, owners) = (EndpointOwner { node, network }, self.0.entry(id).or_default());
             let before = owners.len();
             if replica.get(key).is_none() {

@@ -5,7 +5,7 @@
 
 use std::time::SystemTime;
 
-use super::{Attachment, Choice, Host, records};
+use super::{Attachment, Host, IpamResult, records};
 use crate::core::Now;
 use crate::core::tables::{Backing, Endpoint, EndpointBody, Id, NewEndpoint, Published, Refusal};
 
@@ -22,7 +22,7 @@ impl Host {
         id: &Id,
         attachment: &Attachment,
         created: SystemTime,
-    ) -> Choice<Endpoint> {
+    ) -> IpamResult<Endpoint> {
         self.check_free_interface(id, attachment)?;
         let network = self.tables.network(&network.to_string())?.clone();
         if !new.allowed.is_empty() {

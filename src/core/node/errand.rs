@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 
 use super::Host;
 use crate::core::Now;
-use crate::core::cluster::allocate::{Choice, Missing, Share};
-use crate::core::cluster::entry::{NodeId, Resource};
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::allocate::{IpamError, IpamResult, RangeShortage};
+use crate::core::cluster::entry::{IpamResource, NodeId};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::Refusal;
 
 /// The most retries for one resource. More would indicate a bug.
@@ -31,7 +31,7 @@ pub struct Call {
     pub exchange: [u8; 32],
     /// The peer's control address.
     pub at: SocketAddr,
-    pub request: Request,
+    pub request: RpcRequest,
 }
 
 /// A command in progress. `F` is the command, and runs again after each range transfer.
@@ -39,14 +39,14 @@ pub struct Call {
 pub struct Errand<F> {
     decide: F,
     /// How often each resource was exhausted.
-    attempts: BTreeMap<Resource, usize>,
-    missing: Option<Box<Share>>,
+    attempts: BTreeMap<IpamResource, usize>,
+    missing: Option<Box<RangeShortage>>,
     asked: Option<NodeId>,
     /// Why each peer gave no range.
     answers: Vec<String>,
 }
 
-impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
+impl<T, F: FnMut(&mut Host, Now) -> IpamResult<T>> Errand<F> {
     pub fn new(decide: F) -> Errand<F> {
         Errand { decide, attempts: BTreeMap::new(), missing: None, asked: None, answers: Vec::new() }
     }
@@ -58,8 +58,8 @@ impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
             host.machine.check_sole().map_err(Refusal::Conflict)?;
             match (self.decide)(host, now) {
                 Ok(made) => return Ok(Step::Done(made)),
-                Err(Missing::Refused(refusal)) => return Err(refusal),
-                Err(Missing::Share(share)) => {
+                Err(IpamError::Refused(refusal)) => return Err(refusal),
+                Err(IpamError::Share(share)) => {
                     let attempts = self.attempts.entry(share.resource).or_default();
                     *attempts += 1;
                     if *attempts > ATTEMPTS {
@@ -98,8 +98,8 @@ impl<T, F: FnMut(&mut Host, Now) -> Choice<T>> Errand<F> {
         &mut self,
         host: &mut Host,
         now: Now,
-        answer: Result<Response, String>,
-    ) -> Option<(NodeId, Resource)> {
+        answer: Result<RpcResponse, String>,
+    ) -> Option<(NodeId, IpamResource)> {
         let node = self.asked.take()?;
         let absorbed = match answer {
             Ok(response) => host.machine.absorb(now, node, response),

@@ -5,7 +5,7 @@ use std::iter;
 
 use super::{Before, Changes, EndpointOwner, Host, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, EndpointBody, Key, NodeId};
+use crate::core::cluster::entry::{EndpointBody, EntryBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
 use crate::core::tables::{Endpoint, Holder, Id, Refusal, Sandbox};
 
@@ -22,28 +22,28 @@ impl Host {
     /// Whether this host itself has made one of these changes.
     pub fn has_made(&self, changes: &Changes) -> bool {
         let replica = self.machine.replica();
-        let own = |key: &Key| replica.entry(key).is_some_and(|e| e.author == replica.me());
+        let own = |key: &EntryKey| replica.entry(key).is_some_and(|e| e.author == replica.me());
         let records = changes.attachments.len() + changes.vteps.len();
         records > 0 || changes.entries.iter().any(own)
     }
 
-    fn note_owners(&mut self, changed: &BTreeSet<Key>) {
+    fn note_owners(&mut self, changed: &BTreeSet<EntryKey>) {
         let outdated = self.endpoint_owners.update(self.machine.replica(), changed);
         self.changes.endpoint_owners.extend(outdated);
     }
 
-    fn apply(&mut self, now: Now, changed: &BTreeSet<Key>) {
+    fn apply(&mut self, now: Now, changed: &BTreeSet<EntryKey>) {
         for key in changed {
             match records::subject(*key) {
-                Key::Network(id) => self.apply_network(now, id),
-                Key::Endpoint(node, network, id) => self.apply_endpoint(now, node, network, id),
-                Key::Service(id) => self.apply_service(id),
-                Key::Vips(_, network, service) => self.apply_vips(network, service),
-                Key::Node(node) => self.apply_node(now, node),
+                EntryKey::Network(id) => self.apply_network(now, id),
+                EntryKey::Endpoint(node, network, id) => self.apply_endpoint(now, node, network, id),
+                EntryKey::Service(id) => self.apply_service(id),
+                EntryKey::Vips(_, network, service) => self.apply_vips(network, service),
+                EntryKey::Node(node) => self.apply_node(now, node),
                 _ => {}
             }
         }
-        if changed.iter().any(|key| matches!(key, Key::Node(_) | Key::Member(_) | Key::Decision(_))) {
+        if changed.iter().any(|key| matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))) {
             self.apply_releases();
         }
     }
@@ -91,7 +91,7 @@ impl Host {
         self.stale = true;
         // The entries of the network's endpoints may have come first.
         let of_network = self.machine.endpoints().filter(|(_, n, ..)| *n == id);
-        let keys = of_network.map(|(node, _, endpoint, _)| Key::Endpoint(node, id, endpoint)).collect();
+        let keys = of_network.map(|(node, _, endpoint, _)| EntryKey::Endpoint(node, id, endpoint)).collect();
         self.apply(now, &keys);
     }
 
@@ -117,7 +117,7 @@ impl Host {
 
     fn apply_endpoint(&mut self, now: Now, node: NodeId, network: Id, id: Id) {
         let machine = &self.machine;
-        let key = Key::Endpoint(node, network, id);
+        let key = EntryKey::Endpoint(node, network, id);
         let body: Option<&EndpointBody> = machine.replica().content(&key);
         // Names on unresponsive nodes count too: DNS must not forward queries for them.
         if let Some(body) = body {
@@ -172,7 +172,7 @@ impl Host {
     /// Updates the endpoints of a node that has changed, joined, left or was removed.
     fn apply_node(&mut self, now: Now, node: NodeId) {
         let entries = self.machine.replica().of_node(node);
-        let endpoints = entries.filter(|entry| matches!(entry.body, Some(Body::Endpoint(_))));
+        let endpoints = entries.filter(|entry| matches!(entry.body, Some(EntryBody::Endpoint(_))));
         let keys = endpoints.map(|entry| entry.key).collect();
         self.apply(now, &keys);
     }

@@ -43,10 +43,10 @@ pub use self::errand::{Call, Errand, Step};
 pub use self::networks::NetworkUpdate;
 pub use self::services::{NetworkChange, ServiceUpdate, Target};
 use super::Now;
-pub use super::cluster::allocate::{Choice, Missing};
-use super::cluster::entry::{Key, NodeId};
-use super::cluster::machine::Machine;
-use super::cluster::replica::Replaced;
+pub use super::cluster::allocate::{IpamError, IpamResult};
+use super::cluster::entry::{EntryKey, NodeId};
+use super::cluster::replica::ReplacedEntries;
+use super::cluster::state::ClusterState;
 use super::tables::{Endpoint, Holder, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 
@@ -54,7 +54,7 @@ pub use super::tables::{Origin, Sandbox};
 #[derive(Debug)]
 pub struct Host {
     /// Membership and the replicated entries.
-    pub machine: Machine,
+    pub machine: ClusterState,
     /// The records of networks, endpoints and services, derived from the cluster's entries.
     pub tables: Tables,
     /// The node of each remote endpoint.
@@ -76,7 +76,7 @@ pub struct Host {
 /// Dirty records, which must be written to disk.
 #[derive(Debug, Default)]
 pub struct Changes {
-    pub entries: BTreeSet<Key>,
+    pub entries: BTreeSet<EntryKey>,
     /// Endpoints whose interfaces have changed.
     pub attachments: BTreeSet<Id>,
     /// Networks whose foreign VTEPs have changed.
@@ -88,17 +88,17 @@ pub struct Changes {
 /// An undo log: the old values of everything that a change has touched.
 #[derive(Debug, Default)]
 pub struct Before {
-    entries: Replaced,
+    entries: ReplacedEntries,
     attachments: BTreeMap<Id, Option<Attachment>>,
     /// Foreign VTEPs by network.
     vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// The cluster's state before this host joined or left a cluster.
-    machine: Option<Box<Machine>>,
+    machine: Option<Box<ClusterState>>,
 }
 
 impl Host {
     /// A host with an empty list of endpoints, networks and services. Call [`Host::follow_all`] to fill the tables.
-    pub fn new(machine: Machine, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> Host {
+    pub fn new(machine: ClusterState, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> Host {
         Host {
             machine,
             tables,

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Choice, Host, records};
+use super::{Host, IpamResult, records};
 use crate::core::Now;
-use crate::core::cluster::entry::{Key, NodeId};
+use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal};
 
 /// A change of a network. Fields that are left out change nothing.
@@ -42,7 +42,7 @@ impl Host {
         seed: [u8; 32],
         created: SystemTime,
         routes: &[IpNet],
-    ) -> Choice<Network> {
+    ) -> IpamResult<Network> {
         self.tables.check_network(new, routes)?;
         let (new, vni) = self.choose_for_network(now, new, routes)?;
         let network = self.tables.create_network(new, vni, seed, created, routes)?;
@@ -51,7 +51,13 @@ impl Host {
     }
 
     /// Changes a network while containers use it.
-    pub fn update_network(&mut self, now: Now, id: &Id, update: &NetworkUpdate, routes: &[IpNet]) -> Choice<Network> {
+    pub fn update_network(
+        &mut self,
+        now: Now,
+        id: &Id,
+        update: &NetworkUpdate,
+        routes: &[IpNet],
+    ) -> IpamResult<Network> {
         let mut network = self.tables.network(&id.to_string())?.clone();
         if network.allocator == Allocator::Engine {
             return Err(Refusal::Conflict(format!(
@@ -89,7 +95,7 @@ impl Host {
     pub fn withdraw_network(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
         self.check_belongs()?;
         self.note_vteps(id);
-        self.machine.write(now, Key::Network(*id), None);
+        self.machine.write(now, EntryKey::Network(*id), None);
         Ok(())
     }
 

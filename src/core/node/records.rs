@@ -1,46 +1,46 @@
 //! Converts between records and the cluster's entries. A record is its frozen entry of version 0.1, plus later
 //! fields from extensions. Each type of record has one function that reads it, and one that writes it.
 //!
-//! A new field needs a type of [`Addition`], an arm in [`subject`], and a line in both functions.
+//! A new field needs a type of [`ExtensionContent`], an arm in [`subject`], and a line in both functions.
 
 use serde::{Deserialize, Serialize};
 
 use crate::core::Now;
-use crate::core::cluster::additions::{Addition, AllowedAddresses};
-use crate::core::cluster::entry::{Body, Extension, Key, NodeId, Realm};
-use crate::core::cluster::machine::Machine;
+use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
+use crate::core::cluster::extensions::{AllowedAddresses, ExtensionContent};
+use crate::core::cluster::state::ClusterState;
 use crate::core::tables::{
     Endpoint, EndpointBody, Holder, IN_ENTRY, Id, MOST_PORTS, Network, NetworkBody, PortRange, Published, Service,
     ServiceBody,
 };
 
 /// The key of the entry that an extension adds to. Any other key stands for itself.
-pub(super) fn subject(key: Key) -> Key {
-    let Key::Extension(Extension { kind, owner, realm, id }) = key else { return key };
+pub(super) fn subject(key: EntryKey) -> EntryKey {
+    let EntryKey::Extension(ExtensionKey { kind, owner, realm, id }) = key else { return key };
     match (kind, owner, realm) {
         (AllowedAddresses::KIND | FurtherPorts::KIND, Some(node), Realm::Network(network)) => {
-            Key::Endpoint(node, network, id)
+            EntryKey::Endpoint(node, network, id)
         }
-        (FurtherPorts::KIND, None, Realm::Cluster) => Key::Service(id),
+        (FurtherPorts::KIND, None, Realm::Cluster) => EntryKey::Service(id),
         _ => key,
     }
 }
 
 /// The record of a network. `None` if the network is unknown or deleted.
-pub(super) fn network(machine: &Machine, id: Id) -> Option<Network> {
-    let body: &NetworkBody = machine.replica().content(&Key::Network(id))?;
+pub(super) fn network(machine: &ClusterState, id: Id) -> Option<Network> {
+    let body: &NetworkBody = machine.replica().content(&EntryKey::Network(id))?;
     let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } = body.clone();
     Some(Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
 }
 
 /// Writes a network. The extensions of a network go when the network is deleted.
-pub(super) fn write_network(machine: &mut Machine, now: Now, network: &Network) {
+pub(super) fn write_network(machine: &mut ClusterState, now: Now, network: &Network) {
     machine.publish_network(now, &network.entry());
 }
 
 /// The record of a service. `None` if the service is unknown or deleted.
-pub(super) fn service(machine: &Machine, id: Id) -> Option<Service> {
-    let body: &ServiceBody = machine.replica().content(&Key::Service(id))?;
+pub(super) fn service(machine: &ClusterState, id: Id) -> Option<Service> {
+    let body: &ServiceBody = machine.replica().content(&EntryKey::Service(id))?;
     let further = further_ports(machine, None, Realm::Cluster, id);
     Some(Service {
         id: body.id,
@@ -59,15 +59,15 @@ pub(super) fn service(machine: &Machine, id: Id) -> Option<Service> {
 }
 
 /// Writes a service. `None` deletes the service.
-pub(super) fn write_service(machine: &mut Machine, now: Now, id: Id, service: Option<&Service>) {
-    machine.write(now, Key::Service(id), service.map(|s| Body::Service(s.entry())));
+pub(super) fn write_service(machine: &mut ClusterState, now: Now, id: Id, service: Option<&Service>) {
+    machine.write(now, EntryKey::Service(id), service.map(|s| EntryBody::Service(s.entry())));
     let further = service.and_then(|s| FurtherPorts::of(&s.published));
     machine.write_addition(now, (None, Realm::Cluster, id), further);
 }
 
 /// The record of an endpoint, with `silent` unset.
 pub(super) fn endpoint(
-    machine: &Machine,
+    machine: &ClusterState,
     (node, network, id): (NodeId, Id, Id),
     body: &EndpointBody,
     holder: Holder,
@@ -92,10 +92,10 @@ pub(super) fn endpoint(
 }
 
 /// Writes an endpoint of this host. `None` deletes the endpoint, after its extensions.
-pub(super) fn write_endpoint(machine: &mut Machine, now: Now, network: Id, id: Id, endpoint: Option<&Endpoint>) {
-    let key = Key::Endpoint(machine.me(), network, id);
+pub(super) fn write_endpoint(machine: &mut ClusterState, now: Now, network: Id, id: Id, endpoint: Option<&Endpoint>) {
+    let key = EntryKey::Endpoint(machine.me(), network, id);
     if let Some(endpoint) = endpoint {
-        machine.write(now, key, Some(Body::Endpoint(endpoint.entry())));
+        machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
     }
     let place = (Some(machine.me()), Realm::Network(network), id);
     let prefixes = endpoint.map(|e| e.allowed.clone()).filter(|allowed| !allowed.is_empty());
@@ -113,7 +113,7 @@ struct FurtherPorts {
     ranges: Vec<PortRange>,
 }
 
-impl Addition for FurtherPorts {
+impl ExtensionContent for FurtherPorts {
     const KIND: u16 = 2;
 }
 
@@ -132,7 +132,7 @@ impl FurtherPorts {
 }
 
 /// The published ports of a service or an endpoint that its own entry does not have.
-pub(super) fn further_ports(machine: &Machine, owner: Option<NodeId>, realm: Realm, id: Id) -> Vec<Published> {
+pub(super) fn further_ports(machine: &ClusterState, owner: Option<NodeId>, realm: Realm, id: Id) -> Vec<Published> {
     let further = machine.addition::<FurtherPorts>(owner, realm, id);
     further.map(|further| further.ports().collect()).unwrap_or_default()
 }
@@ -140,7 +140,7 @@ pub(super) fn further_ports(machine: &Machine, owner: Option<NodeId>, realm: Rea
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::cluster::additions::body;
+    use crate::core::cluster::extensions::body;
     use crate::core::tables::Protocol;
 
     #[test]
@@ -148,6 +148,6 @@ mod tests {
         let mut first = Published::tcp(30_000, 80);
         first.protocol = Protocol::Udp;
         let ports = FurtherPorts { ranges: vec![PortRange { first, count: 2000 }] };
-        assert_eq!(body(&ports), Body::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
+        assert_eq!(body(&ports), EntryBody::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
     }
 }

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Choice, Host, records};
+use super::{Host, IpamResult, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
-use crate::core::cluster::entry::Key;
+use crate::core::cluster::entry::EntryKey;
 use crate::core::tables::{Endpoint, Health, IN_ENTRY, Id, Mode, Protocol, Published, Refusal, Service, listed};
 
 /// A change of a service. Fields that are left out change nothing.
@@ -80,7 +80,7 @@ pub struct NetworkChange {
 
 impl Host {
     /// Creates a service, with a virtual IP on each network.
-    pub fn create_service(&mut self, now: Now, service: &Service) -> Choice<Service> {
+    pub fn create_service(&mut self, now: Now, service: &Service) -> IpamResult<Service> {
         let mut service = service.clone();
         self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
@@ -97,9 +97,9 @@ impl Host {
         id: &Id,
         networks: &NetworkChange,
         update: &ServiceUpdate,
-    ) -> Choice<Service> {
+    ) -> IpamResult<Service> {
         let mut service = self.tables.service(&id.to_string())?.clone();
-        service.networks.retain(|id| !self.machine.replica().is_deleted(&Key::Network(*id)));
+        service.networks.retain(|id| !self.machine.replica().is_deleted(&EntryKey::Network(*id)));
         apply(self, &mut service, networks, update)?;
         self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
@@ -108,10 +108,10 @@ impl Host {
     }
 
     /// Publishes a service, with the virtual IPs that it lacks.
-    fn publish_service(&mut self, now: Now, service: Service) -> Choice<Service> {
+    fn publish_service(&mut self, now: Now, service: Service) -> IpamResult<Service> {
         let balanced = service.networks.iter().filter(|_| service.mode == Mode::Vip);
         let vips = balanced.map(|id| Ok((id, self.choose_vips(now, &service.id, id)?)));
-        let vips = vips.collect::<Choice<Vec<_>>>()?;
+        let vips = vips.collect::<IpamResult<Vec<_>>>()?;
         records::write_service(&mut self.machine, now, service.id, Some(&service));
         for (network, vips) in vips {
             self.machine.publish_vips(now, network, &service.id, vips);

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 
 use super::*;
 use crate::core::Now;
-use crate::core::cluster::entry::{Entry, Node, NodeId, Resource, Version};
-use crate::core::cluster::machine::{Origin, Start};
+use crate::core::cluster::entry::{EntryVersion, IpamResource, NodeBody, NodeId, SignedEntry};
 use crate::core::cluster::owned::RangeRequest;
-use crate::core::cluster::rpc::{Request, Response};
-use crate::core::cluster::secret::identity::Identity;
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::state::{ClusterStart, IdentityOrigin};
 use crate::core::names::{self, Transport, Verdict, View};
 use crate::core::plan::PortId;
 use crate::core::tables::{Endpoint, Holder, Network, NewEndpoint, NewNetwork, Underlay};
@@ -20,19 +20,19 @@ use crate::core::tables::{Endpoint, Holder, Network, NewEndpoint, NewNetwork, Un
 const NOW: Now = Duration::from_secs(100);
 const CREATED: SystemTime = SystemTime::UNIX_EPOCH;
 
-fn identity(n: u8) -> Identity {
-    Identity::from_seed(&[n; 32])
+fn identity(n: u8) -> NodeIdentity {
+    NodeIdentity::from_seed(&[n; 32])
 }
 
-fn node(n: u8) -> Node {
+fn node(n: u8) -> NodeBody {
     let control = SocketAddr::from(([192, 0, 2, n], 7946));
-    Node {
+    NodeBody {
         name: format!("n{n}"),
         vtep: control.ip(),
         control,
         mtu: 1500,
         program: "1".into(),
-        floor: Version(0),
+        floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
         leaving: false,
@@ -42,9 +42,10 @@ fn node(n: u8) -> Node {
     }
 }
 
-fn start(n: u8, entries: Vec<Entry>) -> Host {
-    let start = Start { identity: identity(n), origin: Origin::Made, node: node(n), generation: 1, entries };
-    let machine = Machine::new(NOW, start, [n; 32], [n; 16]);
+fn start(n: u8, entries: Vec<SignedEntry>) -> Host {
+    let start =
+        ClusterStart { identity: identity(n), origin: IdentityOrigin::Made, node: node(n), generation: 1, entries };
+    let machine = ClusterState::new(NOW, start, [n; 32], [n; 16]);
     let underlay = Underlay { vtep: node(n).vtep, mtu: 1500 };
     let mut host = Host::new(machine, Tables::new(7, underlay), BTreeMap::new());
     host.follow_all(NOW);
@@ -54,16 +55,16 @@ fn start(n: u8, entries: Vec<Entry>) -> Host {
 /// Starts a host that founds a cluster, and a second one that joins.
 fn pair() -> [Host; 2] {
     let (mut first, alone) = (start(1, Vec::new()), start(2, Vec::new()));
-    let request = Request::to_join(&identity(2), alone.machine.own());
+    let request = RpcRequest::to_join(&identity(2), alone.machine.own());
     let admitted = first.machine.admit(NOW, identity(2).id(), request);
-    assert!(matches!(admitted, Response::Entries(_)), "{admitted:?}");
+    assert!(matches!(admitted, RpcResponse::Entries(_)), "{admitted:?}");
     first.follow(NOW);
     let entries = first.machine.replica().entries().cloned().collect();
     [first, start(2, entries)]
 }
 
 /// Makes a decision for which the host needs nobody else.
-fn decide<T>(host: &mut Host, decide: impl FnMut(&mut Host, Now) -> Choice<T>) -> T {
+fn decide<T>(host: &mut Host, decide: impl FnMut(&mut Host, Now) -> IpamResult<T>) -> T {
     let Ok(Step::Done(made)) = Errand::new(decide).next(host, NOW) else { panic!("not decided") };
     host.follow(NOW);
     made
@@ -106,10 +107,10 @@ fn attach(host: &mut Host, network: &Id, n: u8) -> Endpoint {
 }
 
 /// Asks a host for an address, as the other host.
-fn ask(host: &mut Host, by: NodeId, network: &Id, ip: IpAddr) -> Response {
+fn ask(host: &mut Host, by: NodeId, network: &Id, ip: IpAddr) -> RpcResponse {
     let want = RangeRequest::Exactly(ipnet::IpNet::from(ip).into());
-    let resource = Resource::Pool(*network, 0);
-    host.machine.request(NOW, by, Request::Share { resource, want, entries: Vec::new() })
+    let resource = IpamResource::Pool(*network, 0);
+    host.machine.request(NOW, by, RpcRequest::Share { resource, want, entries: Vec::new() })
 }
 
 #[test]
@@ -119,12 +120,12 @@ fn nobody_else_gets_the_address_of_an_endpoint_that_is_being_attached() {
     let endpoint = begin(&mut host, &network, 1);
     let by = other.machine.me();
     let answer = ask(&mut host, by, &network, endpoint.addresses[0]);
-    assert!(matches!(answer, Response::Refused(_)), "{answer:?}");
+    assert!(matches!(answer, RpcResponse::Refused(_)), "{answer:?}");
     assert_ne!(begin(&mut host, &network, 2).addresses, endpoint.addresses);
     assert_eq!(host.machine.endpoints().count(), 0);
     host.abandon_attach(&endpoint);
     let answer = ask(&mut host, by, &network, endpoint.addresses[0]);
-    assert!(matches!(answer, Response::Entries(_)), "{answer:?}");
+    assert!(matches!(answer, RpcResponse::Entries(_)), "{answer:?}");
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn the_address_of_a_lost_hosts_container_is_refused_by_the_containers_name() {
     let ips = endpoint.addresses.clone();
     let new = NewEndpoint { default_name: Some("c2".into()), ips, ..NewEndpoint::default() };
     let attached = host.attach(later, &network, &new, &Id([2; 32]), &attachment("eth0"), CREATED);
-    let Err(Missing::Refused(why)) = attached else { panic!("{attached:?}") };
+    let Err(IpamError::Refused(why)) = attached else { panic!("{attached:?}") };
     assert!(why.to_string().contains("taken by endpoint c1 on host n1, which does not answer"));
 }
 
@@ -303,7 +304,7 @@ fn an_entry_with_the_id_of_another_hosts_endpoint_does_not_remove_it() {
     for written in [Some(&copy), None] {
         records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, written);
         let entries = other.machine.replica().entries().cloned().collect();
-        first.machine.absorb(NOW, other.machine.me(), Response::Entries(entries)).unwrap();
+        first.machine.absorb(NOW, other.machine.me(), RpcResponse::Entries(entries)).unwrap();
         assert_eq!(first.machine.endpoints().count(), 1 + usize::from(written.is_some()));
         first.follow(NOW);
         assert_eq!(first.tables.get_endpoint(&endpoint.id), Some(&endpoint));

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{Attachment, Before, Host};
 use crate::core::Now;
-use crate::core::cluster::machine::Machine;
-use crate::core::cluster::replica::{self, MAX_ENTRY};
+use crate::core::cluster::replica::{self, MAX_ENTRY_LEN};
+use crate::core::cluster::state::ClusterState;
 use crate::core::tables::{Id, Refusal};
 
 impl Host {
@@ -29,7 +29,7 @@ impl Host {
             let why = match replica::shape(entry) {
                 Ok(()) => continue,
                 Err(replica::EntryRefusal::Oversize) => format!(
-                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY} bytes fit: use \
+                    "this is too long for the cluster's table of {kind}, where {MAX_ENTRY_LEN} bytes fit: use \
                      fewer or shorter labels, names and options"
                 ),
                 Err(why) => {
@@ -61,7 +61,7 @@ impl Host {
     }
 
     /// Replaces the cluster's state, because this host joins or leaves a cluster, or has another address.
-    pub fn replace_machine(&mut self, machine: Machine) {
+    pub fn replace_machine(&mut self, machine: ClusterState) {
         let before = std::mem::replace(&mut self.machine, machine);
         self.before.machine.get_or_insert_with(|| Box::new(before));
     }

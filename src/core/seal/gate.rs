@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 
 use super::noise::{MAC, NONCE, SEALED};
 use crate::core::Now;
-use crate::core::cluster::entry::Secret;
+use crate::core::cluster::entry::ClusterSecret;
 use crate::core::cluster::secret::derive;
 use crate::core::limit::Rate;
 use crate::wire::sealed;
@@ -52,7 +52,7 @@ pub(super) struct RingKey {
 }
 
 impl RingKey {
-    pub(super) fn new(secret: &Secret) -> RingKey {
+    pub(super) fn new(secret: &ClusterSecret) -> RingKey {
         let key = |label| derive(&secret.0, label);
         RingKey { psk: key("vxmesh data psk 1"), mac1: key("vxmesh data mac1 1"), cookie: key("vxmesh data cookie 1") }
     }

@@ -56,7 +56,7 @@ use self::seeds::Seeds;
 use self::session::Kind;
 use self::trouble::Trouble;
 use super::Now;
-use super::cluster::entry::{NodeId, Secret};
+use super::cluster::entry::{ClusterSecret, NodeId};
 use super::drops::Reason;
 use super::group::Group;
 use super::map::{Map, map};
@@ -88,7 +88,7 @@ pub struct Config {
     /// The other members.
     pub peers: Vec<Peer>,
     /// All accepted keys of the cluster's key ring, by number.
-    pub keys: BTreeMap<u32, Secret>,
+    pub keys: BTreeMap<u32, ClusterSecret>,
     /// The number of the ring key for new handshakes.
     pub primary: u32,
     /// The VXLAN port, here and at every peer.

@@ -36,7 +36,7 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
 use super::cipher::Suite;
-use crate::core::cluster::secret::resolver::Resolver;
+use crate::core::cluster::secret::resolver::NoiseResolver;
 use crate::wire::sealed;
 
 const PATTERN: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
@@ -240,7 +240,7 @@ fn header(kind: u8, first: u32, second: u32, len: usize) -> Vec<u8> {
 fn state(pair: &Pair, peer: Option<&[u8; KEY]>, psk: &[u8; KEY], seed: &[u8; KEY]) -> Box<HandshakeState> {
     let state = PATTERN
         .parse()
-        .map(|params| Builder::with_resolver(params, Box::new(Resolver::new(seed))))
+        .map(|params| Builder::with_resolver(params, Box::new(NoiseResolver::new(seed))))
         .and_then(|builder| builder.prologue(PROLOGUE))
         .and_then(|builder| builder.local_private_key(&*pair.private))
         .and_then(|builder| builder.psk(2, psk))

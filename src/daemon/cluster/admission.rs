@@ -10,15 +10,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::causes;
-use crate::core::cluster::entry::Node;
-use crate::core::cluster::rpc::Response;
+use crate::core::cluster::entry::NodeBody;
+use crate::core::cluster::rpc::RpcResponse;
 use crate::daemon::question::UnderlayAnswer;
 
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// On the member `own`: fails if it cannot reach the address that a newcomer advertises, who connects from `source`.
-pub(super) async fn check_newcomer(own: &Node, new: &Node, source: IpAddr) -> Result<(), String> {
+pub(super) async fn check_newcomer(own: &NodeBody, new: &NodeBody, source: IpAddr) -> Result<(), String> {
     check_family(new.vtep, own.vtep)?;
     // A source address alone proves nothing: routed and multi-homed hosts connect from another one.
     if source == new.control.ip() {
@@ -44,7 +44,7 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
 }
 
 /// On the newcomer: fails if the member at `at` has answered with another data port. Earlier versions do not tell.
-pub(super) fn check_data_port(own: u16, at: SocketAddr, answer: &Response) -> Result<(), String> {
+pub(super) fn check_data_port(own: u16, at: SocketAddr, answer: &RpcResponse) -> Result<(), String> {
     match UnderlayAnswer::of(answer) {
         Some(UnderlayAnswer { data_port, .. }) if data_port != own => Err(format!(
             "the member at {} has the data port {data_port} and this host {own}, so their containers could not reach \

@@ -2,16 +2,16 @@
 
 use super::Control;
 use crate::core::Now;
-use crate::core::cluster::entry::{NodeId, Resource};
-use crate::core::cluster::machine::Machine;
-use crate::core::cluster::rpc::Response;
-use crate::core::node::{Choice, Errand, Host, Step};
+use crate::core::cluster::entry::{IpamResource, NodeId};
+use crate::core::cluster::rpc::RpcResponse;
+use crate::core::cluster::state::ClusterState;
+use crate::core::node::{Errand, Host, IpamResult, Step};
 use crate::host::error::Error;
 
 impl Control {
     /// Runs `decide` until it has the ranges that it needs, and returns once the result is on the disk. No lock is held
     /// while another host answers.
-    pub(in crate::daemon) fn decide<T>(&self, decide: impl FnMut(&mut Host, Now) -> Choice<T>) -> Result<T, Error> {
+    pub(in crate::daemon) fn decide<T>(&self, decide: impl FnMut(&mut Host, Now) -> IpamResult<T>) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
         let mut errand = Errand::new(decide);
         loop {
@@ -31,13 +31,13 @@ impl Control {
     }
 
     /// Logs the answer to another host that has asked for a share.
-    pub(super) fn log_share(&self, to: &NodeId, resource: Resource, response: &Response) {
+    pub(super) fn log_share(&self, to: &NodeId, resource: IpamResource, response: &RpcResponse) {
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
         }
         let (node, resource) = describe(&self.lock().host.machine, to, resource);
         match response {
-            Response::Refused(why) => {
+            RpcResponse::Refused(why) => {
                 tracing::debug!(node, "gave no share of the {resource}: {why}")
             }
             _ => tracing::debug!(node, "gave a share of the {resource}"),
@@ -46,12 +46,12 @@ impl Control {
 }
 
 /// The names of a node and of a resource.
-fn describe(machine: &Machine, node: &NodeId, resource: Resource) -> (String, String) {
+fn describe(machine: &ClusterState, node: &NodeId, resource: IpamResource) -> (String, String) {
     let resource = match resource {
-        Resource::Vni => "VNIs".to_owned(),
-        Resource::Ipv4 => "IPv4 subnets".to_owned(),
-        Resource::Ipv6 => "IPv6 subnets".to_owned(),
-        Resource::Pool(network, _) => {
+        IpamResource::Vni => "VNIs".to_owned(),
+        IpamResource::Ipv4 => "IPv4 subnets".to_owned(),
+        IpamResource::Ipv6 => "IPv6 subnets".to_owned(),
+        IpamResource::Pool(network, _) => {
             let network = machine.networks().find(|n| n.id == network);
             format!("addresses of network {}", network.map_or("", |network| &network.name))
         }

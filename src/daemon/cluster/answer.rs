@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{admission, routes};
-use crate::core::cluster::entry::{Body, Entry, NodeId};
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::entry::{EntryBody, NodeId, SignedEntry};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::daemon::Control;
 use crate::daemon::ask::tells_nothing;
 use crate::host::stream;
@@ -13,9 +13,9 @@ use crate::host::stream;
 impl Control {
     /// Answers a member, after the effects of its request are stored. If the member leaves, the
     /// answer waits until its removal is decided.
-    pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, source: IpAddr, request: Request) -> Response {
-        use Request::{Detach, Drain, Events, Question, Routes, Share};
-        let leaves = matches!(request, Request::Leave(_));
+    pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, source: IpAddr, request: RpcRequest) -> RpcResponse {
+        use RpcRequest::{Detach, Drain, Events, Question, Routes, Share};
+        let leaves = matches!(request, RpcRequest::Leave(_));
         let at_once = tells_nothing(&request);
         // The state machine sees every request first. These leave further work for the daemon.
         let has_work =
@@ -24,68 +24,68 @@ impl Control {
         let (response, removal) = self.take_in(|state| {
             state.cluster.diagnoses.callers.insert(peer, (source, self.now()));
             let response = state.host.machine.request(self.now(), peer, request);
-            let begun = leaves && response == Response::Done;
+            let begun = leaves && response == RpcResponse::Done;
             (response, begun.then(|| state.cluster.await_removal()))
         });
         if let Some(Share { resource, .. }) = work {
             self.log_share(&peer, resource, &response);
         }
-        let response = match at_once && !matches!(response, Response::Removed(_)) {
+        let response = match at_once && !matches!(response, RpcResponse::Removed(_)) {
             true => response,
             false => self.once_stored(response).await,
         };
         match (work, removal) {
-            _ if response != Response::Done => response,
+            _ if response != RpcResponse::Done => response,
             (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset).await,
             (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
             (Some(Events { after }), _) => self.tell_events(after).await,
             (Some(Question(json)), _) => self.answer_question(peer, &json).await,
             (Some(Routes), _) => routes::tell(self.dns.resolvers()).await,
             (_, Some(removal)) => match tokio::time::timeout(stream::AGREEMENT, removal).await {
-                Ok(Ok(Ok(()))) => Response::Done,
-                Ok(Ok(Err(why))) => Response::Refused(why),
-                _ => Response::Refused("the members did not agree in time".to_owned()),
+                Ok(Ok(Ok(()))) => RpcResponse::Done,
+                Ok(Ok(Err(why))) => RpcResponse::Refused(why),
+                _ => RpcResponse::Refused("the members did not agree in time".to_owned()),
             },
             _ => response,
         }
     }
 
     /// Answers a host that has shown the token.
-    pub(super) async fn admit(&self, exchange: [u8; 32], source: IpAddr, request: Request) -> Response {
-        if request == Request::Ping {
+    pub(super) async fn admit(&self, exchange: [u8; 32], source: IpAddr, request: RpcRequest) -> RpcResponse {
+        if request == RpcRequest::Ping {
             return self.lock().host.machine.greet();
         }
-        if let Request::Question(question) = &request
+        if let RpcRequest::Question(question) = &request
             && let Some(answer) = self.answer_newcomer(question)
         {
             return answer;
         }
         // The handshake has proven the key. The request must name the same key.
-        let Request::Join { exchange: said, entries } = &request else {
-            return Response::Refused("a host that is no member may only ask to join".to_owned());
+        let RpcRequest::Join { exchange: said, entries } = &request else {
+            return RpcResponse::Refused("a host that is no member may only ask to join".to_owned());
         };
         let author = entries.first().map(|e| e.author);
         let (true, Some(newcomer)) = (*said == exchange, author) else {
-            return Response::Refused("the join request has no entry, or not the handshake's key".to_owned());
+            return RpcResponse::Refused("the join request has no entry, or not the handshake's key".to_owned());
         };
         let (own, admits) = {
             let machine = &self.lock().host.machine;
-            (machine.own().clone(), machine.greet() == Response::Done)
+            (machine.own().clone(), machine.greet() == RpcResponse::Done)
         };
         // A member that joins again adds its admission, and `status` tells of its address.
-        if let ([Entry { body: Some(Body::Node(new)), .. }], true) = (&entries[..], admits)
+        if let ([SignedEntry { body: Some(EntryBody::Node(new)), .. }], true) = (&entries[..], admits)
             && let Err(why) = admission::check_newcomer(&own, new, source).await
         {
-            return Response::Refused(why);
+            return RpcResponse::Refused(why);
         }
         let response = self.with_machine(|machine, now| machine.admit(now, newcomer, request));
         self.once_stored(response).await
     }
 
-    async fn once_stored(&self, response: Response) -> Response {
+    async fn once_stored(&self, response: RpcResponse) -> RpcResponse {
         match self.stored().await {
             Ok(()) => response,
-            Err(e) => Response::Refused(e.to_string()),
+            Err(e) => RpcResponse::Refused(e.to_string()),
         }
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::core::cluster::entry::{Key, NodeId, Resource};
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::entry::{EntryKey, IpamResource, NodeId};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{Id, Network, Refusal, Service};
 use crate::daemon::Control;
 use crate::daemon::state::{Locked, State};
@@ -21,7 +21,7 @@ const ASKED: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Answers, each with its member, and the key up to which tables were compared before.
-type Answers = JoinSet<(NodeId, Option<Key>, Option<Response>)>;
+type Answers = JoinSet<(NodeId, Option<EntryKey>, Option<RpcResponse>)>;
 
 impl Control {
     /// Finds a network by name, id or prefix of an id. Returns also the lock under which it was
@@ -101,7 +101,7 @@ impl Control {
         others
     }
 
-    fn ask_for_answers(&self, answers: &mut Answers, node: NodeId, behind: Option<Key>, request: Request) {
+    fn ask_for_answers(&self, answers: &mut Answers, node: NodeId, behind: Option<EntryKey>, request: RpcRequest) {
         let state = self.lock();
         let Some((exchange, at)) = state.host.machine.contact(&node) else { return };
         // This host must not send entries that it could not store.
@@ -115,17 +115,22 @@ impl Control {
 
     /// Takes an answer. Returns the next request, and the key up to which tables are compared by
     /// then.
-    fn learn(&self, node: NodeId, behind: Option<Key>, response: Response) -> Option<(Option<Key>, Request)> {
+    fn learn(
+        &self,
+        node: NodeId,
+        behind: Option<EntryKey>,
+        response: RpcResponse,
+    ) -> Option<(Option<EntryKey>, RpcRequest)> {
         self.with_machine(|machine, now| {
             let compared = match response {
-                Response::Summaries(part) => {
+                RpcResponse::Summaries(part) => {
                     if let Some((request, _)) = machine.replica().ask_exchange(behind, &part) {
                         return Some((part.end, request));
                     }
                     part.end
                 }
                 response => {
-                    let goes_on = matches!(response, Response::Entries(_));
+                    let goes_on = matches!(response, RpcResponse::Entries(_));
                     // A refusal brings nothing new.
                     let _ = machine.absorb(now, node, response);
                     behind.filter(|_| goes_on)
@@ -144,6 +149,6 @@ fn is_known(state: &State, reference: &str) -> bool {
         Err(refusal) => return !matches!(refusal, Refusal::NotFound(_)),
     };
     let machine = &state.host.machine;
-    let owned = |pool| machine.owned_ranges(Resource::Pool(network.id, pool)).next().is_some();
+    let owned = |pool| machine.owned_ranges(IpamResource::Pool(network.id, pool)).next().is_some();
     (0..network.pools.len()).all(|i| owned(i as u8))
 }

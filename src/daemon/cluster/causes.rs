@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::core::cluster::entry::{Node, NodeId};
+use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::daemon::state::{Cause, State};
 
 /// The [`Fault::kind`](crate::daemon::state::Fault::kind) of hosts that run, but whose addresses or ports do not fit.
@@ -29,7 +29,7 @@ pub(super) fn of(state: &State, id: &NodeId) -> Cause {
 }
 
 /// The message for a cause. `None` if no cause is known.
-pub(super) fn sentence(cause: &Cause, own: &Node, peer: &Node, data_port: u16) -> Option<String> {
+pub(super) fn sentence(cause: &Cause, own: &NodeBody, peer: &NodeBody, data_port: u16) -> Option<String> {
     let (me, name) = (&own.name, &peer.name);
     Some(match cause {
         Cause::None | Cause::NoAnswer => return None,
@@ -78,7 +78,7 @@ pub(super) fn sentence(cause: &Cause, own: &Node, peer: &Node, data_port: u16) -
 }
 
 /// What to do about a host that connects from `source`, and is not reached at its advertised address.
-pub(super) fn remedy(node: &Node, source: IpAddr) -> String {
+pub(super) fn remedy(node: &NodeBody, source: IpAddr) -> String {
     let (name, port) = (&node.name, node.control.port());
     let open = format!("open TCP and UDP {port} to {name} in firewalls and security groups");
     match source == node.vtep {

@@ -15,10 +15,10 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::causes;
 use crate::api;
 use crate::core::Now;
-use crate::core::cluster::entry::{Node, NodeId};
-use crate::core::cluster::machine::{Machine, Way};
+use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::release::Release;
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::state::{ClusterState, ProbeDirection};
 use crate::core::pmtu::{self, Standing};
 use crate::daemon::Control;
 use crate::daemon::question::{Question, UnderlayAnswer};
@@ -95,7 +95,7 @@ fn due(state: &mut State, now: Now) -> Vec<NodeId> {
     due
 }
 
-fn data_path_fails(machine: &Machine, id: &NodeId) -> bool {
+fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
     let path = machine.data_path(id);
     path.is_some_and(|path| !path.is_heard || matches!(path.standing, Standing::Silent(_)))
 }
@@ -155,18 +155,24 @@ impl Control {
         }
     }
 
-    async fn find_cause(self: &Arc<Self>, id: &NodeId, own: &Node, peer: &Node, caller: Option<IpAddr>) -> Cause {
+    async fn find_cause(
+        self: &Arc<Self>,
+        id: &NodeId,
+        own: &NodeBody,
+        peer: &NodeBody,
+        caller: Option<IpAddr>,
+    ) -> Cause {
         for _ in 0..ROUNDS {
-            match self.ask_within(peer, &Request::Ping, TCP_TIMEOUT).await {
-                Some(Response::Done) => {}
-                Some(Response::Removed(_)) => return Cause::Disowns,
+            match self.ask_within(peer, &RpcRequest::Ping, TCP_TIMEOUT).await {
+                Some(RpcResponse::Done) => {}
+                Some(RpcResponse::Removed(_)) => return Cause::Disowns,
                 Some(_) => return Cause::Refuses,
                 None => match caller {
                     Some(source) => return Cause::CallsFrom(source),
                     None => return self.other_interface(peer).await.unwrap_or(Cause::NoAnswer),
                 },
             }
-            if self.passes(id, Way::Control, 0).await {
+            if self.passes(id, ProbeDirection::Control, 0).await {
                 let port = self.ask_underlay(peer, false).await.map(|answer| answer.data_port);
                 let other = port.filter(|port| *port != self.options.data_port);
                 return other.map_or(Cause::None, Cause::OtherDataPort);
@@ -192,17 +198,18 @@ impl Control {
             return false;
         }
         let size = pmtu::Settings::default().base.min(mtu);
-        let (there, back) = tokio::join!(self.passes(id, Way::Data, size), self.passes(id, Way::Back, 0));
+        let (there, back) =
+            tokio::join!(self.passes(id, ProbeDirection::Data, size), self.passes(id, ProbeDirection::Back, 0));
         !(there && back)
     }
 
-    async fn passes(&self, id: &NodeId, way: Way, size: u16) -> bool {
+    async fn passes(&self, id: &NodeId, way: ProbeDirection, size: u16) -> bool {
         let probes = (0..DATAGRAMS).map(|_| self.probe_once(id, way, size));
         join_all(probes).await.iter().any(Option::is_some)
     }
 
     /// Whether `--advertise` looks forgotten, by this host's routes alone.
-    async fn other_interface(self: &Arc<Self>, peer: &Node) -> Option<Cause> {
+    async fn other_interface(self: &Arc<Self>, peer: &NodeBody) -> Option<Cause> {
         let own = {
             let state = self.lock();
             let is_cut_off = self.options.advertise.is_none() && state.host.machine.up().is_empty();
@@ -215,7 +222,7 @@ impl Control {
     }
 
     /// `None` also for earlier versions.
-    async fn ask_underlay(&self, peer: &Node, call_back: bool) -> Option<UnderlayAnswer> {
+    async fn ask_underlay(&self, peer: &NodeBody, call_back: bool) -> Option<UnderlayAnswer> {
         if Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION {
             return None;
         }
@@ -223,7 +230,7 @@ impl Control {
         UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * TCP_TIMEOUT).await?)
     }
 
-    async fn ask_within(&self, peer: &Node, request: &Request, limit: Duration) -> Option<Response> {
+    async fn ask_within(&self, peer: &NodeBody, request: &RpcRequest, limit: Duration) -> Option<RpcResponse> {
         timeout(limit, self.ask(&peer.exchange, peer.control, request)).await.ok()?.ok()
     }
 }

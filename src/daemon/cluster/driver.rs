@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
 use super::absence;
-use crate::core::cluster::machine::Output;
-use crate::core::cluster::rpc::Response;
+use crate::core::cluster::rpc::RpcResponse;
+use crate::core::cluster::state::ClusterOutput;
 use crate::daemon::Control;
 use crate::dataplane;
 use crate::host::error::{Error, failed};
@@ -105,19 +105,19 @@ fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
     for output in outputs {
         match output {
             // A datagram that cannot be sent now is lost.
-            Output::Datagram { to, bytes } => {
+            ClusterOutput::Datagram { to, bytes } => {
                 let _ = sockets.udp.try_send_to(&bytes, to);
             }
-            Output::Probe { vtep, bytes } => {
+            ClusterOutput::Probe { vtep, bytes } => {
                 let probe = [&[sealed::PROBE], &*bytes].concat();
                 control.dataplane.send_probe(vtep, &probe, &socket2::SockRef::from(&sockets.udp));
             }
-            Output::Pong(nonce) => control.answered_ping(nonce),
+            ClusterOutput::Pong(nonce) => control.answered_ping(nonce),
             // A request with entries may reveal state that this host could not store.
-            Output::Call { id, request, .. } if store_failed && !request.is_without_entries() => {
+            ClusterOutput::Call { id, request, .. } if store_failed && !request.is_without_entries() => {
                 control.with_machine(|machine, now| machine.answered(now, id, None));
             }
-            Output::Call { id, exchange, at, request, .. } => {
+            ClusterOutput::Call { id, exchange, at, request, .. } => {
                 let control = control.clone();
                 tokio::spawn(async move {
                     let response = control.ask(&exchange, at, &request).await;
@@ -127,20 +127,20 @@ fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
                     control.with_machine(|machine, now| machine.answered(now, id, response.ok()));
                 });
             }
-            Output::Copied { at } => control.copied(at),
-            Output::Renamed { seed, entries, other } => {
+            ClusterOutput::Copied { at } => control.copied(at),
+            ClusterOutput::Renamed { seed, entries, other } => {
                 let control = control.clone();
                 tokio::task::spawn_blocking(move || control.become_new_node(&seed, entries, other));
             }
-            Output::Forgotten => {
+            ClusterOutput::Forgotten => {
                 tokio::spawn(absence::come_back(control.clone()));
             }
-            Output::Removal(result) => control.removal_ended(result),
-            Output::Visible => control.take_in(|state| {
+            ClusterOutput::Removal(result) => control.removal_ended(result),
+            ClusterOutput::Visible => control.take_in(|state| {
                 state.host.show_nodes(control.now());
                 state.cluster.logged.expect_news();
             }),
-            Output::PathMtu { vtep, mtu } => control.take_in(|state| {
+            ClusterOutput::PathMtu { vtep, mtu } => control.take_in(|state| {
                 state.host.tables.set_path_mtu(vtep, mtu);
                 state.host.stale = true;
             }),
@@ -217,7 +217,7 @@ async fn converse(control: &Arc<Control>, caller: &mut Caller, source: IpAddr) -
             },
         };
         caller.respond(&response).await?;
-        if matches!(response, Response::Removed(_)) {
+        if matches!(response, RpcResponse::Removed(_)) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
     }

@@ -1,5 +1,5 @@
 //! Automatic bootstrap: joins or founds the configured cluster, retrying with backoff. See
-//! [`crate::core::cluster::fleet`].
+//! [`crate::core::cluster::bootstrap`].
 
 use std::fs::File;
 use std::io::Read;
@@ -15,10 +15,10 @@ use zeroize::Zeroizing;
 
 use super::join::{is_hang_up, resolve};
 use crate::api;
-use crate::core::cluster::entry::Secret;
-use crate::core::cluster::fleet::{Answer, Step, decide, pause};
-use crate::core::cluster::rpc::Request;
-use crate::core::cluster::secret::token::Token;
+use crate::core::cluster::bootstrap::{BootstrapAnswer, BootstrapStep, decide, pause};
+use crate::core::cluster::entry::ClusterSecret;
+use crate::core::cluster::rpc::RpcRequest;
+use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
 use crate::daemon::state::{State, Wait, random};
 use crate::host::config::Fleet;
@@ -85,13 +85,14 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
     control.expect_token(&token);
     let lookups = Semaphore::new(LOOKUPS);
     let answers = join_all(fleet.join.iter().map(|host| ask(control, &token, host, &lookups))).await;
-    let said: Vec<Answer> = answers.iter().map(|answer| *answer.as_ref().unwrap_or(&Answer::Nothing)).collect();
+    let said: Vec<BootstrapAnswer> =
+        answers.iter().map(|answer| *answer.as_ref().unwrap_or(&BootstrapAnswer::Nothing)).collect();
     let me = control.lock().host.machine.me();
     let control = control.clone();
     match decide(me, &said) {
-        Step::Join => {
+        BootstrapStep::Join => {
             let all = fleet.join.iter().zip(said);
-            let members = all.filter(|(_, said)| *said == Answer::Member).map(|(host, _)| host);
+            let members = all.filter(|(_, said)| *said == BootstrapAnswer::Member).map(|(host, _)| host);
             let mut hosts: Vec<String> = members.cloned().collect();
             // A member that refuses this host is not the first to be asked again.
             let first = round as usize % hosts.len().max(1);
@@ -99,8 +100,8 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
             let request = api::ClusterJoin { token: token.reveal().to_string(), hosts };
             blocking(move || control.cluster_join(request)).await.map(drop)
         }
-        Step::Found => blocking(move || control.found_cluster()).await,
-        Step::Wait => {
+        BootstrapStep::Found => blocking(move || control.found_cluster()).await,
+        BootstrapStep::Wait => {
             let port = control.options.gossip_port;
             Err(Error::Failed(reason(&fleet.join, port, &answers)))
         }
@@ -108,7 +109,7 @@ async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<()
 }
 
 /// The answer of a host, or a few words on why there is none.
-async fn ask(control: &Control, token: &Token, host: &str, lookups: &Semaphore) -> Result<Answer, String> {
+async fn ask(control: &Control, token: &JoinToken, host: &str, lookups: &Semaphore) -> Result<BootstrapAnswer, String> {
     let own = control.lock().host.machine.own().clone();
     let (name, port) = (host.to_owned(), own.control.port());
     let permit = lookups.acquire().await;
@@ -117,11 +118,11 @@ async fn ask(control: &Control, token: &Token, host: &str, lookups: &Semaphore) 
     let mut why = format!("{host} does not answer");
     for at in found.map_err(|_| format!("{host} has no address"))? {
         if is_own(host, at, &own.name, own.control) {
-            return Ok(Answer::Waiting(control.lock().host.machine.me()));
+            return Ok(BootstrapAnswer::Waiting(control.lock().host.machine.me()));
         }
-        match stream::join(&control.identity(), token, at, &Request::Ping).await {
-            Ok(response) => match Answer::of(&response) {
-                Answer::Nothing => why = format!("{host} was removed from the cluster"),
+        match stream::join(&control.identity(), token, at, &RpcRequest::Ping).await {
+            Ok(response) => match BootstrapAnswer::of(&response) {
+                BootstrapAnswer::Nothing => why = format!("{host} was removed from the cluster"),
                 answer => return Ok(answer),
             },
             Err(e) if is_hang_up(&e) => why = format!("{host} has another token"),
@@ -139,7 +140,7 @@ fn is_own(listed: &str, at: SocketAddr, name: &str, control: SocketAddr) -> bool
 }
 
 /// Why the hosts of the list are no cluster yet, and what to do.
-fn reason(hosts: &[String], port: u16, answers: &[Result<Answer, String>]) -> String {
+fn reason(hosts: &[String], port: u16, answers: &[Result<BootstrapAnswer, String>]) -> String {
     let silent: Vec<&str> = answers.iter().filter_map(|a| a.as_ref().err()).map(|w| &**w).collect();
     if silent.is_empty() {
         let first = hosts.first().map_or("", |host| host);
@@ -156,14 +157,14 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<Answer, String>]) -> St
     )
 }
 
-fn read_token(path: &Path) -> Result<Token, Error> {
+fn read_token(path: &Path) -> Result<JoinToken, Error> {
     let mut saved = Zeroizing::new(Vec::new());
     let read = File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_end(&mut saved));
     let path = path.display();
     read.map_err(failed(format!("this host cannot join its cluster without the token in {path}")))?;
     let wrong = |why| Error::invalid(format!("this host cannot join its cluster by {path}: {why}"));
     let text = text::decode(&saved).map_err(wrong)?;
-    Token::parse(&text).map_err(|e| wrong(e.to_string()))
+    JoinToken::parse(&text).map_err(|e| wrong(e.to_string()))
 }
 
 fn warn_if_exposed(path: &Path) {
@@ -204,11 +205,11 @@ impl Control {
     }
 
     /// Answers hosts that have this token from now on.
-    fn expect_token(&self, token: &Token) {
+    fn expect_token(&self, token: &JoinToken) {
         self.take_in(|state| {
             if state.host.machine.is_waiting() {
                 state.cluster.tag = token.tag();
-                state.host.machine.set_token(self.now(), Secret(*token.psk()));
+                state.host.machine.set_token(self.now(), ClusterSecret(*token.psk()));
             }
         });
     }
@@ -254,13 +255,13 @@ mod tests {
         let all: Vec<_> = hosts.iter().map(silent).collect();
         let why = reason(&hosts, 7946, &all);
         assert!(why.contains("h4 does not answer, and 4 more;") && !why.contains("h5"), "{why}");
-        assert!(reason(&hosts, 7946, &[Ok(Answer::Nothing)]).contains("h0 is about to set it up"));
+        assert!(reason(&hosts, 7946, &[Ok(BootstrapAnswer::Nothing)]).contains("h0 is about to set it up"));
     }
 
     #[test]
     fn a_token_file_is_read_as_people_save_it() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let token = Token::new([7; 32], crate::core::cluster::secret::token::Tag(*b"mesh1"));
+        let token = JoinToken::new([7; 32], crate::core::cluster::secret::token::ClusterTag(*b"mesh1"));
         std::fs::write(file.path(), format!("{}\n", &*token.reveal())).unwrap();
         assert_eq!(read_token(file.path()).unwrap().psk(), token.psk());
         let saved = format!("\u{feff}To add a host, run:\r\n{}\r\n", &*token.reveal());

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::core::cluster::entry::Entry;
-use crate::core::cluster::machine::Origin;
+use crate::core::cluster::entry::SignedEntry;
+use crate::core::cluster::state::IdentityOrigin;
 use crate::daemon::Control;
 use crate::daemon::state::{Cluster, State, StoredIdentity, describe, generation, is_unused, random};
 use crate::host::error::Error;
@@ -22,10 +22,10 @@ impl Control {
         &self,
         state: &mut State,
         stored_identity: StoredIdentity,
-        entries: Vec<Entry>,
+        entries: Vec<SignedEntry>,
     ) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
-        let started = Cluster::start(stored_identity, Origin::Made, entries, node, self.now())?;
+        let started = Cluster::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
         state.replace_cluster(started);
         state.host.follow_all(self.now());
         Ok(())
@@ -38,7 +38,7 @@ impl Control {
         let stored_identity = state.cluster.stored_identity.clone();
         // A copied data directory that has started without a network must go on asking for its original.
         let machine = &state.host.machine;
-        let origin = Origin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
+        let origin = IdentityOrigin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
         let waiting = state.host.machine.is_waiting();
         state.replace_cluster(Cluster::start(stored_identity, origin, entries, node, self.now())?);
         state.host.machine.set_waiting(waiting);
@@ -48,7 +48,7 @@ impl Control {
     /// Lets this host wait for its cluster. A host without networks waits as a new node: another
     /// one may have started with a copy of the data directory, and the two are to be counted as two.
     pub(super) fn begin_to_wait(&self, state: &mut State) -> Result<(), Error> {
-        let entries: Vec<Entry> = state.host.machine.replica().entries().cloned().collect();
+        let entries: Vec<SignedEntry> = state.host.machine.replica().entries().cloned().collect();
         if is_unused(&entries) {
             let node = describe(&self.options, &state.underlay)?;
             state.replace_cluster(Cluster::start_unused(&entries, node, self.now())?);

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use super::admission;
 use crate::api;
-use crate::core::cluster::entry::{Entry, Resource};
-use crate::core::cluster::rpc::{Request, Response};
-use crate::core::cluster::secret::identity::Identity;
-use crate::core::cluster::secret::token::Token;
+use crate::core::cluster::entry::{IpamResource, SignedEntry};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
 use crate::daemon::question::Question;
 use crate::daemon::state::{State, StoredIdentity};
@@ -20,7 +20,7 @@ impl Control {
     /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
     /// host has networks.
     pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
-        let token = Token::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
+        let token = JoinToken::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
         if request.hosts.is_empty() {
             return Err(Error::invalid("no member is named to join by: give a HOST"));
         }
@@ -46,7 +46,7 @@ impl Control {
     }
 
     /// Lets members know this host again: they were away when it was admitted, and have changed the token since.
-    fn rejoin(&self, hosts: &[String], token: &Token) -> Result<(), Error> {
+    fn rejoin(&self, hosts: &[String], token: &JoinToken) -> Result<(), Error> {
         let (identity, question) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.host.machine.join_request())
@@ -54,7 +54,7 @@ impl Control {
         let entries = self.ask_each_to_join(hosts, token, &identity, &question)?;
         let me = self.lock().host.machine.me();
         // Entries are never refused.
-        let _ = self.with_machine(|machine, now| machine.absorb(now, me, Response::Entries(entries)));
+        let _ = self.with_machine(|machine, now| machine.absorb(now, me, RpcResponse::Entries(entries)));
         Ok(())
     }
 
@@ -62,20 +62,20 @@ impl Control {
     pub(super) fn ask_to_join(
         &self,
         hosts: &[String],
-        token: &Token,
-        identity: &Identity,
-    ) -> Result<Vec<Entry>, Error> {
-        let question = Request::to_join(identity, self.lock().host.machine.own());
+        token: &JoinToken,
+        identity: &NodeIdentity,
+    ) -> Result<Vec<SignedEntry>, Error> {
+        let question = RpcRequest::to_join(identity, self.lock().host.machine.own());
         self.ask_each_to_join(hosts, token, identity, &question)
     }
 
     fn ask_each_to_join(
         &self,
         hosts: &[String],
-        token: &Token,
-        identity: &Identity,
-        question: &Request,
-    ) -> Result<Vec<Entry>, Error> {
+        token: &JoinToken,
+        identity: &NodeIdentity,
+        question: &RpcRequest,
+    ) -> Result<Vec<SignedEntry>, Error> {
         let (vtep, no_address) = {
             let state = self.lock();
             (state.underlay.vtep, state.problems.address.clone())
@@ -110,8 +110,8 @@ impl Control {
                     Err(e) => Err(e),
                 };
                 match answer {
-                    Ok(Response::Entries(entries)) => return Ok(entries),
-                    Ok(Response::Refused(why)) => return Err(refused(why)),
+                    Ok(RpcResponse::Entries(entries)) => return Ok(entries),
+                    Ok(RpcResponse::Refused(why)) => return Err(refused(why)),
                     answer => problem = problem.or_else(|| Some(self.why_unreached(vtep, at, answer))),
                 }
             }
@@ -121,14 +121,14 @@ impl Control {
     }
 
     /// Why an address has neither admitted nor refused this host. Another address may work.
-    fn why_unreached(&self, vtep: IpAddr, at: SocketAddr, answer: io::Result<Response>) -> String {
+    fn why_unreached(&self, vtep: IpAddr, at: SocketAddr, answer: io::Result<RpcResponse>) -> String {
         let ip = at.ip();
         if let Err(why) = admission::check_family(vtep, ip) {
             return why;
         }
         let addresses = self.own.run(|| Netlink::open()?.addresses()).unwrap_or_default();
         match answer {
-            Ok(Response::Waiting(_)) => {
+            Ok(RpcResponse::Waiting(_)) => {
                 format!("{at} belongs to no cluster yet: `vxmesh status` there says what it waits for")
             }
             Ok(_) => "it sent an unexpected response to the join request".to_owned(),
@@ -154,7 +154,12 @@ impl Control {
         }
     }
 
-    fn become_member(&self, token: &Token, newcomer: StoredIdentity, entries: Vec<Entry>) -> Result<(), Error> {
+    fn become_member(
+        &self,
+        token: &JoinToken,
+        newcomer: StoredIdentity,
+        entries: Vec<SignedEntry>,
+    ) -> Result<(), Error> {
         self.change(|state| {
             // The daemon may have joined by itself meanwhile.
             if is_member_of(state, token)? {
@@ -168,7 +173,7 @@ impl Control {
         tracing::info!(nodes, "joined a cluster");
         // The next command may create a network, for which others must give a VNI. A new member learns
         // their owners from others.
-        let knows = |state: &State| state.host.machine.owned_ranges(Resource::Vni).next().is_some();
+        let knows = |state: &State| state.host.machine.owned_ranges(IpamResource::Vni).next().is_some();
         drop(self.lock_knowing(knows));
         Ok(())
     }
@@ -196,7 +201,7 @@ pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, Strin
 
 /// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed
 /// this host.
-fn is_member_of(state: &State, token: &Token) -> Result<bool, Error> {
+fn is_member_of(state: &State, token: &JoinToken) -> Result<bool, Error> {
     state.host.check_belongs()?;
     Ok(state.cluster.tag == token.tag() && !state.host.machine.is_waiting())
 }

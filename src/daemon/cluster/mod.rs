@@ -49,17 +49,17 @@ use super::Control;
 use super::state::State;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::machine::{Machine, Output};
-use crate::core::cluster::secret::identity::Identity;
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::state::{ClusterOutput, ClusterState};
 
 impl Control {
     /// Runs `work` on the state machine, and updates everything that depends on it.
-    fn with_machine<T>(&self, work: impl FnOnce(&mut Machine, Now) -> T) -> T {
+    fn with_machine<T>(&self, work: impl FnOnce(&mut ClusterState, Now) -> T) -> T {
         self.take_in(|state| work(&mut state.host.machine, self.now()))
     }
 
     /// The state machine's outputs, whether the last write to disk has failed, and the time until its next timer.
-    fn outputs(&self) -> (Vec<Output>, bool, Duration) {
+    fn outputs(&self) -> (Vec<ClusterOutput>, bool, Duration) {
         let mut state = self.lock();
         let machine = &mut state.host.machine;
         let outputs = std::iter::from_fn(|| machine.output()).collect();
@@ -70,7 +70,7 @@ impl Control {
         self.lock().host.machine.peer_by_exchange(exchange)
     }
 
-    fn identity(&self) -> Arc<Identity> {
+    fn identity(&self) -> Arc<NodeIdentity> {
         self.lock().cluster.identity.clone()
     }
 

@@ -8,9 +8,9 @@ use tokio::time::timeout;
 use super::verbs::find_node;
 use super::view::micros;
 use crate::api;
-use crate::core::cluster::entry::{Node, NodeId};
-use crate::core::cluster::machine::Way;
-use crate::core::cluster::rpc::Request;
+use crate::core::cluster::entry::{NodeBody, NodeId};
+use crate::core::cluster::rpc::RpcRequest;
+use crate::core::cluster::state::ProbeDirection;
 use crate::core::pmtu::PLAUSIBLE;
 use crate::daemon::Control;
 use crate::host::error::{Error, failed};
@@ -27,9 +27,9 @@ impl Control {
         let limit = node.mtu.min(self.lock().underlay.mtu);
         let (control_tcp, control_udp, data_there, data_back) = tokio::join!(
             self.ping_by_stream(&node),
-            self.probe(&id, Way::Control, 0),
-            self.probe(&id, Way::Data, 0),
-            self.probe(&id, Way::Back, 0),
+            self.probe(&id, ProbeDirection::Control, 0),
+            self.probe(&id, ProbeDirection::Data, 0),
+            self.probe(&id, ProbeDirection::Back, 0),
         );
         // Many probes at once would delay the answers that are timed.
         let packet = match data_there {
@@ -76,7 +76,7 @@ impl Control {
         Ok(api::EndpointPing { name, address, tried, round_trip, round_trip_microseconds })
     }
 
-    fn find_other(&self, reference: &str) -> Result<(NodeId, String, Node), Error> {
+    fn find_other(&self, reference: &str) -> Result<(NodeId, String, NodeBody), Error> {
         let state = self.lock();
         let id = find_node(&state, reference)?;
         let machine = &state.host.machine;
@@ -88,15 +88,15 @@ impl Control {
         }
     }
 
-    pub(super) async fn ping_by_stream(&self, node: &Node) -> Option<Duration> {
+    pub(super) async fn ping_by_stream(&self, node: &NodeBody) -> Option<Duration> {
         let start = Instant::now();
-        let asked = self.ask(&node.exchange, node.control, &Request::Ping);
+        let asked = self.ask(&node.exchange, node.control, &RpcRequest::Ping);
         let answer = timeout(PATIENCE * 3, asked).await;
         answer.ok()?.ok().map(|_| start.elapsed())
     }
 
     /// The round-trip time, or `None` if all attempts time out.
-    async fn probe(&self, to: &NodeId, way: Way, size: u16) -> Option<Duration> {
+    async fn probe(&self, to: &NodeId, way: ProbeDirection, size: u16) -> Option<Duration> {
         for _ in 0..TRIES {
             if let Some(time) = self.probe_once(to, way, size).await {
                 return Some(time);
@@ -106,7 +106,7 @@ impl Control {
     }
 
     /// As [`Control::probe`], with a single datagram.
-    pub(super) async fn probe_once(&self, to: &NodeId, way: Way, size: u16) -> Option<Duration> {
+    pub(super) async fn probe_once(&self, to: &NodeId, way: ProbeDirection, size: u16) -> Option<Duration> {
         let start = Instant::now();
         let (tell, told) = oneshot::channel();
         self.take_in(|state| {
@@ -122,7 +122,7 @@ impl Control {
     /// The path MTU: the largest of the common sizes that arrives.
     async fn largest(&self, to: &NodeId, limit: u16) -> Option<u16> {
         let sizes = PLAUSIBLE.iter().copied().filter(|size| *size < limit).chain([limit]);
-        let probes = sizes.map(async |size| self.probe(to, Way::Data, size).await.map(|_| size));
+        let probes = sizes.map(async |size| self.probe(to, ProbeDirection::Data, size).await.map(|_| size));
         futures_util::future::join_all(probes).await.into_iter().flatten().max()
     }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::{causes, twins};
 use crate::api;
-use crate::core::cluster::entry::{EndpointBody, Key, NodeId};
-use crate::core::cluster::machine::{DataPath, Machine};
+use crate::core::cluster::entry::{EndpointBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
+use crate::core::cluster::state::{ClusterState, DataPathState};
 use crate::core::pmtu::Standing;
 use crate::core::tables::{self, Id};
 use crate::daemon::Control;
@@ -37,7 +37,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
 }
 
 /// Sentences about nodes that claim the address of another.
-fn claims(machine: &Machine) -> Vec<Fault> {
+fn claims(machine: &ClusterState) -> Vec<Fault> {
     // `twins` tells of this host's own address.
     let others = machine.false_claims().filter(|(_, holder)| *holder != machine.me());
     let sentence = |(id, holder)| {
@@ -68,7 +68,7 @@ fn namesakes(state: &State) -> Vec<Fault> {
 }
 
 /// A sentence if the rules of this version refuse entries on this host's disk.
-fn left_out(machine: &Machine) -> Option<String> {
+fn left_out(machine: &ClusterState) -> Option<String> {
     let left_out = machine.replica().left_out();
     let (key, refusal) = left_out.first()?;
     Some(format!(
@@ -81,7 +81,7 @@ fn left_out(machine: &Machine) -> Option<String> {
 }
 
 /// Sentences about nodes whose version cannot read the cluster's tables.
-fn too_old(machine: &Machine) -> Vec<Fault> {
+fn too_old(machine: &ClusterState) -> Vec<Fault> {
     let sentence = |id, name: &str| {
         let (release, level) = (machine.release_of(&id), machine.level());
         format!(
@@ -146,7 +146,7 @@ fn silent(state: &State) -> Vec<Fault> {
 }
 
 /// Another node that is up at a silent node's address.
-fn at_same_address(machine: &Machine, id: &NodeId) -> Option<NodeId> {
+fn at_same_address(machine: &ClusterState, id: &NodeId) -> Option<NodeId> {
     let address = |id: &NodeId| machine.replica().node(id).map(|node| node.vtep);
     let at = address(id)?;
     let mut others = machine.replica().members().filter(|other| other != id);
@@ -154,13 +154,13 @@ fn at_same_address(machine: &Machine, id: &NodeId) -> Option<NodeId> {
 }
 
 /// Whether `old` has not described itself since `new` was admitted. Otherwise they are two hosts.
-fn is_replaced(machine: &Machine, old: &NodeId, new: &NodeId) -> bool {
+fn is_replaced(machine: &ClusterState, old: &NodeId, new: &NodeId) -> bool {
     let version = |key| machine.replica().entry(&key).map(|entry| entry.version);
-    version(Key::Node(*old)) < version(Key::Member(*new))
+    version(EntryKey::Node(*old)) < version(EntryKey::Member(*new))
 }
 
 /// Advice about the containers of a silent node that the `new` one at its address lacks.
-fn lost_containers(machine: &Machine, id: &NodeId, new: NodeId) -> String {
+fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
     let held_by = |holder: NodeId| {
         let held = machine.endpoints().filter(move |(node, ..)| *node == holder);
         held.map(|(_, network, _, body)| (network, body.name.as_str()))
@@ -214,7 +214,7 @@ fn closed(state: &State, port: u16) -> Vec<Fault> {
         let tested = state.cluster.diagnoses.latest.get(id).is_some_and(|d| d.data_path_failed);
         tested && matches!(causes::of(state, id), Cause::None | Cause::NoAnswer)
     };
-    let with = |fault: fn(&DataPath) -> bool| {
+    let with = |fault: fn(&DataPathState) -> bool| {
         let has = move |id: &NodeId| machine.data_path(id).is_some_and(|path| fault(&path));
         machine.data_peers().filter(|id| machine.is_up(id)).filter(has).filter(is_to_blame)
     };
@@ -237,7 +237,7 @@ fn closed(state: &State, port: u16) -> Vec<Fault> {
     problems
 }
 
-fn narrow(machine: &Machine) -> Vec<Fault> {
+fn narrow(machine: &ClusterState) -> Vec<Fault> {
     let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
     let sentence = |_, name: &str| {
         format!(
@@ -251,7 +251,7 @@ fn narrow(machine: &Machine) -> Vec<Fault> {
 /// A sentence for each of the first nodes, and one that says `what` of the others. `sentence` gets a
 /// node's id and name.
 fn few(
-    machine: &Machine,
+    machine: &ClusterState,
     nodes: impl Iterator<Item = NodeId>,
     sentence: impl Fn(NodeId, &str) -> String,
     what: &str,

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::rpc::Response;
+use crate::core::cluster::rpc::RpcResponse;
 use crate::daemon::Control;
 use crate::daemon::question::{Question, UnderlayAnswer};
 use crate::host::error::{Error, blocking, failed};
@@ -16,14 +16,14 @@ static TURNS: Semaphore = Semaphore::const_new(16);
 
 impl Control {
     /// Answers a member.
-    pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, question: &str) -> Response {
+    pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, question: &str) -> RpcResponse {
         let name = &self.options.name;
         let Ok(_turn) = TURNS.try_acquire() else {
-            return Response::Refused(format!("host {name} has too many questions: try again"));
+            return RpcResponse::Refused(format!("host {name} has too many questions: try again"));
         };
         let Ok(question) = serde_json::from_slice(question.as_bytes()) else {
             let version = env!("CARGO_PKG_VERSION");
-            return Response::Refused(format!(
+            return RpcResponse::Refused(format!(
                 "host {name} runs vxmesh {version}, and does not know this question: upgrade it"
             ));
         };
@@ -40,16 +40,16 @@ impl Control {
                 blocking(move || json(control.capture_here(endpoint, request, Some(peer))?)).await
             }
         };
-        answer.map_or_else(|e| Response::Refused(e.to_string()), Response::Answer)
+        answer.map_or_else(|e| RpcResponse::Refused(e.to_string()), RpcResponse::Answer)
     }
 
     /// Answers a host that has the token, and has not joined yet.
-    pub(super) fn answer_newcomer(&self, question: &str) -> Option<Response> {
+    pub(super) fn answer_newcomer(&self, question: &str) -> Option<RpcResponse> {
         let Ok(Question::Underlay { .. }) = serde_json::from_slice(question.as_bytes()) else {
             return None;
         };
         let answer = UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };
-        json(answer).ok().map(Response::Answer)
+        json(answer).ok().map(RpcResponse::Answer)
     }
 
     async fn tell_underlay(&self, peer: &NodeId, call_back: bool) -> UnderlayAnswer {

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::Control;
 use crate::core::cluster::release::Release;
-use crate::core::cluster::rpc::{Request, Response};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::host::error::{Error, blocking};
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
@@ -63,8 +63,8 @@ impl Control {
 
     async fn ask_for_routes(&self, hosts: &[([u8; 32], SocketAddr)]) -> Vec<IpNet> {
         let asked = hosts.iter().map(|(exchange, at)| async move {
-            match timeout(PATIENCE, self.ask(exchange, *at, &Request::Routes)).await {
-                Ok(Ok(Response::Routes(routes))) => routes,
+            match timeout(PATIENCE, self.ask(exchange, *at, &RpcRequest::Routes)).await {
+                Ok(Ok(RpcResponse::Routes(routes))) => routes,
                 _ => Vec::new(),
             }
         });
@@ -73,13 +73,13 @@ impl Control {
 }
 
 /// Answers another host. `dns` are the servers of `--dns`.
-pub(super) async fn tell(dns: Vec<IpAddr>) -> Response {
+pub(super) async fn tell(dns: Vec<IpAddr>) -> RpcResponse {
     match blocking(move || Namespace::own()?.run(|| in_use(&dns))).await {
         Ok(mut routes) => {
             routes.truncate(MOST);
-            Response::Routes(routes)
+            RpcResponse::Routes(routes)
         }
-        Err(e) => Response::Refused(e.to_string()),
+        Err(e) => RpcResponse::Refused(e.to_string()),
     }
 }
 

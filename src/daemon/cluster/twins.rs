@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::core::Now;
-use crate::core::cluster::entry::{Entry, NodeId, Secret};
+use crate::core::cluster::entry::{ClusterSecret, NodeId, SignedEntry};
 use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::daemon::state::{State, StoredIdentity};
@@ -45,7 +45,7 @@ impl Control {
 
     /// Gives this host a new node identity, because its data directory is a copy. The new node is
     /// admitted already. Blocks.
-    pub(super) fn become_new_node(&self, seed: &Secret, entries: Vec<Entry>, other: SocketAddr) {
+    pub(super) fn become_new_node(&self, seed: &ClusterSecret, entries: Vec<SignedEntry>, other: SocketAddr) {
         let held: Vec<Id> = self.lock().endpoints_here().map(|e| e.id).collect();
         for id in &held {
             if let Err(e) = self.detach_local(id) {

@@ -5,7 +5,7 @@ use std::thread;
 
 use super::view;
 use crate::api;
-use crate::core::cluster::entry::{Body, Key, NodeId, Pools};
+use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeId};
 use crate::core::node::Departure;
 use crate::core::tables::Refusal;
 use crate::daemon::Control;
@@ -32,7 +32,7 @@ impl Control {
             }
             pools.length = request.default_addr_pool_mask_length.unwrap_or(pools.length);
             check_pools(&pools)?;
-            state.host.machine.write(self.now(), Key::Pools, Some(Body::Pools(pools)));
+            state.host.machine.write(self.now(), EntryKey::Pools, Some(EntryBody::Pools(pools)));
             Ok(())
         })?;
         if self.lock().host.machine.is_waiting() {
@@ -155,7 +155,7 @@ impl Control {
     }
 }
 
-fn check_pools(pools: &Pools) -> Result<(), Error> {
+fn check_pools(pools: &DefaultPools) -> Result<(), Error> {
     for pool in &pools.pools {
         if *pool != pool.trunc() {
             return Err(Error::invalid(format!(
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn pools_must_hold_a_subnet() {
-        let pools = |pool: &str, length| Pools { pools: vec![pool.parse().unwrap()], length };
+        let pools = |pool: &str, length| DefaultPools { pools: vec![pool.parse().unwrap()], length };
         assert!(check_pools(&pools("10.0.0.0/8", 24)).is_ok());
         assert!(check_pools(&pools("10.0.0.1/8", 24)).is_err());
         assert!(check_pools(&pools("10.0.0.0/25", 24)).is_err());

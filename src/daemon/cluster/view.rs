@@ -7,9 +7,9 @@ use ipnet::IpNet;
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::allocate;
-use crate::core::cluster::entry::{NodeId, Resource};
-use crate::core::cluster::machine::{DataPath, Machine};
-use crate::core::cluster::owned::{Range, Ranges};
+use crate::core::cluster::entry::{IpamResource, NodeId};
+use crate::core::cluster::owned::{NumberRange, RangeSet};
+use crate::core::cluster::state::{ClusterState, DataPathState};
 use crate::core::ipam::Pool;
 use crate::core::pmtu::Standing;
 use crate::core::seal::SessionReport;
@@ -78,7 +78,7 @@ pub(super) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn data_path(path: &DataPath, now: Now) -> api::DataPath {
+fn data_path(path: &DataPathState, now: Now) -> api::DataPath {
     let silent = match path.standing {
         Standing::Silent(since) => Some(now.saturating_sub(since).as_secs()),
         _ => None,
@@ -131,12 +131,12 @@ fn refused(state: &State) -> Vec<api::Refused> {
 }
 
 /// The resources for allocation: VNIs, default subnets, and each network's addresses.
-fn capacity(machine: &Machine) -> Vec<api::Capacity> {
-    let mut all = vec![of_space(machine, "vni", Resource::Vni, &[allocate::VNIS], 1)];
+fn capacity(machine: &ClusterState) -> Vec<api::Capacity> {
+    let mut all = vec![of_space(machine, "vni", IpamResource::Vni, &[allocate::ALL_VNIS], 1)];
     if let Some(pools) = machine.pools() {
-        let parts: Vec<Range> = pools.pools.iter().map(|p| Range::from(IpNet::from(*p))).collect();
+        let parts: Vec<NumberRange> = pools.pools.iter().map(|p| NumberRange::from(IpNet::from(*p))).collect();
         let block = 1u128 << (32 - pools.length.min(32));
-        all.push(of_space(machine, "subnets", Resource::Ipv4, &parts, block));
+        all.push(of_space(machine, "subnets", IpamResource::Ipv4, &parts, block));
     }
     for network in machine.networks() {
         all.extend(subnets(machine, network).into_iter().map(|(_, capacity)| capacity));
@@ -145,21 +145,27 @@ fn capacity(machine: &Machine) -> Vec<api::Capacity> {
 }
 
 /// The addresses of each subnet of a network.
-pub(in crate::daemon) fn subnets(machine: &Machine, network: &NetworkBody) -> Vec<(IpNet, api::Capacity)> {
+pub(in crate::daemon) fn subnets(machine: &ClusterState, network: &NetworkBody) -> Vec<(IpNet, api::Capacity)> {
     let subnet = |(i, pool): (usize, &Pool)| {
         let name = format!("{} {}", network.name, pool.net);
-        let parts = [Range::from(pool.part())];
-        (pool.net, of_space(machine, &name, Resource::Pool(network.id, i as u8), &parts, 1))
+        let parts = [NumberRange::from(pool.part())];
+        (pool.net, of_space(machine, &name, IpamResource::Pool(network.id, i as u8), &parts, 1))
     };
     network.pools.iter().enumerate().map(subnet).collect()
 }
 
-fn of_space(machine: &Machine, name: &str, resource: Resource, parts: &[Range], block: u128) -> api::Capacity {
+fn of_space(
+    machine: &ClusterState,
+    name: &str,
+    resource: IpamResource,
+    parts: &[NumberRange],
+    block: u128,
+) -> api::Capacity {
     let used = machine.used(resource);
     let blocks = |counts: &mut dyn Iterator<Item = u128>| {
         u64::try_from(counts.fold(0, u128::saturating_add) / block).unwrap_or(u64::MAX)
     };
-    let count = |numbers: &Ranges| blocks(&mut parts.iter().map(|part| numbers.intersect(&(*part).into()).count()));
+    let count = |numbers: &RangeSet| blocks(&mut parts.iter().map(|part| numbers.intersect(&(*part).into()).count()));
     let shares = machine.owned_ranges(resource).map(|(node, owned)| api::Share {
         node: machine.name_of(&node),
         owned: count(&owned.ranges),
@@ -167,7 +173,7 @@ fn of_space(machine: &Machine, name: &str, resource: Resource, parts: &[Range], 
     });
     api::Capacity {
         resource: name.to_owned(),
-        total: blocks(&mut parts.iter().map(Range::count)),
+        total: blocks(&mut parts.iter().map(NumberRange::count)),
         used: count(&used),
         shares: shares.filter(|s| s.owned > 0).collect(),
     }

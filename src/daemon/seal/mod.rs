@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::state::{LastPeerConfig, Shared, State};
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::machine::Machine;
+use crate::core::cluster::state::ClusterState;
 use crate::core::node::Host;
 use crate::core::seal::{Config, Peer};
 use crate::core::tables::{Endpoint, Holder, Id, Network, Tables};
@@ -40,7 +40,7 @@ impl Shared {
 }
 
 /// `nodes` says which node holds each endpoint of another host.
-fn config(machine: &Machine, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port: u16) -> Config {
+fn config(machine: &ClusterState, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port: u16) -> Config {
     let replica = machine.replica();
     let wanted = wanted(tables, nodes, replica.members());
     let others = replica.others().filter(|id| machine.has_its_address(id));

@@ -5,10 +5,10 @@ use super::view::Sessions;
 use super::*;
 use crate::api;
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, Key, Node, Version};
-use crate::core::cluster::machine::{Origin, Start};
-use crate::core::cluster::rpc::{Request, Response};
-use crate::core::cluster::secret::identity::Identity;
+use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::state::{ClusterStart, IdentityOrigin};
 use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::core::seal::cipher::Suite;
@@ -18,22 +18,22 @@ use crate::wire::vxlan::Vni;
 
 const NOW: Now = Duration::from_secs(1);
 
-fn identity(n: u8) -> Identity {
-    Identity::from_seed(&[n; 32])
+fn identity(n: u8) -> NodeIdentity {
+    NodeIdentity::from_seed(&[n; 32])
 }
 
 fn vtep(n: u8) -> IpAddr {
     IpAddr::from([192, 0, 2, n])
 }
 
-fn host(n: u8) -> Machine {
-    let node = Node {
+fn host(n: u8) -> ClusterState {
+    let node = NodeBody {
         name: format!("n{n}"),
         vtep: vtep(n),
         control: SocketAddr::new(vtep(n), 7946),
         mtu: 1500,
         program: "1".into(),
-        floor: Version(0),
+        floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
         leaving: false,
@@ -41,23 +41,24 @@ fn host(n: u8) -> Machine {
         vote: None,
         vouches: Default::default(),
     };
-    let start = Start { identity: identity(n), origin: Origin::Made, node, generation: 1, entries: Vec::new() };
-    Machine::new(NOW, start, [n; 32], [n; 16])
+    let start =
+        ClusterStart { identity: identity(n), origin: IdentityOrigin::Made, node, generation: 1, entries: Vec::new() };
+    ClusterState::new(NOW, start, [n; 32], [n; 16])
 }
 
 /// Host `n` joins the cluster of `machine`.
-fn admit(machine: &mut Machine, n: u8) {
+fn admit(machine: &mut ClusterState, n: u8) {
     let newcomer = host(n);
     let me = newcomer.me();
-    let own = newcomer.replica().entry(&Key::Node(me)).cloned();
-    let request = Request::Join { exchange: identity(n).exchange_public(), entries: own.into_iter().collect() };
+    let own = newcomer.replica().entry(&EntryKey::Node(me)).cloned();
+    let request = RpcRequest::Join { exchange: identity(n).exchange_public(), entries: own.into_iter().collect() };
     let admitted = machine.admit(NOW, me, request);
-    assert!(matches!(admitted, Response::Entries(_)), "{admitted:?}");
+    assert!(matches!(admitted, RpcResponse::Entries(_)), "{admitted:?}");
 }
 
 /// Host 1, which has admitted hosts 2 and 3, with its tables, and the host of each endpoint.
 struct Lab {
-    machine: Machine,
+    machine: ClusterState,
     tables: Tables,
     nodes: BTreeMap<Id, NodeId>,
 }
@@ -148,9 +149,9 @@ fn a_member_that_names_anothers_address_is_no_peer() {
     [1, 2, 3].into_iter().for_each(|at| lab.attach(&red, at));
     let third = identity(3);
     let node = lab.machine.replica().node(&third.id()).unwrap().clone();
-    let body = Body::Node(Node { vtep: vtep(2), ..node });
-    let lie = third.sign_entry(Key::Node(third.id()), Version(99), Some(body));
-    let request = Request::Exchange { entries: vec![lie], want: Vec::new() };
+    let body = EntryBody::Node(NodeBody { vtep: vtep(2), ..node });
+    let lie = third.sign_entry(EntryKey::Node(third.id()), EntryVersion(99), Some(body));
+    let request = RpcRequest::Exchange { entries: vec![lie], want: Vec::new() };
     lab.machine.request(NOW, third.id(), request);
     assert_eq!(lab.machine.replica().node(&third.id()).unwrap().vtep, vtep(2));
     assert_eq!(lab.peers(), [(2, true)]);

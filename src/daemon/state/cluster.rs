@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use super::diagnoses::Diagnoses;
 use super::news::LastLogged;
 use crate::core::Now;
-use crate::core::cluster::entry::{Body, Entry, Key, Node, Version};
-use crate::core::cluster::machine::{Machine, Origin, Start};
-use crate::core::cluster::secret::identity::Identity;
-use crate::core::cluster::secret::token::Tag;
+use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, SignedEntry};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::secret::token::ClusterTag;
+use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::node::Attachment;
 use crate::core::traffic::Traffic;
 use crate::host::config::Options;
@@ -28,8 +28,8 @@ use crate::host::underlay::Underlay;
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
 #[derive(Debug)]
 pub(in crate::daemon) struct Cluster {
-    pub(in crate::daemon) identity: Arc<Identity>,
-    pub(in crate::daemon) tag: Tag,
+    pub(in crate::daemon) identity: Arc<NodeIdentity>,
+    pub(in crate::daemon) tag: ClusterTag,
     pub(in crate::daemon) stored_identity: StoredIdentity,
     /// Channels of the callers that wait for a removal to end, one for each removal, in order.
     pub(in crate::daemon) removals: VecDeque<oneshot::Sender<Result<(), String>>>,
@@ -51,20 +51,20 @@ impl Cluster {
     /// Starts a state machine with these entries. It does not gossip its own entries before they are stored.
     pub(in crate::daemon) fn start(
         mut stored_identity: StoredIdentity,
-        origin: Origin,
-        entries: Vec<Entry>,
-        node: Node,
+        origin: IdentityOrigin,
+        entries: Vec<SignedEntry>,
+        node: NodeBody,
         now: Now,
-    ) -> Result<(Cluster, Machine), Error> {
+    ) -> Result<(Cluster, ClusterState), Error> {
         stored_identity.generation += 1;
-        let identity = Identity::from_seed(&stored_identity.seed);
-        let start = Start { identity, origin, node, generation: stored_identity.generation, entries };
-        let mut machine = Machine::new(now, start, random()?, random()?);
-        machine.stored(now, Version::default());
+        let identity = NodeIdentity::from_seed(&stored_identity.seed);
+        let start = ClusterStart { identity, origin, node, generation: stored_identity.generation, entries };
+        let mut machine = ClusterState::new(now, start, random()?, random()?);
+        machine.stored(now, EntryVersion::default());
         let cluster = Cluster {
             logged: LastLogged::new(&machine),
-            identity: Arc::new(Identity::from_seed(&stored_identity.seed)),
-            tag: Tag(stored_identity.tag),
+            identity: Arc::new(NodeIdentity::from_seed(&stored_identity.seed)),
+            tag: ClusterTag(stored_identity.tag),
             stored_identity,
             removals: VecDeque::new(),
             newcomer: None,
@@ -125,8 +125,8 @@ impl StoredIdentity {
         Ok(StoredIdentity { seed: random()?, generation: 0, tag: random()?, machine: machine_id() })
     }
 
-    pub(in crate::daemon) fn identity(&self) -> Identity {
-        Identity::from_seed(&self.seed)
+    pub(in crate::daemon) fn identity(&self) -> NodeIdentity {
+        NodeIdentity::from_seed(&self.seed)
     }
 }
 
@@ -145,11 +145,11 @@ impl Cluster {
         options: &Options,
         underlay: &Underlay,
         now: Now,
-    ) -> Result<(Cluster, Machine), Error> {
+    ) -> Result<(Cluster, ClusterState), Error> {
         let node = describe(options, underlay)?;
         let stored: Option<StoredIdentity> = store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
         let Some(mut stored_identity) = stored else {
-            return Cluster::start(StoredIdentity::new()?, Origin::Made, Vec::new(), node, now);
+            return Cluster::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
         };
         let entries = store.entries()?;
         let machine = machine_id();
@@ -162,19 +162,20 @@ impl Cluster {
             return Cluster::start_unused(&entries, node, now);
         }
         stored_identity.machine = machine;
-        Cluster::start(stored_identity, Origin::Disk { same_machine }, entries, node, now)
+        Cluster::start(stored_identity, IdentityOrigin::Disk { same_machine }, entries, node, now)
     }
 
     /// Replaces an unused node (see [`is_unused`]) with a new one. The address pools stay.
     pub(in crate::daemon) fn start_unused(
-        entries: &[Entry],
-        node: Node,
+        entries: &[SignedEntry],
+        node: NodeBody,
         now: Now,
-    ) -> Result<(Cluster, Machine), Error> {
-        let (cluster, mut machine) = Cluster::start(StoredIdentity::new()?, Origin::Made, Vec::new(), node, now)?;
-        let pools = entries.iter().find(|entry| entry.key == Key::Pools);
-        if let Some(Body::Pools(pools)) = pools.and_then(|entry| entry.body.clone()) {
-            machine.write(now, Key::Pools, Some(Body::Pools(pools)));
+    ) -> Result<(Cluster, ClusterState), Error> {
+        let (cluster, mut machine) =
+            Cluster::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now)?;
+        let pools = entries.iter().find(|entry| entry.key == EntryKey::Pools);
+        if let Some(EntryBody::Pools(pools)) = pools.and_then(|entry| entry.body.clone()) {
+            machine.write(now, EntryKey::Pools, Some(EntryBody::Pools(pools)));
         }
         Ok((cluster, machine))
     }
@@ -188,25 +189,25 @@ impl Cluster {
 }
 
 /// Whether a host is alone in its cluster, and has no networks, services or endpoints.
-pub(in crate::daemon) fn is_unused(entries: &[Entry]) -> bool {
-    let of_use = |entry: &Entry| {
-        let made = matches!(entry.key, Key::Network(_) | Key::Service(_) | Key::Endpoint(..));
+pub(in crate::daemon) fn is_unused(entries: &[SignedEntry]) -> bool {
+    let of_use = |entry: &SignedEntry| {
+        let made = matches!(entry.key, EntryKey::Network(_) | EntryKey::Service(_) | EntryKey::Endpoint(..));
         made && entry.body.is_some()
     };
-    let members = entries.iter().filter(|entry| matches!(entry.key, Key::Member(_))).count();
+    let members = entries.iter().filter(|entry| matches!(entry.key, EntryKey::Member(_))).count();
     members < 2 && !entries.iter().any(of_use)
 }
 
-/// This host's [`Node`], with a random number for this start of the daemon.
-pub(in crate::daemon) fn describe(options: &Options, underlay: &Underlay) -> Result<Node, Error> {
-    Ok(Node {
+/// This host's [`NodeBody`], with a random number for this start of the daemon.
+pub(in crate::daemon) fn describe(options: &Options, underlay: &Underlay) -> Result<NodeBody, Error> {
+    Ok(NodeBody {
         name: options.name.clone(),
         vtep: underlay.vtep,
         control: SocketAddr::new(underlay.vtep, options.gossip_port),
         mtu: underlay.mtu,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         start: u64::from_ne_bytes(random()?),
-        floor: Version::default(),
+        floor: EntryVersion::default(),
         exchange: [0; 32],
         leaving: false,
         settled: 0,

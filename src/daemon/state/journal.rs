@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{Cluster, StoredIdentity};
-use crate::core::cluster::entry::{Entry, Key, NodeId, Version};
+use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use crate::core::node::{self, Attachment, EndpointOwner, Host};
 use crate::core::tables::Id;
 use crate::host::error::Error;
@@ -172,9 +172,9 @@ pub(in crate::daemon) struct Batch {
     pub(in crate::daemon) node: NodeId,
     pub(in crate::daemon) generation: u64,
     /// An upper bound for the versions of this host's entries in the batch.
-    pub(in crate::daemon) version: Version,
+    pub(in crate::daemon) version: EntryVersion,
     anew: Option<StoredIdentity>,
-    entries: Vec<(Key, Option<Entry>)>,
+    entries: Vec<(EntryKey, Option<SignedEntry>)>,
     attachments: Vec<(Id, Option<Attachment>)>,
     vteps: Vec<(Id, BTreeSet<IpAddr>)>,
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,

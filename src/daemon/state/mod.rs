@@ -32,9 +32,9 @@ pub(super) use self::journal::{Batch, Before, Journal, Progress, Writer};
 pub(super) use self::problems::{Fault, Problems};
 pub(super) use self::sessions::LastPeerConfig;
 use crate::core::Now;
-use crate::core::cluster::entry::Node;
-use crate::core::cluster::machine::Machine;
-use crate::core::cluster::secret::token::Token;
+use crate::core::cluster::entry::NodeBody;
+use crate::core::cluster::secret::token::JoinToken;
+use crate::core::cluster::state::ClusterState;
 use crate::core::node::{Attachment, Host};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{Endpoint, Holder, Id, Tables};
@@ -109,7 +109,7 @@ pub(super) struct State {
 
 impl State {
     /// Replaces this host's identity and machine.
-    pub(super) fn replace_cluster(&mut self, (cluster, machine): (Cluster, Machine)) {
+    pub(super) fn replace_cluster(&mut self, (cluster, machine): (Cluster, ClusterState)) {
         let before = std::mem::replace(&mut self.cluster, cluster);
         self.host.replace_machine(machine);
         self.journal.write_anew();
@@ -117,12 +117,12 @@ impl State {
     }
 
     /// The token that a joining host must have.
-    pub(super) fn token(&self) -> Option<Token> {
-        Some(Token::new(self.host.machine.token()?.0, self.cluster.tag))
+    pub(super) fn token(&self) -> Option<JoinToken> {
+        Some(JoinToken::new(self.host.machine.token()?.0, self.cluster.tag))
     }
 
     /// The descriptions of all members, with this host.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &NodeBody> {
         let replica = self.host.machine.replica();
         replica.members().filter_map(|id| replica.node(&id))
     }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::core::cluster::entry::{Key, NodeId};
-use crate::core::cluster::machine::Machine;
-use crate::core::cluster::voting::Reason;
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::state::ClusterState;
+use crate::core::cluster::voting::RemovalReason;
 
 /// The state of the cluster that was logged last.
 #[derive(Debug)]
@@ -56,11 +56,11 @@ impl News {
 
 impl LastLogged {
     /// Starts with the present state, so nothing of it is logged.
-    pub(in crate::daemon) fn new(machine: &Machine) -> LastLogged {
+    pub(in crate::daemon) fn new(machine: &ClusterState) -> LastLogged {
         LastLogged {
             members: members(machine),
             key: machine.newest_key(),
-            token: fingerprint(machine, &Key::Token),
+            token: fingerprint(machine, &EntryKey::Token),
             stale: false,
             entries: BTreeMap::new(),
         }
@@ -72,8 +72,10 @@ impl LastLogged {
     }
 
     /// Takes note of changed entries.
-    pub(in crate::daemon) fn note(&mut self, machine: &Machine, changed: &BTreeSet<Key>) {
-        let of_cluster = |key: &Key| matches!(key, Key::Member(_) | Key::Node(_) | Key::Secret(_) | Key::Token);
+    pub(in crate::daemon) fn note(&mut self, machine: &ClusterState, changed: &BTreeSet<EntryKey>) {
+        let of_cluster = |key: &EntryKey| {
+            matches!(key, EntryKey::Member(_) | EntryKey::Node(_) | EntryKey::Secret(_) | EntryKey::Token)
+        };
         self.stale |= changed.iter().any(of_cluster);
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
@@ -84,7 +86,7 @@ impl LastLogged {
         }
     }
 
-    pub(in crate::daemon) fn news(&mut self, machine: &Machine) -> Vec<News> {
+    pub(in crate::daemon) fn news(&mut self, machine: &ClusterState) -> Vec<News> {
         let mut news = self.changed_entries(machine);
         // A removed host gets no more updates about the others; `status` says so.
         if std::mem::take(&mut self.stale) && machine.removed_by().is_none() {
@@ -94,7 +96,7 @@ impl LastLogged {
         news
     }
 
-    fn member_news(&mut self, machine: &Machine) -> Vec<News> {
+    fn member_news(&mut self, machine: &ClusterState) -> Vec<News> {
         let now = members(machine);
         let before = std::mem::replace(&mut self.members, now.clone());
         let mut news = Vec::new();
@@ -112,25 +114,25 @@ impl LastLogged {
         news
     }
 
-    fn secret_news(&mut self, machine: &Machine) -> Vec<News> {
-        let author = |key: &Key| {
+    fn secret_news(&mut self, machine: &ClusterState) -> Vec<News> {
+        let author = |key: &EntryKey| {
             let entry = machine.replica().entry(key);
             entry.map(|entry| machine.name_of(&entry.author)).unwrap_or_default()
         };
         let mut news = Vec::new();
-        let (key, token) = (machine.newest_key(), fingerprint(machine, &Key::Token));
+        let (key, token) = (machine.newest_key(), fingerprint(machine, &EntryKey::Token));
         if let Some(number) = key.filter(|_| key > self.key) {
-            news.push(News::Key { number, by: author(&Key::Secret(number)) });
+            news.push(News::Key { number, by: author(&EntryKey::Secret(number)) });
         }
         if token != self.token {
-            news.push(News::Token { by: author(&Key::Token) });
+            news.push(News::Token { by: author(&EntryKey::Token) });
         }
         (self.key, self.token) = (key, token);
         news
     }
 
     /// One line for each author.
-    fn changed_entries(&mut self, machine: &Machine) -> Vec<News> {
+    fn changed_entries(&mut self, machine: &ClusterState) -> Vec<News> {
         let mut lines: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for ((author, kind), count) in std::mem::take(&mut self.entries) {
             lines.entry(author).or_default().push(format!("{kind} {count}"));
@@ -144,7 +146,7 @@ impl LastLogged {
 }
 
 /// The other members whose names are known.
-fn members(machine: &Machine) -> BTreeMap<NodeId, Known> {
+fn members(machine: &ClusterState) -> BTreeMap<NodeId, Known> {
     let known = machine.replica().others().filter_map(|id| {
         let name = machine.replica().node(&id)?.name.clone();
         Some((id, Known { name, failed: machine.down_since(&id).is_some() }))
@@ -152,10 +154,10 @@ fn members(machine: &Machine) -> BTreeMap<NodeId, Known> {
     known.collect()
 }
 
-fn departure(machine: &Machine, id: &NodeId, node: String) -> News {
+fn departure(machine: &ClusterState, id: &NodeId, node: String) -> News {
     let decisions = machine.replica().decisions().map(|(_, decision)| &decision.change);
     match decisions.into_iter().find(|change| change.removed.contains(id)) {
-        Some(change) if change.reason == Reason::Left => News::Left { node },
+        Some(change) if change.reason == RemovalReason::Left => News::Left { node },
         change => {
             let by = change.map(|change| machine.name_of(&change.successor));
             News::Removed { node, by: by.unwrap_or_default() }
@@ -163,6 +165,6 @@ fn departure(machine: &Machine, id: &NodeId, node: String) -> News {
     }
 }
 
-fn fingerprint(machine: &Machine, key: &Key) -> Option<u64> {
+fn fingerprint(machine: &ClusterState, key: &EntryKey) -> Option<u64> {
     machine.replica().entry(key).map(|entry| entry.fingerprint())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::machine::Machine;
+use crate::core::cluster::state::ClusterState;
 use crate::core::seal::{Config, SessionReport};
 
 /// The configuration that the data plane has.
@@ -34,7 +34,7 @@ impl LastPeerConfig {
         peers.into_iter().any(|peer| peer.node == *node && peer.wanted)
     }
 
-    pub(in crate::daemon) fn has_keys_of(&self, machine: &Machine) -> bool {
+    pub(in crate::daemon) fn has_keys_of(&self, machine: &ClusterState) -> bool {
         let ring = machine.ring();
         self.0.as_ref().is_some_and(|c| c.primary == ring.primary && c.keys == ring.keys)
     }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use vxmesh::core::cluster::entry::{
-    Body, EndpointBody, Entry, Extension, Key, Member, Node, Pools, Realm, Resource, Secret, Version,
+    ClusterSecret, DefaultPools, EndpointBody, EntryBody as Body, EntryKey as Key, EntryVersion, ExtensionKey,
+    IpamResource as Resource, MemberBody, NodeBody, Realm, SignedEntry,
 };
-use vxmesh::core::cluster::owned::{OwnedRanges, Range, Ranges, Transfer};
-use vxmesh::core::cluster::secret::identity::Identity;
-use vxmesh::core::cluster::voting::{Ballot, Change, Decision, Reason, Record};
+use vxmesh::core::cluster::owned::{NumberRange, OwnedRanges, RangeSet, RangeTransfer};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::cluster::voting::{AcceptorState, Ballot, MembershipChange, QuorumDecision, RemovalReason as Reason};
 use vxmesh::core::ipam::Pool;
 use vxmesh::core::plan::{Scheduler, Standing};
 use vxmesh::core::tables::{
@@ -41,10 +42,10 @@ pub(super) fn samples() -> Vec<Sample> {
     }));
     all.extend(each!(Realm { Cluster: Realm::Cluster, Network: Realm::Network(id(2)) }));
     all.extend(each!(Body {
-        Member: Body::Member(Member { exchange: [5; 32] }),
+        Member: Body::Member(MemberBody { exchange: [5; 32] }),
         Decision: Body::Decision(decision()),
-        Secret: Body::Secret(Secret([6; 32])),
-        Pools: Body::Pools(Pools { pools: vec!["10.32.0.0/12".parse().unwrap()], length: 26 }),
+        Secret: Body::Secret(ClusterSecret([6; 32])),
+        Pools: Body::Pools(DefaultPools { pools: vec!["10.32.0.0/12".parse().unwrap()], length: 26 }),
         Node: Body::Node(description()),
         Network: Body::Network(network()),
         Service: Body::Service(service()),
@@ -56,7 +57,7 @@ pub(super) fn samples() -> Vec<Sample> {
     all.extend(each!(Reason { Command: Reason::Command, Left: Reason::Left, Absent: Reason::Absent }));
     all.extend(services());
     all.push(Sample::postcard("Entry", signed()));
-    let deleted = author().sign_entry(Key::Endpoint(author().id(), id(2), id(4)), Version(9), None);
+    let deleted = author().sign_entry(Key::Endpoint(author().id(), id(2), id(4)), EntryVersion(9), None);
     all.push(Sample::postcard("Entry, deleted", deleted));
     all
 }
@@ -84,39 +85,39 @@ fn services() -> Vec<Sample> {
     all
 }
 
-fn extension() -> Extension {
-    Extension { owner: Some(node(1)), realm: Realm::Network(id(2)), kind: 300, id: id(4) }
+fn extension() -> ExtensionKey {
+    ExtensionKey { owner: Some(node(1)), realm: Realm::Network(id(2)), kind: 300, id: id(4) }
 }
 
-pub(super) fn author() -> Identity {
-    Identity::from_seed(&[1; 32])
+pub(super) fn author() -> NodeIdentity {
+    NodeIdentity::from_seed(&[1; 32])
 }
 
 /// An entry with a signature.
-pub(super) fn signed() -> Entry {
-    author().sign_entry(Key::Network(id(2)), Version(300), Some(Body::Network(network())))
+pub(super) fn signed() -> SignedEntry {
+    author().sign_entry(Key::Network(id(2)), EntryVersion(300), Some(Body::Network(network())))
 }
 
 pub(super) fn ballot() -> Ballot {
     Ballot { round: 2, by: node(1), nonce: u64::MAX }
 }
 
-pub(super) fn change() -> Change {
+pub(super) fn change() -> MembershipChange {
     let (removed, voters) = ([node(3)].into(), [node(1), node(2)].into());
-    Change { removed, reason: Reason::Left, successor: node(2), voters }
+    MembershipChange { removed, reason: Reason::Left, successor: node(2), voters }
 }
 
-pub(super) fn record() -> Record {
-    Record { number: 4, promised: ballot(), accepted: Some((ballot(), change())) }
+pub(super) fn record() -> AcceptorState {
+    AcceptorState { number: 4, promised: ballot(), accepted: Some((ballot(), change())) }
 }
 
-fn decision() -> Decision {
+fn decision() -> QuorumDecision {
     let vote = author().sign_vote(4, ballot(), &change());
-    Decision { ballot: ballot(), change: change(), votes: [(author().id(), vote)].into() }
+    QuorumDecision { ballot: ballot(), change: change(), votes: [(author().id(), vote)].into() }
 }
 
-pub(super) fn description() -> Node {
-    Node {
+pub(super) fn description() -> NodeBody {
+    NodeBody {
         name: "host-a".to_owned(),
         exchange: [5; 32],
         vtep: v4(1),
@@ -124,7 +125,7 @@ pub(super) fn description() -> Node {
         mtu: 1500,
         program: "0.1.0".to_owned(),
         start: 1 << 40,
-        floor: Version(12),
+        floor: EntryVersion(12),
         leaving: true,
         settled: 3,
         vote: Some(Box::new(record())),
@@ -184,10 +185,10 @@ fn service() -> ServiceBody {
 }
 
 fn ranges() -> OwnedRanges {
-    let range = |first, last| Range { first, last };
-    let given = Transfer { number: 5, to: node(2), range: range(64, 127) };
+    let range = |first, last| NumberRange { first, last };
+    let given = RangeTransfer { number: 5, to: node(2), range: range(64, 127) };
     OwnedRanges {
-        ranges: [range(0, 63), range(1 << 100, u128::MAX)].into_iter().collect::<Ranges>(),
+        ranges: [range(0, 63), range(1 << 100, u128::MAX)].into_iter().collect::<RangeSet>(),
         given: vec![given],
         last_transfer: 5,
         taken: [(node(3), 6)].into(),

@@ -1,11 +1,11 @@
 //! What members send each other: datagrams, requests and answers.
 
 use foca::{Header, Member, Message, State};
-use vxmesh::core::cluster::entry::{Key, Realm, Resource, Signature, Version};
-use vxmesh::core::cluster::machine::Packet;
-use vxmesh::core::cluster::membership::{self, Peer};
-use vxmesh::core::cluster::owned::{Range, RangeRequest};
-use vxmesh::core::cluster::rpc::{Request, Response, Started, Summaries};
+use vxmesh::core::cluster::entry::{EntryKey, EntryVersion, IpamResource, NodeSignature, Realm};
+use vxmesh::core::cluster::membership::{self, SwimPeer};
+use vxmesh::core::cluster::owned::{NumberRange, RangeRequest};
+use vxmesh::core::cluster::rpc::{DaemonStart, RpcRequest as Request, RpcResponse as Response, SyncSummaries};
+use vxmesh::core::cluster::state::GossipPacket as Packet;
 
 use super::entries::{ballot, change, record, signed};
 use super::{Sample, at, each, id, node, v6};
@@ -19,7 +19,7 @@ pub(super) fn samples() -> Vec<Sample> {
     });
     all.extend(requests());
     all.extend(responses());
-    let range = Range { first: 4096, last: 5000 };
+    let range = NumberRange { first: 4096, last: 5000 };
     all.extend(each!(RangeRequest { Exactly: RangeRequest::Exactly(range), Within: RangeRequest::Within(range, 3) }));
     all.extend(liveness());
     all
@@ -32,12 +32,12 @@ fn requests() -> Vec<Sample> {
         Start: Request::Start(started()),
         Digests: Request::Digests {
             realms: vec![(Realm::Cluster, 7), (Realm::Network(id(2)), u64::MAX)],
-            behind: Some(Box::new(Key::Token)),
+            behind: Some(Box::new(EntryKey::Token)),
         },
-        Exchange: Request::Exchange { entries: entries(), want: vec![Key::Pools] },
+        Exchange: Request::Exchange { entries: entries(), want: vec![EntryKey::Pools] },
         Share: Request::Share {
-            resource: Resource::Ipv4,
-            want: RangeRequest::Exactly(Range { first: 1, last: 2 }),
+            resource: IpamResource::Ipv4,
+            want: RangeRequest::Exactly(NumberRange { first: 1, last: 2 }),
             entries: entries(),
         },
         Leave: Request::Leave(entries()),
@@ -54,16 +54,20 @@ fn requests() -> Vec<Sample> {
 }
 
 fn responses() -> Vec<Sample> {
-    let have = vec![(Key::Token, Version(3), 1 << 50)];
+    let have = vec![(EntryKey::Token, EntryVersion(3), 1 << 50)];
     each!(Response {
         Done: Response::Done,
         Starts: Response::Starts(vec![started()]),
-        Summaries: Response::Summaries(Summaries { realms: vec![Realm::Cluster], have, end: Some(Key::Pools) }),
+        Summaries: Response::Summaries(SyncSummaries {
+            realms: vec![Realm::Cluster],
+            have,
+            end: Some(EntryKey::Pools)
+        }),
         Entries: Response::Entries(vec![signed()]),
         Refused: Response::Refused("no".to_owned()),
         Removed: Response::Removed(vec![signed()]),
         Promise: Response::Promise(record()),
-        Vote: Response::Vote(Signature { r: [7; 32], s: [8; 32] }),
+        Vote: Response::Vote(NodeSignature { r: [7; 32], s: [8; 32] }),
         Ranges: Response::Ranges(1 << 60),
         Flows: Response::Flows(12),
         Events: Response::Events("[]".to_owned()),
@@ -73,17 +77,17 @@ fn responses() -> Vec<Sample> {
     })
 }
 
-fn started() -> Started {
-    Started { number: 1 << 40, control: at(1, 7946), settled: true }
+fn started() -> DaemonStart {
+    DaemonStart { number: 1 << 40, control: at(1, 7946), settled: true }
 }
 
 /// The failure detector's messages: foca's types in this project's frame.
 fn liveness() -> Vec<Sample> {
-    let peer = |n| Peer { id: node(n), control: at(n, 7946), generation: 300 };
-    let far = Peer { control: (v6(3), 7946).into(), ..peer(3) };
+    let peer = |n| SwimPeer { id: node(n), control: at(n, 7946), generation: 300 };
+    let far = SwimPeer { control: (v6(3), 7946).into(), ..peer(3) };
     let (origin, target, probe_number) = (far, far, 9);
     // Custom broadcasts are not in use.
-    let name = |message: &Message<Peer>| match message {
+    let name = |message: &Message<SwimPeer>| match message {
         Message::Ping(_) => "Ping",
         Message::Ack(_) => "Ack",
         Message::PingReq { .. } => "PingReq",
@@ -110,13 +114,15 @@ fn liveness() -> Vec<Sample> {
     ];
     let news = [(State::Alive, 1), (State::Suspect, 2), (State::Down, 300)];
     let news = news.map(|(state, incarnation)| Member::new(far, incarnation, state));
-    let sample = |message: Message<Peer>| {
+    let sample = |message: Message<SwimPeer>| {
         let name = format!("Swim::{}", name(&message));
         let bare = matches!(message, Message::Announce | Message::TurnUndead);
         let header = Header { src: peer(1), src_incarnation: 2, dst: peer(2), message };
         let news = if bare { Vec::new() } else { news.to_vec() };
-        let packet = membership::Packet { header, news };
-        Sample::new(&name, packet.encode(), move |bytes| membership::Packet::decode(bytes).as_ref() == Some(&packet))
+        let packet = membership::SwimPacket { header, news };
+        Sample::new(&name, packet.encode(), move |bytes| {
+            membership::SwimPacket::decode(bytes).as_ref() == Some(&packet)
+        })
     };
     messages.into_iter().map(sample).collect()
 }

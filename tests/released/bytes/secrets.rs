@@ -1,46 +1,46 @@
 //! Tokens, sealed datagrams and the first messages of connections.
 
-use vxmesh::core::cluster::entry::Secret;
-use vxmesh::core::cluster::secret::envelope::{Opener, Sealer};
-use vxmesh::core::cluster::secret::identity::Identity;
-use vxmesh::core::cluster::secret::noise::Handshake;
+use vxmesh::core::cluster::entry::ClusterSecret;
+use vxmesh::core::cluster::secret::envelope::{EnvelopeOpener, EnvelopeSealer};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::cluster::secret::noise::RpcHandshake;
 use vxmesh::core::cluster::secret::ring::KeyRing;
-use vxmesh::core::cluster::secret::token::{Tag, Token};
+use vxmesh::core::cluster::secret::token::{ClusterTag, JoinToken};
 
 use super::Sample;
 use super::entries::author;
 
-fn token() -> Token {
-    Token::new([7; 32], Tag(*b"mesh1"))
+fn token() -> JoinToken {
+    JoinToken::new([7; 32], ClusterTag(*b"mesh1"))
 }
 
 pub(super) fn samples() -> Vec<Sample> {
     let text = token().reveal().as_bytes().to_vec();
     let is_token = |text: &[u8]| {
-        let read = Token::parse(std::str::from_utf8(text).unwrap()).unwrap();
+        let read = JoinToken::parse(std::str::from_utf8(text).unwrap()).unwrap();
         (read.tag(), read.psk()) == (token().tag(), token().psk())
     };
 
-    let ring = || KeyRing::new(7, Secret([6; 32]));
-    let sealed = Sealer::new(author().id(), [3; 16]).seal(&ring(), b"a datagram").unwrap();
+    let ring = || KeyRing::new(7, ClusterSecret([6; 32]));
+    let sealed = EnvelopeSealer::new(author().id(), [3; 16]).seal(&ring(), b"a datagram").unwrap();
     let opens = move |bytes: &[u8]| {
-        let opened = Opener::default()
+        let opened = EnvelopeOpener::default()
             .open(&ring(), &mut bytes.to_vec())
             .map(|(from, key, content)| (from, key) == (author().id(), 7) && content == b"a datagram");
         opened == Ok(true)
     };
 
-    let (peer, seed) = (Identity::from_seed(&[2; 32]), [11; 32]);
+    let (peer, seed) = (NodeIdentity::from_seed(&[2; 32]), [11; 32]);
     let to = peer.exchange_public();
-    let member = Handshake::initiate_member(&author(), &to, token().tag(), &seed).write().unwrap();
+    let member = RpcHandshake::initiate_member(&author(), &to, token().tag(), &seed).write().unwrap();
     let accepts = |bytes: &[u8]| {
-        let peer = Identity::from_seed(&[2; 32]);
-        Handshake::respond_member(&peer, token().tag(), &[12; 32]).read(bytes).is_ok()
+        let peer = NodeIdentity::from_seed(&[2; 32]);
+        RpcHandshake::respond_member(&peer, token().tag(), &[12; 32]).read(bytes).is_ok()
     };
-    let join = Handshake::initiate_join(&author(), &token(), &seed).write().unwrap();
+    let join = RpcHandshake::initiate_join(&author(), &token(), &seed).write().unwrap();
     let admits = |bytes: &[u8]| {
-        let peer = Identity::from_seed(&[2; 32]);
-        Handshake::respond_join(&peer, &token(), &[12; 32]).read(bytes).is_ok()
+        let peer = NodeIdentity::from_seed(&[2; 32]);
+        RpcHandshake::respond_join(&peer, &token(), &[12; 32]).read(bytes).is_ok()
     };
     vec![
         Sample::new("token", text, is_token),

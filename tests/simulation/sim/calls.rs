@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use vxmesh::core::cluster::entry::Entry;
-use vxmesh::core::cluster::machine::CallId;
-use vxmesh::core::cluster::rpc::{MAX_MESSAGE, Request, Response};
+use vxmesh::core::cluster::entry::SignedEntry;
+use vxmesh::core::cluster::rpc::{MAX_RPC_MESSAGE_LEN, RpcRequest, RpcResponse};
+use vxmesh::core::cluster::state::CallId;
 use vxmesh::core::node::Departure;
 
 use super::world::{What, World};
@@ -47,14 +47,14 @@ pub(crate) struct Ask {
     exchange: [u8; 32],
     expected: Option<[u8; 32]>,
     caller: Caller,
-    request: Request,
+    request: RpcRequest,
 }
 
 /// A response on its way. `None` if the request got no response.
 pub(crate) struct Answer {
     life: u64,
     caller: Caller,
-    response: Option<Response>,
+    response: Option<RpcResponse>,
 }
 
 /// A leaving host that waits for the voters' agreement.
@@ -67,7 +67,14 @@ pub(crate) struct Leaving {
 
 impl World {
     /// Sends a request to a host whose key is known.
-    pub(crate) fn call(&mut self, from: usize, caller: Caller, expected: [u8; 32], at: SocketAddr, request: Request) {
+    pub(crate) fn call(
+        &mut self,
+        from: usize,
+        caller: Caller,
+        expected: [u8; 32],
+        at: SocketAddr,
+        request: RpcRequest,
+    ) {
         self.ask(from, caller, Some(expected), at, request);
     }
 
@@ -77,7 +84,7 @@ impl World {
         caller: Caller,
         expected: Option<[u8; 32]>,
         at: SocketAddr,
-        request: Request,
+        request: RpcRequest,
     ) {
         let request = self.written(from, at, request);
         self.hosts[from].calls += 1;
@@ -102,7 +109,7 @@ impl World {
     {
         let bytes = postcard::to_allocvec(&message).expect("requests and responses are encodable");
         let len = bytes.len();
-        if len > MAX_MESSAGE {
+        if len > MAX_RPC_MESSAGE_LEN {
             self.truth.violated(format!("host {from} has made a message of {len} bytes"));
         }
         if postcard::from_bytes(&bytes).ok().as_ref() != Some(&message) {
@@ -136,7 +143,7 @@ impl World {
             return self.respond(host, from, life, caller, response);
         }
         let newcomer = match &request {
-            Request::Join { entries, .. } => entries.first().map(|e: &Entry| e.author),
+            RpcRequest::Join { entries, .. } => entries.first().map(|e: &SignedEntry| e.author),
             _ => None,
         };
         // A member joins again by a host that may not know the member. Users pass the latest token.
@@ -150,8 +157,8 @@ impl World {
             // Hosts close the connections of strangers.
             return self.unanswered(from, life, caller, Duration::from_millis(1));
         };
-        let leaves = matches!(request, Request::Leave(_));
-        let mut response = Response::Done;
+        let leaves = matches!(request, RpcRequest::Leave(_));
+        let mut response = RpcResponse::Done;
         if leaves {
             // Noted before the machine gets the request, because a removal may end at once.
             self.leaving.push(Leaving { host, to: from, life });
@@ -163,9 +170,9 @@ impl World {
             };
         });
         if !stored {
-            response = Response::Refused("this host cannot write its state at present".to_owned());
+            response = RpcResponse::Refused("this host cannot write its state at present".to_owned());
         }
-        if leaves && response == Response::Done {
+        if leaves && response == RpcResponse::Done {
             return;
         }
         if leaves {
@@ -178,7 +185,7 @@ impl World {
         self.respond(host, from, life, caller, response);
     }
 
-    fn respond(&mut self, host: usize, to: usize, life: u64, caller: Caller, response: Response) {
+    fn respond(&mut self, host: usize, to: usize, life: u64, caller: Caller, response: RpcResponse) {
         let address = self.hosts[to].address;
         let response = self.written(host, address, response);
         let way = self.network.segment(&mut self.dice).filter(|_| self.open(host, to));
@@ -214,7 +221,7 @@ impl World {
     pub(crate) fn removal_ended(&mut self, host: usize, result: Result<(), String>) {
         let Some(i) = self.leaving.iter().position(|l| l.host == host) else { return };
         let Leaving { to, life, .. } = self.leaving.remove(i);
-        let response = result.map_or_else(Response::Refused, |()| Response::Done);
+        let response = result.map_or_else(RpcResponse::Refused, |()| RpcResponse::Done);
         self.respond(host, to, life, Caller::Leave, response);
     }
 
@@ -238,13 +245,13 @@ impl World {
         let (Some(contact), Some(machine)) = (contact, self.hosts[host].machine()) else {
             return self.after(host, Duration::from_secs(1), What::Join);
         };
-        let request = Request::to_join(machine.replica().identity(), machine.own());
+        let request = RpcRequest::to_join(machine.replica().identity(), machine.own());
         let at = self.hosts[contact].address;
         self.ask(host, Caller::Join, None, at, request);
     }
 
-    pub(super) fn admitted(&mut self, host: usize, response: Option<Response>) {
-        let Some(Response::Entries(entries)) = response else {
+    pub(super) fn admitted(&mut self, host: usize, response: Option<RpcResponse>) {
+        let Some(RpcResponse::Entries(entries)) = response else {
             let pause = self.dice.millis(200, 1500);
             return self.after(host, pause, What::Join);
         };
@@ -283,7 +290,7 @@ impl World {
         }
     }
 
-    fn left(&mut self, host: usize, response: Option<Response>) {
+    fn left(&mut self, host: usize, response: Option<RpcResponse>) {
         let Some(mut departure) = self.hosts[host].departure.take() else { return };
         let answer = response.ok_or_else(|| "no answer".to_owned());
         self.with_node(host, |node, clock| departure.answered(node, clock, answer));

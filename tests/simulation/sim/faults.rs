@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use vxmesh::core::cluster::entry::{Key, NodeId};
+use vxmesh::core::cluster::entry::{EntryKey, NodeId};
 use vxmesh::wire::vxlan::Vni;
 
 use super::network::Weather;
@@ -184,7 +184,7 @@ impl World {
 
     /// Returns whether these hosts can all find each other through the members on their disks.
     fn find_each_other(&self, mut unknown: Vec<usize>) -> bool {
-        let knows = |a: usize, b: usize| self.hosts[a].disk.contains_key(&Key::Member(self.hosts[b].id()));
+        let knows = |a: usize, b: usize| self.hosts[a].disk.contains_key(&EntryKey::Member(self.hosts[b].id()));
         let mut known: Vec<usize> = unknown.pop().into_iter().collect();
         let mut next = 0;
         while let Some(a) = known.get(next).copied() {

@@ -1,12 +1,12 @@
 //! Hosts with the same list become one cluster without a command, as
-//! [`vxmesh::core::cluster::fleet`] decides.
+//! [`vxmesh::core::cluster::bootstrap`] decides.
 
 use std::time::Duration;
 
+use vxmesh::core::cluster::bootstrap::{BootstrapAnswer, BootstrapStep, decide, pause};
 use vxmesh::core::cluster::entry::NodeId;
-use vxmesh::core::cluster::fleet::{Answer, Step, decide, pause};
-use vxmesh::core::cluster::machine::Machine;
-use vxmesh::core::cluster::rpc::{Request, Response};
+use vxmesh::core::cluster::rpc::{RpcRequest, RpcResponse};
+use vxmesh::core::cluster::state::ClusterState;
 
 use super::calls::Caller;
 use super::network::Weather;
@@ -17,18 +17,18 @@ use super::world::{What, World};
 pub(crate) struct Round {
     number: u32,
     /// The answers, by the host's place on the list. `None` until a host has answered.
-    answers: Vec<Option<Answer>>,
+    answers: Vec<Option<BootstrapAnswer>>,
 }
 
 impl World {
     /// Asks all hosts of the list, if the host waits for its cluster.
     pub(crate) fn look_for_cluster(&mut self, host: usize) {
         let Some(me) = self.waiting(host) else { return };
-        let own = |i| (i == host).then_some(Answer::Waiting(me));
+        let own = |i| (i == host).then_some(BootstrapAnswer::Waiting(me));
         self.hosts[host].round.answers = (0..self.hosts.len()).map(own).collect();
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
             let at = self.hosts[other].address;
-            self.ask(host, Caller::Greet(other), None, at, Request::Ping);
+            self.ask(host, Caller::Greet(other), None, at, RpcRequest::Ping);
         }
     }
 
@@ -38,19 +38,19 @@ impl World {
     }
 
     /// Handles the answer of the listed host `by`. `None` if that host has not answered.
-    pub(crate) fn greeted(&mut self, host: usize, by: usize, response: Option<Response>) {
+    pub(crate) fn greeted(&mut self, host: usize, by: usize, response: Option<RpcResponse>) {
         let Some(me) = self.waiting(host) else { return };
         let round = &mut self.hosts[host].round;
-        round.answers[by] = Some(response.as_ref().map_or(Answer::Nothing, Answer::of));
+        round.answers[by] = Some(response.as_ref().map_or(BootstrapAnswer::Nothing, BootstrapAnswer::of));
         let Some(answers) = round.answers.iter().copied().collect::<Option<Vec<_>>>() else {
             return;
         };
         round.number += 1;
         let pause = pause(round.number, self.dice.below(256) as u8);
         match decide(me, &answers) {
-            Step::Wait => self.after(host, pause, What::Look),
-            Step::Join => self.after(host, Duration::ZERO, What::Join),
-            Step::Found => {
+            BootstrapStep::Wait => self.after(host, pause, What::Look),
+            BootstrapStep::Join => self.after(host, Duration::ZERO, What::Join),
+            BootstrapStep::Found => {
                 self.founded += 1;
                 self.with(host, |machine, _| machine.set_waiting(false));
                 self.hosts[host].joined = true;
@@ -94,7 +94,7 @@ pub(crate) fn founding(seed: u64, hosts: usize) -> Result<(), String> {
 fn whole(world: &mut World) -> Result<(), String> {
     let all = |w: &World| w.hosts.iter().all(|h| h.joined) && w.agree() && w.see_each_other();
     let time = world.until(Duration::from_millis(100), Duration::from_secs(180), all);
-    let waits = |m: &Machine| m.is_waiting();
+    let waits = |m: &ClusterState| m.is_waiting();
     let waiting = world.hosts.iter().filter(|h| h.machine().is_some_and(waits)).count();
     match (time, world.founded, world.truth.violations.first()) {
         (Some(_), 1, None) => Ok(()),

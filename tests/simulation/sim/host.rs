@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use vxmesh::core::Now;
-use vxmesh::core::cluster::entry::{Entry, Key, Node, NodeId, Version};
-use vxmesh::core::cluster::machine::{Machine, Origin, Start};
-use vxmesh::core::cluster::secret::identity::Identity;
+use vxmesh::core::cluster::entry::{EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
+use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use vxmesh::core::node::{self, Attachment, Changes, Departure};
 use vxmesh::core::tables::{Id, Tables, Underlay};
 
@@ -27,10 +27,10 @@ pub(crate) struct Load {
 /// The effects of a call to the machine.
 #[derive(Default)]
 pub(crate) struct Settled {
-    pub(crate) changed: BTreeSet<Key>,
+    pub(crate) changed: BTreeSet<EntryKey>,
     /// Keys that were written to the disk. `None` if the disk was full and the host had to store
     /// its own entries.
-    pub(crate) stored: Option<BTreeSet<Key>>,
+    pub(crate) stored: Option<BTreeSet<EntryKey>>,
 }
 
 /// The host's identity on the disk, with the public keys that follow from the seed.
@@ -44,7 +44,7 @@ struct StoredIdentity {
 
 impl StoredIdentity {
     fn new(seed: [u8; 32]) -> StoredIdentity {
-        let identity = Identity::from_seed(&seed);
+        let identity = NodeIdentity::from_seed(&seed);
         let (id, exchange) = (identity.id(), identity.exchange_public());
         StoredIdentity { seed, generation: 0, id, exchange }
     }
@@ -54,7 +54,7 @@ pub(crate) struct Host {
     /// `None` while the host does not run.
     pub(crate) node: Option<node::Host>,
     stored_identity: StoredIdentity,
-    pub(crate) disk: BTreeMap<Key, Entry>,
+    pub(crate) disk: BTreeMap<EntryKey, SignedEntry>,
     /// The records of interfaces on the disk.
     attachments: BTreeMap<Id, Attachment>,
     /// Changed records that are not on the disk yet.
@@ -126,7 +126,7 @@ impl Host {
 
     /// Returns the node that has admitted this host, according to the disk.
     pub(crate) fn admitted_by(&self) -> Option<NodeId> {
-        self.disk.get(&Key::Member(self.id())).map(|e| e.author)
+        self.disk.get(&EntryKey::Member(self.id())).map(|e| e.author)
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -134,7 +134,7 @@ impl Host {
     }
 
     /// Returns the host's part of the cluster. `None` while the host does not run.
-    pub(crate) fn machine(&self) -> Option<&Machine> {
+    pub(crate) fn machine(&self) -> Option<&ClusterState> {
         self.node.as_ref().map(|node| &node.machine)
     }
 
@@ -151,24 +151,24 @@ impl Host {
     /// Starts the process with the entries on the disk.
     pub(crate) fn start(&mut self, now: Now, dice: &mut Dice) {
         self.epoch = now;
-        self.begin(now, dice, Origin::Disk { same_machine: true });
+        self.begin(now, dice, IdentityOrigin::Disk { same_machine: true });
     }
 
     /// Replaces the machine by a new one with the entries on the disk.
-    fn begin(&mut self, now: Now, dice: &mut Dice, origin: Origin) {
+    fn begin(&mut self, now: Now, dice: &mut Dice, origin: IdentityOrigin) {
         self.stored_identity.generation += 1;
         self.life += 1;
         self.wake = None;
         (self.calls, self.commands) = (0, 0);
         self.departure = None;
         self.unsaved = Changes::default();
-        let node = Node {
+        let node = NodeBody {
             name: self.name.clone(),
             vtep: self.address.ip(),
             control: self.address,
             mtu: 1500,
             program: self.program.to_owned(),
-            floor: Version::default(),
+            floor: EntryVersion::default(),
             exchange: [0; 32],
             start: dice.below(usize::MAX) as u64,
             leaving: false,
@@ -176,16 +176,16 @@ impl Host {
             vote: None,
             vouches: Default::default(),
         };
-        let start = Start {
-            identity: Identity::from_seed(&self.stored_identity.seed),
+        let start = ClusterStart {
+            identity: NodeIdentity::from_seed(&self.stored_identity.seed),
             origin,
             node,
             generation: self.stored_identity.generation,
             entries: self.disk.values().cloned().collect(),
         };
         let clock = self.clock(now);
-        let mut machine = Machine::new(clock, start, dice.bytes(), dice.bytes());
-        machine.stored(clock, Version::default());
+        let mut machine = ClusterState::new(clock, start, dice.bytes(), dice.bytes());
+        machine.stored(clock, EntryVersion::default());
         let underlay = Underlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::Host::new(machine, tables, self.attachments.clone());
@@ -195,11 +195,11 @@ impl Host {
     }
 
     /// Makes the host a member, with the entries that another member has sent.
-    pub(crate) fn become_member(&mut self, now: Now, dice: &mut Dice, entries: Vec<Entry>) {
+    pub(crate) fn become_member(&mut self, now: Now, dice: &mut Dice, entries: Vec<SignedEntry>) {
         self.disk = entries.into_iter().map(|e| (e.key, e)).collect();
         self.attachments.clear();
         self.joined = true;
-        self.begin(now, dice, Origin::Made);
+        self.begin(now, dice, IdentityOrigin::Made);
     }
 
     /// Replaces the host's disk by a copy of another host's.
@@ -249,7 +249,7 @@ impl Host {
 
     /// Writes the changed records to the disk. Returns the keys of entries, or `None` if the disk is full or
     /// the host does not run.
-    pub(crate) fn save(&mut self, clock: Now) -> Option<BTreeSet<Key>> {
+    pub(crate) fn save(&mut self, clock: Now) -> Option<BTreeSet<EntryKey>> {
         let node = self.node.as_mut()?;
         if self.unsaved.entries.is_empty() && self.unsaved.attachments.is_empty() {
             return Some(BTreeSet::new());

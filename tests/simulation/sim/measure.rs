@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use vxmesh::core::cluster::entry::Key;
-use vxmesh::core::cluster::machine::Machine;
+use vxmesh::core::cluster::entry::EntryKey;
+use vxmesh::core::cluster::state::ClusterState;
 
 use super::host::Load;
 use super::scenario::storm;
@@ -135,11 +135,11 @@ fn attach(world: &mut World, host: usize) {
     }
 }
 
-fn endpoints_of(world: &World, host: usize) -> Vec<Key> {
+fn endpoints_of(world: &World, host: usize) -> Vec<EntryKey> {
     let Some(machine) = world.hosts[host].machine() else { return Vec::new() };
     let me = machine.me();
     let own = machine.endpoints().filter(|(node, ..)| *node == me);
-    own.map(|(node, network, id, _)| Key::Endpoint(node, network, id)).collect()
+    own.map(|(node, network, id, _)| EntryKey::Endpoint(node, network, id)).collect()
 }
 
 fn deaths(world: &mut World, times: usize) -> Result<(Vec<Duration>, Vec<Duration>), String> {
@@ -150,7 +150,7 @@ fn deaths(world: &mut World, times: usize) -> Result<(Vec<Duration>, Vec<Duratio
         let host = world.dice.below(world.hosts.len());
         let dead = world.hosts[host].id();
         world.kill(host);
-        let up = move |m: &Machine| m.is_up(&dead);
+        let up = move |m: &ClusterState| m.is_up(&dead);
         let some = |w: &World| w.members().any(|(_, m)| !up(m));
         let noticed = world.until(STEP, LIMIT, some).ok_or("nobody notices a dead node")?;
         let none = |w: &World| w.members().all(|(_, m)| !up(m));

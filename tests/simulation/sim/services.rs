@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use vxmesh::core::cluster::entry::{Body, Entry, Key, NodeId};
-use vxmesh::core::cluster::machine::Machine;
+use vxmesh::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
+use vxmesh::core::cluster::state::ClusterState;
 use vxmesh::core::node::NetworkChange;
 use vxmesh::core::tables::{Id, Service, ServiceBody};
 
@@ -17,8 +17,8 @@ use super::world::World;
 type Place = (Id, IpAddr);
 
 /// All services that a host knows.
-pub(super) fn services(machine: &Machine) -> impl Iterator<Item = &ServiceBody> {
-    let all = Key::Service(Id::FIRST)..=Key::Service(Id::LAST);
+pub(super) fn services(machine: &ClusterState) -> impl Iterator<Item = &ServiceBody> {
+    let all = EntryKey::Service(Id::FIRST)..=EntryKey::Service(Id::LAST);
     machine.replica().contents(all).map(|(_, service)| service)
 }
 
@@ -87,10 +87,10 @@ pub(super) fn new(id: Id, network: Id) -> Service {
 }
 
 /// Returns all virtual IPs in these entries.
-fn vips<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeSet<(Place, Id)> {
+fn vips<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> BTreeSet<(Place, Id)> {
     let mut all = BTreeSet::new();
     for entry in entries {
-        if let (Key::Vips(_, network, service), Some(Body::Vips(vips))) = (entry.key, &entry.body) {
+        if let (EntryKey::Vips(_, network, service), Some(EntryBody::Vips(vips))) = (entry.key, &entry.body) {
             all.extend(vips.iter().map(|ip| ((network, *ip), service)));
         }
     }
@@ -99,7 +99,7 @@ fn vips<'a>(entries: impl Iterator<Item = &'a Entry>) -> BTreeSet<(Place, Id)> {
 
 impl Truth {
     /// Notes the virtual IPs that a host has given to a service.
-    pub(super) fn note_vips(&mut self, machine: &Machine, service: &Service) {
+    pub(super) fn note_vips(&mut self, machine: &ClusterState, service: &Service) {
         for network in &service.networks {
             for ip in machine.own_vips(network, &service.id) {
                 self.serve(machine.me(), service.id, *network, ip);
@@ -110,7 +110,7 @@ impl Truth {
     /// Notes a virtual IP, which nothing else may have.
     fn serve(&mut self, node: NodeId, service: Id, network: Id, ip: IpAddr) {
         // Changes by hosts that do not know of the service's removal yet have no effect.
-        if self.removed.contains(&node) || self.is_gone(&Key::Service(service)) {
+        if self.removed.contains(&node) || self.is_gone(&EntryKey::Service(service)) {
             return;
         }
         if self.is_used(network, ip) {
@@ -133,17 +133,17 @@ impl Truth {
     /// Notes the removal of a service, which is final.
     pub(super) fn remove_service(&mut self, host: usize, service: Id) {
         self.vips.0.retain(|_, (of, _)| *of != service);
-        self.note_deleted(host, Key::Service(service));
+        self.note_deleted(host, EntryKey::Service(service));
     }
 
     /// Forgets the virtual IPs that a node has lost in a restart, because they were not on its
     /// disk.
-    pub(super) fn recall_vips(&mut self, machine: &Machine) {
+    pub(super) fn recall_vips(&mut self, machine: &ClusterState) {
         self.vips.0.retain(|_, (_, node)| *node != machine.me());
         let own = machine.replica().vips().filter(|(node, ..)| *node == machine.me());
         for (node, network, service, vips) in own {
             // The node may not know yet that the service was removed.
-            if self.is_gone(&Key::Service(service)) {
+            if self.is_gone(&EntryKey::Service(service)) {
                 continue;
             }
             self.vips.0.extend(vips.iter().map(|ip| ((network, *ip), (service, node))));
@@ -156,8 +156,8 @@ impl Truth {
 
     /// Checks the tables of a member at rest. No virtual IP may belong to two services, or also to
     /// an endpoint, and no chosen one may be missing.
-    pub(crate) fn check_vips(&mut self, host: usize, machine: &Machine) {
-        let alive = |network: &Id| machine.replica().get(&Key::Network(*network)).is_some();
+    pub(crate) fn check_vips(&mut self, host: usize, machine: &ClusterState) {
+        let alive = |network: &Id| machine.replica().get(&EntryKey::Network(*network)).is_some();
         let all = vips(machine.replica().entries());
         let all: Vec<(Place, Id)> = all.into_iter().filter(|((n, _), _)| alive(n)).collect();
         let mut owners: BTreeMap<Place, Id> = BTreeMap::new();

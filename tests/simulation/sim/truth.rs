@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use vxmesh::core::cluster::entry::{Body, Entry, Key, NodeId, Resource};
-use vxmesh::core::cluster::machine::Machine;
-use vxmesh::core::cluster::owned::{Range, Ranges};
+use vxmesh::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId, SignedEntry};
+use vxmesh::core::cluster::owned::{NumberRange, RangeSet};
+use vxmesh::core::cluster::state::ClusterState;
 use vxmesh::core::ipam;
 use vxmesh::core::tables::Id;
 
@@ -27,13 +27,13 @@ pub(crate) struct Truth {
     /// The node that has admitted each member, also for former members.
     pub(crate) admitted: BTreeMap<NodeId, NodeId>,
     /// The ranges that each member claims to own.
-    owned: BTreeMap<Resource, BTreeMap<NodeId, Ranges>>,
+    owned: BTreeMap<IpamResource, BTreeMap<NodeId, RangeSet>>,
     networks: BTreeMap<Id, Net>,
     /// The node and the endpoint that use an address of a network.
     endpoints: BTreeMap<(Id, IpAddr), (NodeId, Id)>,
     pub(super) vips: Vips,
     /// Deleted entries, and the hosts that have seen the deletion.
-    deleted: BTreeMap<Key, BTreeSet<usize>>,
+    deleted: BTreeMap<EntryKey, BTreeSet<usize>>,
     /// Events that must never happen.
     pub(crate) violations: Vec<String>,
 }
@@ -46,15 +46,15 @@ impl Truth {
     }
 
     /// Notes the ranges that a member has stored as its own.
-    pub(crate) fn stored(&mut self, machine: &Machine, keys: &BTreeSet<Key>) {
+    pub(crate) fn stored(&mut self, machine: &ClusterState, keys: &BTreeSet<EntryKey>) {
         let me = machine.me();
         for key in keys {
-            if let Key::OwnedRanges(node, resource) = key
+            if let EntryKey::OwnedRanges(node, resource) = key
                 && *node == me
             {
                 let ranges = match machine.replica().get(key) {
-                    Some(Body::OwnedRanges(owned)) => owned.ranges.clone(),
-                    _ => Ranges::default(),
+                    Some(EntryBody::OwnedRanges(owned)) => owned.ranges.clone(),
+                    _ => RangeSet::default(),
                 };
                 self.own(me, *resource, ranges);
             }
@@ -63,10 +63,10 @@ impl Truth {
 
     /// Checks changed entries of a member: an entry that the member has seen deleted must not
     /// return.
-    pub(crate) fn seen(&mut self, host: usize, machine: &Machine, keys: &BTreeSet<Key>) {
+    pub(crate) fn seen(&mut self, host: usize, machine: &ClusterState, keys: &BTreeSet<EntryKey>) {
         for key in keys {
             let deleted = machine.replica().entry(key).is_some_and(|e| e.body.is_none());
-            if let (Key::Service(service), true) = (key, deleted) {
+            if let (EntryKey::Service(service), true) = (key, deleted) {
                 // The removal counts even if the removing host has lost its disk since. A message
                 // that was under way then may still spread the removal.
                 self.remove_service(host, *service);
@@ -80,7 +80,7 @@ impl Truth {
         }
     }
 
-    fn own(&mut self, me: NodeId, resource: Resource, ranges: Ranges) {
+    fn own(&mut self, me: NodeId, resource: IpamResource, ranges: RangeSet) {
         if self.removed.contains(&me) {
             return;
         }
@@ -88,7 +88,7 @@ impl Truth {
         let mut doubled = Vec::new();
         for (other, theirs) in owners.iter().filter(|(other, _)| **other != me) {
             let both = theirs.intersect(&ranges);
-            if let Some(Range { first, .. }) = both.iter().next() {
+            if let Some(NumberRange { first, .. }) = both.iter().next() {
                 let count = both.count();
                 doubled.push(format!("{count} of {resource:?} from {first} are owned by {me:?} and {other:?}"));
             }
@@ -102,12 +102,12 @@ impl Truth {
     }
 
     /// Replaces a member's allocations by those on its disk, after a restart.
-    pub(crate) fn restarted(&mut self, machine: &Machine) {
+    pub(crate) fn restarted(&mut self, machine: &ClusterState) {
         let me = machine.me();
         if self.removed.contains(&me) {
             return;
         }
-        let resources: Vec<Resource> = self.owned.keys().copied().collect();
+        let resources: Vec<IpamResource> = self.owned.keys().copied().collect();
         for resource in resources {
             let owned = machine.owned_ranges(resource).find(|(id, _)| *id == me);
             let ranges = owned.map(|(_, h)| h.ranges.clone()).unwrap_or_default();
@@ -126,7 +126,7 @@ impl Truth {
     }
 
     /// Forgets the deletions that a killed host has not stored.
-    pub(crate) fn crashed(&mut self, host: usize, disk: &BTreeMap<Key, Entry>) {
+    pub(crate) fn crashed(&mut self, host: usize, disk: &BTreeMap<EntryKey, SignedEntry>) {
         self.deleted.retain(|key, seen| {
             if disk.get(key).is_none_or(|e| e.body.is_some()) {
                 seen.remove(&host);
@@ -137,8 +137,8 @@ impl Truth {
     }
 
     /// Removes the nodes of a decision that is on a disk.
-    pub(crate) fn remove(&mut self, entry: &Entry) {
-        if let Some(Body::Decision(decision)) = &entry.body {
+    pub(crate) fn remove(&mut self, entry: &SignedEntry) {
+        if let Some(EntryBody::Decision(decision)) = &entry.body {
             decision.change.removed.iter().for_each(|id| self.bury(*id));
         }
     }
@@ -188,7 +188,7 @@ impl Truth {
     pub(crate) fn delete_network(&mut self, host: usize, id: Id) {
         self.networks.remove(&id);
         self.forget_vips(id);
-        self.note_deleted(host, Key::Network(id));
+        self.note_deleted(host, EntryKey::Network(id));
     }
 
     pub(crate) fn attach(&mut self, node: NodeId, network: Id, id: Id, ip: IpAddr) {
@@ -204,14 +204,14 @@ impl Truth {
 
     pub(crate) fn detach(&mut self, host: usize, node: NodeId, network: Id, id: Id) {
         self.endpoints.retain(|(n, _), (_, e)| *n != network || *e != id);
-        self.deleted.entry(Key::Endpoint(node, network, id)).or_default().insert(host);
+        self.deleted.entry(EntryKey::Endpoint(node, network, id)).or_default().insert(host);
     }
 
-    pub(super) fn note_deleted(&mut self, host: usize, key: Key) {
+    pub(super) fn note_deleted(&mut self, host: usize, key: EntryKey) {
         self.deleted.entry(key).or_default().insert(host);
     }
 
-    pub(super) fn is_gone(&self, key: &Key) -> bool {
+    pub(super) fn is_gone(&self, key: &EntryKey) -> bool {
         self.deleted.contains_key(key)
     }
 
@@ -221,8 +221,8 @@ impl Truth {
     }
 
     /// Checks that a member has no deleted entries.
-    pub(crate) fn check_deleted(&mut self, host: usize, machine: &Machine) {
-        let back: Vec<Key> = self.deleted.keys().filter(|k| machine.replica().get(k).is_some()).copied().collect();
+    pub(crate) fn check_deleted(&mut self, host: usize, machine: &ClusterState) {
+        let back: Vec<EntryKey> = self.deleted.keys().filter(|k| machine.replica().get(k).is_some()).copied().collect();
         for key in back {
             self.violated(format!("{key:?} was deleted, and host {host} has it"));
         }

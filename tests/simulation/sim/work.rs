@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
 use vxmesh::core::Now;
-use vxmesh::core::cluster::rpc::Response;
+use vxmesh::core::cluster::rpc::RpcResponse;
 use vxmesh::core::node::{
-    self, Attachment, Choice, Errand, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step, TapKind,
+    self, Attachment, Errand, IpamResult, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step, TapKind,
 };
 use vxmesh::core::tables::{Endpoint, Holder, Id, Network, NewEndpoint, NewNetwork, Service};
 use vxmesh::wire::vxlan::Vni;
@@ -44,7 +44,7 @@ enum Made {
     Service(Service),
 }
 
-type Decide = Box<dyn FnMut(&mut node::Host, Now) -> Choice<Made>>;
+type Decide = Box<dyn FnMut(&mut node::Host, Now) -> IpamResult<Made>>;
 
 /// A command under way.
 struct Job {
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Handles the answer to a request for a share.
-    pub(crate) fn shared(&mut self, number: u64, response: Option<Response>) {
+    pub(crate) fn shared(&mut self, number: u64, response: Option<RpcResponse>) {
         let Some(mut job) = self.jobs.under_way.remove(&number) else { return };
         let answer = response.ok_or_else(|| "no answer".to_owned());
         self.with_node(job.host, |node, clock| {

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use vxmesh::core::Now;
-use vxmesh::core::cluster::entry::{Key, NodeId, Realm};
-use vxmesh::core::cluster::machine::{Machine, Output};
-use vxmesh::core::cluster::rpc::Response;
+use vxmesh::core::cluster::entry::{EntryKey, NodeId, Realm};
+use vxmesh::core::cluster::rpc::RpcResponse;
+use vxmesh::core::cluster::state::{ClusterOutput, ClusterState};
 use vxmesh::core::node;
 use vxmesh::core::tables::{Id, Refusal};
 
@@ -210,7 +210,7 @@ impl World {
 
     /// Passes input to a host's machine, and handles the effects. Returns false if the host could
     /// not store its own entries, or does not run.
-    pub(crate) fn with(&mut self, host: usize, work: impl FnOnce(&mut Machine, Now)) -> bool {
+    pub(crate) fn with(&mut self, host: usize, work: impl FnOnce(&mut ClusterState, Now)) -> bool {
         self.with_node(host, |node, clock| work(&mut node.machine, clock))
     }
 
@@ -261,14 +261,14 @@ impl World {
     }
 
     /// Notes entries that are on a host's disk now.
-    fn stored(&mut self, host: usize, keys: &BTreeSet<Key>) {
-        let me = self.hosts[host].machine().map(Machine::me);
+    fn stored(&mut self, host: usize, keys: &BTreeSet<EntryKey>) {
+        let me = self.hosts[host].machine().map(ClusterState::me);
         // Entries of a removed node do not count.
         let gone = me.is_some_and(|me| self.truth.removed.contains(&me));
         if gone || !self.hosts[host].joined {
             return;
         }
-        if keys.iter().any(|k| matches!(k, Key::Decision(_))) {
+        if keys.iter().any(|k| matches!(k, EntryKey::Decision(_))) {
             self.note_removals(host);
         }
         if let Some(machine) = self.hosts[host].machine() {
@@ -278,7 +278,7 @@ impl World {
 
     fn note_removals(&mut self, host: usize) {
         let before = self.truth.removed.len();
-        let decisions = Key::Decision(0)..=Key::Decision(u64::MAX);
+        let decisions = EntryKey::Decision(0)..=EntryKey::Decision(u64::MAX);
         let disk = &self.hosts[host].disk;
         disk.range(decisions).for_each(|(_, entry)| self.truth.remove(entry));
         if self.truth.removed.len() != before {
@@ -294,7 +294,7 @@ impl World {
     pub(crate) fn bury_unknown(&mut self) {
         let latest = |host: &&Host| {
             let decisions = known_keys(host).into_iter();
-            decisions.filter(|key| matches!(key, Key::Decision(_))).max()
+            decisions.filter(|key| matches!(key, EntryKey::Decision(_))).max()
         };
         // More than half of the voters have made the latest decision, so this host belongs to the
         // cluster.
@@ -305,7 +305,7 @@ impl World {
                 .staying()
                 .filter(|host| known.contains(&host.id()))
                 .flat_map(known_keys)
-                .filter_map(|key| if let Key::Member(id) = key { Some(id) } else { None })
+                .filter_map(|key| if let EntryKey::Member(id) = key { Some(id) } else { None })
                 .collect();
             if heard.is_subset(&known) {
                 break;
@@ -325,7 +325,7 @@ impl World {
     /// Returns all networks that a member knows. Members that do not run count, too.
     pub(crate) fn known_networks(&self) -> BTreeSet<Id> {
         let keys = self.staying().flat_map(known_keys);
-        keys.filter_map(|k| if let Key::Network(id) = k { Some(id) } else { None }).collect()
+        keys.filter_map(|k| if let EntryKey::Network(id) = k { Some(id) } else { None }).collect()
     }
 
     /// Handles the outputs of a host's machine, and plans its next tick.
@@ -334,23 +334,23 @@ impl World {
         let next = |h: &mut Host| h.node.as_mut()?.machine.output();
         while let Some(output) = next(&mut self.hosts[host]) {
             match output {
-                Output::Datagram { to, bytes } => self.send(host, to, bytes),
-                Output::Probe { vtep, bytes } => {
+                ClusterOutput::Datagram { to, bytes } => self.send(host, to, bytes),
+                ClusterOutput::Probe { vtep, bytes } => {
                     self.send(host, SocketAddr::new(vtep, 7946), bytes);
                 }
                 // The daemon, too, sends no entries that it cannot store.
-                Output::Call { id, request, .. } if self.store_failed(host) && !request.is_without_entries() => {
+                ClusterOutput::Call { id, request, .. } if self.store_failed(host) && !request.is_without_entries() => {
                     self.with(host, |machine, clock| machine.answered(clock, id, None));
                 }
-                Output::Call { id, exchange, at, request, .. } => {
+                ClusterOutput::Call { id, exchange, at, request, .. } => {
                     self.call(host, Caller::Background(id), exchange, at, request);
                 }
-                Output::Renamed { seed, entries, .. } => {
+                ClusterOutput::Renamed { seed, entries, .. } => {
                     self.hosts[host].rename(seed.0);
-                    return self.admitted(host, Some(Response::Entries(entries)));
+                    return self.admitted(host, Some(RpcResponse::Entries(entries)));
                 }
-                Output::Removal(result) => self.removal_ended(host, result),
-                Output::Visible => {
+                ClusterOutput::Removal(result) => self.removal_ended(host, result),
+                ClusterOutput::Visible => {
                     self.hosts[host].node.iter_mut().for_each(|node| node.show_nodes(clock));
                 }
                 // Other outputs are for the data plane, which is not simulated.
@@ -368,7 +368,7 @@ impl World {
     }
 
     fn store_failed(&self, host: usize) -> bool {
-        self.hosts[host].machine().is_some_and(Machine::store_failed)
+        self.hosts[host].machine().is_some_and(ClusterState::store_failed)
     }
 
     fn send(&mut self, host: usize, to: SocketAddr, bytes: Vec<u8>) {
@@ -435,7 +435,7 @@ impl World {
     }
 
     /// Returns the members that run.
-    pub(crate) fn members(&self) -> impl Iterator<Item = (usize, &Machine)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (usize, &ClusterState)> {
         self.hosts.iter().enumerate().filter_map(|(i, h)| {
             let machine = h.machine().filter(|_| h.joined)?;
             (!self.truth.removed.contains(&machine.me())).then_some((i, machine))
@@ -444,7 +444,7 @@ impl World {
 
     /// Returns whether all running members have the same tables.
     pub(crate) fn agree(&self) -> bool {
-        let digests = |m: &Machine| -> Vec<(Realm, u64)> { m.replica().digests().collect() };
+        let digests = |m: &ClusterState| -> Vec<(Realm, u64)> { m.replica().digests().collect() };
         let mut all = self.members().map(|(_, m)| m);
         let Some(first) = all.next().map(digests) else { return true };
         all.all(|m| digests(m) == first)
@@ -461,7 +461,7 @@ impl World {
 }
 
 /// Returns the keys of all entries that a host knows, or has on its disk while it does not run.
-fn known_keys(host: &Host) -> Vec<Key> {
+fn known_keys(host: &Host) -> Vec<EntryKey> {
     match host.machine() {
         Some(machine) => machine.replica().entries().map(|entry| entry.key).collect(),
         None => host.disk.keys().copied().collect(),

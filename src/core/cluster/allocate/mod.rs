@@ -12,98 +12,99 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::entry::{NodeId, Resource};
-use super::owned::{OwnedRanges, Range, RangeRequest, Ranges};
+use super::entry::{IpamResource, NodeId};
+use super::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
 use crate::core::ipam::{self, Pool};
 use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
 
 /// All VNIs but 0, which no network has.
-pub const VNIS: Range = Range { first: 1, last: Vni::MAX as u128 };
-pub const IPV4: Range = Range { first: 0, last: u32::MAX as u128 };
-pub const IPV6: Range = Range { first: 0, last: u128::MAX };
+pub const ALL_VNIS: NumberRange = NumberRange { first: 1, last: Vni::MAX as u128 };
+pub const ALL_IPV4: NumberRange = NumberRange { first: 0, last: u32::MAX as u128 };
+pub const ALL_IPV6: NumberRange = NumberRange { first: 0, last: u128::MAX };
 
 /// The cluster-wide resources with their full ranges. A network's address pools are not among them.
-pub const RESOURCES: [(Resource, Range); 3] = [(Resource::Vni, VNIS), (Resource::Ipv4, IPV4), (Resource::Ipv6, IPV6)];
+pub const CLUSTER_RESOURCES: [(IpamResource, NumberRange); 3] =
+    [(IpamResource::Vni, ALL_VNIS), (IpamResource::Ipv4, ALL_IPV4), (IpamResource::Ipv6, ALL_IPV6)];
 
 /// A node's knowledge of one resource.
 #[derive(Clone, Debug)]
-pub struct View {
-    pub resource: Resource,
+pub struct IpamView {
+    pub resource: IpamResource,
     pub me: NodeId,
     /// Each member's ranges of the resource, including this node's.
     pub owned_ranges: BTreeMap<NodeId, OwnedRanges>,
     /// All numbers of the resource that are used or reserved.
-    pub used: Ranges,
-    pub peers: BTreeMap<NodeId, Owner>,
+    pub used: RangeSet,
+    pub peers: BTreeMap<NodeId, RangeOwner>,
 }
 
 /// The data that allocation needs of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Owner {
+pub struct RangeOwner {
     pub name: String,
     /// Whether the member is reachable, so that it can be asked for a range.
     pub alive: bool,
 }
 
 /// What was chosen from this node's ranges, or why nothing was.
-pub type Choice<T> = Result<T, Missing>;
+pub type IpamResult<T> = Result<T, IpamError>;
 
 /// Why a choice cannot be made.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Missing {
+pub enum IpamError {
     /// Nothing of this node's own is free. The caller asks the nodes for the share, in their order until one
     /// gives it, and then chooses again.
-    Share(Box<Share>),
+    Share(Box<RangeShortage>),
     /// The request cannot be granted.
     Refused(Refusal),
 }
 
 /// A range that must be requested from another node before the allocation can succeed.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Share {
-    pub resource: Resource,
+pub struct RangeShortage {
+    pub resource: IpamResource,
     /// The nodes that can give a share, the best first.
     pub nodes: VecDeque<NodeId>,
     pub want: RangeRequest,
 }
 
-impl From<Refusal> for Missing {
-    fn from(refusal: Refusal) -> Missing {
-        Missing::Refused(refusal)
+impl From<Refusal> for IpamError {
+    fn from(refusal: Refusal) -> IpamError {
+        IpamError::Refused(refusal)
     }
 }
 
 /// Returns the numbers of a pool that no endpoint can get: the [reserved](Pool::all_reserved) addresses, and
 /// those in `taken`. Addresses of other pools are left out.
-pub fn used_of_pool(pool: &Pool, taken: impl IntoIterator<Item = IpAddr>) -> Ranges {
+pub fn used_of_pool(pool: &Pool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
     let taken = taken.into_iter().filter(|ip| pool.net.contains(ip));
     taken.chain(pool.all_reserved()).map(|ip| IpNet::from(ip).into()).collect()
 }
 
-impl View {
+impl IpamView {
     /// Returns the lowest free address of the part of a pool that addresses are chosen from. `used` must come
     /// from [`used_of_pool`].
-    pub fn address(&self, pool: &Pool) -> Choice<IpAddr> {
+    pub fn address(&self, pool: &Pool) -> IpamResult<IpAddr> {
         let part = pool.part();
         let lack = format!("no address is free in {part}");
         let remedy = "detach an endpoint, or create a network with a larger subnet";
-        let block = self.lowest(&Range::from(part).into(), 0, &lack, remedy)?;
+        let block = self.lowest_free_block(&NumberRange::from(part).into(), 0, &lack, remedy)?;
         Ok(ipam::address(block.first, part))
     }
 
     /// Returns the lowest free VNI from 4096 up.
-    pub fn vni(&self) -> Choice<Vni> {
-        let part = Range { first: FIRST_VNI.into(), last: VNIS.last };
+    pub fn vni(&self) -> IpamResult<Vni> {
+        let part = NumberRange { first: FIRST_VNI.into(), last: ALL_VNIS.last };
         let lack = format!("no VNI is free in {} to {}", part.first, part.last);
-        let block = self.lowest(&part.into(), 0, &lack, "remove a network")?;
+        let block = self.lowest_free_block(&part.into(), 0, &lack, "remove a network")?;
         Ok(u32::try_from(block.first).ok().and_then(Vni::new).expect("within VNIS, as asked"))
     }
 
     /// Returns the lowest free subnet with this prefix length in any of `pools`, which are of the resource's
     /// family. The subnet does not overlap `routes`, the networks that the host reaches in other ways. `used`
     /// must have the subnets of all networks.
-    pub fn subnet(&self, pools: &[IpNet], prefix_len: u8, routes: &[IpNet]) -> Choice<IpNet> {
+    pub fn subnet(&self, pools: &[IpNet], prefix_len: u8, routes: &[IpNet]) -> IpamResult<IpNet> {
         let lack = format!(
             "no /{prefix_len} is free in the default pool {} outside this host's routes",
             listed(pools.iter().map(IpNet::to_string))
@@ -111,32 +112,33 @@ impl View {
         let remedy = "remove a network, or give --subnet";
         let ipv4 = pools.iter().any(|pool| pool.addr().is_ipv4());
         let family = |net: &&IpNet| net.addr().is_ipv4() == ipv4;
-        let numbers = |nets: &[IpNet]| -> Ranges { nets.iter().filter(family).map(|net| Range::from(*net)).collect() };
+        let numbers =
+            |nets: &[IpNet]| -> RangeSet { nets.iter().filter(family).map(|net| NumberRange::from(*net)).collect() };
         let parts = numbers(pools).subtract(&numbers(routes));
         let bits = if ipv4 { 32 } else { 128 };
         let prefix_len = prefix_len.min(bits);
-        let block = self.lowest(&parts, bits - prefix_len, &lack, remedy)?;
+        let block = self.lowest_free_block(&parts, bits - prefix_len, &lack, remedy)?;
         let any = pools.iter().find(family).expect("it was found in one of them");
         Ok(IpNet::new(ipam::address(block.first, *any), prefix_len).expect("at most `bits`"))
     }
 
     /// Returns exactly the numbers of `range`. Error messages call them `what`, such as "VNI 77". If several
     /// nodes own the numbers, each search names one node to ask for its part.
-    pub fn exactly(&self, range: Range, what: &str) -> Choice<Range> {
-        let all = Ranges::from(range);
+    pub fn exactly(&self, range: NumberRange, what: &str) -> IpamResult<NumberRange> {
+        let all = RangeSet::from(range);
         if !all.intersect(&self.used).is_empty() {
             return Err(Refusal::Conflict(format!("{what} is in use: choose another")).into());
         }
         let mine = self.owned_ranges.get(&self.me).map(|h| &h.ranges);
         let missing = mine.map_or_else(|| all.clone(), |mine| all.subtract(mine));
-        let owners: Vec<(NodeId, Ranges)> = self
+        let owners: Vec<(NodeId, RangeSet)> = self
             .others()
             .map(|(node, h)| (node, h.ranges.intersect(&missing)))
             .filter(|(_, part)| !part.is_empty())
             .collect();
         let nowhere = owners.iter().fold(missing, |rest, (_, part)| rest.subtract(part));
         if !nowhere.is_empty() {
-            return Err(Refusal::Conflict(self.ownerless(&nowhere, what)).into());
+            return Err(Refusal::Conflict(self.ownerless_error(&nowhere, what)).into());
         }
         let away: Vec<String> =
             owners.iter().filter(|(node, _)| !self.reaches(*node)).map(|(node, _)| self.name(*node)).collect();
@@ -155,7 +157,7 @@ impl View {
     }
 
     /// The error message for numbers that no known node owns: they are in transfer, or the owner's entry is missing.
-    fn ownerless(&self, numbers: &Ranges, what: &str) -> String {
+    fn ownerless_error(&self, numbers: &RangeSet, what: &str) -> String {
         let transfers = self.owned_ranges.iter().flat_map(|(from, h)| h.given.iter().map(|g| (*from, g)));
         let under_way = transfers
             .filter(|(_, transfer)| !numbers.intersect(&transfer.range.into()).is_empty())
@@ -174,14 +176,14 @@ impl View {
 
     /// Returns the lowest free block of 2^`align` numbers in `parts`. If there is none, the error message
     /// begins with `lack`, and advises `remedy`.
-    fn lowest(&self, parts: &Ranges, align: u8, lack: &str, remedy: &str) -> Choice<Range> {
-        let refusal = |size| Refusal::Conflict(self.refusal(parts, size, lack, remedy));
+    fn lowest_free_block(&self, parts: &RangeSet, align: u8, lack: &str, remedy: &str) -> IpamResult<NumberRange> {
+        let refusal = |size| Refusal::Conflict(self.exhaustion_error(parts, size, lack, remedy));
         let size = 1u128.checked_shl(align.into()).ok_or_else(|| refusal(u128::MAX))?;
         let mine = self.owned_ranges.get(&self.me);
         if let Some(block) = mine.and_then(|h| self.free(h, parts).iter_blocks(size).next()) {
             return Ok(block);
         }
-        let mut longest_first: Vec<Range> = parts.iter().collect();
+        let mut longest_first: Vec<NumberRange> = parts.iter().collect();
         longest_first.sort_by_key(|part| Reverse(part.count()));
         for part in longest_first {
             let holders = self.holders(part, size);
@@ -192,12 +194,12 @@ impl View {
         Err(refusal(size).into())
     }
 
-    fn share(&self, nodes: Vec<NodeId>, want: RangeRequest) -> Missing {
-        Missing::Share(Box::new(Share { resource: self.resource, nodes: nodes.into(), want }))
+    fn share(&self, nodes: Vec<NodeId>, want: RangeRequest) -> IpamError {
+        IpamError::Share(Box::new(RangeShortage { resource: self.resource, nodes: nodes.into(), want }))
     }
 
     /// Returns the nodes to ask for free blocks of `part`, the one with most of them first.
-    fn holders(&self, part: Range, size: u128) -> Vec<NodeId> {
+    fn holders(&self, part: NumberRange, size: u128) -> Vec<NodeId> {
         let mut holders: Vec<(Reverse<u128>, NodeId)> = self
             .others()
             .filter(|(node, _)| self.reaches(*node))
@@ -209,7 +211,7 @@ impl View {
     }
 
     /// The error message for an exhausted range: which nodes hold its blocks, and which of these are unreachable.
-    fn refusal(&self, parts: &Ranges, size: u128, lack: &str, remedy: &str) -> String {
+    fn exhaustion_error(&self, parts: &RangeSet, size: u128, lack: &str, remedy: &str) -> String {
         let (mut total, mut held, mut away) = (0u128, Vec::new(), Vec::new());
         for (node, ranges) in &self.owned_ranges {
             let owned = ranges.ranges.intersect(parts).blocks(size);
@@ -233,7 +235,7 @@ impl View {
         why
     }
 
-    fn free(&self, owned: &OwnedRanges, parts: &Ranges) -> Ranges {
+    fn free(&self, owned: &OwnedRanges, parts: &RangeSet) -> RangeSet {
         owned.ranges.intersect(parts).subtract(&self.used)
     }
 

@@ -10,27 +10,28 @@ const B: NodeId = NodeId([2; 32]);
 const C: NodeId = NodeId([3; 32]);
 
 /// The hosts a (this one), b and c. Host c cannot be reached.
-fn cluster(a: &[Range], b: &[Range], c: &[Range]) -> View {
-    let owned = |ranges: &[Range]| OwnedRanges { ranges: ranges.iter().copied().collect(), ..OwnedRanges::default() };
-    let peer = |name: &str, alive| Owner { name: name.to_owned(), alive };
-    View {
-        resource: Resource::Ipv4,
+fn cluster(a: &[NumberRange], b: &[NumberRange], c: &[NumberRange]) -> IpamView {
+    let owned =
+        |ranges: &[NumberRange]| OwnedRanges { ranges: ranges.iter().copied().collect(), ..OwnedRanges::default() };
+    let peer = |name: &str, alive| RangeOwner { name: name.to_owned(), alive };
+    IpamView {
+        resource: IpamResource::Ipv4,
         me: A,
         owned_ranges: [(A, owned(a)), (B, owned(b)), (C, owned(c))].into(),
-        used: Ranges::default(),
+        used: RangeSet::default(),
         peers: [(A, peer("a", true)), (B, peer("b", true)), (C, peer("c", false))].into(),
     }
 }
 
-fn r(first: u128, last: u128) -> Range {
-    Range { first, last }
+fn r(first: u128, last: u128) -> NumberRange {
+    NumberRange { first, last }
 }
 
 fn net(net: &str) -> IpNet {
     net.parse().unwrap()
 }
 
-fn nets(net: &str) -> Range {
+fn nets(net: &str) -> NumberRange {
     net.parse::<IpNet>().unwrap().into()
 }
 
@@ -38,14 +39,14 @@ fn pool(subnet: &str, range: Option<&str>) -> Pool {
     Pool { net: net(subnet), gateway: default_gateway(net(subnet)), range: range.map(net) }
 }
 
-fn ask<T>(nodes: &[NodeId], want: RangeRequest) -> Choice<T> {
+fn ask<T>(nodes: &[NodeId], want: RangeRequest) -> IpamResult<T> {
     let nodes = nodes.iter().copied().collect();
-    Err(Missing::Share(Box::new(Share { resource: Resource::Ipv4, nodes, want })))
+    Err(IpamError::Share(Box::new(RangeShortage { resource: IpamResource::Ipv4, nodes, want })))
 }
 
-fn why<T: std::fmt::Debug>(found: Choice<T>) -> String {
+fn why<T: std::fmt::Debug>(found: IpamResult<T>) -> String {
     match found {
-        Err(Missing::Refused(Refusal::Conflict(why))) => why,
+        Err(IpamError::Refused(Refusal::Conflict(why))) => why,
         other => panic!("{other:?}"),
     }
 }
@@ -119,7 +120,7 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
     let d = NodeId([4; 32]);
     let mut view = cluster(&[], &[r(at(0), at(9))], &[r(at(100), at(255))]);
     view.owned_ranges.insert(d, OwnedRanges::whole(r(at(10), at(99))));
-    view.peers.insert(d, Owner { name: "d".to_owned(), alive: true });
+    view.peers.insert(d, RangeOwner { name: "d".to_owned(), alive: true });
     view.used = used_of_pool(&pool, []);
     let want = RangeRequest::Within(nets("10.0.0.0/24"), 0);
     assert_eq!(view.address(&pool), ask(&[d, B], want));
@@ -136,18 +137,18 @@ fn who_has_most_is_asked_first_and_the_dead_are_not() {
 
 #[test]
 fn vnis_begin_at_4096() {
-    let mut view = cluster(&[VNIS], &[], &[]);
+    let mut view = cluster(&[ALL_VNIS], &[], &[]);
     view.used = [r(4096, 4098)].into_iter().collect();
     assert_eq!(view.vni(), Ok(Vni::new(4099).unwrap()));
-    view.used = VNIS.into();
+    view.used = ALL_VNIS.into();
     assert!(why(view.vni()).contains("remove a network"));
-    let low = cluster(&[r(1, 4095)], &[r(4096, VNIS.last)], &[]);
-    assert_eq!(low.vni(), ask(&[B], RangeRequest::Within(r(4096, VNIS.last), 0)));
+    let low = cluster(&[r(1, 4095)], &[r(4096, ALL_VNIS.last)], &[]);
+    assert_eq!(low.vni(), ask(&[B], RangeRequest::Within(r(4096, ALL_VNIS.last), 0)));
 }
 
 #[test]
 fn subnets_are_aligned_and_overlap_nothing() {
-    let mut view = cluster(&[IPV4], &[], &[]);
+    let mut view = cluster(&[ALL_IPV4], &[], &[]);
     let pools = [net("10.0.0.0/8")];
     view.used = [nets("10.0.0.0/24"), nets("10.0.1.128/25"), nets("192.168.0.0/16")].into_iter().collect();
     let routes = [net("10.0.2.7/32"), net("::/0"), net("10.0.3.0/24")];
@@ -158,7 +159,7 @@ fn subnets_are_aligned_and_overlap_nothing() {
     assert!(why(view.subnet(&pools, 7, &[])).contains("no /7"));
     assert!(why(view.subnet(&[], 24, &[])).contains("no /24"));
 
-    let six = cluster(&[IPV6], &[], &[]);
+    let six = cluster(&[ALL_IPV6], &[], &[]);
     let found = six.subnet(&[net("fd00::/48")], 64, &[net("fd00::/64")]);
     assert_eq!(found, Ok(net("fd00:0:0:1::/64")));
     assert!(why(six.subnet(&[net("fd00::/48")], 0, &[])).contains("no /0"));
@@ -166,7 +167,7 @@ fn subnets_are_aligned_and_overlap_nothing() {
 
 #[test]
 fn subnets_are_asked_for_where_no_route_is_in_the_way() {
-    let view = cluster(&[], &[IPV4], &[]);
+    let view = cluster(&[], &[ALL_IPV4], &[]);
     let found = view.subnet(&[net("10.0.0.0/8")], 24, &[net("10.0.0.0/9")]);
     assert_eq!(found, ask(&[B], RangeRequest::Within(nets("10.128.0.0/9"), 8)));
 }
@@ -174,7 +175,7 @@ fn subnets_are_asked_for_where_no_route_is_in_the_way() {
 #[test]
 fn what_is_asked_for_is_had_from_its_owner() {
     let mut view = cluster(&[r(0, 9)], &[r(10, 19), r(30, 39)], &[r(20, 29)]);
-    let exactly = |view: &View, range| view.exactly(range, "VNI 7");
+    let exactly = |view: &IpamView, range| view.exactly(range, "VNI 7");
     assert_eq!(exactly(&view, r(3, 9)), Ok(r(3, 9)));
     assert_eq!(exactly(&view, r(30, 30)), ask(&[B], RangeRequest::Exactly(r(30, 30))));
     assert_eq!(exactly(&view, r(8, 12)), ask(&[B], RangeRequest::Exactly(r(10, 12))));
@@ -185,18 +186,18 @@ fn what_is_asked_for_is_had_from_its_owner() {
     assert!(why(exactly(&view, r(3, 9))).contains("in use"));
 
     let c = view.owned_ranges.get_mut(&C).unwrap();
-    c.grant(B, RangeRequest::Exactly(r(22, 23)), &Ranges::default()).unwrap();
+    c.grant(B, RangeRequest::Exactly(r(22, 23)), &RangeSet::default()).unwrap();
     assert!(why(exactly(&view, r(23, 23))).contains("on its way from c to b"));
 }
 
 #[test]
 fn several_owners_are_asked_one_after_the_other() {
-    let none = Ranges::default();
+    let none = RangeSet::default();
     let mut view = cluster(&[r(0, 9)], &[r(10, 19), r(30, 39)], &[r(20, 29)]);
-    view.peers.insert(C, Owner { name: "c".to_owned(), alive: true });
+    view.peers.insert(C, RangeOwner { name: "c".to_owned(), alive: true });
     for _ in 0..3 {
-        let Err(Missing::Share(share)) = view.exactly(r(5, 35), "this") else { panic!("not yet") };
-        let Share { nodes, want, .. } = *share;
+        let Err(IpamError::Share(share)) = view.exactly(r(5, 35), "this") else { panic!("not yet") };
+        let RangeShortage { nodes, want, .. } = *share;
         let giver = view.owned_ranges.get_mut(&nodes[0]).unwrap();
         giver.grant(A, want, &none).unwrap();
         let giver = giver.clone();

@@ -2,26 +2,26 @@
 
 use foca::{Header, Member, Message, OwnedNotification, State, Timer};
 
-use super::packet::Packet;
-use super::{Membership, Output, Peer, Probe, settings};
+use super::packet::SwimPacket;
+use super::{Membership, SwimOutput, SwimPeer, SwimProbe, settings};
 use crate::core::Now;
 
 impl Membership {
     /// Handles all effects of foca's last call.
-    pub(super) fn settle(&mut self, now: Now) {
+    pub(super) fn apply_effects(&mut self, now: Now) {
         // Notifications come first, because they change the health, which stretches the timers.
         while let Some(notification) = self.effects.to_notify() {
             self.notified(now, notification);
         }
         while let Some((after, timer)) = self.effects.to_schedule() {
-            self.agenda.add(now, self.health, timer, after);
+            self.timers.add(now, self.health, timer, after);
         }
         while let Some((to, bytes)) = self.effects.to_send() {
-            self.outputs.push_back(Output::Datagram { to, bytes: bytes.to_vec() });
+            self.outputs.push_back(SwimOutput::Datagram { to, bytes: bytes.to_vec() });
         }
     }
 
-    fn notified(&mut self, now: Now, notification: OwnedNotification<Peer>) {
+    fn notified(&mut self, now: Now, notification: OwnedNotification<SwimPeer>) {
         use OwnedNotification as N;
         match notification {
             N::MemberUp(peer) => {
@@ -29,13 +29,13 @@ impl Membership {
                 // After one member has come back, others may follow.
                 self.eager = self.eager.max(2);
                 self.up.insert(peer.id, peer);
-                self.outputs.push_back(Output::Up(peer));
+                self.outputs.push_back(SwimOutput::Up(peer));
                 self.resize();
             }
             N::MemberDown(peer) => {
-                self.agenda.acquit(&peer.id);
+                self.timers.clear_suspicion(&peer.id);
                 self.up.remove(&peer.id);
-                self.outputs.push_back(Output::Down(peer));
+                self.outputs.push_back(SwimOutput::Down(peer));
                 self.resize();
             }
             N::Rename(_, to) => {
@@ -65,7 +65,7 @@ impl Membership {
         self.probe = None;
         self.eager = 8;
         let down = self.foca.iter_membership_state().filter(|m| m.state() == State::Down);
-        let down: Vec<Peer> = down.map(|m| *m.id()).collect();
+        let down: Vec<SwimPeer> = down.map(|m| *m.id()).collect();
         for peer in down {
             self.seeds.insert(peer.id, peer);
             let _ = self.foca.handle_timer(Timer::RemoveDown(peer), &mut self.effects);
@@ -74,26 +74,26 @@ impl Membership {
         let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.effects);
     }
 
-    fn sent(&mut self, header: &Header<Peer>) {
+    fn sent(&mut self, header: &Header<SwimPeer>) {
         if header.src == *self.me() && header.src_incarnation > self.incarnation {
             self.incarnation = header.src_incarnation;
             self.health.worse(1); // it has just refuted a suspicion
         }
         match header.message {
-            Message::Ping(number) => self.probe = Some(Probe::new(header.dst, number)),
+            Message::Ping(number) => self.probe = Some(SwimProbe::new(header.dst, number)),
             Message::PingReq { probe_number, .. } => {
                 if let Some(probe) = &mut self.probe {
                     probe.relayed_by(header.dst.id);
-                    self.say(header.dst, Message::Ping(probe_number), Vec::new());
+                    self.send_message(header.dst, Message::Ping(probe_number), Vec::new());
                 }
             }
             _ => {}
         }
     }
 
-    fn heard(&mut self, header: &Header<Peer>) {
+    fn heard(&mut self, header: &Header<SwimPeer>) {
         // Even a late datagram shows that the sender is alive.
-        self.agenda.acquit(&header.src.id);
+        self.timers.clear_suspicion(&header.src.id);
         let Some(probe) = &mut self.probe else { return };
         let answer = match header.message {
             Message::Ack(number) => probe.answer(&header.src, number),
@@ -109,38 +109,38 @@ impl Membership {
         }
     }
 
-    fn probe_failed(&mut self, peer: Peer) {
+    fn probe_failed(&mut self, peer: SwimPeer) {
         if let Some(probe) = self.probe.take() {
-            let suspected = |id: &_| self.agenda.suspects(id);
-            self.health.worse(probe.blame(suspected));
+            let suspected = |id: &_| self.timers.suspects(id);
+            self.health.worse(probe.health_penalty(suspected));
         }
         if let Some(suspect) = self.record(&peer.id).cloned()
             && suspect.state() == State::Suspect
         {
-            self.say(*suspect.id(), Message::Gossip, vec![suspect]);
+            self.send_message(*suspect.id(), Message::Gossip, vec![suspect]);
         }
     }
 
     /// Requests a TCP probe of a peer, in parallel with the indirect probes.
-    pub(super) fn ask_by_stream(&mut self, peer: Peer) {
+    pub(super) fn probe_by_tcp(&mut self, peer: SwimPeer) {
         let silent = self.probe.as_ref().is_some_and(|p| p.peer == peer && !p.answered);
         if silent && self.up.contains_key(&peer.id) && self.asked.insert(peer.id) {
-            self.outputs.push_back(Output::Stream { to: peer });
+            self.outputs.push_back(SwimOutput::Stream { to: peer });
         }
     }
 
     /// Synthesizes the ack that the probed peer would have sent, so that foca counts a TCP answer as a successful
     /// probe.
-    pub(super) fn ack_of(&self, probe: &Probe) -> Vec<u8> {
+    pub(super) fn ack_of(&self, probe: &SwimProbe) -> Vec<u8> {
         let message = Message::Ack(probe.number);
         let header = Header { src: probe.peer, src_incarnation: 0, dst: *self.me(), message };
-        Packet { header, news: Vec::new() }.encode()
+        SwimPacket { header, news: Vec::new() }.encode()
     }
 
     /// Sends a datagram that foca would not send by itself.
-    pub(super) fn say(&mut self, to: Peer, message: Message<Peer>, news: Vec<Member<Peer>>) {
+    pub(super) fn send_message(&mut self, to: SwimPeer, message: Message<SwimPeer>, news: Vec<Member<SwimPeer>>) {
         let header = Header { src: *self.me(), src_incarnation: self.incarnation, dst: to, message };
-        let bytes = Packet { header, news }.encode();
-        self.outputs.push_back(Output::Datagram { to, bytes });
+        let bytes = SwimPacket { header, news }.encode();
+        self.outputs.push_back(SwimOutput::Datagram { to, bytes });
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use foca::ProbeNumber;
 
-use super::Peer;
+use super::SwimPeer;
 use crate::core::cluster::entry::NodeId;
 
 /// From 0 (healthy) to 8, at which all timeouts are nine times as long.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Health(u8);
+pub(super) struct LocalHealth(u8);
 
-impl Health {
+impl LocalHealth {
     const WORST: u8 = 8;
 
     pub(super) fn score(self) -> u8 {
@@ -36,8 +36,8 @@ impl Health {
 
 /// The SWIM probe in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Probe {
-    pub(super) peer: Peer,
+pub(super) struct SwimProbe {
+    pub(super) peer: SwimPeer,
     pub(super) number: ProbeNumber,
     pub(super) answered: bool,
     /// The members asked for an indirect probe (ping-req), and whether each has answered the ping that went along with
@@ -46,9 +46,9 @@ pub(super) struct Probe {
     relays: BTreeMap<NodeId, bool>,
 }
 
-impl Probe {
-    pub(super) fn new(peer: Peer, number: ProbeNumber) -> Probe {
-        Probe { peer, number, answered: false, relays: BTreeMap::new() }
+impl SwimProbe {
+    pub(super) fn new(peer: SwimPeer, number: ProbeNumber) -> SwimProbe {
+        SwimProbe { peer, number, answered: false, relays: BTreeMap::new() }
     }
 
     pub(super) fn relayed_by(&mut self, relay: NodeId) {
@@ -56,7 +56,7 @@ impl Probe {
     }
 
     /// Notes an answer. Returns whether the peer itself has answered for the first time.
-    pub(super) fn answer(&mut self, from: &Peer, number: ProbeNumber) -> bool {
+    pub(super) fn answer(&mut self, from: &SwimPeer, number: ProbeNumber) -> bool {
         if number != self.number {
             return false;
         }
@@ -70,7 +70,7 @@ impl Probe {
 
     /// Returns how much a failed probe worsens this node's health: the number of relays that did not answer,
     /// or 1 if there were none. Suspects do not count, because their silence is nothing new.
-    pub(super) fn blame(&self, suspected: impl Fn(&NodeId) -> bool) -> usize {
+    pub(super) fn health_penalty(&self, suspected: impl Fn(&NodeId) -> bool) -> usize {
         if self.relays.is_empty() {
             return usize::from(!suspected(&self.peer.id));
         }

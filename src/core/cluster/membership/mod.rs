@@ -6,7 +6,7 @@
 //!   suspicion timeouts up to nine times. The score grows when this node must refute a suspicion, when
 //!   its ticks come late, and when a probe fails and the relays (members asked for a ping-req) are silent too.
 //!   Each answered probe lowers the score.
-//! * **TCP as fallback.** During the indirect probes, [`Output::Stream`] tells the caller to probe over TCP. An
+//! * **TCP as fallback.** During the indirect probes, [`SwimOutput::Stream`] tells the caller to probe over TCP. An
 //!   answer within the probe's period counts as much as one by datagram, and nobody suspects the peer. A
 //!   later answer cannot take back a suspicion that other members know of. Only the suspect can, by a higher
 //!   incarnation. But this node then does not declare the suspect dead.
@@ -19,7 +19,7 @@
 //! * **Gentle rejoining.** Each period, a node may contact one member that it has lost. The probability is
 //!   such that all nodes together contact a lost member about once a period, however large the cluster. For a
 //!   few periods after a member has come back, the node contacts a lost one in any case. When a lost member
-//!   learns of its own death, it takes the next [generation](Peer::generation), and is up again. The member
+//!   learns of its own death, it takes the next [generation](SwimPeer::generation), and is up again. The member
 //!   was probably cut off itself, and therefore forgets which nodes it had declared dead.
 //!
 //! The caller decides which nodes *belong* to the cluster ([`Membership::admit`]). Updates about others are dropped
@@ -29,9 +29,7 @@
 //! SWIM's *incarnation* rises when a node refutes a suspicion. The *generation* is part of the node's identity in foca,
 //! and rises at each start and after the node was declared dead.
 
-mod agenda;
 mod effects;
-mod gate;
 mod health;
 mod packet;
 mod peer;
@@ -39,6 +37,8 @@ mod run;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod timers;
+mod validate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -46,63 +46,63 @@ use foca::{AccumulatingRuntime, Foca, Member, NoCustomBroadcast, PostcardCodec};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng;
 
-pub use self::packet::Packet;
-pub use self::peer::Peer;
-pub use self::settings::{DATAGRAM, FAN_OUT, GOSSIP_INTERVAL};
-use self::{agenda::Agenda, health::Health, health::Probe};
+pub use self::packet::SwimPacket;
+pub use self::peer::SwimPeer;
+pub use self::settings::{GOSSIP_FAN_OUT, GOSSIP_INTERVAL, MAX_GOSSIP_PAYLOAD};
+use self::{health::LocalHealth, health::SwimProbe, timers::SwimTimers};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
 /// Actions and events for the caller, to be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Send these bytes, at most [`DATAGRAM`], sealed.
+pub enum SwimOutput {
+    /// Send these bytes, at most [`MAX_GOSSIP_PAYLOAD`], sealed.
     Datagram {
-        /// The receiver, at [`Peer::control`].
-        to: Peer,
+        /// The receiver, at [`SwimPeer::control`].
+        to: SwimPeer,
         /// The input for the receiver's [`Membership::datagram`].
         bytes: Vec<u8>,
     },
     /// Ask the peer over TCP whether it is up, and report the result to [`Membership::reached`] in every
     /// case. Until then, the peer is not asked again.
     Stream {
-        to: Peer,
+        to: SwimPeer,
     },
-    Up(Peer),
+    Up(SwimPeer),
     /// A member has left or has been declared dead.
-    Down(Peer),
+    Down(SwimPeer),
 }
 
 /// A node's view of which members are alive.
 ///
 /// After each call, drain [`output`](Membership::output), and ask [`due`](Membership::due) for the next tick.
 pub struct Membership {
-    foca: Foca<Peer, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
+    foca: Foca<SwimPeer, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
     /// The effects of foca's last call. Empty between the public calls.
-    effects: AccumulatingRuntime<Peer>,
-    agenda: Agenda,
+    effects: AccumulatingRuntime<SwimPeer>,
+    timers: SwimTimers,
     random: ChaCha8Rng,
     admitted: BTreeSet<NodeId>,
-    up: BTreeMap<NodeId, Peer>,
+    up: BTreeMap<NodeId, SwimPeer>,
     /// Members that foca has no record of, with an address to try.
-    seeds: BTreeMap<NodeId, Peer>,
+    seeds: BTreeMap<NodeId, SwimPeer>,
     /// When to look for lost members again.
     reconnect: Now,
     /// In how many further periods to contact a lost member in any case.
     eager: u8,
-    health: Health,
+    health: LocalHealth,
     /// This node's SWIM incarnation: how often it has refuted a suspicion in this generation.
     incarnation: u16,
-    probe: Option<Probe>,
+    probe: Option<SwimProbe>,
     /// Peers with an outstanding TCP probe.
     asked: BTreeSet<NodeId>,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<SwimOutput>,
 }
 
 impl Membership {
     /// Returns the view of a node that knows no other node yet. Only the seed is random: with the same seed,
     /// the same calls have the same outputs.
-    pub fn new(me: Peer, seed: [u8; 32]) -> Membership {
+    pub fn new(me: SwimPeer, seed: [u8; 32]) -> Membership {
         let mut random = ChaCha8Rng::from_seed(seed);
         random.set_stream(1); // foca has stream 0
         let config = settings::config(1);
@@ -110,14 +110,14 @@ impl Membership {
         Membership {
             foca,
             effects: AccumulatingRuntime::new(),
-            agenda: Agenda::default(),
+            timers: SwimTimers::default(),
             random,
             admitted: BTreeSet::new(),
             up: BTreeMap::new(),
             seeds: BTreeMap::new(),
             reconnect: Now::ZERO,
             eager: 0,
-            health: Health::default(),
+            health: LocalHealth::default(),
             incarnation: 0,
             probe: None,
             asked: BTreeSet::new(),
@@ -131,13 +131,13 @@ impl Membership {
     }
 
     /// Pops the next action or event.
-    pub fn output(&mut self) -> Option<Output> {
+    pub fn output(&mut self) -> Option<SwimOutput> {
         self.outputs.pop_front()
     }
 
     /// This node. The generation grows when others have declared the node dead, and the next start should use a higher
     /// one.
-    pub fn me(&self) -> &Peer {
+    pub fn me(&self) -> &SwimPeer {
         self.foca.identity()
     }
 
@@ -147,7 +147,7 @@ impl Membership {
     }
 
     /// The other members that are up, by id.
-    pub fn up(&self) -> impl Iterator<Item = &Peer> {
+    pub fn up(&self) -> impl Iterator<Item = &SwimPeer> {
         self.up.values()
     }
 
@@ -157,7 +157,7 @@ impl Membership {
     }
 
     /// Returns foca's record of a member.
-    fn record(&self, id: &NodeId) -> Option<&Member<Peer>> {
+    fn record(&self, id: &NodeId) -> Option<&Member<SwimPeer>> {
         self.foca.iter_membership_state().find(|member| member.id().id == *id)
     }
 }

@@ -5,24 +5,24 @@
 
 use foca::{Header, Member, Message};
 
-use super::Peer;
+use super::SwimPeer;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Packet {
+pub struct SwimPacket {
     /// The message, with sender and receiver.
-    pub header: Header<Peer>,
+    pub header: Header<SwimPeer>,
     /// Piggybacked membership updates.
-    pub news: Vec<Member<Peer>>,
+    pub news: Vec<Member<SwimPeer>>,
 }
 
-impl Packet {
+impl SwimPacket {
     /// Decodes a packet. `None` if the bytes are not exactly one packet of a kind that is in use.
-    pub fn decode(bytes: &[u8]) -> Option<Packet> {
-        let (header, rest) = postcard::take_from_bytes::<Header<Peer>>(bytes).ok()?;
+    pub fn decode(bytes: &[u8]) -> Option<SwimPacket> {
+        let (header, rest) = postcard::take_from_bytes::<Header<SwimPeer>>(bytes).ok()?;
         match header.message {
             Message::Broadcast => return None,
             Message::Announce | Message::TurnUndead => {
-                return rest.is_empty().then_some(Packet { header, news: Vec::new() });
+                return rest.is_empty().then_some(SwimPacket { header, news: Vec::new() });
             }
             _ => {}
         }
@@ -33,10 +33,10 @@ impl Packet {
             news.push(member);
             rest = after;
         }
-        rest.is_empty().then_some(Packet { header, news })
+        rest.is_empty().then_some(SwimPacket { header, news })
     }
 
-    /// Returns the bytes for [`Packet::decode`].
+    /// Returns the bytes for [`SwimPacket::decode`].
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encoded(&self.header);
         if !matches!(self.header.message, Message::Announce | Message::TurnUndead) {
@@ -48,7 +48,7 @@ impl Packet {
     }
 
     /// Returns the peer that the header names besides sender and receiver.
-    pub(super) fn third(&self) -> Option<&Peer> {
+    pub(super) fn third(&self) -> Option<&SwimPeer> {
         match &self.header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
             Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => Some(origin),

@@ -3,7 +3,7 @@
 use foca::{Header, Member, Message, State, Timer};
 use rand_core::Rng;
 
-use super::{FAN_OUT, Membership, Peer, settings};
+use super::{GOSSIP_FAN_OUT, Membership, SwimPeer, settings};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
@@ -13,19 +13,19 @@ impl Membership {
         self.admitted.remove(&id);
         self.seeds.remove(&id);
         self.asked.remove(&id);
-        self.agenda.acquit(&id);
+        self.timers.clear_suspicion(&id);
         if let Some(peer) = self.record(&id).map(|member| *member.id()) {
             let down = std::iter::once(Member::down(peer));
             // Only the codec could fail, and it has nothing to refuse here.
             let _ = self.foca.apply_many(down, false, &mut self.effects);
             let _ = self.foca.handle_timer(Timer::RemoveDown(peer), &mut self.effects);
-            self.settle(now);
+            self.apply_effects(now);
         }
     }
 
     /// Contacts a member, after joining and after a restart, and keeps trying until the member answers. The
     /// generation in `to` need not be right. Does nothing if the member is not [admitted](Membership::admit).
-    pub fn announce(&mut self, now: Now, to: Peer) {
+    pub fn announce(&mut self, now: Now, to: SwimPeer) {
         let to = to.portable();
         if to.id == self.me().id || !self.admitted.contains(&to.id) {
             return;
@@ -38,17 +38,17 @@ impl Membership {
 
     /// Handles a datagram from a member, after decryption. A datagram that breaks the protocol changes nothing.
     pub fn datagram(&mut self, now: Now, bytes: &[u8]) {
-        let Some(mut packet) = self.pass(bytes) else { return };
+        let Some(mut packet) = self.validate(bytes) else { return };
         let me = *self.me();
         let Header { src: sender, dst, .. } = packet.header;
         self.remind(sender);
-        let overtaken = self.sift(&mut packet.news);
+        let overtaken = self.filter_updates(&mut packet.news);
         // foca refuses what breaks the protocol, and then has no effects.
         let _ = self.foca.handle_data(&packet.encode(), &mut self.effects);
-        self.settle(now);
+        self.apply_effects(now);
         if packet.news.iter().any(|m| *m.id() == me && m.state() == State::Suspect) {
             // Answers the suspicion directly. Any datagram in this node's current incarnation refutes it.
-            self.say(sender, Message::Gossip, Vec::new());
+            self.send_message(sender, Message::Gossip, Vec::new());
         }
         if let Some(generation) = overtaken {
             self.overtake(now, generation);
@@ -59,72 +59,72 @@ impl Membership {
         }
     }
 
-    /// Does everything that is due. A tick that is later than `PROBE_TIMEOUT` worsens the local health, and suspects
+    /// Does everything that is due. A tick that is later than `SWIM_PROBE_TIMEOUT` worsens the local health, and suspects
     /// get the delay as extra time.
     pub fn tick(&mut self, now: Now) {
-        let late = self.agenda.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
-        if late > settings::PROBE_TIMEOUT {
+        let late = self.timers.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
+        if late > settings::SWIM_PROBE_TIMEOUT {
             self.health.worse(1);
-            self.agenda.overslept(late);
+            self.timers.extend_suspicions(late);
         }
-        while let Some(timer) = self.agenda.pop(now, self.health) {
+        while let Some(timer) = self.timers.pop(now, self.health) {
             let relayed = match &timer {
                 Timer::SendIndirectProbe { probed_id, .. } => Some(*probed_id),
                 _ => None,
             };
             // foca's only error here is a probe cycle that lost its middle, and foca then resumes by itself.
             let _ = self.foca.handle_timer(timer, &mut self.effects);
-            self.settle(now);
-            relayed.into_iter().for_each(|peer| self.ask_by_stream(peer));
+            self.apply_effects(now);
+            relayed.into_iter().for_each(|peer| self.probe_by_tcp(peer));
         }
         if self.reconnect <= now {
-            self.reconnect = now + settings::SEARCH_INTERVAL;
-            self.look_around(now);
+            self.reconnect = now + settings::SWIM_RECONNECT_INTERVAL;
+            self.contact_lost_members(now);
         }
     }
 
     /// Returns when to call [`tick`](Membership::tick) next.
     pub fn due(&self) -> Now {
-        self.agenda.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
+        self.timers.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
     }
 
-    /// Reports how an [`Output::Stream`](super::Output::Stream) has ended. An answer ends this node's
+    /// Reports how an [`Output::Stream`](super::SwimOutput::Stream) has ended. An answer ends this node's
     /// suspicion of the peer.
     pub fn reached(&mut self, now: Now, peer: NodeId, answered: bool) {
         if !self.asked.remove(&peer) || !answered {
             return;
         }
-        self.agenda.acquit(&peer);
+        self.timers.clear_suspicion(&peer);
         if let Some(probe) = self.probe.clone().filter(|p| p.peer.id == peer && !p.answered) {
             let ack = self.ack_of(&probe);
             let _ = self.foca.handle_data(&ack, &mut self.effects);
-            self.settle(now);
+            self.apply_effects(now);
         }
     }
 
-    fn seek(&mut self, now: Now, to: Peer) {
+    fn seek(&mut self, now: Now, to: SwimPeer) {
         // The codec fails only if a packet is too small for a header.
         let _ = self.foca.announce(to, &mut self.effects);
-        self.settle(now);
+        self.apply_effects(now);
     }
 
     /// May contact a lost member. If this node has never heard of some members, asks live members for them.
-    fn look_around(&mut self, now: Now) {
+    fn contact_lost_members(&mut self, now: Now) {
         let mut lost = self.seeds.clone();
         let down = self.foca.iter_membership_state().filter(|m| m.state() == State::Down);
         lost.extend(down.map(|m| (m.id().id, *m.id())));
         // All nodes do the same. Together they contact each lost member about once a period.
         let eager = self.eager > 0 && !lost.is_empty();
         self.eager = self.eager.saturating_sub(1);
-        if eager || self.below(self.up.len() + 1) < lost.len() {
-            let nth = self.below(lost.len());
+        if eager || self.random_below(self.up.len() + 1) < lost.len() {
+            let nth = self.random_below(lost.len());
             let to = lost.values().nth(nth).copied();
             to.into_iter().for_each(|to| self.seek(now, to));
         }
         let others = self.admitted.iter().filter(|id| **id != self.me().id).count();
         if self.up.len() + lost.len() < others && !self.up.is_empty() {
-            for _ in 0..FAN_OUT {
-                let nth = self.below(self.up.len());
+            for _ in 0..GOSSIP_FAN_OUT {
+                let nth = self.random_below(self.up.len());
                 let to = self.up.values().nth(nth).copied();
                 to.into_iter().for_each(|to| self.seek(now, to));
             }
@@ -132,7 +132,7 @@ impl Membership {
     }
 
     /// A random number in `0..n`, by multiply and shift. `n` is positive and far below 2^32, so the bias is negligible.
-    fn below(&mut self, n: usize) -> usize {
+    fn random_below(&mut self, n: usize) -> usize {
         ((u64::from(self.random.next_u32()) * n as u64) >> 32) as usize
     }
 }

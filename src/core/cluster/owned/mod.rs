@@ -25,14 +25,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::signer::NodeId;
-pub use ranges::{Range, Ranges};
+use super::node_id::NodeId;
+pub use ranges::{NumberRange, RangeSet};
 
 /// The most blocks in one transfer.
-const MAX_GIFT: u128 = 256;
+const MAX_TRANSFER_BLOCKS: u128 = 256;
 /// A node with this many ranges or transfers gives and takes no more. The limit is well below
-/// [`Ranges::MAX`], because a successor also gets the ranges of removed nodes.
-const MAX_SCATTERED: usize = Ranges::MAX / 4;
+/// [`RangeSet::MAX`], because a successor also gets the ranges of removed nodes.
+const MAX_OWNED_FRAGMENTS: usize = RangeSet::MAX / 4;
 
 /// The ranges of a resource that a node owns, and the node's transfers.
 ///
@@ -41,9 +41,9 @@ const MAX_SCATTERED: usize = Ranges::MAX / 4;
 /// and no range has two owners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRanges {
-    pub ranges: Ranges,
+    pub ranges: RangeSet,
     /// Transfers that the node has made and not yet seen taken.
-    pub given: Vec<Transfer>,
+    pub given: Vec<RangeTransfer>,
     /// The number of the node's last transfer.
     pub last_transfer: u64,
     /// The number of the last transfer that the node took, by giver.
@@ -52,27 +52,27 @@ pub struct OwnedRanges {
 
 /// A range in transfer to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transfer {
+pub struct RangeTransfer {
     /// The transfer's number, from 1 up for each giver and resource.
     pub number: u64,
     /// The new owner.
     pub to: NodeId,
-    pub range: Range,
+    pub range: NumberRange,
 }
 
 /// A request for a part of another node's ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeRequest {
     /// Exactly this range.
-    Exactly(Range),
+    Exactly(NumberRange),
     /// Some free part of this range, in blocks of 2^`align` numbers. Blocks begin at a multiple of their
     /// size, and the giver chooses how many to give.
-    Within(Range, u8),
+    Within(NumberRange, u8),
 }
 
 impl OwnedRanges {
     /// Returns the ranges of the node that creates a resource: all of it.
-    pub fn whole(range: Range) -> OwnedRanges {
+    pub fn whole(range: NumberRange) -> OwnedRanges {
         OwnedRanges { ranges: range.into(), ..OwnedRanges::default() }
     }
 
@@ -86,18 +86,18 @@ impl OwnedRanges {
     ///
     /// Returns `None` if nothing fits, or if the node's ranges are too fragmented (1024 ranges, or as many pending
     /// transfers).
-    pub fn grant(&mut self, to: NodeId, want: RangeRequest, used: &Ranges) -> Option<Range> {
+    pub fn grant(&mut self, to: NodeId, want: RangeRequest, used: &RangeSet) -> Option<NumberRange> {
         if let Some(again) = self.given.iter().find(|g| g.to == to && want.is_met_by(g.range)) {
             return Some(again.range);
         }
-        if self.given.len() >= MAX_SCATTERED || self.ranges.len() >= MAX_SCATTERED {
+        if self.given.len() >= MAX_OWNED_FRAGMENTS || self.ranges.len() >= MAX_OWNED_FRAGMENTS {
             return None;
         }
         let number = self.last_transfer.checked_add(1)?;
         let range = want.choose(&self.free(used))?;
         self.ranges.remove(range);
         self.last_transfer = number;
-        self.given.push(Transfer { number, to, range });
+        self.given.push(RangeTransfer { number, to, range });
         Some(range)
     }
 
@@ -105,12 +105,12 @@ impl OwnedRanges {
     /// whether anything was taken.
     pub fn take(&mut self, me: NodeId, giver: NodeId, theirs: &OwnedRanges) -> bool {
         let taken = self.taken.get(&giver).copied().unwrap_or(0);
-        let new = |g: &&Transfer| g.to == me && g.number > taken;
-        let mut transfers: Vec<&Transfer> = theirs.given.iter().filter(new).collect();
+        let new = |g: &&RangeTransfer| g.to == me && g.number > taken;
+        let mut transfers: Vec<&RangeTransfer> = theirs.given.iter().filter(new).collect();
         transfers.sort_by_key(|g| g.number);
         let mut any = false;
         for transfer in transfers {
-            if self.ranges.len() >= MAX_SCATTERED {
+            if self.ranges.len() >= MAX_OWNED_FRAGMENTS {
                 break;
             }
             self.ranges.add(transfer.range);
@@ -140,29 +140,29 @@ impl OwnedRanges {
     /// Takes the rest of a resource. `all` are the ranges of all members at one moment, including this one.
     /// Returns whether there was a rest.
     ///
-    /// If this node then has more than [`Ranges::MAX`] ranges, the smallest stay without an owner.
-    pub fn take_rest<'a>(&mut self, resource: &Ranges, all: impl IntoIterator<Item = &'a OwnedRanges>) -> bool {
+    /// If this node then has more than [`RangeSet::MAX`] ranges, the smallest stay without an owner.
+    pub fn take_rest<'a>(&mut self, resource: &RangeSet, all: impl IntoIterator<Item = &'a OwnedRanges>) -> bool {
         let mut rest = resource.clone();
         for owned in all {
-            let under_way: Ranges = owned.given.iter().map(|transfer| transfer.range).collect();
+            let under_way: RangeSet = owned.given.iter().map(|transfer| transfer.range).collect();
             rest = rest.subtract(&owned.ranges).subtract(&under_way);
         }
-        self.ranges = self.ranges.union(&rest).largest(Ranges::MAX);
+        self.ranges = self.ranges.union(&rest).largest(RangeSet::MAX);
         !rest.is_empty()
     }
 
     /// Returns the owned numbers that are not in `used`.
-    pub fn free(&self, used: &Ranges) -> Ranges {
+    pub fn free(&self, used: &RangeSet) -> RangeSet {
         self.ranges.subtract(used)
     }
 
-    fn has_taken(&self, giver: NodeId, transfer: &Transfer) -> bool {
+    fn has_taken(&self, giver: NodeId, transfer: &RangeTransfer) -> bool {
         self.taken.get(&giver).is_some_and(|last| transfer.number <= *last)
     }
 }
 
 impl RangeRequest {
-    fn is_met_by(&self, transfer: Range) -> bool {
+    fn is_met_by(&self, transfer: NumberRange) -> bool {
         match *self {
             RangeRequest::Exactly(range) => transfer.covers(range),
             RangeRequest::Within(range, align) => {
@@ -173,14 +173,14 @@ impl RangeRequest {
     }
 
     /// Returns a part of `free` that meets the request.
-    fn choose(&self, free: &Ranges) -> Option<Range> {
+    fn choose(&self, free: &RangeSet) -> Option<NumberRange> {
         let (range, align) = match *self {
             RangeRequest::Exactly(range) => return free.covers(range).then_some(range),
             RangeRequest::Within(range, align) => (range, align),
         };
         let block = 1u128.checked_shl(align.into())?;
         let free = free.intersect(&range.into());
-        let mut blocks = MAX_GIFT;
+        let mut blocks = MAX_TRANSFER_BLOCKS;
         while blocks > 1 && blocks > range.blocks(block) / 8 {
             blocks /= 2;
         }

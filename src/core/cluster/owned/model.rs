@@ -10,7 +10,7 @@ use super::*;
 const LAST: u128 = 63;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum OwnershipStep {
     /// A host asks another one for a range. The answer is the other host's entry, which arrives later or
     /// never.
     Ask { who: usize, giver: usize, want: RangeRequest },
@@ -28,36 +28,36 @@ enum Step {
     Answer { who: usize },
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+fn steps() -> impl Strategy<Value = OwnershipStep> {
     let host = || 0usize..6;
     let want = prop_oneof![
-        (0..=LAST, 0u128..8).prop_map(|(first, len)| RangeRequest::Exactly(Range { first, last: first + len })),
+        (0..=LAST, 0u128..8).prop_map(|(first, len)| RangeRequest::Exactly(NumberRange { first, last: first + len })),
         (0..=LAST, 0u128..64, 0u8..3)
-            .prop_map(|(first, len, align)| RangeRequest::Within(Range { first, last: first + len }, align)),
-        Just(RangeRequest::Within(Range { first: 0, last: LAST }, 0)),
+            .prop_map(|(first, len, align)| RangeRequest::Within(NumberRange { first, last: first + len }, align)),
+        Just(RangeRequest::Within(NumberRange { first: 0, last: LAST }, 0)),
     ];
     let age = prop_oneof![3 => Just(0), 1 => 0usize..12];
     prop_oneof![
-        6 => (host(), host(), want).prop_map(|(who, giver, want)| Step::Ask { who, giver, want }),
-        12 => (host(), host(), age).prop_map(|(who, of, age)| Step::Hear { who, of, age }),
-        3 => host().prop_map(|who| Step::Allocate { who }),
-        1 => (host(), 0usize..64).prop_map(|(who, which)| Step::Release { who, which }),
-        1 => (host(), host()).prop_map(|(who, successor)| Step::Remove { who, successor }),
-        5 => host().prop_map(|who| Step::Learn { who }),
-        14 => host().prop_map(|who| Step::Answer { who }),
+        6 => (host(), host(), want).prop_map(|(who, giver, want)| OwnershipStep::Ask { who, giver, want }),
+        12 => (host(), host(), age).prop_map(|(who, of, age)| OwnershipStep::Hear { who, of, age }),
+        3 => host().prop_map(|who| OwnershipStep::Allocate { who }),
+        1 => (host(), 0usize..64).prop_map(|(who, which)| OwnershipStep::Release { who, which }),
+        1 => (host(), host()).prop_map(|(who, successor)| OwnershipStep::Remove { who, successor }),
+        5 => host().prop_map(|who| OwnershipStep::Learn { who }),
+        14 => host().prop_map(|who| OwnershipStep::Answer { who }),
     ]
 }
 
 #[derive(Default)]
-struct Host {
+struct ModelOwner {
     owned: OwnedRanges,
     used: BTreeSet<u128>,
     /// The removals that the host has heard of, in order.
     learned: usize,
 }
 
-struct World {
-    hosts: Vec<Host>,
+struct OwnershipModel {
+    hosts: Vec<ModelOwner>,
     /// All versions of each host's entry.
     history: Vec<Vec<OwnedRanges>>,
     /// Removed hosts, in order. Removed hosts may be alive, and go on.
@@ -79,11 +79,11 @@ fn number(id: NodeId) -> usize {
     id.0[0].into()
 }
 
-impl World {
-    fn new(hosts: usize, undead: bool) -> World {
-        let mut all: Vec<Host> = (0..hosts).map(|_| Host::default()).collect();
-        all[0].owned = OwnedRanges::whole(Range { first: 0, last: LAST });
-        World {
+impl OwnershipModel {
+    fn new(hosts: usize, undead: bool) -> OwnershipModel {
+        let mut all: Vec<ModelOwner> = (0..hosts).map(|_| ModelOwner::default()).collect();
+        all[0].owned = OwnedRanges::whole(NumberRange { first: 0, last: LAST });
+        OwnershipModel {
             history: all.iter().map(|h| vec![h.owned.clone()]).collect(),
             hosts: all,
             removed: Vec::new(),
@@ -107,23 +107,23 @@ impl World {
         self.removed[..self.hosts[who].learned].contains(&other)
     }
 
-    fn step(&mut self, step: &Step) {
+    fn step(&mut self, step: &OwnershipStep) {
         match *step {
-            Step::Ask { who, giver, want } => self.ask(who, giver, want),
-            Step::Hear { who, of, age } => self.hear(who, of, age),
-            Step::Allocate { who } if self.acts(who) => {
+            OwnershipStep::Ask { who, giver, want } => self.ask(who, giver, want),
+            OwnershipStep::Hear { who, of, age } => self.hear(who, of, age),
+            OwnershipStep::Allocate { who } if self.acts(who) => {
                 let host = &mut self.hosts[who];
                 host.used.extend(host.owned.free(&used(&host.used)).iter().next().map(|r| r.first));
             }
-            Step::Release { who, which } if self.acts(who) => {
+            OwnershipStep::Release { who, which } if self.acts(who) => {
                 let host = &mut self.hosts[who];
                 if let Some(number) = host.used.iter().nth(which % host.used.len().max(1)) {
                     host.used.remove(&number.clone());
                 }
             }
-            Step::Remove { who, successor } => self.remove(who, successor),
-            Step::Learn { who } => self.learn(who),
-            Step::Answer { who } => self.answer(who),
+            OwnershipStep::Remove { who, successor } => self.remove(who, successor),
+            OwnershipStep::Learn { who } => self.learn(who),
+            OwnershipStep::Answer { who } => self.answer(who),
             _ => {}
         }
     }
@@ -192,7 +192,7 @@ impl World {
         }
         self.before.clear();
         let all = round.iter().map(|(host, version)| &self.history[*host][*version]);
-        let resource = Range { first: 0, last: LAST }.into();
+        let resource = NumberRange { first: 0, last: LAST }.into();
         if self.hosts[self.successor].owned.take_rest(&resource, all) {
             self.publish(self.successor);
         }
@@ -213,7 +213,7 @@ impl World {
                 }
             }
             for number in &host.used {
-                let used = Range { first: *number, last: *number };
+                let used = NumberRange { first: *number, last: *number };
                 prop_assert!(host.owned.ranges.covers(used), "{number} of {who} is not its");
             }
         }
@@ -233,8 +233,8 @@ impl World {
     }
 }
 
-fn used(numbers: &BTreeSet<u128>) -> Ranges {
-    numbers.iter().map(|n| Range { first: *n, last: *n }).collect()
+fn used(numbers: &BTreeSet<u128>) -> RangeSet {
+    numbers.iter().map(|n| NumberRange { first: *n, last: *n }).collect()
 }
 
 proptest! {
@@ -246,7 +246,7 @@ proptest! {
         undead: bool,
         steps in prop::collection::vec(steps(), 0..250),
     ) {
-        let mut world = World::new(hosts, undead);
+        let mut world = OwnershipModel::new(hosts, undead);
         for step in &steps {
             world.step(step);
             world.check()?;

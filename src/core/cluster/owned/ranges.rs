@@ -14,25 +14,25 @@ use crate::core::ipam;
 /// below its `first` is empty, and cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(u128, u128)")]
-pub struct Range {
+pub struct NumberRange {
     pub first: u128,
     pub last: u128,
 }
 
-impl TryFrom<(u128, u128)> for Range {
+impl TryFrom<(u128, u128)> for NumberRange {
     type Error = String;
 
-    fn try_from((first, last): (u128, u128)) -> Result<Range, String> {
+    fn try_from((first, last): (u128, u128)) -> Result<NumberRange, String> {
         if first > last {
             return Err(format!("a range ends at {last}, before it begins at {first}"));
         }
-        Ok(Range { first, last })
+        Ok(NumberRange { first, last })
     }
 }
 
-impl Range {
+impl NumberRange {
     /// Whether the range has all numbers of `other`. `false` if `other` is empty.
-    pub fn covers(&self, other: Range) -> bool {
+    pub fn covers(&self, other: NumberRange) -> bool {
         self.first <= other.first && other.first <= other.last && other.last <= self.last
     }
 
@@ -48,30 +48,30 @@ impl Range {
     }
 
     /// Returns the first whole block of `size` numbers at or after `from`.
-    fn block(&self, from: u128, size: u128) -> Option<Range> {
+    fn block(&self, from: u128, size: u128) -> Option<NumberRange> {
         let first = from.checked_next_multiple_of(size)?;
         let last = first.checked_add(size - 1)?;
-        (last <= self.last).then_some(Range { first, last })
+        (last <= self.last).then_some(NumberRange { first, last })
     }
 }
 
 /// All addresses of a subnet.
-impl From<IpNet> for Range {
-    fn from(net: IpNet) -> Range {
-        Range { first: ipam::number(net.network()), last: ipam::number(net.broadcast()) }
+impl From<IpNet> for NumberRange {
+    fn from(net: IpNet) -> NumberRange {
+        NumberRange { first: ipam::number(net.network()), last: ipam::number(net.broadcast()) }
     }
 }
 
 /// A set of numbers, stored as ordered ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
-pub struct Ranges(Vec<Range>);
+pub struct RangeSet(Vec<NumberRange>);
 
-impl Ranges {
+impl RangeSet {
     /// The most ranges that can be decoded.
     pub const MAX: usize = 4096;
 
-    pub fn add(&mut self, range: Range) {
+    pub fn add(&mut self, range: NumberRange) {
         if range.first > range.last {
             return;
         }
@@ -79,25 +79,25 @@ impl Ranges {
         let end = self.0.partition_point(|r| r.first <= range.last.saturating_add(1));
         let merged = self.0[start..end]
             .iter()
-            .fold(range, |all, r| Range { first: all.first.min(r.first), last: all.last.max(r.last) });
+            .fold(range, |all, r| NumberRange { first: all.first.min(r.first), last: all.last.max(r.last) });
         self.0.splice(start..end, [merged]);
     }
 
-    pub fn remove(&mut self, range: Range) {
+    pub fn remove(&mut self, range: NumberRange) {
         *self = self.subtract(&range.into());
     }
 
-    pub fn union(&self, other: &Ranges) -> Ranges {
+    pub fn union(&self, other: &RangeSet) -> RangeSet {
         self.iter().chain(other.iter()).collect()
     }
 
-    pub fn intersect(&self, other: &Ranges) -> Ranges {
+    pub fn intersect(&self, other: &RangeSet) -> RangeSet {
         let (mut a, mut b) = (self.0.as_slice(), other.0.as_slice());
         let mut both = Vec::new();
         while let ([x, rest_a @ ..], [y, rest_b @ ..]) = (a, b) {
             let (first, last) = (x.first.max(y.first), x.last.min(y.last));
             if first <= last {
-                both.push(Range { first, last });
+                both.push(NumberRange { first, last });
             }
             if x.last < y.last {
                 a = rest_a;
@@ -105,31 +105,31 @@ impl Ranges {
                 b = rest_b;
             }
         }
-        Ranges(both)
+        RangeSet(both)
     }
 
     /// Returns the numbers that are only in this set.
-    pub fn subtract(&self, other: &Ranges) -> Ranges {
+    pub fn subtract(&self, other: &RangeSet) -> RangeSet {
         self.intersect(&other.complement())
     }
 
-    fn complement(&self) -> Ranges {
+    fn complement(&self) -> RangeSet {
         let mut gaps = Vec::new();
         let mut next = Some(0);
         for range in self.iter() {
             if let Some(first) = next
                 && first < range.first
             {
-                gaps.push(Range { first, last: range.first - 1 });
+                gaps.push(NumberRange { first, last: range.first - 1 });
             }
             next = range.last.checked_add(1);
         }
-        gaps.extend(next.map(|first| Range { first, last: u128::MAX }));
-        Ranges(gaps)
+        gaps.extend(next.map(|first| NumberRange { first, last: u128::MAX }));
+        RangeSet(gaps)
     }
 
     /// Whether all numbers of `range` are in the set. `false` if `range` is empty.
-    pub fn covers(&self, range: Range) -> bool {
+    pub fn covers(&self, range: NumberRange) -> bool {
         let at = self.0.partition_point(|r| r.last < range.first);
         self.0.get(at).is_some_and(|r| r.covers(range))
     }
@@ -145,14 +145,14 @@ impl Ranges {
     }
 
     /// Returns the whole blocks of `size` numbers, lowest first.
-    pub fn iter_blocks(&self, size: u128) -> impl Iterator<Item = Range> {
+    pub fn iter_blocks(&self, size: u128) -> impl Iterator<Item = NumberRange> {
         self.iter().flat_map(move |range| {
             iter::successors(range.block(range.first, size), move |b| range.block(b.last.checked_add(1)?, size))
         })
     }
 
     /// The ranges, lowest first.
-    pub fn iter(&self) -> impl Iterator<Item = Range> {
+    pub fn iter(&self) -> impl Iterator<Item = NumberRange> {
         self.0.iter().copied()
     }
 
@@ -166,23 +166,23 @@ impl Ranges {
     }
 
     /// Returns the `most` longest ranges.
-    pub(super) fn largest(mut self, most: usize) -> Ranges {
+    pub(super) fn largest(mut self, max: usize) -> RangeSet {
         self.0.sort_by_key(|r| Reverse(r.count()));
-        self.0.truncate(most);
+        self.0.truncate(max);
         self.0.sort();
         self
     }
 }
 
-impl From<Range> for Ranges {
-    fn from(range: Range) -> Ranges {
+impl From<NumberRange> for RangeSet {
+    fn from(range: NumberRange) -> RangeSet {
         [range].into_iter().collect()
     }
 }
 
-impl FromIterator<Range> for Ranges {
-    fn from_iter<I: IntoIterator<Item = Range>>(ranges: I) -> Ranges {
-        let mut all = Ranges::default();
+impl FromIterator<NumberRange> for RangeSet {
+    fn from_iter<I: IntoIterator<Item = NumberRange>>(ranges: I) -> RangeSet {
+        let mut all = RangeSet::default();
         ranges.into_iter().for_each(|r| all.add(r));
         all
     }
@@ -190,30 +190,30 @@ impl FromIterator<Range> for Ranges {
 
 /// Checks the order of the ranges during decoding, and stops at the first mistake, because the bytes come
 /// from other nodes.
-impl<'de> Deserialize<'de> for Ranges {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Ranges, D::Error> {
-        from.deserialize_seq(InOrder)
+impl<'de> Deserialize<'de> for RangeSet {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<RangeSet, D::Error> {
+        from.deserialize_seq(RangeSetVisitor)
     }
 }
 
-struct InOrder;
+struct RangeSetVisitor;
 
-impl<'de> Visitor<'de> for InOrder {
-    type Value = Ranges;
+impl<'de> Visitor<'de> for RangeSetVisitor {
+    type Value = RangeSet;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at most {} ranges in order that neither overlap nor touch", Ranges::MAX)
+        write!(f, "at most {} ranges in order that neither overlap nor touch", RangeSet::MAX)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Ranges, A::Error> {
-        let mut ranges: Vec<Range> = Vec::new();
-        while let Some(range) = seq.next_element::<Range>()? {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<RangeSet, A::Error> {
+        let mut ranges: Vec<NumberRange> = Vec::new();
+        while let Some(range) = seq.next_element::<NumberRange>()? {
             let apart = ranges.last().is_none_or(|r| r.last.saturating_add(1) < range.first);
-            if !apart || ranges.len() == Ranges::MAX {
+            if !apart || ranges.len() == RangeSet::MAX {
                 return Err(de::Error::invalid_length(ranges.len() + 1, &self));
             }
             ranges.push(range);
         }
-        Ok(Ranges(ranges))
+        Ok(RangeSet(ranges))
     }
 }

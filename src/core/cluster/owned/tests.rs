@@ -4,11 +4,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn r(first: u128, last: u128) -> Range {
-    Range { first, last }
+fn r(first: u128, last: u128) -> NumberRange {
+    NumberRange { first, last }
 }
 
-fn set(ranges: &[(u128, u128)]) -> Ranges {
+fn set(ranges: &[(u128, u128)]) -> RangeSet {
     ranges.iter().map(|(first, last)| r(*first, *last)).collect()
 }
 
@@ -16,7 +16,7 @@ fn node(n: u8) -> NodeId {
     NodeId([n; 32])
 }
 
-fn listed(ranges: &Ranges) -> Vec<(u128, u128)> {
+fn listed(ranges: &RangeSet) -> Vec<(u128, u128)> {
     ranges.iter().map(|r| (r.first, r.last)).collect()
 }
 
@@ -48,15 +48,16 @@ fn a_range_that_ends_before_it_begins_has_nothing() {
     assert_eq!((r(6, 1).count(), r(6, 1).blocks(1)), (0, 0));
     let mut owned = OwnedRanges { ranges: some, ..OwnedRanges::default() };
     for want in [RangeRequest::Exactly(r(6, 5)), RangeRequest::Within(r(6, 1), 0), RangeRequest::Within(r(0, 9), 200)] {
-        assert_eq!(owned.grant(node(1), want, &Ranges::default()), None, "{want:?}");
+        assert_eq!(owned.grant(node(1), want, &RangeSet::default()), None, "{want:?}");
     }
 }
 
 #[test]
 fn what_is_out_of_order_is_no_set_of_ranges() {
-    let decode = |ranges: &[(u128, u128)]| postcard::from_bytes::<Ranges>(&postcard::to_allocvec(ranges).unwrap()).ok();
+    let decode =
+        |ranges: &[(u128, u128)]| postcard::from_bytes::<RangeSet>(&postcard::to_allocvec(ranges).unwrap()).ok();
     assert_eq!(decode(&[(0, 1), (3, u128::MAX)]), Some(set(&[(0, 1), (3, u128::MAX)])));
-    assert_eq!(decode(&[]), Some(Ranges::default()));
+    assert_eq!(decode(&[]), Some(RangeSet::default()));
     for wrong in [
         &[(5, 4)][..],
         &[(4, 5), (1, 2)],
@@ -66,7 +67,7 @@ fn what_is_out_of_order_is_no_set_of_ranges() {
     ] {
         assert_eq!(decode(wrong), None, "{wrong:?}");
     }
-    let most: Vec<_> = (0..=Ranges::MAX as u128).map(|n| (2 * n, 2 * n)).collect();
+    let most: Vec<_> = (0..=RangeSet::MAX as u128).map(|n| (2 * n, 2 * n)).collect();
     assert!(decode(&most[1..]).is_some());
     assert_eq!(decode(&most), None, "too many");
 }
@@ -80,7 +81,7 @@ proptest! {
     ) {
         // Both ends of the numbers behave alike.
         let base = if top { u128::MAX - 74 } else { 0 };
-        let (mut ranges, mut model) = (Ranges::default(), BTreeSet::new());
+        let (mut ranges, mut model) = (RangeSet::default(), BTreeSet::new());
         for (add, first, len) in steps {
             let range = r(base + first, base + first + len);
             if add {
@@ -91,7 +92,7 @@ proptest! {
                 model.retain(|n| !(range.first..=range.last).contains(n));
             }
         }
-        let other: Ranges =
+        let other: RangeSet =
             other.into_iter().map(|(first, len)| r(base + first, base + first + len)).collect();
         let others: BTreeSet<u128> = numbers(&other);
         prop_assert_eq!(&numbers(&ranges), &model);
@@ -103,31 +104,31 @@ proptest! {
         for n in base..=base + 74 {
             prop_assert_eq!(ranges.covers(r(n, n)), model.contains(&n));
         }
-        let blocks: Vec<Range> = ranges.iter_blocks(size).collect();
+        let blocks: Vec<NumberRange> = ranges.iter_blocks(size).collect();
         let whole = |n: u128| {
             let block = r(n * size, (n * size).checked_add(size - 1)?);
             (block.first..=block.last).all(|n| model.contains(&n)).then_some(block)
         };
-        let expected: Vec<Range> =
+        let expected: Vec<NumberRange> =
             (base / size..=(base + 74) / size).filter_map(whole).collect();
         prop_assert_eq!(&blocks, &expected);
         prop_assert_eq!(ranges.blocks(size), blocks.len() as u128);
         let bytes = postcard::to_allocvec(&ranges).unwrap();
-        prop_assert_eq!(postcard::from_bytes::<Ranges>(&bytes).unwrap(), ranges);
+        prop_assert_eq!(postcard::from_bytes::<RangeSet>(&bytes).unwrap(), ranges);
     }
 
     #[test]
     fn bytes_of_anyone_make_valid_ranges_or_none(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
     ) {
-        if let Ok(ranges) = postcard::from_bytes::<Ranges>(&bytes) {
-            prop_assert!(ranges.len() <= Ranges::MAX);
-            prop_assert_eq!(&ranges.iter().collect::<Ranges>(), &ranges);
+        if let Ok(ranges) = postcard::from_bytes::<RangeSet>(&bytes) {
+            prop_assert!(ranges.len() <= RangeSet::MAX);
+            prop_assert_eq!(&ranges.iter().collect::<RangeSet>(), &ranges);
         }
     }
 }
 
-fn numbers(ranges: &Ranges) -> BTreeSet<u128> {
+fn numbers(ranges: &RangeSet) -> BTreeSet<u128> {
     ranges.iter().flat_map(|r| r.first..=r.last).collect()
 }
 
@@ -148,10 +149,10 @@ fn gifts_leave_the_giver_its_lowest() {
 fn gifts_are_blocks_and_not_too_many() {
     let mut giver = OwnedRanges::whole(r(0, u128::MAX));
     let ten = r(10 << 24, (11 << 24) - 1);
-    let transfer = giver.grant(node(1), RangeRequest::Within(ten, 8), &Ranges::default());
+    let transfer = giver.grant(node(1), RangeRequest::Within(ten, 8), &RangeSet::default());
     assert_eq!(transfer, Some(r((10 << 24) + (1 << 16), (10 << 24) + (2 << 16) - 1)), "256 of /24");
     let all = RangeRequest::Within(r(0, u128::MAX), 127);
-    assert_eq!(giver.grant(node(2), all, &Ranges::default()), Some(r(1 << 127, u128::MAX)));
+    assert_eq!(giver.grant(node(2), all, &RangeSet::default()), Some(r(1 << 127, u128::MAX)));
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn the_last_blocks_go_one_by_one_and_the_lowest_last() {
 #[test]
 fn who_asks_again_before_it_took_gets_the_same() {
     let mut giver = OwnedRanges::whole(r(0, 255));
-    let free = Ranges::default();
+    let free = RangeSet::default();
     let want = RangeRequest::Within(r(0, 255), 0);
     let transfer = giver.grant(node(1), want, &free).unwrap();
     let before = giver.clone();
@@ -194,13 +195,13 @@ fn a_gift_is_taken_once_and_settled_then() {
     let (giver_id, me) = (node(1), node(2));
     let mut giver = OwnedRanges::whole(r(0, 99));
     let mut taker = OwnedRanges::default();
-    giver.grant(me, RangeRequest::Exactly(r(10, 19)), &Ranges::default()).unwrap();
+    giver.grant(me, RangeRequest::Exactly(r(10, 19)), &RangeSet::default()).unwrap();
     let old = giver.clone();
-    giver.grant(node(3), RangeRequest::Exactly(r(20, 29)), &Ranges::default()).unwrap();
+    giver.grant(node(3), RangeRequest::Exactly(r(20, 29)), &RangeSet::default()).unwrap();
     assert!(!giver.settle(me, &taker, giver_id));
     assert!(taker.take(me, giver_id, &giver));
     assert_eq!(listed(&taker.ranges), [(10, 19)]);
-    taker.grant(node(3), RangeRequest::Exactly(r(10, 19)), &Ranges::default()).unwrap();
+    taker.grant(node(3), RangeRequest::Exactly(r(10, 19)), &RangeSet::default()).unwrap();
     assert!(!taker.take(me, giver_id, &old), "an old entry");
     assert!(taker.ranges.is_empty());
     assert!(giver.settle(me, &taker, giver_id));
@@ -212,12 +213,12 @@ fn a_gift_is_taken_once_and_settled_then() {
 fn scattering_ends_before_an_entry_gets_too_large() {
     let mut giver = OwnedRanges::whole(r(0, 99_999));
     let mut granted = 0;
-    while giver.grant(node(1), RangeRequest::Exactly(r(2 * granted, 2 * granted)), &Ranges::default()).is_some() {
+    while giver.grant(node(1), RangeRequest::Exactly(r(2 * granted, 2 * granted)), &RangeSet::default()).is_some() {
         granted += 1;
     }
-    assert!(giver.ranges.len() <= Ranges::MAX / 4 && giver.given.len() <= Ranges::MAX / 4);
+    assert!(giver.ranges.len() <= RangeSet::MAX / 4 && giver.given.len() <= RangeSet::MAX / 4);
     let mut taker = OwnedRanges { ranges: (0..2000).map(|n| r(3 * n, 3 * n)).collect(), ..giver };
-    let given = vec![Transfer { number: 1, to: node(2), range: r(500_000, 500_001) }];
+    let given = vec![RangeTransfer { number: 1, to: node(2), range: r(500_000, 500_001) }];
     let theirs = OwnedRanges { given, ..OwnedRanges::default() };
     assert!(!taker.take(node(2), node(9), &theirs), "the transfer stays with the giver");
 }
@@ -226,7 +227,7 @@ fn scattering_ends_before_an_entry_gets_too_large() {
 #[test]
 fn a_successor_takes_what_nobody_has() {
     let (me, other, removed) = (node(1), node(2), node(3));
-    let none = Ranges::default();
+    let none = RangeSet::default();
     let (mut mine, mut theirs) = (OwnedRanges::whole(r(0, 99)), OwnedRanges::default());
     let mut gone = OwnedRanges::default();
     mine.grant(removed, RangeRequest::Exactly(r(50, 89)), &none).unwrap();

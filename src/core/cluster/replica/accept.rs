@@ -1,18 +1,18 @@
 //! Validates and merges entries from other nodes, or from the disk.
 
-use super::super::entry::{Body, Entry, Key, NodeId};
+use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::super::secret::identity;
-use super::super::voting::{Decision, is_majority};
-use super::{EntryRefusal, Replica, room, rules, rumours};
+use super::super::voting::{QuorumDecision, is_majority};
+use super::{EntryRefusal, Replica, budget, rules, rumours};
 
 /// How far a version may be ahead of all versions seen so far. The bound keeps one entry from exhausting the Lamport
 /// clock. A node writes far fewer entries than this between two that others receive.
-pub(super) const LEAP: u64 = 1 << 20;
+pub(super) const MAX_VERSION_JUMP: u64 = 1 << 20;
 
 impl Replica {
     /// Loads entries from this node's disk, or from the member that has admitted this node. Signatures are checked, but
     /// not whether the authors are members.
-    pub fn restore(&mut self, entries: impl IntoIterator<Item = Entry>) {
+    pub fn restore(&mut self, entries: impl IntoIterator<Item = SignedEntry>) {
         for entry in entries {
             let signed = if identity::verify(&entry) { Ok(()) } else { Err(EntryRefusal::Forged) };
             if let Err(refusal) = rules::shape(&entry).and(signed) {
@@ -25,16 +25,16 @@ impl Replica {
     }
 
     /// Merges entries that `from` has sent, in any order. Returns how many were new.
-    pub fn accept(&mut self, from: NodeId, mut entries: Vec<Entry>) -> usize {
+    pub fn accept(&mut self, from: NodeId, mut entries: Vec<SignedEntry>) -> usize {
         // Admissions come first, because other entries depend on them.
         entries.sort_by_key(|e| (e.key, e.version));
-        let few = entries.len() <= rumours::HANDED_ON;
+        let few = entries.len() <= rumours::MAX_REGOSSIPED_ENTRIES;
         let (mut new, mut waiting) = (0, entries);
         loop {
             let before = waiting.len();
             let mut strangers = Vec::new();
             for entry in std::mem::take(&mut waiting) {
-                match self.judge(&entry) {
+                match self.validate(&entry) {
                     Ok(true) => new += usize::from(self.take(entry, few)),
                     Ok(false) => {}
                     Err(EntryRefusal::Stranger) => strangers.push(entry),
@@ -51,9 +51,9 @@ impl Replica {
     }
 
     /// Adds an entry, and gossips it if `tell` is set. Returns whether it fit into the memory budget.
-    fn take(&mut self, entry: Entry, tell: bool) -> bool {
+    fn take(&mut self, entry: SignedEntry, tell: bool) -> bool {
         self.clock = self.clock.max(entry.version.0);
-        if !self.make_room(&entry) {
+        if !self.evict_for(&entry) {
             // The author is to blame, not the node that has passed the entry on.
             self.refuse(entry.author, EntryRefusal::TooMuch);
             return false;
@@ -67,12 +67,12 @@ impl Replica {
 
     /// Evicts entries of the heaviest author if a new entry exceeds the memory budget. Returns `false` if the new entry
     /// itself would be evicted.
-    fn make_room(&mut self, entry: &Entry) -> bool {
+    fn evict_for(&mut self, entry: &SignedEntry) -> bool {
         let before = self.entries.get(&entry.key).map(|old| old.author);
-        if before.is_none() && room::is_admission(entry) && self.is_crowded() {
+        if before.is_none() && budget::is_admission(entry) && self.has_max_members() {
             return false;
         }
-        let Some(dropped) = self.room.fit(self.me(), entry, before) else { return false };
+        let Some(dropped) = self.budget.fit(self.me(), entry, before) else { return false };
         for key in dropped {
             if let Some(author) = self.entries.get(&key).map(|entry| entry.author) {
                 self.refuse(author, EntryRefusal::TooMuch);
@@ -82,22 +82,22 @@ impl Replica {
         true
     }
 
-    fn is_crowded(&self) -> bool {
+    fn has_max_members(&self) -> bool {
         // Removed nodes do not count.
-        self.entries.len() >= room::MOST_MEMBERS && self.members().count() >= room::MOST_MEMBERS
+        self.entries.len() >= budget::MAX_CLUSTER_MEMBERS && self.members().count() >= budget::MAX_CLUSTER_MEMBERS
     }
 
     /// Merges an unknown node's chain of admissions: its own, that of its admitter, and so on. Only admissions by
     /// members count. The first false signature ends the check.
-    pub fn readmit(&mut self, chain: Vec<Entry>) {
+    pub fn readmit(&mut self, chain: Vec<SignedEntry>) {
         for entry in chain.into_iter().rev() {
-            if !matches!(entry.key, Key::Member(_)) {
+            if !matches!(entry.key, EntryKey::Member(_)) {
                 return;
             }
             if !self.is_member(&entry.author) {
                 continue;
             }
-            match self.judge(&entry) {
+            match self.validate(&entry) {
                 Ok(true) => drop(self.take(entry, true)),
                 Ok(false) => {}
                 Err(_) => return,
@@ -106,7 +106,7 @@ impl Replica {
     }
 
     /// Returns whether to take an entry. `false` if the entry is known or superseded.
-    fn judge(&self, entry: &Entry) -> Result<bool, EntryRefusal> {
+    fn validate(&self, entry: &SignedEntry) -> Result<bool, EntryRefusal> {
         rules::shape(entry)?;
         if self.is_superseded(entry) {
             return Ok(false);
@@ -116,27 +116,27 @@ impl Replica {
             // node has lost its state, and must take the entry back.
             return if identity::verify(entry) { Ok(true) } else { Err(EntryRefusal::Forged) };
         }
-        if entry.version.0 > self.clock.saturating_add(LEAP) {
+        if entry.version.0 > self.clock.saturating_add(MAX_VERSION_JUMP) {
             return Err(EntryRefusal::Future);
         }
-        if let (Key::Decision(number), Some(Body::Decision(decision))) = (entry.key, &entry.body) {
-            return self.judge_decision(number, decision, entry);
+        if let (EntryKey::Decision(number), Some(EntryBody::Decision(decision))) = (entry.key, &entry.body) {
+            return self.verify_quorum(number, decision, entry);
         }
         if entry.key.owner().is_some_and(|owner| owner != entry.author) {
             return Err(EntryRefusal::NotTheOwner);
         }
         // Members pass on shared entries of removed nodes, and could write the same themselves.
-        let outlives = entry.key.owner().is_none() || matches!(entry.key, Key::Vips(..));
+        let outlives = entry.key.owner().is_none() || matches!(entry.key, EntryKey::Vips(..));
         if self.is_removed(&entry.author) && !outlives {
             return Ok(false);
         }
-        if !self.entries.contains_key(&Key::Member(entry.author)) {
+        if !self.entries.contains_key(&EntryKey::Member(entry.author)) {
             return Err(EntryRefusal::Stranger);
         }
         // A node admits others only after its own admission, and so cannot claim older members.
-        if room::is_admission(entry)
-            && let Some(admission) = self.entries.get(&Key::Member(entry.author))
-            && room::is_admission(admission)
+        if budget::is_admission(entry)
+            && let Some(admission) = self.entries.get(&EntryKey::Member(entry.author))
+            && budget::is_admission(admission)
             && entry.version < admission.version
         {
             return Err(EntryRefusal::Stranger);
@@ -145,7 +145,7 @@ impl Replica {
     }
 
     /// Whether a quorum has signed a decision. The voters are those that the previous decision names.
-    fn judge_decision(&self, number: u64, decision: &Decision, entry: &Entry) -> Result<bool, EntryRefusal> {
+    fn verify_quorum(&self, number: u64, decision: &QuorumDecision, entry: &SignedEntry) -> Result<bool, EntryRefusal> {
         // A sync brings missing decisions in their order.
         let before = number.checked_sub(1).and_then(|before| self.decision(before));
         let Some(before) = before else { return Ok(false) };
@@ -164,12 +164,14 @@ impl Replica {
 
     /// Returns whether the entry would be taken if its author were a member and could write it. Requests to
     /// join are checked with this first.
-    pub fn is_credible(&self, entry: &Entry) -> bool {
-        rules::shape(entry).is_ok() && entry.version.0 <= self.clock.saturating_add(LEAP) && identity::verify(entry)
+    pub fn is_credible(&self, entry: &SignedEntry) -> bool {
+        rules::shape(entry).is_ok()
+            && entry.version.0 <= self.clock.saturating_add(MAX_VERSION_JUMP)
+            && identity::verify(entry)
     }
 
     /// Whether a newer entry is known, or the owner has deleted this one.
-    pub(super) fn is_superseded(&self, entry: &Entry) -> bool {
+    pub(super) fn is_superseded(&self, entry: &SignedEntry) -> bool {
         let newer = self.entries.get(&entry.key).is_some_and(|old| !entry.beats(old));
         newer
             || self.is_under_floor(&entry.key, entry.version)

@@ -2,24 +2,24 @@
 
 use std::ops::RangeInclusive;
 
-use super::super::entry::{Extension, Key, NodeId, Realm};
+use super::super::entry::{EntryKey, ExtensionKey, NodeId, Realm};
 use super::Replica;
 use crate::core::tables::Id;
 
 /// The keys of all extensions that belong to a node.
-pub(super) fn of(node: NodeId) -> RangeInclusive<Key> {
+pub(super) fn of(node: NodeId) -> RangeInclusive<EntryKey> {
     let (realm, id) = (Realm::Cluster, Id::FIRST);
-    let first = Extension { owner: Some(node), realm, kind: 0, id };
+    let first = ExtensionKey { owner: Some(node), realm, kind: 0, id };
     let (realm, id) = (Realm::Network(Id::LAST), Id::LAST);
-    let last = Extension { owner: Some(node), realm, kind: u16::MAX, id };
-    Key::Extension(first)..=Key::Extension(last)
+    let last = ExtensionKey { owner: Some(node), realm, kind: u16::MAX, id };
+    EntryKey::Extension(first)..=EntryKey::Extension(last)
 }
 
 impl Replica {
     /// The keys of all extensions, live or deleted. No other kind of key is greater.
-    fn extensions(&self) -> impl Iterator<Item = Key> {
-        let first = Extension { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
-        self.entries.range(Key::Extension(first)..).map(|(key, _)| *key)
+    fn extensions(&self) -> impl Iterator<Item = EntryKey> {
+        let first = ExtensionKey { owner: None, realm: Realm::Cluster, kind: 0, id: Id::FIRST };
+        self.entries.range(EntryKey::Extension(first)..).map(|(key, _)| *key)
     }
 
     /// Whether the tables have extensions. Nodes of the first release cannot read these tables.
@@ -29,21 +29,21 @@ impl Replica {
 
     /// Whether a key is an extension whose network is deleted. The node that deletes a network may not know
     /// the extension's kind, and so cannot delete the extension with it.
-    pub(super) fn is_orphan(&self, key: &Key) -> bool {
-        let Key::Extension(Extension { realm: Realm::Network(network), .. }) = key else {
+    pub(super) fn is_orphan(&self, key: &EntryKey) -> bool {
+        let EntryKey::Extension(ExtensionKey { realm: Realm::Network(network), .. }) = key else {
             return false;
         };
-        self.is_deleted(&Key::Network(*network))
+        self.is_deleted(&EntryKey::Network(*network))
     }
 
     /// Drops the extensions of a network that has just been deleted.
-    pub(super) fn drop_orphans(&mut self, changed: &Key) {
-        let Key::Network(network) = changed else { return };
+    pub(super) fn drop_orphans(&mut self, changed: &EntryKey) {
+        let EntryKey::Network(network) = changed else { return };
         if self.get(changed).is_some() {
             return;
         }
         let realm = Realm::Network(*network);
-        let orphans: Vec<Key> = self.extensions().filter(|key| key.realm() == realm).collect();
+        let orphans: Vec<EntryKey> = self.extensions().filter(|key| key.realm() == realm).collect();
         for key in orphans {
             self.note_replaced(key);
             self.drop_entry(&key);

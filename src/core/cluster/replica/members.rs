@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::super::entry::{Entry, Key, Member, NodeId, Resource};
+use super::super::entry::{EntryKey, IpamResource, MemberBody, NodeId, SignedEntry};
 use super::super::owned::OwnedRanges;
-use super::super::voting::Decision;
+use super::super::voting::QuorumDecision;
 use super::Replica;
 
 impl Replica {
     /// Whether a node belongs to the cluster.
     pub fn is_member(&self, id: &NodeId) -> bool {
-        self.entries.contains_key(&Key::Member(*id)) && !self.is_removed(id)
+        self.entries.contains_key(&EntryKey::Member(*id)) && !self.is_removed(id)
     }
 
     /// Whether a decision has removed a node, which is for good.
@@ -21,7 +21,7 @@ impl Replica {
     /// Returns a node, the member that has admitted the node, the admitter of that member, and so on.
     pub fn admission(&self, id: NodeId) -> impl Iterator<Item = NodeId> {
         let mut seen = BTreeSet::new();
-        let by = |id: &NodeId| self.entries.get(&Key::Member(*id)).map(|e| e.author);
+        let by = |id: &NodeId| self.entries.get(&EntryKey::Member(*id)).map(|e| e.author);
         std::iter::successors(Some(id), by).take_while(move |id| seen.insert(*id))
     }
 
@@ -37,27 +37,27 @@ impl Replica {
 
     /// Returns a member's X25519 public key.
     pub fn exchange_of(&self, id: &NodeId) -> Option<[u8; 32]> {
-        let member: &Member = self.content(&Key::Member(*id)).filter(|_| self.is_member(id))?;
+        let member: &MemberBody = self.content(&EntryKey::Member(*id)).filter(|_| self.is_member(id))?;
         Some(self.node(id).map_or(member.exchange, |node| node.exchange))
     }
 
     /// Returns all nodes that were ever admitted, with the X25519 public keys in their admissions.
     pub fn admitted(&self) -> impl Iterator<Item = (NodeId, [u8; 32])> {
-        self.contents(..=Key::LAST_MEMBER).filter_map(|(key, member): (_, &Member)| match key {
-            Key::Member(id) => Some((id, member.exchange)),
+        self.contents(..=EntryKey::LAST_MEMBER).filter_map(|(key, member): (_, &MemberBody)| match key {
+            EntryKey::Member(id) => Some((id, member.exchange)),
             _ => None,
         })
     }
 
-    pub fn decision(&self, number: u64) -> Option<&Decision> {
-        self.content(&Key::Decision(number))
+    pub fn decision(&self, number: u64) -> Option<&QuorumDecision> {
+        self.content(&EntryKey::Decision(number))
     }
 
     /// All decisions, the latest first, with their numbers.
-    pub fn decisions(&self) -> impl Iterator<Item = (u64, &Decision)> {
-        let all = self.contents(Key::Decision(0)..=Key::Decision(u64::MAX)).rev();
+    pub fn decisions(&self) -> impl Iterator<Item = (u64, &QuorumDecision)> {
+        let all = self.contents(EntryKey::Decision(0)..=EntryKey::Decision(u64::MAX)).rev();
         all.filter_map(|(key, decision)| match key {
-            Key::Decision(number) => Some((number, decision)),
+            EntryKey::Decision(number) => Some((number, decision)),
             _ => None,
         })
     }
@@ -68,7 +68,7 @@ impl Replica {
     }
 
     /// Returns the latest decision that has removed a node.
-    pub fn latest_removal(&self) -> Option<(u64, &Decision)> {
+    pub fn latest_removal(&self) -> Option<(u64, &QuorumDecision)> {
         self.decisions().find(|(_, decision)| !decision.change.removed.is_empty())
     }
 
@@ -78,9 +78,9 @@ impl Replica {
     }
 
     /// Returns the last 64 decisions up to a number, as proof that they were made.
-    pub fn decisions_until(&self, number: u64) -> Vec<Entry> {
+    pub fn decisions_until(&self, number: u64) -> Vec<SignedEntry> {
         let numbers = number.saturating_sub(63)..=number;
-        numbers.filter_map(|n| self.entry(&Key::Decision(n)).cloned()).collect()
+        numbers.filter_map(|n| self.entry(&EntryKey::Decision(n)).cloned()).collect()
     }
 
     /// Members that have not settled the latest removal. Until then, nobody can use the removed nodes'
@@ -92,8 +92,8 @@ impl Replica {
     }
 
     /// The members' ranges of a resource.
-    pub fn owned_ranges(&self, resource: Resource) -> impl Iterator<Item = (NodeId, &OwnedRanges)> {
-        let owned = move |id| self.content(&Key::OwnedRanges(id, resource));
+    pub fn owned_ranges(&self, resource: IpamResource) -> impl Iterator<Item = (NodeId, &OwnedRanges)> {
+        let owned = move |id| self.content(&EntryKey::OwnedRanges(id, resource));
         self.members().filter_map(move |id| Some((id, owned(id)?)))
     }
 }

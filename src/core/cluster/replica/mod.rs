@@ -4,13 +4,13 @@
 //! only on the entries, never on their arrival.
 
 mod accept;
+mod anti_entropy;
+mod budget;
 mod extensions;
 mod members;
-mod room;
+mod rollback;
 mod rules;
 mod rumours;
-mod stored;
-mod sync;
 #[cfg(test)]
 mod tests;
 mod vips;
@@ -18,50 +18,50 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use rules::{EntryRefusal, MAX_CONTAINER_ID, MAX_ENTRY, shape};
+pub use rules::{EntryRefusal, MAX_CONTAINER_ID_LEN, MAX_ENTRY_LEN, shape};
 
-use self::room::Room;
-use self::rumours::Rumours;
-use super::entry::{Body, EndpointBody, Entry, Key, Node, NodeId, Realm, Version};
-use super::secret::identity::Identity;
-use super::voting::Change;
+use self::budget::ReplicaBudget;
+use self::rumours::GossipQueue;
+use super::entry::{EndpointBody, EntryBody, EntryKey, EntryVersion, NodeBody, NodeId, Realm, SignedEntry};
+use super::secret::identity::NodeIdentity;
+use super::voting::MembershipChange;
 use crate::core::tables::{Id, NetworkBody};
 
 /// Entries that were replaced, by key; `None` for keys that had no entry.
-pub type Replaced = BTreeMap<Key, Option<Entry>>;
+pub type ReplacedEntries = BTreeMap<EntryKey, Option<SignedEntry>>;
 
 /// This node's copy of the cluster's tables.
 #[derive(Debug)]
 pub struct Replica {
-    identity: Identity,
+    identity: NodeIdentity,
     clock: u64,
     /// Boxed, because a B-tree's nodes may be half empty, and an empty slot is as large as a value.
-    entries: BTreeMap<Key, Box<Entry>>,
+    entries: BTreeMap<EntryKey, Box<SignedEntry>>,
     digests: BTreeMap<Realm, u64>,
     /// Nodes that decisions have removed.
     removed: BTreeSet<NodeId>,
     /// Virtual IPs of removed nodes.
-    left_vips: BTreeSet<Key>,
+    left_vips: BTreeSet<EntryKey>,
     /// Whether decisions without a quorum count: see [`Replica::follow_recovery`].
     recovering: bool,
-    room: Room,
-    rumours: Rumours,
+    budget: ReplicaBudget,
+    rumours: GossipQueue,
     /// Keys that have changed since [`Replica::take_changes`].
-    changes: BTreeSet<Key>,
+    changes: BTreeSet<EntryKey>,
     refused: BTreeMap<(NodeId, EntryRefusal), u64>,
     /// Entries on this node's disk that the rules refuse.
-    left_out: Vec<(Key, EntryRefusal)>,
+    left_out: Vec<(EntryKey, EntryRefusal)>,
     /// The change that has removed this node. The decision is kept out of the entries: this node's own
     /// entries must stay until the node leaves.
-    own_removal: Option<Change>,
+    own_removal: Option<MembershipChange>,
     /// This node's own entries up to this version are on its disk, and may be gossiped.
-    stored: Version,
+    stored: EntryVersion,
     /// The bodies that this node's writes have replaced since [`Replica::begin_undo`].
-    replaced: Option<Replaced>,
+    replaced: Option<ReplacedEntries>,
 }
 
 impl Replica {
-    pub fn new(identity: Identity) -> Replica {
+    pub fn new(identity: NodeIdentity) -> Replica {
         Replica {
             identity,
             clock: 0,
@@ -70,13 +70,13 @@ impl Replica {
             removed: BTreeSet::new(),
             left_vips: BTreeSet::new(),
             recovering: false,
-            room: Room::default(),
-            rumours: Rumours::default(),
+            budget: ReplicaBudget::default(),
+            rumours: GossipQueue::default(),
             changes: BTreeSet::new(),
             refused: BTreeMap::new(),
             left_out: Vec::new(),
             own_removal: None,
-            stored: Version(u64::MAX),
+            stored: EntryVersion(u64::MAX),
             replaced: None,
         }
     }
@@ -86,22 +86,22 @@ impl Replica {
     }
 
     /// This node's keys.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.identity
     }
 
     /// Entries that [`Replica::restore`] has refused, and why. They stay on the disk.
-    pub fn left_out(&self) -> &[(Key, EntryRefusal)] {
+    pub fn left_out(&self) -> &[(EntryKey, EntryRefusal)] {
         &self.left_out
     }
 
-    fn discount(&mut self, entry: &Entry) {
-        self.mix(entry);
-        self.room.remove(entry.author, &entry.key);
+    fn discount(&mut self, entry: &SignedEntry) {
+        self.toggle_in_digest(entry);
+        self.budget.remove(entry.author, &entry.key);
     }
 
     /// Adds an entry to its realm's digest, or removes it: XOR does both.
-    fn mix(&mut self, entry: &Entry) {
+    fn toggle_in_digest(&mut self, entry: &SignedEntry) {
         let realm = entry.key.realm();
         let digest = self.digests.entry(realm).or_default();
         *digest ^= entry.fingerprint();
@@ -110,16 +110,16 @@ impl Replica {
         }
     }
 
-    fn note_replaced(&mut self, key: Key) {
+    fn note_replaced(&mut self, key: EntryKey) {
         // A node's own entry has the floor, which never goes back.
-        if self.replaced.is_none() || matches!(key, Key::Node(_)) {
+        if self.replaced.is_none() || matches!(key, EntryKey::Node(_)) {
             return;
         }
         let before = self.entry(&key).cloned();
         self.replaced.get_or_insert_default().entry(key).or_insert(before);
     }
 
-    fn drop_entry(&mut self, key: &Key) {
+    fn drop_entry(&mut self, key: &EntryKey) {
         let Some(entry) = self.entries.remove(key) else { return };
         self.discount(&entry);
         self.rumours.remove(key);
@@ -134,14 +134,14 @@ impl Replica {
     }
 
     /// The body under a key. `None` if there is no entry, or a tombstone.
-    pub fn get(&self, key: &Key) -> Option<&Body> {
+    pub fn get(&self, key: &EntryKey) -> Option<&EntryBody> {
         self.entries.get(key)?.body.as_ref()
     }
 
     /// Returns the content under a key.
-    pub fn content<'a, T>(&'a self, key: &Key) -> Option<&'a T>
+    pub fn content<'a, T>(&'a self, key: &EntryKey) -> Option<&'a T>
     where
-        &'a T: TryFrom<&'a Body>,
+        &'a T: TryFrom<&'a EntryBody>,
     {
         self.get(key)?.try_into().ok()
     }
@@ -149,51 +149,51 @@ impl Replica {
     /// Returns the content of all keys in a range that have such content.
     pub fn contents<'a, T: 'a>(
         &'a self,
-        keys: impl std::ops::RangeBounds<Key>,
-    ) -> impl DoubleEndedIterator<Item = (Key, &'a T)>
+        keys: impl std::ops::RangeBounds<EntryKey>,
+    ) -> impl DoubleEndedIterator<Item = (EntryKey, &'a T)>
     where
-        &'a T: TryFrom<&'a Body>,
+        &'a T: TryFrom<&'a EntryBody>,
     {
-        let content = |entry: &'a Entry| entry.body.as_ref()?.try_into().ok();
+        let content = |entry: &'a SignedEntry| entry.body.as_ref()?.try_into().ok();
         self.entries.range(keys).filter_map(move |(key, entry)| Some((*key, content(entry)?)))
     }
 
     /// The whole entry under a key, even a tombstone.
-    pub fn entry(&self, key: &Key) -> Option<&Entry> {
+    pub fn entry(&self, key: &EntryKey) -> Option<&SignedEntry> {
         self.entries.get(key).map(|entry| &**entry)
     }
 
     /// Whether a key has a tombstone. A key whose entry has not arrived is not deleted.
-    pub fn is_deleted(&self, key: &Key) -> bool {
+    pub fn is_deleted(&self, key: &EntryKey) -> bool {
         self.entry(key).is_some_and(|entry| entry.body.is_none())
     }
 
     /// All entries in key order, including tombstones.
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub fn entries(&self) -> impl Iterator<Item = &SignedEntry> {
         self.entries.values().map(|entry| &**entry)
     }
 
     /// Returns a node's description of itself.
-    pub fn node(&self, id: &NodeId) -> Option<&Node> {
-        self.content(&Key::Node(*id))
+    pub fn node(&self, id: &NodeId) -> Option<&NodeBody> {
+        self.content(&EntryKey::Node(*id))
     }
 
     pub fn networks(&self) -> impl Iterator<Item = &NetworkBody> {
-        let networks = Key::Network(Id::FIRST)..=Key::Network(Id::LAST);
+        let networks = EntryKey::Network(Id::FIRST)..=EntryKey::Network(Id::LAST);
         self.contents(networks).map(|(_, network)| network)
     }
 
     /// All endpoints: the node that holds them, their network, their id.
     pub fn endpoints(&self) -> impl Iterator<Item = (NodeId, Id, Id, &EndpointBody)> {
-        let first = Key::Endpoint(NodeId([0; 32]), Id::FIRST, Id::FIRST);
+        let first = EntryKey::Endpoint(NodeId([0; 32]), Id::FIRST, Id::FIRST);
         self.contents(first..).filter_map(|(key, body)| match key {
-            Key::Endpoint(node, network, id) => Some((node, network, id, body)),
+            EntryKey::Endpoint(node, network, id) => Some((node, network, id, body)),
             _ => None,
         })
     }
 
     /// The change that has removed this node from the cluster.
-    pub fn own_removal(&self) -> Option<&Change> {
+    pub fn own_removal(&self) -> Option<&MembershipChange> {
         self.own_removal.as_ref()
     }
 
@@ -204,7 +204,7 @@ impl Replica {
 
     /// Takes the keys that have changed since the last call. The caller stores their entries and acts on
     /// them.
-    pub fn take_changes(&mut self) -> BTreeSet<Key> {
+    pub fn take_changes(&mut self) -> BTreeSet<EntryKey> {
         std::mem::take(&mut self.changes)
     }
 
@@ -214,7 +214,7 @@ impl Replica {
     }
 
     /// Whether an entry still waits for its first gossip.
-    pub fn is_untold(&self, key: &Key) -> bool {
+    pub fn is_untold(&self, key: &EntryKey) -> bool {
         self.rumours.is_untold(key)
     }
 }

@@ -9,14 +9,14 @@
 //! Numbers are big-endian. The datagram is sealed by XChaCha20-Poly1305 with the key of that number, and the first 29
 //! bytes are the associated data. The plaintext begins with the sender's id. No nonce repeats: each start of a node
 //! draws a random number of 128 bits, and the counter only rises. If a running VM is cloned, both clones have the same
-//! start and counter. The counter therefore skips a random number of values each second ([`Sealer::skip`]).
+//! start and counter. The counter therefore skips a random number of values each second ([`EnvelopeSealer::skip`]).
 //!
 //! Unauthenticated bytes cost one look-up of the key and one Poly1305, and no allocation: only authentic datagrams are
 //! decrypted. Any member with the ring can claim to be any sender, so data that must hold against a member is signed.
 
 use chacha20poly1305::AeadInOut;
 
-use super::replay::{Replay, Start};
+use super::replay::{GossipReplayFilter, NoncePrefix};
 use super::ring::KeyRing;
 use crate::core::cluster::entry::NodeId;
 use crate::core::named;
@@ -24,26 +24,26 @@ use crate::core::named;
 #[cfg(test)]
 mod tests;
 
-const FORMAT: u8 = 1;
-const HEADER: usize = 29;
-const SENDER: usize = 32;
-const TAG: usize = 16;
+const ENVELOPE_FORMAT: u8 = 1;
+const ENVELOPE_HEADER_LEN: usize = 29;
+const ENVELOPE_SENDER_LEN: usize = 32;
+const ENVELOPE_TAG_LEN: usize = 16;
 
 /// How many bytes a datagram is longer than its content.
-pub const OVERHEAD: usize = HEADER + SENDER + TAG;
+pub const ENVELOPE_OVERHEAD: usize = ENVELOPE_HEADER_LEN + ENVELOPE_SENDER_LEN + ENVELOPE_TAG_LEN;
 
 /// Seals the datagrams that a node sends.
 #[derive(Debug)]
-pub struct Sealer {
+pub struct EnvelopeSealer {
     node: NodeId,
-    start: Start,
+    start: NoncePrefix,
     counter: u64,
 }
 
-impl Sealer {
+impl EnvelopeSealer {
     /// Returns a sealer for one start of a node. The bytes must be random, and never used again.
-    pub fn new(node: NodeId, start: Start) -> Self {
-        Sealer { node, start, counter: 0 }
+    pub fn new(node: NodeId, start: NoncePrefix) -> Self {
+        EnvelopeSealer { node, start, counter: 0 }
     }
 
     /// Skips up to 2^36 counters. The number must be random, and drawn just now. At one call a second the counters last
@@ -58,14 +58,14 @@ impl Sealer {
         let counter = self.counter;
         self.counter = counter.checked_add(1)?;
         let number = ring.primary;
-        let mut datagram = Vec::with_capacity(plaintext.len() + OVERHEAD);
-        datagram.push(FORMAT);
+        let mut datagram = Vec::with_capacity(plaintext.len() + ENVELOPE_OVERHEAD);
+        datagram.push(ENVELOPE_FORMAT);
         datagram.extend(number.to_be_bytes());
         datagram.extend(self.start);
         datagram.extend(counter.to_be_bytes());
         datagram.extend(self.node.0);
         datagram.extend(plaintext);
-        let (header, body) = datagram.split_first_chunk_mut::<HEADER>()?;
+        let (header, body) = datagram.split_first_chunk_mut::<ENVELOPE_HEADER_LEN>()?;
         let [_, _, _, _, _, nonce @ ..] = &*header;
         let tag = ring.cipher(number)?.encrypt_inout_detached(nonce.into(), header, body.into()).ok()?;
         datagram.extend(tag);
@@ -90,11 +90,11 @@ named! {
 
 /// Opens the datagrams that a node receives, each only once.
 #[derive(Debug, Default)]
-pub struct Opener {
-    replay: Replay,
+pub struct EnvelopeOpener {
+    replay: GossipReplayFilter,
 }
 
-impl Opener {
+impl EnvelopeOpener {
     /// Decrypts a datagram in place, and returns its sender, the number of its key, and its content. A datagram
     /// that is malformed, forged or of an unknown key stays unchanged.
     pub fn open<'d>(
@@ -102,12 +102,13 @@ impl Opener {
         ring: &KeyRing,
         datagram: &'d mut [u8],
     ) -> Result<(NodeId, u32, &'d [u8]), DatagramRefusal> {
-        let (header, rest) = datagram.split_first_chunk_mut::<HEADER>().ok_or(DatagramRefusal::Malformed)?;
-        let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(DatagramRefusal::Malformed)?;
-        let [FORMAT, n0, n1, n2, n3, nonce @ ..] = &*header else {
+        let (header, rest) =
+            datagram.split_first_chunk_mut::<ENVELOPE_HEADER_LEN>().ok_or(DatagramRefusal::Malformed)?;
+        let (body, tag) = rest.split_last_chunk_mut::<ENVELOPE_TAG_LEN>().ok_or(DatagramRefusal::Malformed)?;
+        let [ENVELOPE_FORMAT, n0, n1, n2, n3, nonce @ ..] = &*header else {
             return Err(DatagramRefusal::Malformed);
         };
-        if body.len() < SENDER {
+        if body.len() < ENVELOPE_SENDER_LEN {
             return Err(DatagramRefusal::Malformed);
         }
         let number = u32::from_be_bytes([*n0, *n1, *n2, *n3]);

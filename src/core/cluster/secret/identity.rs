@@ -9,28 +9,28 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
 use super::derive;
-use crate::core::cluster::entry::{Body, Entry, Key, NodeId, Signature, Version};
-use crate::core::cluster::voting::{Ballot, Change};
+use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeId, NodeSignature, SignedEntry};
+use crate::core::cluster::voting::{Ballot, MembershipChange};
 
 #[cfg(test)]
 mod tests;
 
 /// Domain separation: entry signatures cover this prefix, so that no other signature by the same key passes for one.
-const DOMAIN: &str = "vxmesh entry 1";
+const ENTRY_SIGNATURE_DOMAIN: &str = "vxmesh entry 1";
 /// Domain separation for votes.
-const VOTES: &str = "vxmesh vote 1";
+const VOTE_SIGNATURE_DOMAIN: &str = "vxmesh vote 1";
 
 /// A node's private keys.
-pub struct Identity {
+pub struct NodeIdentity {
     signing: SigningKey,
     exchange: StaticSecret,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Derives the identity from a seed. The seed must come from a good source of randomness, and be kept
     /// secret.
     pub fn from_seed(seed: &[u8; 32]) -> Self {
-        Identity {
+        NodeIdentity {
             signing: SigningKey::from_bytes(&derive(seed, "vxmesh identity 1 signing")),
             exchange: StaticSecret::from(*derive(seed, "vxmesh identity 1 exchange")),
         }
@@ -47,20 +47,20 @@ impl Identity {
     }
 
     /// Returns a signed entry of this node. A body of `None` is a tombstone.
-    pub fn sign_entry(&self, key: Key, version: Version, body: Option<Body>) -> Entry {
+    pub fn sign_entry(&self, key: EntryKey, version: EntryVersion, body: Option<EntryBody>) -> SignedEntry {
         let author = self.id();
-        let signature = self.sign(&signed(&(DOMAIN, &key, version, author, &body)));
-        Entry { key, version, author, body, signature }
+        let signature = self.sign(&signed(&(ENTRY_SIGNATURE_DOMAIN, &key, version, author, &body)));
+        SignedEntry { key, version, author, body, signature }
     }
 
     /// Returns this node's vote for a change, as the decision with this number.
-    pub fn sign_vote(&self, number: u64, ballot: Ballot, change: &Change) -> Signature {
-        self.sign(&signed(&(VOTES, number, ballot, change)))
+    pub fn sign_vote(&self, number: u64, ballot: Ballot, change: &MembershipChange) -> NodeSignature {
+        self.sign(&signed(&(VOTE_SIGNATURE_DOMAIN, number, ballot, change)))
     }
 
-    fn sign(&self, message: &[u8]) -> Signature {
+    fn sign(&self, message: &[u8]) -> NodeSignature {
         let signature = self.signing.sign(message);
-        Signature { r: *signature.r_bytes(), s: *signature.s_bytes() }
+        NodeSignature { r: *signature.r_bytes(), s: *signature.s_bytes() }
     }
 
     /// Returns the node's X25519 private key as bytes, for the data plane, which makes sessions in the node's
@@ -76,7 +76,7 @@ impl Identity {
 }
 
 /// Prints only the id, which is public.
-impl fmt::Debug for Identity {
+impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Identity").field(&self.id()).finish_non_exhaustive()
     }
@@ -84,17 +84,23 @@ impl fmt::Debug for Identity {
 
 /// Returns whether the author has signed the entry. The check is strict: a key of small order or another
 /// encoding of a signature fails. Whether the author may write under this key is not checked.
-pub fn verify(entry: &Entry) -> bool {
-    let message = signed(&(DOMAIN, &entry.key, entry.version, entry.author, &entry.body));
+pub fn verify(entry: &SignedEntry) -> bool {
+    let message = signed(&(ENTRY_SIGNATURE_DOMAIN, &entry.key, entry.version, entry.author, &entry.body));
     is_signed_by(entry.author, &message, &entry.signature)
 }
 
 /// Whether a node has voted for a change, as the decision with this number.
-pub fn verify_vote(voter: NodeId, signature: &Signature, number: u64, ballot: Ballot, change: &Change) -> bool {
-    is_signed_by(voter, &signed(&(VOTES, number, ballot, change)), signature)
+pub fn verify_vote(
+    voter: NodeId,
+    signature: &NodeSignature,
+    number: u64,
+    ballot: Ballot,
+    change: &MembershipChange,
+) -> bool {
+    is_signed_by(voter, &signed(&(VOTE_SIGNATURE_DOMAIN, number, ballot, change)), signature)
 }
 
-fn is_signed_by(node: NodeId, message: &[u8], signature: &Signature) -> bool {
+fn is_signed_by(node: NodeId, message: &[u8], signature: &NodeSignature) -> bool {
     let signature = ed25519_dalek::Signature::from_components(signature.r, signature.s);
     VerifyingKey::from_bytes(&node.0).is_ok_and(|key| key.verify_strict(message, &signature).is_ok())
 }

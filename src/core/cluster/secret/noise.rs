@@ -1,6 +1,6 @@
 //! Noise handshakes for TCP connections: IK between members, XXpsk0 to join.
 //!
-//! The first byte of a connection is its [`Kind`]. The messages of the handshake follow without framing. All have fixed
+//! The first byte of a connection is its [`HandshakeKind`]. The messages of the handshake follow without framing. All have fixed
 //! lengths, so an unauthenticated peer cannot lie about a length.
 //!
 //! | | member | join |
@@ -11,8 +11,8 @@
 //! | lengths, in bytes | 96, 48 | 48, 96, 64 |
 //!
 //! A responder answers only authentic messages: after an error, the handshake has nothing to write. Anybody
-//! can make a key, though. Before its first [`Handshake::write`] in a member's handshake, a responder must
-//! therefore check that [`Handshake::peer_static`] belongs to a member, or to a removed node, which is then
+//! can make a key, though. Before its first [`RpcHandshake::write`] in a member's handshake, a responder must
+//! therefore check that [`RpcHandshake::peer_static`] belongs to a member, or to a removed node, which is then
 //! told of its removal. An attacker can replay the first message of a member's handshake, but cannot use the
 //! answer, and no request is read from such a connection.
 
@@ -20,11 +20,11 @@ use std::fmt;
 
 use snow::{Builder, HandshakeState};
 
-use super::identity::Identity;
-use super::resolver::Resolver;
+use super::identity::NodeIdentity;
+use super::resolver::NoiseResolver;
 pub use super::session::NoiseError;
-use super::session::Session;
-use super::token::{Tag, Token};
+use super::session::RpcSession;
+use super::token::{ClusterTag, JoinToken};
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ mod tests;
 /// The purpose of a connection, sent as the first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum HandshakeKind {
     /// A connection between two members.
     Member = 1,
     /// A connection from a host that wants to join.
@@ -40,63 +40,65 @@ pub enum Kind {
 }
 
 /// Returns the purpose of a connection by its first byte. `None` if the byte is unknown.
-pub fn opening(byte: u8) -> Option<Kind> {
-    [Kind::Member, Kind::Join].into_iter().find(|kind| *kind as u8 == byte)
+pub fn opening(byte: u8) -> Option<HandshakeKind> {
+    [HandshakeKind::Member, HandshakeKind::Join].into_iter().find(|kind| *kind as u8 == byte)
 }
 
-pub struct Handshake {
+pub struct RpcHandshake {
     state: Box<HandshakeState>,
     lengths: &'static [usize],
     done: usize,
 }
 
-impl Handshake {
+impl RpcHandshake {
     /// Starts a handshake with the member that has this X25519 public key. The seed must be random, and never
     /// used again, here and below.
-    pub fn initiate_member(me: &Identity, peer: &[u8; 32], tag: Tag, seed: &[u8; 32]) -> Self {
-        Self::new(me, Known::Peer(peer), tag, seed, true)
+    pub fn initiate_member(me: &NodeIdentity, peer: &[u8; 32], tag: ClusterTag, seed: &[u8; 32]) -> Self {
+        Self::new(me, PriorKeys::Peer(peer), tag, seed, true)
     }
 
     /// Responds to a member.
-    pub fn respond_member(me: &Identity, tag: Tag, seed: &[u8; 32]) -> Self {
-        Self::new(me, Known::Nothing, tag, seed, false)
+    pub fn respond_member(me: &NodeIdentity, tag: ClusterTag, seed: &[u8; 32]) -> Self {
+        Self::new(me, PriorKeys::Nothing, tag, seed, false)
     }
 
     /// Starts a handshake with any member of the token's cluster.
-    pub fn initiate_join(me: &Identity, token: &Token, seed: &[u8; 32]) -> Self {
-        Self::new(me, Known::Token(token), token.tag(), seed, true)
+    pub fn initiate_join(me: &NodeIdentity, token: &JoinToken, seed: &[u8; 32]) -> Self {
+        Self::new(me, PriorKeys::Token(token), token.tag(), seed, true)
     }
 
     /// Responds to a host that wants to join with this token.
-    pub fn respond_join(me: &Identity, token: &Token, seed: &[u8; 32]) -> Self {
-        Self::new(me, Known::Token(token), token.tag(), seed, false)
+    pub fn respond_join(me: &NodeIdentity, token: &JoinToken, seed: &[u8; 32]) -> Self {
+        Self::new(me, PriorKeys::Token(token), token.tag(), seed, false)
     }
 
-    fn new(me: &Identity, known: Known<'_>, tag: Tag, seed: &[u8; 32], initiator: bool) -> Self {
+    fn new(me: &NodeIdentity, known: PriorKeys<'_>, tag: ClusterTag, seed: &[u8; 32], initiator: bool) -> Self {
         let (pattern, label, lengths): (_, &[u8], &[usize]) = match known {
-            Known::Nothing | Known::Peer(_) => ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48]),
-            Known::Token(_) => ("Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s", b"vxmesh join 1", &[48, 96, 64]),
+            PriorKeys::Nothing | PriorKeys::Peer(_) => {
+                ("Noise_IK_25519_ChaChaPoly_BLAKE2s", b"vxmesh member 1", &[96, 48])
+            }
+            PriorKeys::Token(_) => ("Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s", b"vxmesh join 1", &[48, 96, 64]),
         };
         let prologue = [label, &tag.0].concat();
         let state = pattern
             .parse()
-            .map(|params| Builder::with_resolver(params, Box::new(Resolver::new(seed))))
+            .map(|params| Builder::with_resolver(params, Box::new(NoiseResolver::new(seed))))
             .and_then(|builder| builder.prologue(&prologue))
             .and_then(|builder| builder.local_private_key(me.exchange().as_bytes()))
             .and_then(|builder| match known {
-                Known::Nothing => Ok(builder),
-                Known::Peer(key) => builder.remote_public_key(key),
-                Known::Token(token) => builder.psk(0, token.psk()),
+                PriorKeys::Nothing => Ok(builder),
+                PriorKeys::Peer(key) => builder.remote_public_key(key),
+                PriorKeys::Token(token) => builder.psk(0, token.psk()),
             })
             .and_then(|builder| match initiator {
                 true => builder.build_initiator(),
                 false => builder.build_responder(),
             })
             .expect("each pattern is given all that it needs, in the right lengths");
-        Handshake { state: Box::new(state), lengths, done: 0 }
+        RpcHandshake { state: Box::new(state), lengths, done: 0 }
     }
 
-    /// Returns the length of the message that [`Handshake::read`] needs next, in bytes. 0 if the handshake is
+    /// Returns the length of the message that [`RpcHandshake::read`] needs next, in bytes. 0 if the handshake is
     /// finished, or has a message to write.
     pub fn awaits(&self) -> usize {
         if self.state.is_my_turn() { 0 } else { self.lengths.get(self.done).copied().unwrap_or(0) }
@@ -114,7 +116,7 @@ impl Handshake {
         Ok(message)
     }
 
-    /// Handles a received message of [`Handshake::awaits`] bytes.
+    /// Handles a received message of [`RpcHandshake::awaits`] bytes.
     pub fn read(&mut self, message: &[u8]) -> Result<(), NoiseError> {
         if message.is_empty() || message.len() != self.awaits() {
             return Err(NoiseError::Protocol);
@@ -135,23 +137,23 @@ impl Handshake {
     }
 
     /// Returns the session after a finished handshake.
-    pub fn into_session(self) -> Result<Session, NoiseError> {
+    pub fn into_session(self) -> Result<RpcSession, NoiseError> {
         let peer = self.peer_static().ok_or(NoiseError::Protocol)?;
         let state = self.state.into_transport_mode().map_err(|_| NoiseError::Protocol)?;
-        Ok(Session::new(state, peer))
+        Ok(RpcSession::new(state, peer))
     }
 }
 
 /// Prints only how many messages are done.
-impl fmt::Debug for Handshake {
+impl fmt::Debug for RpcHandshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handshake").field("done", &self.done).finish_non_exhaustive()
     }
 }
 
 /// The keys that an end knows before the handshake, besides its own. Only a handshake to join has a token.
-enum Known<'a> {
+enum PriorKeys<'a> {
     Nothing,
     Peer(&'a [u8; 32]),
-    Token(&'a Token),
+    Token(&'a JoinToken),
 }

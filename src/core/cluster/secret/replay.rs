@@ -11,39 +11,39 @@ use crate::core::window;
 mod tests;
 
 /// The tolerated reordering: how many later datagrams of a session may overtake an earlier one.
-pub const WINDOW: u64 = Window::SIZE;
+pub const GOSSIP_REPLAY_WINDOW: u64 = GossipReplayWindow::SIZE;
 
 /// The most senders to remember: twice as many as a cluster is meant to have. Beyond that, the sender that
 /// was first heard longest ago is forgotten.
-pub const SENDERS: usize = 1_024;
+pub const MAX_REPLAY_SENDERS: usize = 1_024;
 
 /// Sessions of one sender with a window: the current session, and the previous one, whose datagrams may still
 /// be on their way.
-pub const SESSIONS: usize = 2;
+pub const MAX_LIVE_REPLAY_SESSIONS: usize = 2;
 
 /// Older sessions of a sender. Only their highest counters are remembered. Old datagrams stay refused, and an
 /// attacker that has held back a few cannot lock the sender out.
-pub const RETIRED: usize = 32;
+pub const MAX_RETIRED_REPLAY_SESSIONS: usize = 32;
 
 /// The last 1024 counters of a session.
-type Window = window::Window<17>;
+type GossipReplayWindow = window::Window<17>;
 
 /// The random half of the nonce, which identifies one run of a sender.
-pub type Start = [u8; 16];
+pub type NoncePrefix = [u8; 16];
 
 /// The counters that were received from all senders.
 #[derive(Debug, Default)]
-pub struct Replay {
-    senders: BTreeMap<NodeId, Sender>,
+pub struct GossipReplayFilter {
+    senders: BTreeMap<NodeId, SenderWindows>,
     order: VecDeque<NodeId>,
 }
 
-impl Replay {
+impl GossipReplayFilter {
     /// Returns whether a datagram is new, and marks it as seen. A datagram that is too old to tell counts as
     /// seen.
-    pub fn is_fresh(&mut self, sender: NodeId, start: Start, counter: u64) -> bool {
+    pub fn is_fresh(&mut self, sender: NodeId, start: NoncePrefix, counter: u64) -> bool {
         if !self.senders.contains_key(&sender) {
-            if self.senders.len() == SENDERS
+            if self.senders.len() == MAX_REPLAY_SENDERS
                 && let Some(first) = self.order.pop_front()
             {
                 self.senders.remove(&first);
@@ -56,20 +56,20 @@ impl Replay {
 
 /// The sessions of one sender, the last used first.
 #[derive(Debug, Default)]
-struct Sender {
-    live: VecDeque<(Start, Window)>,
-    retired: VecDeque<(Start, u64)>,
+struct SenderWindows {
+    live: VecDeque<(NoncePrefix, GossipReplayWindow)>,
+    retired: VecDeque<(NoncePrefix, u64)>,
 }
 
-impl Sender {
-    fn is_fresh(&mut self, start: Start, counter: u64) -> bool {
+impl SenderWindows {
+    fn is_fresh(&mut self, start: NoncePrefix, counter: u64) -> bool {
         let live = self.live.iter().position(|(s, _)| *s == start);
         let retired = self.retired.iter().position(|(s, _)| *s == start);
         let mut window = match (live, retired) {
             (Some(0), _) => return self.live[0].1.mark(counter),
             (Some(at), _) => self.live[at].1.clone(),
-            (None, Some(at)) => Window::seen_below(self.retired[at].1),
-            (None, None) => Window::seen_below(0),
+            (None, Some(at)) => GossipReplayWindow::seen_below(self.retired[at].1),
+            (None, None) => GossipReplayWindow::seen_below(0),
         };
         if !window.mark(counter) {
             return false;
@@ -77,11 +77,11 @@ impl Sender {
         live.map(|at| self.live.remove(at));
         retired.map(|at| self.retired.remove(at));
         self.live.push_front((start, window));
-        if self.live.len() > SESSIONS
+        if self.live.len() > MAX_LIVE_REPLAY_SESSIONS
             && let Some((start, window)) = self.live.pop_back()
         {
             self.retired.push_front((start, window.next()));
-            self.retired.truncate(RETIRED);
+            self.retired.truncate(MAX_RETIRED_REPLAY_SESSIONS);
         }
         true
     }

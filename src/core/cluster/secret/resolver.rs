@@ -14,29 +14,29 @@ use super::derive;
 #[cfg(test)]
 mod tests;
 
-const KEY: usize = 32;
-const TAG: usize = 16;
+const NOISE_KEY_LEN: usize = 32;
+const CHACHAPOLY_TAG_LEN: usize = 16;
 
 /// Makes the primitives of one handshake.
-pub struct Resolver {
+pub struct NoiseResolver {
     seed: Zeroizing<[u8; 32]>,
 }
 
-impl Resolver {
+impl NoiseResolver {
     /// Returns a resolver that derives the handshake's ephemeral key from the seed, which must be random and
     /// never used again.
     pub fn new(seed: &[u8; 32]) -> Self {
-        Resolver { seed: Zeroizing::new(*seed) }
+        NoiseResolver { seed: Zeroizing::new(*seed) }
     }
 }
 
-impl CryptoResolver for Resolver {
+impl CryptoResolver for NoiseResolver {
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
-        Some(Box::new(Seeded(self.seed.clone())))
+        Some(Box::new(SeededRandom(self.seed.clone())))
     }
 
     fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
-        matches!(choice, DHChoice::Curve25519).then(|| Box::new(X25519::new([0; KEY])) as _)
+        matches!(choice, DHChoice::Curve25519).then(|| Box::new(X25519::new([0; NOISE_KEY_LEN])) as _)
     }
 
     fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
@@ -44,16 +44,16 @@ impl CryptoResolver for Resolver {
     }
 
     fn resolve_cipher(&self, choice: &CipherChoice) -> Option<Box<dyn Cipher>> {
-        let cipher = || Box::new(ChaChaPoly::new(&[0; KEY])) as _;
+        let cipher = || Box::new(ChaChaPoly::new(&[0; NOISE_KEY_LEN])) as _;
         matches!(choice, CipherChoice::ChaChaPoly).then(cipher)
     }
 }
 
 /// A deterministic RNG with fast key erasure: the seed is ratcheted after each 32 bytes, so earlier output cannot be
 /// recovered.
-struct Seeded(Zeroizing<[u8; 32]>);
+struct SeededRandom(Zeroizing<[u8; 32]>);
 
-impl Random for Seeded {
+impl Random for SeededRandom {
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Error> {
         for chunk in bytes.chunks_mut(32) {
             let block = derive(&self.0, "vxmesh noise 1 random");
@@ -70,7 +70,7 @@ struct X25519 {
 }
 
 impl X25519 {
-    fn new(private: [u8; KEY]) -> Self {
+    fn new(private: [u8; NOISE_KEY_LEN]) -> Self {
         let private = StaticSecret::from(private);
         X25519 { public: PublicKey::from(&private), private }
     }
@@ -82,21 +82,21 @@ impl Dh for X25519 {
     }
 
     fn pub_len(&self) -> usize {
-        KEY
+        NOISE_KEY_LEN
     }
 
     fn priv_len(&self) -> usize {
-        KEY
+        NOISE_KEY_LEN
     }
 
     fn set(&mut self, private: &[u8]) {
-        let mut key = Zeroizing::new([0; KEY]);
+        let mut key = Zeroizing::new([0; NOISE_KEY_LEN]);
         key.copy_from_slice(private);
         *self = X25519::new(*key);
     }
 
     fn generate(&mut self, random: &mut dyn Random) -> Result<(), Error> {
-        let mut key = Zeroizing::new([0; KEY]);
+        let mut key = Zeroizing::new([0; NOISE_KEY_LEN]);
         random.try_fill_bytes(&mut *key)?;
         self.set(&*key);
         Ok(())
@@ -112,7 +112,7 @@ impl Dh for X25519 {
 
     /// Fails for public keys of small order, with which all private keys would give the same result.
     fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
-        let public: [u8; KEY] = *public.first_chunk().ok_or(Error::Dh)?;
+        let public: [u8; NOISE_KEY_LEN] = *public.first_chunk().ok_or(Error::Dh)?;
         let shared = self.private.diffie_hellman(&PublicKey::from(public));
         if !shared.was_contributory() {
             return Err(Error::Dh);
@@ -126,7 +126,7 @@ impl Dh for X25519 {
 struct ChaChaPoly(ChaCha20Poly1305);
 
 impl ChaChaPoly {
-    fn new(key: &[u8; KEY]) -> Self {
+    fn new(key: &[u8; NOISE_KEY_LEN]) -> Self {
         ChaChaPoly(ChaCha20Poly1305::new(key.into()))
     }
 
@@ -143,23 +143,23 @@ impl Cipher for ChaChaPoly {
         "ChaChaPoly"
     }
 
-    fn set(&mut self, key: &[u8; KEY]) {
+    fn set(&mut self, key: &[u8; NOISE_KEY_LEN]) {
         *self = ChaChaPoly::new(key);
     }
 
     fn encrypt(&self, number: u64, header: &[u8], plaintext: &[u8], out: &mut [u8]) -> usize {
-        let (text, tag) = out[..plaintext.len() + TAG].split_at_mut(plaintext.len());
+        let (text, tag) = out[..plaintext.len() + CHACHAPOLY_TAG_LEN].split_at_mut(plaintext.len());
         text.copy_from_slice(plaintext);
         let sealed = self
             .0
             .encrypt_inout_detached(&Self::nonce(number), header, text.into())
             .expect("only fails for 256 GiB, and a Noise message has less than 64 KiB");
         tag.copy_from_slice(&sealed);
-        plaintext.len() + TAG
+        plaintext.len() + CHACHAPOLY_TAG_LEN
     }
 
     fn decrypt(&self, number: u64, header: &[u8], ciphertext: &[u8], out: &mut [u8]) -> Result<usize, Error> {
-        let (text, tag) = ciphertext.split_last_chunk::<TAG>().ok_or(Error::Decrypt)?;
+        let (text, tag) = ciphertext.split_last_chunk::<CHACHAPOLY_TAG_LEN>().ok_or(Error::Decrypt)?;
         let out = out.get_mut(..text.len()).ok_or(Error::Decrypt)?;
         out.copy_from_slice(text);
         self.0

@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 
-use crate::core::cluster::entry::Secret;
+use crate::core::cluster::entry::ClusterSecret;
 
 /// A node's keys.
 #[derive(Debug)]
 pub struct KeyRing {
     /// The accepted keys, by number. Two nodes may have made a key with the same number at once, and their
     /// entries decide which key counts.
-    pub keys: BTreeMap<u32, Secret>,
+    pub keys: BTreeMap<u32, ClusterSecret>,
     /// The number of the key that seals datagrams.
     pub primary: u32,
 }
 
 impl KeyRing {
     /// Returns a ring with one key.
-    pub fn new(number: u32, secret: Secret) -> Self {
+    pub fn new(number: u32, secret: ClusterSecret) -> Self {
         KeyRing { keys: BTreeMap::from([(number, secret)]), primary: number }
     }
 

@@ -15,20 +15,20 @@ use std::fmt;
 
 use snow::TransportState;
 
-use crate::core::cluster::rpc::MAX_MESSAGE;
+use crate::core::cluster::rpc::MAX_RPC_MESSAGE_LEN;
 
 #[cfg(test)]
 mod tests;
 
-const LENGTH: usize = 2;
-const TAG: usize = 16;
-const END: usize = 1;
+const NOISE_LENGTH_PREFIX_LEN: usize = 2;
+const NOISE_TAG_LEN: usize = 16;
+const NOISE_END_FLAG_LEN: usize = 1;
 
 /// The longest Noise message, in bytes.
-const MAX_FRAME: usize = 65_535;
+const MAX_NOISE_FRAME_LEN: usize = 65_535;
 
 /// The data in a full frame, in bytes.
-const FULL: usize = MAX_FRAME - TAG - END;
+const MAX_NOISE_FRAME_DATA: usize = MAX_NOISE_FRAME_LEN - NOISE_TAG_LEN - NOISE_END_FLAG_LEN;
 
 /// Why a handshake or a session ends. The connection is then closed without an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,24 +42,24 @@ pub enum NoiseError {
     /// A message was read or written out of turn, or has the wrong length.
     #[error("the other end does not keep to the protocol: check that both hosts run the same version")]
     Protocol,
-    /// A message is longer than [`MAX_MESSAGE`].
+    /// A message is longer than [`MAX_RPC_MESSAGE_LEN`].
     #[error("a message is longer than 4 MiB: send it in parts")]
     TooLong,
 }
 
 /// One end of an authenticated connection. The first error is final, and the connection must then be closed.
-pub struct Session {
+pub struct RpcSession {
     state: TransportState,
     peer: [u8; 32],
-    frames: Frames,
+    frames: NoiseFrameReader,
     /// The received part of an unfinished message.
     message: Vec<u8>,
     failed: Option<NoiseError>,
 }
 
-impl Session {
+impl RpcSession {
     pub(super) fn new(state: TransportState, peer: [u8; 32]) -> Self {
-        Session { state, peer, frames: Frames::default(), message: Vec::new(), failed: None }
+        RpcSession { state, peer, frames: NoiseFrameReader::default(), message: Vec::new(), failed: None }
     }
 
     /// Returns the other end's X25519 public key.
@@ -69,18 +69,19 @@ impl Session {
 
     /// Encrypts a message. Returns the bytes to send.
     pub fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>, NoiseError> {
-        if message.len() > MAX_MESSAGE {
+        if message.len() > MAX_RPC_MESSAGE_LEN {
             return Err(NoiseError::TooLong);
         }
-        let count = message.len().div_ceil(FULL).max(1);
-        let mut sent = Vec::with_capacity(message.len() + count * (LENGTH + END + TAG));
-        let mut plaintext = Vec::with_capacity(message.len().min(FULL) + END);
+        let count = message.len().div_ceil(MAX_NOISE_FRAME_DATA).max(1);
+        let mut sent =
+            Vec::with_capacity(message.len() + count * (NOISE_LENGTH_PREFIX_LEN + NOISE_END_FLAG_LEN + NOISE_TAG_LEN));
+        let mut plaintext = Vec::with_capacity(message.len().min(MAX_NOISE_FRAME_DATA) + NOISE_END_FLAG_LEN);
         for nth in 0..count {
-            let data = &message[nth * FULL..message.len().min((nth + 1) * FULL)];
+            let data = &message[nth * MAX_NOISE_FRAME_DATA..message.len().min((nth + 1) * MAX_NOISE_FRAME_DATA)];
             plaintext.clear();
             plaintext.extend(data);
             plaintext.push(u8::from(nth + 1 == count));
-            let length = plaintext.len() + TAG;
+            let length = plaintext.len() + NOISE_TAG_LEN;
             sent.extend((length as u16).to_be_bytes());
             let at = sent.len();
             sent.resize(at + length, 0);
@@ -104,15 +105,15 @@ impl Session {
     fn open_frames(&mut self, input: &mut &[u8]) -> Result<Option<Vec<u8>>, NoiseError> {
         while let Some(frame) = self.frames.push(input)? {
             let at = self.message.len();
-            let carried = frame.len() - TAG - END;
-            if at + carried > MAX_MESSAGE {
+            let carried = frame.len() - NOISE_TAG_LEN - NOISE_END_FLAG_LEN;
+            if at + carried > MAX_RPC_MESSAGE_LEN {
                 return Err(NoiseError::TooLong);
             }
-            self.message.resize(at + carried + END, 0);
+            self.message.resize(at + carried + NOISE_END_FLAG_LEN, 0);
             self.state.read_message(&frame, &mut self.message[at..]).map_err(|_| NoiseError::Forged)?;
             match self.message.pop() {
                 Some(1) => return Ok(Some(std::mem::take(&mut self.message))),
-                Some(0) if carried == FULL => {}
+                Some(0) if carried == MAX_NOISE_FRAME_DATA => {}
                 _ => return Err(NoiseError::Protocol),
             }
         }
@@ -121,7 +122,7 @@ impl Session {
 }
 
 /// Prints only the error.
-impl fmt::Debug for Session {
+impl fmt::Debug for RpcSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Session").field("failed", &self.failed).finish_non_exhaustive()
     }
@@ -130,26 +131,26 @@ impl fmt::Debug for Session {
 /// Splits a byte stream into frames. Memory is allocated only for bytes that have arrived, not for the length that a
 /// frame claims.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct NoiseFrameReader {
     /// The received part of a frame, with its length.
     partial: Vec<u8>,
 }
 
-impl Frames {
+impl NoiseFrameReader {
     /// Takes bytes from the front of `input`, up to the end of a frame, and returns the frame without its
     /// length. `None` if the end has not arrived.
     pub fn push(&mut self, input: &mut &[u8]) -> Result<Option<Vec<u8>>, NoiseError> {
-        self.take(input, LENGTH);
-        let Some(length) = self.partial.first_chunk::<LENGTH>() else { return Ok(None) };
+        self.take(input, NOISE_LENGTH_PREFIX_LEN);
+        let Some(length) = self.partial.first_chunk::<NOISE_LENGTH_PREFIX_LEN>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes(*length));
-        if length < END + TAG {
+        if length < NOISE_END_FLAG_LEN + NOISE_TAG_LEN {
             return Err(NoiseError::Protocol);
         }
-        self.take(input, LENGTH + length);
-        if self.partial.len() < LENGTH + length {
+        self.take(input, NOISE_LENGTH_PREFIX_LEN + length);
+        if self.partial.len() < NOISE_LENGTH_PREFIX_LEN + length {
             return Ok(None);
         }
-        let frame = self.partial.split_off(LENGTH);
+        let frame = self.partial.split_off(NOISE_LENGTH_PREFIX_LEN);
         self.partial.clear();
         Ok(Some(frame))
     }

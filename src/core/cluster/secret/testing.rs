@@ -1,39 +1,39 @@
 //! Helpers for the tests of this module.
 
-use super::identity::Identity;
-use super::noise::{Handshake, NoiseError};
-use super::session::Session;
-use super::token::{Tag, Token};
+use super::identity::NodeIdentity;
+use super::noise::{NoiseError, RpcHandshake};
+use super::session::RpcSession;
+use super::token::{ClusterTag, JoinToken};
 
-pub(super) const TAG: Tag = Tag(*b"mesh1");
+pub(super) const TAG: ClusterTag = ClusterTag(*b"mesh1");
 
-pub(super) fn identity(n: u8) -> Identity {
-    Identity::from_seed(&[n; 32])
+pub(super) fn identity(n: u8) -> NodeIdentity {
+    NodeIdentity::from_seed(&[n; 32])
 }
 
-pub(super) fn token(n: u8) -> Token {
-    Token::new([n; 32], TAG)
+pub(super) fn token(n: u8) -> JoinToken {
+    JoinToken::new([n; 32], TAG)
 }
 
-pub(super) fn members() -> (Handshake, Handshake) {
+pub(super) fn members() -> (RpcHandshake, RpcHandshake) {
     let peer = identity(2).exchange_public();
     (
-        Handshake::initiate_member(&identity(1), &peer, TAG, &[11; 32]),
-        Handshake::respond_member(&identity(2), TAG, &[12; 32]),
+        RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[11; 32]),
+        RpcHandshake::respond_member(&identity(2), TAG, &[12; 32]),
     )
 }
 
-pub(super) fn joining() -> (Handshake, Handshake) {
+pub(super) fn joining() -> (RpcHandshake, RpcHandshake) {
     (
-        Handshake::initiate_join(&identity(1), &token(7), &[11; 32]),
-        Handshake::respond_join(&identity(2), &token(7), &[12; 32]),
+        RpcHandshake::initiate_join(&identity(1), &token(7), &[11; 32]),
+        RpcHandshake::respond_join(&identity(2), &token(7), &[12; 32]),
     )
 }
 
 /// Runs a handshake to its end, or to the first error.
 pub(super) fn shake(
-    (mut a, mut b): (Handshake, Handshake),
-) -> Result<(Session, Session), (NoiseError, Handshake, Handshake)> {
+    (mut a, mut b): (RpcHandshake, RpcHandshake),
+) -> Result<(RpcSession, RpcSession), (NoiseError, RpcHandshake, RpcHandshake)> {
     let mut first = true;
     while !(a.is_finished() && b.is_finished()) {
         let (from, to) = if first { (&mut a, &mut b) } else { (&mut b, &mut a) };

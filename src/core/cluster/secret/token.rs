@@ -17,36 +17,36 @@ mod tests;
 
 /// The prefix of all tokens in this format.
 const PREFIX: &str = "vxmesh-1-";
-const TAG: usize = 5;
-const CHECKSUM: usize = 3;
-const SECRET: usize = 32 + CHECKSUM;
+const CLUSTER_TAG_LEN: usize = 5;
+const TOKEN_CHECKSUM_LEN: usize = 3;
+const TOKEN_SECRET_PART_LEN: usize = 32 + TOKEN_CHECKSUM_LEN;
 
 /// The tag of a cluster: random, made with the cluster, not secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tag(pub [u8; TAG]);
+pub struct ClusterTag(pub [u8; CLUSTER_TAG_LEN]);
 
 /// Prints eight characters, as in the token.
-impl fmt::Display for Tag {
+impl fmt::Display for ClusterTag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&encode(&self.0))
     }
 }
 
-impl fmt::Debug for Tag {
+impl fmt::Debug for ClusterTag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-pub struct Token {
-    tag: Tag,
+pub struct JoinToken {
+    tag: ClusterTag,
     secret: Zeroizing<[u8; 32]>,
 }
 
-impl Token {
+impl JoinToken {
     /// Returns a new token of a cluster. The bytes must be random, and used for nothing else.
-    pub fn new(random: [u8; 32], tag: Tag) -> Self {
-        Token { tag, secret: Zeroizing::new(random) }
+    pub fn new(random: [u8; 32], tag: ClusterTag) -> Self {
+        JoinToken { tag, secret: Zeroizing::new(random) }
     }
 
     /// Reads the token in a text, such as the whole output of `vxmesh cluster token`. Ignores case.
@@ -59,11 +59,11 @@ impl Token {
             return Err(TokenError::Several);
         }
         let (tag, secret) = parts.split_once('-').ok_or(TokenError::Incomplete)?;
-        let tag = Tag(decode(tag)?);
-        let bytes = Zeroizing::new(decode::<SECRET>(secret)?);
+        let tag = ClusterTag(decode(tag)?);
+        let bytes = Zeroizing::new(decode::<TOKEN_SECRET_PART_LEN>(secret)?);
         let mut secret = Zeroizing::new([0; 32]);
         secret.copy_from_slice(&bytes[..32]);
-        let token = Token { tag, secret };
+        let token = JoinToken { tag, secret };
         if bytes[32..] != token.checksum() {
             return Err(TokenError::Typo);
         }
@@ -72,7 +72,7 @@ impl Token {
 
     /// Returns the token as text. Anybody who sees the text can join.
     pub fn reveal(&self) -> Zeroizing<String> {
-        let mut bytes = Zeroizing::new([0; SECRET]);
+        let mut bytes = Zeroizing::new([0; TOKEN_SECRET_PART_LEN]);
         bytes[..32].copy_from_slice(&*self.secret);
         bytes[32..].copy_from_slice(&self.checksum());
         let secret = Zeroizing::new(encode(&*bytes));
@@ -80,7 +80,7 @@ impl Token {
     }
 
     /// Returns the tag of the token's cluster.
-    pub fn tag(&self) -> Tag {
+    pub fn tag(&self) -> ClusterTag {
         self.tag
     }
 
@@ -89,16 +89,16 @@ impl Token {
         &self.secret
     }
 
-    fn checksum(&self) -> [u8; CHECKSUM] {
+    fn checksum(&self) -> [u8; TOKEN_CHECKSUM_LEN] {
         let sum = derive(&self.secret, &format!("vxmesh token 1 checksum {}", self.tag));
-        let mut checksum = [0; CHECKSUM];
-        checksum.copy_from_slice(&sum[..CHECKSUM]);
+        let mut checksum = [0; TOKEN_CHECKSUM_LEN];
+        checksum.copy_from_slice(&sum[..TOKEN_CHECKSUM_LEN]);
         checksum
     }
 }
 
 /// Prints only the cluster.
-impl fmt::Debug for Token {
+impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Token").field("tag", &self.tag).finish_non_exhaustive()
     }

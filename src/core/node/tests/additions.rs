@@ -10,7 +10,7 @@ use crate::core::tables::{Mode, Protocol, Published, Service};
 
 /// Makes a host's program one that knows extensions.
 fn upgrade(host: &mut Host, n: u8) {
-    host.machine.describe(Node { program: "0.2.0".into(), ..node(n) });
+    host.machine.describe(NodeBody { program: "0.2.0".into(), ..node(n) });
     host.follow(NOW);
 }
 

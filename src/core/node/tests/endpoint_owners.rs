@@ -6,19 +6,19 @@ use super::*;
 fn cluster<const N: usize>() -> [Host; N] {
     let mut first = start(1, Vec::new());
     for n in 2..=N as u8 {
-        let request = Request::to_join(&identity(n), start(n, Vec::new()).machine.own());
+        let request = RpcRequest::to_join(&identity(n), start(n, Vec::new()).machine.own());
         first.machine.admit(NOW, identity(n).id(), request);
     }
     let entries = entries(&first);
     std::array::from_fn(|n| start(n as u8 + 1, entries.clone()))
 }
 
-fn entries(host: &Host) -> Vec<Entry> {
+fn entries(host: &Host) -> Vec<SignedEntry> {
     host.machine.replica().entries().cloned().collect()
 }
 
 fn tell(from: &Host, to: &mut Host) -> Changes {
-    to.machine.absorb(NOW, from.machine.me(), Response::Entries(entries(from))).unwrap();
+    to.machine.absorb(NOW, from.machine.me(), RpcResponse::Entries(entries(from))).unwrap();
     to.follow(NOW)
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::wire::sealed;
 
 fn keys(numbers: &[u32], primary: u32, n: u8) -> Config {
-    let secret = |number: &u32| (*number, Secret([*number as u8; 32]));
+    let secret = |number: &u32| (*number, ClusterSecret([*number as u8; 32]));
     Config { keys: numbers.iter().map(secret).collect(), primary, ..config(n, &[1, 2]) }
 }
 
@@ -132,7 +132,7 @@ fn a_primary_key_that_is_missing_is_named() {
 fn another_key_of_the_same_number_is_forged() {
     for backend in BACKENDS {
         let mut world = World::pair(backend);
-        let keys = BTreeMap::from([(7, Secret([78; 32]))]);
+        let keys = BTreeMap::from([(7, ClusterSecret([78; 32]))]);
         world.configure(1, Config { keys, ..config(1, &[1, 2]) });
         world.run(seconds(5));
         assert_eq!(world.report(1, 2).session, None);

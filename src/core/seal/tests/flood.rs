@@ -87,7 +87,7 @@ struct Door {
 impl Door {
     fn new() -> Door {
         let gate = Gate::new(seconds(0), Zeroizing::new([1; 32]));
-        Door { gate, ring: RingKey::new(&Secret([77; 32])), now: seconds(0) }
+        Door { gate, ring: RingKey::new(&ClusterSecret([77; 32])), now: seconds(0) }
     }
 
     fn knock(&mut self, source: SocketAddr, initiation: &[u8]) -> Verdict {

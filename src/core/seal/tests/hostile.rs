@@ -7,7 +7,7 @@ use super::*;
 use crate::wire::sealed;
 
 fn ring() -> RingKey {
-    RingKey::new(&Secret([77; 32]))
+    RingKey::new(&ClusterSecret([77; 32]))
 }
 
 /// One host waits for the response to an initiation that was lost. Returns the world, the two

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::cipher::{Backend, Suite};
 use super::{Config, Offer, Opened, Peer, Route, Seal, SessionReport};
 use crate::core::Now;
-use crate::core::cluster::entry::{NodeId, Secret};
+use crate::core::cluster::entry::{ClusterSecret, NodeId};
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -76,7 +76,7 @@ fn config(n: u8, all: &[u8]) -> Config {
     Config {
         private: private(n),
         peers: all.iter().filter(|m| **m != n).map(|m| peer(*m)).collect(),
-        keys: BTreeMap::from([(7, Secret([77; 32]))]),
+        keys: BTreeMap::from([(7, ClusterSecret([77; 32]))]),
         primary: 7,
         port: PORT,
     }

@@ -70,7 +70,7 @@ fn handshakes_are_as_in_the_vectors() {
     for vector in vectors {
         let pair = |text| Pair::new(Zeroizing::new(key(text)));
         let (ours, theirs) = (pair(&vector.initiator), pair(&vector.responder));
-        let ring = RingKey::new(&Secret(key(&vector.ring_key)));
+        let ring = RingKey::new(&ClusterSecret(key(&vector.ring_key)));
         let seeds = vector.seeds.each_ref().map(|seed| key(seed));
         let numbers = (vector.ring_number, vector.index(0));
 

@@ -27,7 +27,7 @@ use super::ids::DRIVER;
 use super::paths;
 use crate::api;
 use crate::client::{Client, path};
-use crate::core::cluster::secret::token::Token;
+use crate::core::cluster::secret::token::JoinToken;
 pub use crate::engine::steps::Steps;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
 use crate::host::socket_file;
@@ -159,7 +159,7 @@ fn check_ports(status: &api::Status, steps: &Steps<'_>) {
 
 /// Does nothing on a member of that cluster.
 fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &Steps<'_>) -> anyhow::Result<()> {
-    let token = Token::parse(&request.token)?;
+    let token = JoinToken::parse(&request.token)?;
     let id = token.tag().to_string();
     let is_member = match daemon.get::<api::Cluster>(&path(&["cluster"])) {
         Ok(cluster) => cluster.id == id,

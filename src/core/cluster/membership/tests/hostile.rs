@@ -3,8 +3,8 @@
 use foca::{Header, Member, Message, State};
 use proptest::prelude::*;
 
-use super::super::packet::Packet;
-use super::super::{Membership, Output, Peer};
+use super::super::packet::SwimPacket;
+use super::super::{Membership, SwimOutput, SwimPeer};
 use super::sim::{id, ms, peer};
 
 /// Host 0, which knows host 1 and has admitted host 2.
@@ -17,23 +17,23 @@ fn host() -> Membership {
     host
 }
 
-fn packet(src: Peer, message: Message<Peer>, news: Vec<Member<Peer>>) -> Vec<u8> {
+fn packet(src: SwimPeer, message: Message<SwimPeer>, news: Vec<Member<SwimPeer>>) -> Vec<u8> {
     let header = Header { src, src_incarnation: 0, dst: peer(0, 5), message };
-    Packet { header, news }.encode()
+    SwimPacket { header, news }.encode()
 }
 
-fn gossip(news: Vec<Member<Peer>>) -> Vec<u8> {
+fn gossip(news: Vec<Member<SwimPeer>>) -> Vec<u8> {
     packet(peer(1, 0), Message::Gossip, news)
 }
 
-fn records(host: &Membership) -> Vec<Member<Peer>> {
+fn records(host: &Membership) -> Vec<Member<SwimPeer>> {
     host.foca.iter_membership_state().cloned().collect()
 }
 
 fn refuses(bytes: &[u8]) {
     let mut host = host();
     let before = records(&host);
-    assert!(host.pass(bytes).is_none(), "{bytes:?}");
+    assert!(host.validate(bytes).is_none(), "{bytes:?}");
     host.datagram(ms(1), bytes);
     assert_eq!(records(&host), before, "{bytes:?}");
     assert_eq!(host.output(), None, "{bytes:?}");
@@ -62,12 +62,12 @@ proptest! {
     #[test]
     fn packets_survive_the_wire(generation: u64, v6: u128, number: u8, count in 0usize..9) {
         let control = std::net::SocketAddr::from((v6.to_be_bytes(), 7946));
-        let who = Peer { control, ..peer(3, generation) };
+        let who = SwimPeer { control, ..peer(3, generation) };
         let news = vec![Member::new(who, 7, State::Suspect); count];
         let message = Message::PingReq { target: who, probe_number: number };
         let header = Header { src: peer(1, 0), src_incarnation: 3, dst: who, message };
-        let packet = Packet { header, news };
-        prop_assert_eq!(Packet::decode(&packet.encode()), Some(packet));
+        let packet = SwimPacket { header, news };
+        prop_assert_eq!(SwimPacket::decode(&packet.encode()), Some(packet));
     }
 }
 
@@ -85,7 +85,7 @@ fn what_is_not_exactly_a_packet_is_refused() {
     let target = peer(9, 0);
     refuses(&packet(peer(1, 0), Message::PingReq { target, probe_number: 1 }, Vec::new()));
     let elsewhere = Header { src: peer(1, 0), src_incarnation: 0, dst: peer(2, 0), message: Message::Announce };
-    refuses(&Packet { header: elsewhere, news: Vec::new() }.encode());
+    refuses(&SwimPacket { header: elsewhere, news: Vec::new() }.encode());
 }
 
 #[test]
@@ -121,9 +121,9 @@ fn a_million_deaths_of_this_host_leave_its_memory_bounded() {
     for n in 0..20_000 {
         let me = *host.me();
         let header = Header { src: peer(1, 0), src_incarnation: 0, dst: me, message: Message::TurnUndead };
-        host.datagram(ms(n), &Packet { header, news: Vec::new() }.encode());
+        host.datagram(ms(n), &SwimPacket { header, news: Vec::new() }.encode());
         while let Some(output) = host.output() {
-            assert!(matches!(output, Output::Datagram { .. }), "{output:?}");
+            assert!(matches!(output, SwimOutput::Datagram { .. }), "{output:?}");
         }
     }
     assert_eq!(host.me().generation, 20_005);

@@ -1,6 +1,6 @@
 //! Members leave, restart and come back.
 
-use super::super::{Membership, Output, Peer};
+use super::super::{Membership, SwimOutput, SwimPeer};
 use super::sim::{Sim, id, ms, peer};
 
 #[test]
@@ -99,12 +99,12 @@ fn a_new_address_counts() {
     let mut other = Membership::new(peer(1, 0), [1; 32]);
     host.admit(id(1));
     other.admit(id(0));
-    let moved = Peer { control: "192.0.2.1:7946".parse().unwrap(), ..peer(1, 1) };
+    let moved = SwimPeer { control: "192.0.2.1:7946".parse().unwrap(), ..peer(1, 1) };
     let mut elsewhere = Membership::new(moved, [2; 32]);
     elsewhere.admit(id(0));
     for from in [&mut other, &mut elsewhere] {
         from.announce(ms(1), peer(0, 0));
-        let Some(Output::Datagram { bytes, .. }) = from.output() else { panic!("says nothing") };
+        let Some(SwimOutput::Datagram { bytes, .. }) = from.output() else { panic!("says nothing") };
         host.datagram(ms(1), &bytes);
     }
     assert_eq!(host.up().collect::<Vec<_>>(), [&moved]);
@@ -117,15 +117,15 @@ fn a_host_heard_only_by_streams_is_not_suspected() {
     host.admit(id(1));
     other.admit(id(0));
     other.announce(ms(0), peer(0, 0));
-    let Some(Output::Datagram { bytes, .. }) = other.output() else { panic!("says nothing") };
+    let Some(SwimOutput::Datagram { bytes, .. }) = other.output() else { panic!("says nothing") };
     host.datagram(ms(0), &bytes);
     let mut streams = 0;
     let mut now = ms(0);
     while now < ms(60_000) {
         host.tick(now);
         while let Some(output) = host.output() {
-            assert!(!matches!(output, Output::Down(_)));
-            if let Output::Stream { to } = output {
+            assert!(!matches!(output, SwimOutput::Down(_)));
+            if let SwimOutput::Stream { to } = output {
                 streams += 1;
                 host.reached(now + ms(20), to.id, true);
             }

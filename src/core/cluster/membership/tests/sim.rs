@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 
-use super::super::{Membership, Output, Peer};
+use super::super::{Membership, SwimOutput, SwimPeer};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
@@ -18,9 +18,9 @@ pub(super) fn id(n: usize) -> NodeId {
     NodeId(bytes)
 }
 
-pub(super) fn peer(n: usize, generation: u64) -> Peer {
+pub(super) fn peer(n: usize, generation: u64) -> SwimPeer {
     let control = SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 7946));
-    Peer { id: id(n), control, generation }
+    SwimPeer { id: id(n), control, generation }
 }
 
 pub(super) fn ms(n: u64) -> Duration {
@@ -155,15 +155,15 @@ impl Sim {
     pub(super) fn drain(&mut self, n: usize) {
         while let Some(output) = self.hosts[n].as_mut().and_then(Membership::output) {
             match output {
-                Output::Datagram { to, bytes } => self.datagram(n, to, bytes),
-                Output::Stream { to } => self.stream(n, to),
-                Output::Down(peer) => self.downs.push((self.now, n, peer.id)),
-                Output::Up(_) => {}
+                SwimOutput::Datagram { to, bytes } => self.datagram(n, to, bytes),
+                SwimOutput::Stream { to } => self.stream(n, to),
+                SwimOutput::Down(peer) => self.downs.push((self.now, n, peer.id)),
+                SwimOutput::Up(_) => {}
             }
         }
     }
 
-    fn datagram(&mut self, from: usize, to: Peer, bytes: Vec<u8>) {
+    fn datagram(&mut self, from: usize, to: SwimPeer, bytes: Vec<u8>) {
         self.sent += 1;
         (self.now, to, &bytes).hash(&mut self.trace);
         let to = number(&to);
@@ -174,7 +174,7 @@ impl Sim {
     }
 
     /// Asks a host over TCP. A lost SYN is sent again after a second, and the attempt fails after two.
-    fn stream(&mut self, from: usize, to: Peer) {
+    fn stream(&mut self, from: usize, to: SwimPeer) {
         let n = number(&to);
         let there = self.hosts[n].is_some() && self.island[from] == self.island[n];
         let again = if self.lost() || self.lost() { ms(1000) } else { ms(0) };
@@ -194,6 +194,6 @@ impl Sim {
     }
 }
 
-fn number(peer: &Peer) -> usize {
+fn number(peer: &SwimPeer) -> usize {
     usize::from(u16::from_be_bytes([peer.id.0[0], peer.id.0[1]]))
 }

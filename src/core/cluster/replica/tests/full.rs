@@ -3,21 +3,21 @@
 use super::*;
 
 /// An endpoint's entry of about a kilobyte.
-fn long(owner: u8, which: u16, version: u64) -> Entry {
-    let Body::Endpoint(body) = endpoint(owner) else { panic!() };
+fn long(owner: u8, which: u16, version: u64) -> SignedEntry {
+    let EntryBody::Endpoint(body) = endpoint(owner) else { panic!() };
     let body = EndpointBody { aliases: vec!["a".repeat(50); 15], ..body };
-    identity(owner).sign_entry(endpoint_key(owner, which), Version(version), Some(Body::Endpoint(body)))
+    identity(owner).sign_entry(endpoint_key(owner, which), EntryVersion(version), Some(EntryBody::Endpoint(body)))
 }
 
 fn count(replica: &Replica, owner: u8) -> usize {
-    replica.entries().filter(|e| e.author == id(owner) && matches!(e.key, Key::Endpoint(..))).count()
+    replica.entries().filter(|e| e.author == id(owner) && matches!(e.key, EntryKey::Endpoint(..))).count()
 }
 
 /// Replicas of hosts 1 to `n`, with room for about a hundred more long entries.
 fn small(n: u8) -> Vec<Replica> {
     let mut replicas = cluster(n);
     for replica in &mut replicas {
-        replica.room.most = replica.room.used + 100 * room::cost(&long(1, 0, 1));
+        replica.budget.limit = replica.budget.used + 100 * budget::cost(&long(1, 0, 1));
     }
     replicas
 }
@@ -41,9 +41,9 @@ fn whoever_uses_most_gives_way() {
     (0..200).for_each(|n| write_endpoint(&mut replicas[0], n, true));
     assert_eq!(count(&replicas[0], 1), 200);
     // A deleted entry leaves a little room.
-    let deleted = (0..50).map(|n| identity(3).sign_entry(endpoint_key(3, n), Version(80), None));
+    let deleted = (0..50).map(|n| identity(3).sign_entry(endpoint_key(3, n), EntryVersion(80), None));
     replicas[0].accept(id(3), deleted.collect());
-    assert!(replicas[0].room.used <= replicas[0].room.most);
+    assert!(replicas[0].budget.used <= replicas[0].budget.limit);
 }
 
 /// Members that the attacker has made up count as the attacker.
@@ -59,7 +59,7 @@ fn made_up_members_take_no_room_from_others() {
     // Host 2 admits 100 members in a row, each by the one before, and each writes a little.
     for n in 100..200u8 {
         let by = if n == 100 { 2 } else { n - 1 };
-        let admission = identity(by).sign_entry(Key::Member(id(n)), Version(u64::from(n)), Some(admitted(n)));
+        let admission = identity(by).sign_entry(EntryKey::Member(id(n)), EntryVersion(u64::from(n)), Some(admitted(n)));
         let mut entries = vec![admission];
         entries.extend((0..3).map(|which| long(n, which, 300)));
         attacked.accept(id(2), entries);
@@ -70,19 +70,19 @@ fn made_up_members_take_no_room_from_others() {
     }
     assert_eq!(count(attacked, 3), 40);
     assert_eq!(refusals(attacked, 3, EntryRefusal::TooMuch), 0);
-    assert!(attacked.room.used <= attacked.room.most);
+    assert!(attacked.budget.used <= attacked.budget.limit);
 }
 
 /// A member cannot claim to have admitted another's members.
 #[test]
 fn the_first_admission_counts() {
     let mut replicas = cluster(3);
-    let first = replicas[0].entry(&Key::Member(id(2))).unwrap().clone();
+    let first = replicas[0].entry(&EntryKey::Member(id(2))).unwrap().clone();
     for version in [0, 1, 50] {
-        let claim = identity(3).sign_entry(Key::Member(id(2)), Version(version), Some(admitted(2)));
+        let claim = identity(3).sign_entry(EntryKey::Member(id(2)), EntryVersion(version), Some(admitted(2)));
         assert_eq!(replicas[0].accept(id(3), vec![claim]), 0);
     }
-    assert_eq!(replicas[0].entry(&Key::Member(id(2))), Some(&first));
+    assert_eq!(replicas[0].entry(&EntryKey::Member(id(2))), Some(&first));
 }
 
 #[test]
@@ -108,15 +108,15 @@ fn two_hosts_that_took_different_entries_agree_again() {
 fn those_who_say_little_pass_first() {
     let mut replicas = cluster(4);
     let (a, b) = pair(&mut replicas, 0, 1).unwrap();
-    b.room.most = b.room.used + 100 * room::cost(&long(1, 0, 1));
-    let Body::Endpoint(body) = endpoint(3) else { panic!() };
-    let body = Body::Endpoint(EndpointBody { aliases: vec!["a".repeat(63); 60], ..body });
-    let longest = |n| identity(3).sign_entry(endpoint_key(3, n), Version(50), Some(body.clone()));
+    b.budget.limit = b.budget.used + 100 * budget::cost(&long(1, 0, 1));
+    let EntryBody::Endpoint(body) = endpoint(3) else { panic!() };
+    let body = EntryBody::Endpoint(EndpointBody { aliases: vec!["a".repeat(63); 60], ..body });
+    let longest = |n| identity(3).sign_entry(endpoint_key(3, n), EntryVersion(50), Some(body.clone()));
     // The entries are more than a message has room for.
     a.accept(id(3), (0..300).map(longest).collect());
     a.accept(id(4), (0..40).map(|n| long(4, n, 50)).collect());
     let part = b.answer_digests(&digests(a), None);
-    let (Request::Exchange { entries, want }, _) = a.ask_exchange(None, &part).unwrap() else { panic!() };
+    let (RpcRequest::Exchange { entries, want }, _) = a.ask_exchange(None, &part).unwrap() else { panic!() };
     b.answer_exchange(id(1), entries, &want);
     assert_eq!(count(b, 4), 40);
 }
@@ -128,7 +128,7 @@ fn a_host_knows_after_a_restart_what_it_has_stored() {
     replicas[0].accept(id(2), (0..100).map(|n| long(2, n, 50)).collect());
     let stored = all(&replicas[0]);
     let mut again = Replica::new(identity(1));
-    again.room.most = 1;
+    again.budget.limit = 1;
     again.restore(stored.clone());
     assert_eq!(all(&again), stored);
 }
@@ -139,24 +139,24 @@ fn there_are_only_so_many_members() {
     let made_up = |n: usize, by: u8| {
         let mut id = [7; 32];
         id[..8].copy_from_slice(&n.to_be_bytes());
-        identity(by).sign_entry(Key::Member(NodeId(id)), Version(50), Some(admitted(9)))
+        identity(by).sign_entry(EntryKey::Member(NodeId(id)), EntryVersion(50), Some(admitted(9)))
     };
-    replicas[0].accept(id(2), (0..room::MOST_MEMBERS + 10).map(|n| made_up(n, 2)).collect());
-    assert_eq!(replicas[0].members().count(), room::MOST_MEMBERS);
+    replicas[0].accept(id(2), (0..budget::MAX_CLUSTER_MEMBERS + 10).map(|n| made_up(n, 2)).collect());
+    assert_eq!(replicas[0].members().count(), budget::MAX_CLUSTER_MEMBERS);
     assert_eq!(refusals(&replicas[0], 2, EntryRefusal::TooMuch), 12);
     replicas[0].accept(id(1), vec![super::members::decision(1, &[1, 2], &[2])]);
-    assert_eq!(replicas[0].members().count(), room::MOST_MEMBERS - 1);
+    assert_eq!(replicas[0].members().count(), budget::MAX_CLUSTER_MEMBERS - 1);
     assert_eq!(replicas[0].accept(id(1), vec![made_up(9999, 1)]), 1, "there is room again");
 }
 
 /// An attacker cannot write entries whose cost is less than twice their bytes on disk, and the room is 40 MB.
 #[test]
 fn a_captured_member_costs_a_bounded_number_of_bytes() {
-    assert_eq!(room::ROOM, 40 << 20);
-    let Body::Network(plain) = network(1, "n") else { panic!() };
+    assert_eq!(budget::MAX_REPLICA_BYTES, 40 << 20);
+    let EntryBody::Network(plain) = network(1, "n") else { panic!() };
     let of = |labels: usize, len: usize| {
         let labels = (0..labels).map(|i| (format!("{i:x}"), "x".repeat(len))).collect();
-        Some(Body::Network(NetworkBody { labels, ..plain.clone() }))
+        Some(EntryBody::Network(NetworkBody { labels, ..plain.clone() }))
     };
     // `measured` is the memory of one entry, estimated from the resident memory of a replica with many such
     // entries. The values are doubled for the tables' copy, which was not measured.
@@ -165,17 +165,17 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
         let mut replica = cluster(2).remove(0);
         let entry = |n: u8| {
             let body = body.clone().map(|body| match body {
-                Body::Network(network) => Body::Network(NetworkBody { id: Id([n; 32]), ..network }),
+                EntryBody::Network(network) => EntryBody::Network(NetworkBody { id: Id([n; 32]), ..network }),
                 other => other,
             });
-            identity(2).sign_entry(Key::Network(Id([n; 32])), Version(50), body)
+            identity(2).sign_entry(EntryKey::Network(Id([n; 32])), EntryVersion(50), body)
         };
-        assert!(room::cost(&entry(1)) >= measured, "{} of {measured}", room::cost(&entry(1)));
+        assert!(budget::cost(&entry(1)) >= measured, "{} of {measured}", budget::cost(&entry(1)));
         let before = replica.entries().count();
-        replica.room.most = replica.room.used + 20 * room::cost(&entry(1));
+        replica.budget.limit = replica.budget.used + 20 * budget::cost(&entry(1));
         replica.accept(id(2), (1..40).map(entry).collect());
         assert_eq!(replica.entries().count(), before + 20);
         let encoded: usize = replica.entries().map(crate::core::cluster::replica::rumours::encoded_len).sum();
-        assert!(2 * encoded <= replica.room.used + 2000, "{encoded} bytes on the disk");
+        assert!(2 * encoded <= replica.budget.used + 2000, "{encoded} bytes on the disk");
     }
 }

@@ -1,16 +1,16 @@
 //! Tables that are longer than one message.
 
 use super::*;
-use crate::core::cluster::entry::Signature;
-use crate::core::cluster::rpc::Summaries;
+use crate::core::cluster::entry::NodeSignature;
+use crate::core::cluster::rpc::SyncSummaries;
 
 #[test]
 fn a_large_sync_ends_when_all_is_equal_or_nothing_helps() {
     let mut replicas = cluster(2);
     for n in 0..900 {
         let aliases = vec!["a".repeat(63); 60];
-        let Body::Endpoint(body) = endpoint(1) else { panic!() };
-        let body = Body::Endpoint(EndpointBody { aliases, ..body });
+        let EntryBody::Endpoint(body) = endpoint(1) else { panic!() };
+        let body = EntryBody::Endpoint(EndpointBody { aliases, ..body });
         replicas[n as usize % 2].write(endpoint_key(1 + n as u8 % 2, n), Some(body));
     }
     let (a, b) = pair(&mut replicas, 0, 1).unwrap();
@@ -18,7 +18,7 @@ fn a_large_sync_ends_when_all_is_equal_or_nothing_helps() {
     assert!((2..6).contains(&rounds), "{rounds}");
     assert_eq!(digests(a), digests(b));
     let same = digests(a);
-    let nothing = Summaries { realms: Vec::new(), have: Vec::new(), end: None };
+    let nothing = SyncSummaries { realms: Vec::new(), have: Vec::new(), end: None };
     assert_eq!(b.answer_digests(&same, None), nothing);
 }
 
@@ -26,18 +26,19 @@ fn a_large_sync_ends_when_all_is_equal_or_nothing_helps() {
 #[test]
 fn a_network_of_a_hundred_thousand_endpoints_converges() {
     let mut replicas = cluster(8);
-    replicas.iter_mut().for_each(|replica| replica.room.most = usize::MAX);
+    replicas.iter_mut().for_each(|replica| replica.budget.limit = usize::MAX);
     // Both replicas have the unsigned entries, so these are never sent.
-    let unsigned = Entry { version: Version(9), ..identity(1).sign_entry(Key::Token, Version(0), None) };
+    let unsigned =
+        SignedEntry { version: EntryVersion(9), ..identity(1).sign_entry(EntryKey::Token, EntryVersion(0), None) };
     for n in 0..100_000u32 {
         let (owner, which) = (1 + (n % 8) as u8, (n / 8) as u16);
-        let mut signature = Signature { r: [owner; 32], s: [owner; 32] };
+        let mut signature = NodeSignature { r: [owner; 32], s: [owner; 32] };
         signature.r[..4].copy_from_slice(&n.to_be_bytes());
         let key = endpoint_key(owner, which);
         let body = Some(endpoint(owner));
         let entry = match n % 50 {
-            0 | 1 => identity(owner).sign_entry(key, Version(9), body),
-            _ => Entry { key, body, author: id(owner), signature, ..unsigned.clone() },
+            0 | 1 => identity(owner).sign_entry(key, EntryVersion(9), body),
+            _ => SignedEntry { key, body, author: id(owner), signature, ..unsigned.clone() },
         };
         match n % 50 {
             0 => replicas[0].insert(entry),
@@ -63,11 +64,11 @@ fn rumours_fit_their_datagram_and_end() {
     let mut long = vec!["a".repeat(60); 30];
     long[0] = "b".into();
     let body = match endpoint(1) {
-        Body::Endpoint(body) => Body::Endpoint(EndpointBody { aliases: long, ..body }),
+        EntryBody::Endpoint(body) => EntryBody::Endpoint(EndpointBody { aliases: long, ..body }),
         _ => panic!(),
     };
     replica.write(endpoint_key(1, 99), Some(body));
-    let mut told: BTreeMap<Key, usize> = BTreeMap::new();
+    let mut told: BTreeMap<EntryKey, usize> = BTreeMap::new();
     let mut rounds = 0;
     loop {
         let (packets, long) = replica.rumours(1200, 100, 3);
@@ -75,7 +76,7 @@ fn rumours_fit_their_datagram_and_end() {
             break;
         }
         rounds += 1;
-        let long: Vec<Key> = long.iter().map(|e| e.key).collect();
+        let long: Vec<EntryKey> = long.iter().map(|e| e.key).collect();
         assert_eq!(long, if rounds == 1 { vec![endpoint_key(1, 99)] } else { vec![] });
         let mut once = BTreeSet::new();
         for entries in packets {

@@ -3,14 +3,19 @@
 use super::*;
 
 /// A decision on which these voters agree: nodes are removed, and the same voters decide next.
-pub(super) fn decision(number: u64, voters: &[u8], removed: &[u8]) -> Entry {
+pub(super) fn decision(number: u64, voters: &[u8], removed: &[u8]) -> SignedEntry {
     let ids = |all: &[u8]| all.iter().map(|n| id(*n)).collect::<BTreeSet<NodeId>>();
     let ballot = Ballot { round: 1, by: id(1), nonce: 0 };
-    let change = Change { removed: ids(removed), reason: Reason::Command, successor: id(1), voters: ids(voters) };
+    let change = MembershipChange {
+        removed: ids(removed),
+        reason: RemovalReason::Command,
+        successor: id(1),
+        voters: ids(voters),
+    };
     let vote = |n: &u8| (id(*n), identity(*n).sign_vote(number, ballot, &change));
     let votes = voters.iter().map(vote).collect();
-    let body = Body::Decision(Decision { ballot, change, votes });
-    identity(voters[0]).sign_entry(Key::Decision(number), Version(9 + number), Some(body))
+    let body = EntryBody::Decision(QuorumDecision { ballot, change, votes });
+    identity(voters[0]).sign_entry(EntryKey::Decision(number), EntryVersion(9 + number), Some(body))
 }
 
 /// Three replicas. Host 3 has written something of each kind.
@@ -19,8 +24,8 @@ fn with_entries_of_the_third() -> Vec<Replica> {
     for (what, value) in [(3, Some(1)), (6, Some(1)), (0, Some(1))] {
         write(&mut replicas[2], 3, what, value);
     }
-    let vips = Body::Vips([IpAddr::from([10, 1, 0, 9])].into());
-    replicas[2].write(Key::Vips(id(3), Id([1; 32]), Id([5; 32])), Some(vips));
+    let vips = EntryBody::Vips([IpAddr::from([10, 1, 0, 9])].into());
+    replicas[2].write(EntryKey::Vips(id(3), Id([1; 32]), Id([5; 32])), Some(vips));
     let of_third = all(&replicas[2]);
     replicas[..2].iter_mut().for_each(|replica| {
         replica.accept(id(3), of_third.clone());
@@ -41,14 +46,14 @@ fn a_removal_is_for_good() {
     first.accept(id(2), vec![removal.clone()]);
     assert!(first.is_removed(&id(3)) && !first.is_member(&id(3)));
     assert_eq!((own(first), first.vips().count()), (1, 1));
-    assert!(first.get(&Key::Network(Id([1; 32]))).is_some());
+    assert!(first.get(&EntryKey::Network(Id([1; 32]))).is_some());
     assert_eq!(first.accept(id(2), of_third.clone()), 0, "does not come back");
     assert!(first.refused().is_empty(), "that is nobody's fault");
     sync(second, first);
     assert_eq!((own(second), digests(second)), (1, digests(first)));
 
-    first.write(Key::Service(Id([5; 32])), Some(Body::Service(super::services::service())));
-    first.write(Key::Service(Id([5; 32])), None);
+    first.write(EntryKey::Service(Id([5; 32])), Some(EntryBody::Service(super::services::service())));
+    first.write(EntryKey::Service(Id([5; 32])), None);
     assert_eq!(own(first), 0);
     sync(second, first);
     assert_eq!((own(second), digests(second)), (0, digests(first)));
@@ -63,11 +68,11 @@ fn a_removal_is_for_good() {
 #[test]
 fn more_than_half_of_the_voters_decide() {
     let mut replicas = cluster(4);
-    replicas[0].write(Key::Member(id(9)), Some(admitted(9)));
-    let vote = |number, entry: Entry, change: fn(&mut Decision)| {
-        let Some(Body::Decision(mut decision)) = entry.body else { unreachable!() };
+    replicas[0].write(EntryKey::Member(id(9)), Some(admitted(9)));
+    let vote = |number, entry: SignedEntry, change: fn(&mut QuorumDecision)| {
+        let Some(EntryBody::Decision(mut decision)) = entry.body else { unreachable!() };
         change(&mut decision);
-        identity(3).sign_entry(Key::Decision(number), Version(9), Some(Body::Decision(decision)))
+        identity(3).sign_entry(EntryKey::Decision(number), EntryVersion(9), Some(EntryBody::Decision(decision)))
     };
     for entry in [
         decision(1, &[1, 2], &[4]),
@@ -94,10 +99,10 @@ proptest! {
         order in Just((0..8).collect::<Vec<usize>>()).prop_shuffle(),
     ) {
         let mut replicas = with_entries_of_the_third();
-        let mut told: Vec<Entry> = all(&replicas[2]);
+        let mut told: Vec<SignedEntry> = all(&replicas[2]);
         told.retain(|e| e.author == id(3));
         told.push(decision(1, &[1, 2], &[3]));
-        told.push(identity(1).sign_entry(Key::Service(Id([5; 32])), Version(50), None));
+        told.push(identity(1).sign_entry(EntryKey::Service(Id([5; 32])), EntryVersion(50), None));
         replicas[0].accept(id(2), told.clone());
         let mut other = cluster(3).remove(1);
         for i in order {

@@ -7,34 +7,34 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 
-use super::super::entry::{EndpointBody, Member, Pools, Resource, Secret};
-use super::super::owned::{OwnedRanges, Range};
-use super::super::rpc::{MAX_MESSAGE, Request, Response};
-use super::super::voting::{Ballot, Change, Decision, Reason};
-use super::accept::LEAP;
-use super::write::OWN_TOMBSTONES;
+use super::super::entry::{ClusterSecret, DefaultPools, EndpointBody, IpamResource, MemberBody};
+use super::super::owned::{NumberRange, OwnedRanges};
+use super::super::rpc::{MAX_RPC_MESSAGE_LEN, RpcRequest, RpcResponse};
+use super::super::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
+use super::accept::MAX_VERSION_JUMP;
+use super::write::OWN_TOMBSTONE_THRESHOLD;
 use super::*;
 use crate::core::ipam::Pool;
 use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-fn identity(n: u8) -> Identity {
-    Identity::from_seed(&[n; 32])
+fn identity(n: u8) -> NodeIdentity {
+    NodeIdentity::from_seed(&[n; 32])
 }
 
 fn id(n: u8) -> NodeId {
     identity(n).id()
 }
 
-fn node(name: &str) -> Body {
-    Body::Node(Node {
+fn node(name: &str) -> EntryBody {
+    EntryBody::Node(NodeBody {
         name: name.into(),
         vtep: IpAddr::from([192, 0, 2, 1]),
         control: "192.0.2.1:7946".parse().unwrap(),
         mtu: 1500,
         program: "1".into(),
-        floor: Version(0),
+        floor: EntryVersion(0),
         exchange: [0; 32],
         start: 0,
         leaving: false,
@@ -44,13 +44,13 @@ fn node(name: &str) -> Body {
     })
 }
 
-fn admitted(n: u8) -> Body {
-    Body::Member(Member { exchange: identity(n).exchange_public() })
+fn admitted(n: u8) -> EntryBody {
+    EntryBody::Member(MemberBody { exchange: identity(n).exchange_public() })
 }
 
-fn network(n: u8, name: &str) -> Body {
+fn network(n: u8, name: &str) -> EntryBody {
     let net = format!("10.{n}.0.0/24").parse().unwrap();
-    Body::Network(NetworkBody {
+    EntryBody::Network(NetworkBody {
         id: Id([n; 32]),
         name: name.into(),
         created: "2024-05-01T00:00:00Z".into(),
@@ -64,8 +64,8 @@ fn network(n: u8, name: &str) -> Body {
     })
 }
 
-fn endpoint(host: u8) -> Body {
-    Body::Endpoint(EndpointBody {
+fn endpoint(host: u8) -> EntryBody {
+    EntryBody::Endpoint(EndpointBody {
         name: "c".into(),
         mac: Mac([2, 0, 0, 0, 0, host]),
         addresses: vec![IpAddr::from([10, 0, 0, host])],
@@ -78,17 +78,17 @@ fn endpoint(host: u8) -> Body {
     })
 }
 
-fn owned(first: u128) -> Body {
-    Body::OwnedRanges(OwnedRanges::whole(Range { first, last: first + 9 }))
+fn owned(first: u128) -> EntryBody {
+    EntryBody::OwnedRanges(OwnedRanges::whole(NumberRange { first, last: first + 9 }))
 }
 
-fn endpoint_key(n: u8, which: u16) -> Key {
+fn endpoint_key(n: u8, which: u16) -> EntryKey {
     let mut key = [0; 32];
     key[..2].copy_from_slice(&which.to_be_bytes());
-    Key::Endpoint(id(n), Id([1; 32]), Id(key))
+    EntryKey::Endpoint(id(n), Id([1; 32]), Id(key))
 }
 
-fn all(replica: &Replica) -> Vec<Entry> {
+fn all(replica: &Replica) -> Vec<SignedEntry> {
     replica.entries().cloned().collect()
 }
 
@@ -97,24 +97,25 @@ fn digests(replica: &Replica) -> Vec<(Realm, u64)> {
 }
 
 /// The first decision: hosts 1 to `n` vote.
-fn founding(n: u8) -> Body {
+fn founding(n: u8) -> EntryBody {
     let ballot = Ballot { round: 0, by: id(1), nonce: 0 };
     let voters = (1..=n.min(7)).map(id).collect();
-    let change = Change { removed: BTreeSet::new(), reason: Reason::Command, successor: id(1), voters };
-    Body::Decision(Decision { ballot, change, votes: BTreeMap::new() })
+    let change =
+        MembershipChange { removed: BTreeSet::new(), reason: RemovalReason::Command, successor: id(1), voters };
+    EntryBody::Decision(QuorumDecision { ballot, change, votes: BTreeMap::new() })
 }
 
 /// Replicas of hosts 1 to `n`, all members, that know each other.
 fn cluster(n: u8) -> Vec<Replica> {
     let mut replicas: Vec<Replica> = (1..=n).map(|i| Replica::new(identity(i))).collect();
     for i in 1..=n {
-        replicas[0].write(Key::Member(id(i)), Some(admitted(i)));
+        replicas[0].write(EntryKey::Member(id(i)), Some(admitted(i)));
     }
-    replicas[0].write(Key::Decision(0), Some(founding(n)));
+    replicas[0].write(EntryKey::Decision(0), Some(founding(n)));
     for i in 0..replicas.len() {
         let members = all(&replicas[0]);
         replicas[i].restore(members);
-        replicas[i].write(Key::Node(id(i as u8 + 1)), Some(node("n")));
+        replicas[i].write(EntryKey::Node(id(i as u8 + 1)), Some(node("n")));
         let told = all(&replicas[i]);
         replicas[0].accept(id(i as u8 + 1), told);
     }
@@ -130,19 +131,19 @@ fn sync(a: &mut Replica, b: &mut Replica) -> usize {
     let (me, to) = (a.me(), b.me());
     let (mut rounds, mut before, mut behind) = (0, 0, None);
     loop {
-        let question = a.ask_digests(behind);
-        let Request::Digests { realms, .. } = &question else { panic!() };
+        let query = a.ask_digests(behind);
+        let RpcRequest::Digests { realms, .. } = &query else { panic!() };
         let part = b.answer_digests(realms, behind);
-        fits(&question);
+        fits(&query);
         fits(&part);
-        let at = |key: Option<Key>| key.map(|key| (key.realm(), key));
+        let at = |key: Option<EntryKey>| key.map(|key| (key.realm(), key));
         assert!(part.end.is_none() || at(behind) < at(part.end), "it goes on");
-        if let Some((question, _)) = a.ask_exchange(behind, &part) {
-            fits(&question);
-            let Request::Exchange { entries, want } = question else { panic!() };
+        if let Some((query, _)) = a.ask_exchange(behind, &part) {
+            fits(&query);
+            let RpcRequest::Exchange { entries, want } = query else { panic!() };
             let answer = b.answer_exchange(me, entries, &want);
             fits(&answer);
-            let Response::Entries(entries) = answer else { panic!() };
+            let RpcResponse::Entries(entries) = answer else { panic!() };
             a.accept(to, entries);
             rounds += 1;
             assert!(rounds < 64, "no end");
@@ -159,7 +160,7 @@ fn sync(a: &mut Replica, b: &mut Replica) -> usize {
 
 fn fits<T: serde::Serialize>(message: &T) {
     let len = postcard::experimental::serialized_size(message).unwrap();
-    assert!(len < MAX_MESSAGE, "{len} bytes");
+    assert!(len < MAX_RPC_MESSAGE_LEN, "{len} bytes");
 }
 
 fn refusals(replica: &Replica, from: u8, refusal: EntryRefusal) -> u64 {
@@ -202,14 +203,15 @@ fn step() -> impl Strategy<Value = Step> {
 fn write(replica: &mut Replica, who: u8, what: u8, value: Option<u8>) {
     let some = value.unwrap_or(1);
     let (key, body) = match what {
-        0 => (Key::Network(Id([1; 32])), value.map(|v| network(1, &format!("n{v}")))),
-        1 => (Key::Token, Some(Body::Secret(Secret([some; 32])))),
-        2 => (Key::Secret(some.into()), value.map(|v| Body::Secret(Secret([v; 32])))),
-        3 => (Key::OwnedRanges(id(who), Resource::Pool(Id([1; 32]), 0)), value.map(|v| owned(v.into()))),
-        4 => (Key::Member(id(9)), Some(admitted(some))),
-        5 => {
-            (Key::Pools, Some(Body::Pools(Pools { pools: vec!["10.0.0.0/8".parse().unwrap()], length: 8 + some % 20 })))
-        }
+        0 => (EntryKey::Network(Id([1; 32])), value.map(|v| network(1, &format!("n{v}")))),
+        1 => (EntryKey::Token, Some(EntryBody::Secret(ClusterSecret([some; 32])))),
+        2 => (EntryKey::Secret(some.into()), value.map(|v| EntryBody::Secret(ClusterSecret([v; 32])))),
+        3 => (EntryKey::OwnedRanges(id(who), IpamResource::Pool(Id([1; 32]), 0)), value.map(|v| owned(v.into()))),
+        4 => (EntryKey::Member(id(9)), Some(admitted(some))),
+        5 => (
+            EntryKey::Pools,
+            Some(EntryBody::Pools(DefaultPools { pools: vec!["10.0.0.0/8".parse().unwrap()], length: 8 + some % 20 })),
+        ),
         _ => (endpoint_key(who, u16::from(some % 4)), value.map(endpoint)),
     };
     replica.write(key, body);
@@ -273,7 +275,7 @@ proptest! {
             write(first, 1, *what, *value);
         }
         // Some of the entries arrive, in another order.
-        let some: Vec<Entry> = all(first).into_iter().rev().skip(undo).collect();
+        let some: Vec<SignedEntry> = all(first).into_iter().rev().skip(undo).collect();
         second.accept(id(1), some);
         prop_assert_eq!(digests(first) == digests(second), all(first) == all(second));
         let realms: BTreeSet<Realm> = all(first).iter().map(|e| e.key.realm()).collect();
@@ -285,17 +287,17 @@ proptest! {
 fn every_body_can_be_read_back() {
     let me = identity(1);
     for (key, body) in [
-        (Key::Member(id(2)), admitted(2)),
-        (Key::Decision(1), founding(2)),
-        (Key::Network(Id([1; 32])), network(1, "web")),
-        (Key::Node(id(1)), node("n")),
+        (EntryKey::Member(id(2)), admitted(2)),
+        (EntryKey::Decision(1), founding(2)),
+        (EntryKey::Network(Id([1; 32])), network(1, "web")),
+        (EntryKey::Node(id(1)), node("n")),
         (endpoint_key(1, 3), endpoint(7)),
-        (Key::OwnedRanges(id(1), Resource::Ipv6), owned(u128::MAX - 9)),
+        (EntryKey::OwnedRanges(id(1), IpamResource::Ipv6), owned(u128::MAX - 9)),
     ] {
-        let entry = me.sign_entry(key, Version(7), Some(body));
+        let entry = me.sign_entry(key, EntryVersion(7), Some(body));
         assert_eq!(rules::shape(&entry), Ok(()));
         let bytes = postcard::to_allocvec(&entry).unwrap();
-        assert_eq!(postcard::from_bytes::<Entry>(&bytes).unwrap(), entry);
+        assert_eq!(postcard::from_bytes::<SignedEntry>(&bytes).unwrap(), entry);
     }
 }
 
@@ -305,17 +307,17 @@ fn only_its_owner_writes_what_it_owns() {
     write(&mut replicas[0], 1, 6, Some(1));
     let (victim, evil) = (endpoint_key(1, 1), identity(3));
     let before = replicas[1].entries().count();
-    for key in [victim, Key::Node(id(1)), Key::OwnedRanges(id(1), Resource::Vni)] {
+    for key in [victim, EntryKey::Node(id(1)), EntryKey::OwnedRanges(id(1), IpamResource::Vni)] {
         let body = match key {
-            Key::Node(_) => node("evil"),
-            Key::OwnedRanges(..) => owned(1),
+            EntryKey::Node(_) => node("evil"),
+            EntryKey::OwnedRanges(..) => owned(1),
             _ => endpoint(66),
         };
-        let own = evil.sign_entry(key, Version(100), Some(body));
-        let gone = Entry { body: None, ..own.clone() };
-        let claimed = Entry { author: id(1), ..own.clone() };
+        let own = evil.sign_entry(key, EntryVersion(100), Some(body));
+        let gone = SignedEntry { body: None, ..own.clone() };
+        let claimed = SignedEntry { author: id(1), ..own.clone() };
         let genuine = replicas[0].entry(&victim).unwrap().signature;
-        let copied = Entry { author: id(1), signature: genuine, ..own.clone() };
+        let copied = SignedEntry { author: id(1), signature: genuine, ..own.clone() };
         replicas[1].accept(id(3), vec![own, claimed, copied, gone]);
     }
     assert_eq!(replicas[1].entries().count(), before);
@@ -324,7 +326,7 @@ fn only_its_owner_writes_what_it_owns() {
     assert_eq!(refusals(&replicas[1], 3, EntryRefusal::Forged), 6);
     assert_eq!(replicas[1].refused().len(), 3, "nobody else is blamed");
     // The owner itself does not believe forged entries either.
-    let forged = Entry { author: id(1), ..evil.sign_entry(victim, Version(100), None) };
+    let forged = SignedEntry { author: id(1), ..evil.sign_entry(victim, EntryVersion(100), None) };
     replicas[0].accept(id(3), vec![forged]);
     assert!(replicas[0].get(&victim).is_some());
 }
@@ -333,14 +335,15 @@ fn only_its_owner_writes_what_it_owns() {
 fn versions_from_the_future_do_not_move_the_clock() {
     let mut replicas = cluster(2);
     let clock = replicas[0].clock;
-    for version in [clock + LEAP + 1, u64::MAX] {
-        let network = identity(2).sign_entry(Key::Network(Id([1; 32])), Version(version), Some(network(1, "web")));
+    for version in [clock + MAX_VERSION_JUMP + 1, u64::MAX] {
+        let network =
+            identity(2).sign_entry(EntryKey::Network(Id([1; 32])), EntryVersion(version), Some(network(1, "web")));
         assert_eq!(replicas[0].accept(id(2), vec![network]), 0);
     }
     assert_eq!(replicas[0].clock, clock);
     assert_eq!(refusals(&replicas[0], 2, EntryRefusal::Future), 2);
-    let edge = Version(clock + LEAP);
-    let network = identity(2).sign_entry(Key::Network(Id([1; 32])), edge, None);
+    let edge = EntryVersion(clock + MAX_VERSION_JUMP);
+    let network = identity(2).sign_entry(EntryKey::Network(Id([1; 32])), edge, None);
     assert_eq!(replicas[0].accept(id(2), vec![network]), 1);
 }
 
@@ -348,33 +351,33 @@ fn versions_from_the_future_do_not_move_the_clock() {
 fn what_no_entry_may_be_is_refused_and_counted() {
     let mut replicas = cluster(2);
     let evil = identity(2);
-    let sign = |key, body| evil.sign_entry(key, Version(50), body);
+    let sign = |key, body| evil.sign_entry(key, EntryVersion(50), body);
     let mut long = match network(1, "web") {
-        Body::Network(network) => network,
+        EntryBody::Network(network) => network,
         _ => panic!(),
     };
-    long.labels.insert("l".into(), "x".repeat(MAX_ENTRY));
+    long.labels.insert("l".into(), "x".repeat(MAX_ENTRY_LEN));
     let swapped = match network(2, "web") {
-        Body::Network(network) => Body::Network(NetworkBody { id: Id([1; 32]), ..network }),
+        EntryBody::Network(network) => EntryBody::Network(NetworkBody { id: Id([1; 32]), ..network }),
         _ => panic!(),
     };
     let control = match node("n\u{1b}[2J") {
-        Body::Node(node) => Body::Node(Node { floor: Version(9), ..node }),
+        EntryBody::Node(node) => EntryBody::Node(NodeBody { floor: EntryVersion(9), ..node }),
         _ => panic!(),
     };
     let floor = match node("n") {
-        Body::Node(node) => Body::Node(Node { floor: Version(50), ..node }),
+        EntryBody::Node(node) => EntryBody::Node(NodeBody { floor: EntryVersion(50), ..node }),
         _ => panic!(),
     };
     let entries = vec![
-        sign(Key::Network(Id([1; 32])), Some(Body::Network(long))),
-        sign(Key::Network(Id([2; 32])), Some(swapped)),
-        sign(Key::Network(Id([1; 32])), Some(endpoint(1))),
-        sign(Key::Node(id(2)), Some(control)),
-        sign(Key::Node(id(2)), Some(floor)),
-        sign(Key::Token, None),
-        sign(Key::Member(id(1)), None),
-        sign(Key::OwnedRanges(id(2), Resource::Vni), Some(owned(1 << 24))),
+        sign(EntryKey::Network(Id([1; 32])), Some(EntryBody::Network(long))),
+        sign(EntryKey::Network(Id([2; 32])), Some(swapped)),
+        sign(EntryKey::Network(Id([1; 32])), Some(endpoint(1))),
+        sign(EntryKey::Node(id(2)), Some(control)),
+        sign(EntryKey::Node(id(2)), Some(floor)),
+        sign(EntryKey::Token, None),
+        sign(EntryKey::Member(id(1)), None),
+        sign(EntryKey::OwnedRanges(id(2), IpamResource::Vni), Some(owned(1 << 24))),
     ];
     let before = all(&replicas[0]);
     assert_eq!(replicas[0].accept(id(2), entries), 0);
@@ -388,11 +391,11 @@ fn what_no_entry_may_be_is_refused_and_counted() {
 fn no_member_changes_whether_a_network_is_encrypted() {
     let (plain, sealed) = (Id::of_network([1; 32], false), Id::of_network([1; 32], true));
     let told = |id: &Id, options: &[&str], version| {
-        let Body::Network(network) = network(1, "web") else { panic!() };
+        let EntryBody::Network(network) = network(1, "web") else { panic!() };
         let options = options.iter().map(|value| ("encrypted".to_owned(), (*value).to_owned()));
         let body = NetworkBody { id: *id, options: options.collect(), ..network };
-        let key = Key::Network(*id);
-        identity(2).sign_entry(key, Version(version), Some(Body::Network(body)))
+        let key = EntryKey::Network(*id);
+        identity(2).sign_entry(key, EntryVersion(version), Some(EntryBody::Network(body)))
     };
     let mut replicas = cluster(2);
     let honest = vec![told(&plain, &["false"], 50), told(&sealed, &[""], 50)];
@@ -413,7 +416,7 @@ fn no_member_changes_whether_a_network_is_encrypted() {
     // Such entries are refused from the disk, too, and from the member that admits this host.
     let mut fresh = cluster(2).swap_remove(0);
     fresh.restore(lies);
-    assert_eq!(fresh.get(&Key::Network(sealed)), None);
+    assert_eq!(fresh.get(&EntryKey::Network(sealed)), None);
     let again = vec![told(&plain, &[], 51), told(&sealed, &["true"], 51)];
     assert_eq!(replicas[0].accept(id(2), again), 2, "the same in other words");
 }
@@ -422,8 +425,9 @@ fn no_member_changes_whether_a_network_is_encrypted() {
 fn two_entries_of_one_version_converge() {
     for order in [[0, 1], [1, 0]] {
         let mut replicas = cluster(3);
-        let two = ["a", "b"]
-            .map(|name| identity(3).sign_entry(Key::Network(Id([1; 32])), Version(40), Some(network(1, name))));
+        let two = ["a", "b"].map(|name| {
+            identity(3).sign_entry(EntryKey::Network(Id([1; 32])), EntryVersion(40), Some(network(1, name)))
+        });
         replicas[0].accept(id(3), vec![two[order[0]].clone()]);
         replicas[1].accept(id(3), vec![two[order[1]].clone()]);
         let (a, b) = pair(&mut replicas, 0, 1).unwrap();
@@ -438,18 +442,18 @@ fn two_entries_of_one_version_converge() {
 fn a_joiner_may_be_told_of_after_what_it_says() {
     let mut replicas = cluster(2);
     let mut third = Replica::new(identity(3));
-    third.write(Key::Node(id(3)), Some(node("third")));
+    third.write(EntryKey::Node(id(3)), Some(node("third")));
     let own = all(&third);
     assert_eq!(replicas[1].accept(id(1), own.clone()), 0);
     assert_eq!(refusals(&replicas[1], 1, EntryRefusal::Stranger), 1);
-    replicas[0].write(Key::Member(id(3)), Some(admitted(3)));
-    let admission = replicas[0].entry(&Key::Member(id(3))).unwrap().clone();
+    replicas[0].write(EntryKey::Member(id(3)), Some(admitted(3)));
+    let admission = replicas[0].entry(&EntryKey::Member(id(3))).unwrap().clone();
     // Host 3 admits a fourth, whose id sorts before or after its own.
     for fourth in [4, 5, 6, 7] {
         let mut replica = Replica::new(identity(2));
         replica.restore(all(&replicas[1]));
-        let chained = identity(3).sign_entry(Key::Member(id(fourth)), Version(30), Some(admitted(fourth)));
-        let name = identity(fourth).sign_entry(Key::Node(id(fourth)), Version(31), Some(node("x")));
+        let chained = identity(3).sign_entry(EntryKey::Member(id(fourth)), EntryVersion(30), Some(admitted(fourth)));
+        let name = identity(fourth).sign_entry(EntryKey::Node(id(fourth)), EntryVersion(31), Some(node("x")));
         let batch = vec![name, chained, own[0].clone(), admission.clone()];
         assert_eq!(replica.accept(id(1), batch), 4);
         assert!(replica.refused().is_empty());
@@ -466,7 +470,7 @@ fn what_was_deleted_long_ago_does_not_come_back() {
     let early = all(&replicas[0]);
     replicas[1].accept(id(1), early.clone());
     replicas[2].accept(id(1), early.clone());
-    for n in 0..3 * OWN_TOMBSTONES as u16 {
+    for n in 0..3 * OWN_TOMBSTONE_THRESHOLD as u16 {
         if n >= old {
             write_endpoint(&mut replicas[0], n, true);
         }
@@ -480,9 +484,9 @@ fn what_was_deleted_long_ago_does_not_come_back() {
             assert!(replicas[1].get(&endpoint_key(1, kept)).is_some(), "never hidden");
         }
     }
-    let own = |r: &Replica| r.entries().filter(|e| matches!(e.key, Key::Endpoint(..))).count();
-    assert!(own(&replicas[0]) <= 2 * OWN_TOMBSTONES + 1, "{}", own(&replicas[0]));
-    assert!(replicas[0].node(&id(1)).unwrap().floor > Version(0));
+    let own = |r: &Replica| r.entries().filter(|e| matches!(e.key, EntryKey::Endpoint(..))).count();
+    assert!(own(&replicas[0]) <= 2 * OWN_TOMBSTONE_THRESHOLD + 1, "{}", own(&replicas[0]));
+    assert!(replicas[0].node(&id(1)).unwrap().floor > EntryVersion(0));
     assert_eq!(all(&replicas[0]), all(&replicas[1]));
     assert_eq!(replicas[1].accept(id(3), early), 0, "old copies are nothing new");
 
@@ -509,7 +513,7 @@ fn a_host_with_nothing_left_still_forgets_its_tombstones() {
     for n in 0..1000 {
         write_endpoint(&mut replica, n, true);
         write_endpoint(&mut replica, n, false);
-        assert!(replica.entries().count() <= OWN_TOMBSTONES + 3);
+        assert!(replica.entries().count() <= OWN_TOMBSTONE_THRESHOLD + 3);
     }
 }
 
@@ -520,34 +524,34 @@ fn a_host_takes_back_what_it_wrote_before_it_lost_its_state() {
     let (first, second) = pair(&mut replicas, 0, 1).unwrap();
     sync(first, second);
     let mut again = Replica::new(identity(1));
-    let first_of_all = |e: &Entry| matches!(e.key, Key::Member(_) | Key::Decision(_));
+    let first_of_all = |e: &SignedEntry| matches!(e.key, EntryKey::Member(_) | EntryKey::Decision(_));
     again.restore(all(second).into_iter().filter(first_of_all));
     sync(&mut again, second);
     assert_eq!(all(&again), all(first));
     again.write(endpoint_key(1, 1), None);
-    assert!(again.entry(&endpoint_key(1, 1)).unwrap().version > Version(first.clock));
+    assert!(again.entry(&endpoint_key(1, 1)).unwrap().version > EntryVersion(first.clock));
 }
 
 /// A member that could replace another's key could impersonate that member on TCP connections.
 #[test]
 fn nobody_can_give_a_member_another_key() {
     let mut replica = Replica::new(identity(1));
-    let own = Node {
+    let own = NodeBody {
         exchange: [2; 32],
         ..match node("b") {
-            Body::Node(node) => node,
+            EntryBody::Node(node) => node,
             _ => unreachable!("it is one"),
         }
     };
     let (second, third) = (identity(2), identity(3));
     replica.restore([
-        identity(1).sign_entry(Key::Member(id(1)), Version(1), Some(admitted(1))),
-        identity(1).sign_entry(Key::Member(id(2)), Version(2), Some(admitted(2))),
-        identity(1).sign_entry(Key::Member(id(3)), Version(3), Some(admitted(3))),
-        second.sign_entry(Key::Node(id(2)), Version(4), Some(Body::Node(own))),
+        identity(1).sign_entry(EntryKey::Member(id(1)), EntryVersion(1), Some(admitted(1))),
+        identity(1).sign_entry(EntryKey::Member(id(2)), EntryVersion(2), Some(admitted(2))),
+        identity(1).sign_entry(EntryKey::Member(id(3)), EntryVersion(3), Some(admitted(3))),
+        second.sign_entry(EntryKey::Node(id(2)), EntryVersion(4), Some(EntryBody::Node(own))),
     ]);
-    let posing = Body::Member(Member { exchange: third.exchange_public() });
-    replica.accept(id(3), vec![third.sign_entry(Key::Member(id(2)), Version(9), Some(posing))]);
+    let posing = EntryBody::Member(MemberBody { exchange: third.exchange_public() });
+    replica.accept(id(3), vec![third.sign_entry(EntryKey::Member(id(2)), EntryVersion(9), Some(posing))]);
     let key = replica.exchange_of(&id(2));
     assert_eq!(key, Some([2; 32]));
 }

@@ -1,6 +1,6 @@
 //! The services that members may write.
 
-use super::super::rules::{MAX_ENTRY, shape};
+use super::super::rules::{MAX_ENTRY_LEN, shape};
 use super::*;
 use crate::core::tables::{Bind, Health, Probe, Protocol, PublishMode, Published, ServiceBody};
 
@@ -29,13 +29,13 @@ pub(super) fn service() -> ServiceBody {
 /// A change that makes a service invalid.
 type Change = Box<dyn FnOnce(&mut ServiceBody)>;
 
-const KEY: Key = Key::Service(Id([9; 32]));
+const KEY: EntryKey = EntryKey::Service(Id([9; 32]));
 
 /// Sends a service from host 2 to host 1. Returns whether host 1 takes the service, and how many entries it
 /// has refused.
 fn told(service: ServiceBody) -> (bool, u64) {
     let mut replicas = cluster(2);
-    let entry = identity(2).sign_entry(KEY, Version(50), Some(Body::Service(service)));
+    let entry = identity(2).sign_entry(KEY, EntryVersion(50), Some(EntryBody::Service(service)));
     replicas[0].accept(id(2), vec![entry]);
     (replicas[0].get(&KEY).is_some(), refusals(&replicas[0], 2, EntryRefusal::Malformed))
 }
@@ -86,7 +86,7 @@ fn services_that_no_host_would_write_are_refused() {
         assert_eq!(told(service), (false, 1), "change {i}");
     }
     let mut replicas = cluster(2);
-    let entry = identity(2).sign_entry(KEY, Version(50), Some(network(9, "shop")));
+    let entry = identity(2).sign_entry(KEY, EntryVersion(50), Some(network(9, "shop")));
     replicas[0].accept(id(2), vec![entry]);
     assert!(replicas[0].get(&KEY).is_none(), "a network under a service's key");
 }
@@ -113,18 +113,19 @@ fn the_largest_service_fits_an_entry() {
         retries: u8::MAX,
     });
     large.check().unwrap();
-    let entry = |s: &ServiceBody| identity(2).sign_entry(KEY, Version(u64::MAX), Some(Body::Service(s.clone())));
+    let entry =
+        |s: &ServiceBody| identity(2).sign_entry(KEY, EntryVersion(u64::MAX), Some(EntryBody::Service(s.clone())));
     assert_eq!(shape(&entry(&large)), Ok(()));
     let len = postcard::to_allocvec(&entry(&large)).unwrap().len();
-    assert!((MAX_ENTRY / 2..MAX_ENTRY).contains(&len), "{len}");
+    assert!((MAX_ENTRY_LEN / 2..MAX_ENTRY_LEN).contains(&len), "{len}");
     large.weights.insert(Id([99; 32]), 1);
     large.check().unwrap_err();
 }
 
 #[test]
 fn deletion_beats_a_later_change_in_whatever_order() {
-    let deleted = identity(1).sign_entry(KEY, Version(50), None);
-    let changed = identity(2).sign_entry(KEY, Version(99), Some(Body::Service(service())));
+    let deleted = identity(1).sign_entry(KEY, EntryVersion(50), None);
+    let changed = identity(2).sign_entry(KEY, EntryVersion(99), Some(EntryBody::Service(service())));
     for order in [[&deleted, &changed], [&changed, &deleted]] {
         let mut replicas = cluster(2);
         for entry in order {
@@ -141,6 +142,6 @@ fn deletion_beats_a_later_change_in_whatever_order() {
         sync(a, b);
         assert_eq!([a.entry(&KEY), b.entry(&KEY)], [Some(&deleted); 2]);
     }
-    let again = identity(2).sign_entry(KEY, Version(60), None);
+    let again = identity(2).sign_entry(KEY, EntryVersion(60), None);
     assert!(again.beats(&deleted) && !deleted.beats(&again), "of two deletions the later one");
 }

@@ -4,20 +4,20 @@ use proptest::prelude::*;
 
 use super::super::ring::KeyRing;
 use super::super::testing::assert_hidden;
-use super::{DatagramRefusal, OVERHEAD, Opener, Sealer};
-use crate::core::cluster::entry::{NodeId, Secret};
+use super::{DatagramRefusal, ENVELOPE_OVERHEAD, EnvelopeOpener, EnvelopeSealer};
+use crate::core::cluster::entry::{ClusterSecret, NodeId};
 
 const NODE: NodeId = NodeId([1; 32]);
 
 fn ring() -> KeyRing {
-    KeyRing::new(7, Secret([42; 32]))
+    KeyRing::new(7, ClusterSecret([42; 32]))
 }
 
-fn sealer() -> Sealer {
-    Sealer::new(NODE, [5; 16])
+fn sealer() -> EnvelopeSealer {
+    EnvelopeSealer::new(NODE, [5; 16])
 }
 
-fn open(opener: &mut Opener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>, DatagramRefusal> {
+fn open(opener: &mut EnvelopeOpener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>, DatagramRefusal> {
     let mut datagram = datagram.to_vec();
     let (sender, number, plaintext) = opener.open(ring, &mut datagram)?;
     assert!(ring.keys.contains_key(&number));
@@ -27,7 +27,7 @@ fn open(opener: &mut Opener, ring: &KeyRing, datagram: &[u8]) -> Result<Vec<u8>,
 
 #[test]
 fn once_and_not_again_in_any_order() {
-    let (mut sealer, mut opener) = (sealer(), Opener::default());
+    let (mut sealer, mut opener) = (sealer(), EnvelopeOpener::default());
     let mut sent: Vec<_> = (0..1_000u32).map(|n| (n, sealer.seal(&ring(), &n.to_be_bytes()).unwrap())).collect();
     sent.sort_by_key(|(n, _)| n.wrapping_mul(2_654_435_761));
     for (n, datagram) in &sent {
@@ -53,7 +53,7 @@ fn no_nonce_twice_and_none_after_the_last() {
 #[test]
 fn a_machine_that_runs_twice_repeats_no_nonce() {
     let mut copies = [sealer(), sealer()];
-    let mut opener = Opener::default();
+    let mut opener = EnvelopeOpener::default();
     let mut nonces = BTreeSet::new();
     for second in 1..100u64 {
         for (copy, random) in copies.iter_mut().zip([0x9e37_79b9_7f4a_7c15, 0xc2b2_ae3d_27d4_eb4f]) {
@@ -72,12 +72,12 @@ fn a_machine_that_runs_twice_repeats_no_nonce() {
 fn a_rotation_loses_nothing() {
     // The two hosts are always one step of the rotation apart.
     let mut rings = [ring(), ring()];
-    let (mut sealer, mut opener) = (sealer(), Opener::default());
+    let (mut sealer, mut opener) = (sealer(), EnvelopeOpener::default());
     for number in 8..40 {
         let late = sealer.seal(&rings[0], b"late").unwrap();
         for (step, host) in [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0), (2, 1)] {
             match step {
-                0 => drop(rings[host].keys.insert(number, Secret([number as u8; 32]))),
+                0 => drop(rings[host].keys.insert(number, ClusterSecret([number as u8; 32]))),
                 1 => rings[host].primary = number,
                 _ => rings[host].keys.retain(|n, _| *n >= number - 1),
             }
@@ -93,24 +93,24 @@ fn a_rotation_loses_nothing() {
 #[test]
 fn only_keys_of_the_ring_open_datagrams() {
     let with = |numbers: std::ops::Range<u32>, primary| KeyRing {
-        keys: numbers.map(|n| (n, Secret([n as u8; 32]))).collect(),
+        keys: numbers.map(|n| (n, ClusterSecret([n as u8; 32]))).collect(),
         primary,
     };
     let seal = |number| sealer().seal(&with(9..11, number), b"ahead").unwrap();
-    assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(9)).unwrap(), b"ahead");
-    assert_eq!(open(&mut Opener::default(), &with(5..10, 7), &seal(10)), Err(DatagramRefusal::UnknownKey));
+    assert_eq!(open(&mut EnvelopeOpener::default(), &with(5..10, 7), &seal(9)).unwrap(), b"ahead");
+    assert_eq!(open(&mut EnvelopeOpener::default(), &with(5..10, 7), &seal(10)), Err(DatagramRefusal::UnknownKey));
 }
 
 #[test]
 fn another_clusters_ring_opens_nothing() {
-    let other = KeyRing::new(7, Secret([43; 32]));
+    let other = KeyRing::new(7, ClusterSecret([43; 32]));
     let datagram = sealer().seal(&ring(), b"ours").unwrap();
-    assert_eq!(open(&mut Opener::default(), &other, &datagram), Err(DatagramRefusal::Forged));
+    assert_eq!(open(&mut EnvelopeOpener::default(), &other, &datagram), Err(DatagramRefusal::Forged));
 }
 
 #[test]
 fn a_refused_datagram_leaves_no_trace() {
-    let (mut opener, mut forged) = (Opener::default(), sealer().seal(&ring(), b"text").unwrap());
+    let (mut opener, mut forged) = (EnvelopeOpener::default(), sealer().seal(&ring(), b"text").unwrap());
     *forged.last_mut().unwrap() ^= 1;
     let before = forged.clone();
     assert_eq!(opener.open(&ring(), &mut forged), Err(DatagramRefusal::Forged));
@@ -123,7 +123,7 @@ fn a_refused_datagram_leaves_no_trace() {
 #[test]
 fn debug_hides_the_keys() {
     let secret: [u8; 32] = std::array::from_fn(|n| 200 - n as u8);
-    let ring = KeyRing::new(7, Secret(secret));
+    let ring = KeyRing::new(7, ClusterSecret(secret));
     assert_hidden(&format!("{ring:?} {ring:#?}"), &secret);
     assert!(format!("{ring:?}").contains('7'));
 }
@@ -132,8 +132,8 @@ proptest! {
     #[test]
     fn sealed_and_opened(plaintext in prop::collection::vec(any::<u8>(), 0..1_400)) {
         let datagram = sealer().seal(&ring(), &plaintext).unwrap();
-        prop_assert_eq!(datagram.len(), plaintext.len() + OVERHEAD);
-        prop_assert_eq!(open(&mut Opener::default(), &ring(), &datagram).unwrap(), plaintext);
+        prop_assert_eq!(datagram.len(), plaintext.len() + ENVELOPE_OVERHEAD);
+        prop_assert_eq!(open(&mut EnvelopeOpener::default(), &ring(), &datagram).unwrap(), plaintext);
     }
 
     #[test]
@@ -143,16 +143,16 @@ proptest! {
     ) {
         let mut datagram = sealer().seal(&ring(), &plaintext).unwrap();
         let at = at.index(datagram.len());
-        prop_assert!(open(&mut Opener::default(), &ring(), &datagram[..at]).is_err());
+        prop_assert!(open(&mut EnvelopeOpener::default(), &ring(), &datagram[..at]).is_err());
         datagram[at] ^= 1 << bit;
-        prop_assert!(open(&mut Opener::default(), &ring(), &datagram).is_err());
+        prop_assert!(open(&mut EnvelopeOpener::default(), &ring(), &datagram).is_err());
         datagram[at] ^= 1 << bit;
         datagram.push(0);
-        prop_assert!(open(&mut Opener::default(), &ring(), &datagram).is_err());
+        prop_assert!(open(&mut EnvelopeOpener::default(), &ring(), &datagram).is_err());
     }
 
     #[test]
     fn strangers_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        prop_assert!(open(&mut Opener::default(), &ring(), &bytes).is_err());
+        prop_assert!(open(&mut EnvelopeOpener::default(), &ring(), &bytes).is_err());
     }
 }

@@ -4,17 +4,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use proptest::prelude::*;
 
 use super::super::testing::{assert_hidden, identity};
-use super::{Identity, verify};
+use super::{NodeIdentity, verify};
 use crate::core::cluster::entry::{
-    Body, EndpointBody, Entry, Key, Member, Node, NodeId, Resource, Secret, Signature, Version,
+    ClusterSecret, EndpointBody, EntryBody, EntryKey, EntryVersion, IpamResource, MemberBody, NodeBody, NodeId,
+    NodeSignature, SignedEntry,
 };
 use crate::core::cluster::owned::OwnedRanges;
-use crate::core::cluster::voting::{Ballot, Change, Decision, Reason, Record};
+use crate::core::cluster::voting::{AcceptorState, Ballot, MembershipChange, QuorumDecision, RemovalReason};
 use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-fn entries() -> Vec<Entry> {
+fn entries() -> Vec<SignedEntry> {
     let me = identity(1);
     let id = me.id();
     let network = NetworkBody {
@@ -31,20 +32,24 @@ fn entries() -> Vec<Entry> {
     };
     let ballot = Ballot { round: 1, by: id, nonce: 0 };
     let voters = BTreeSet::from([id]);
-    let change = Change { removed: [NodeId([9; 32])].into(), reason: Reason::Command, successor: id, voters };
+    let change =
+        MembershipChange { removed: [NodeId([9; 32])].into(), reason: RemovalReason::Command, successor: id, voters };
     let votes = [(id, me.sign_vote(1, ballot, &change))].into();
-    let node = Node {
+    let node = NodeBody {
         name: "a".into(),
         vtep: Ipv4Addr::LOCALHOST.into(),
         control: "[::1]:7946".parse().unwrap(),
         mtu: 1_500,
         program: "0.1.0".into(),
-        floor: Version(3),
+        floor: EntryVersion(3),
         exchange: [0; 32],
         start: 5,
         leaving: false,
         settled: 4,
-        vote: Some(Box::new(Record { accepted: Some((ballot, change.clone())), ..Record::new(5, ballot) })),
+        vote: Some(Box::new(AcceptorState {
+            accepted: Some((ballot, change.clone())),
+            ..AcceptorState::new(5, ballot)
+        })),
         vouches: [id].into(),
     };
     let endpoint = EndpointBody {
@@ -58,19 +63,19 @@ fn entries() -> Vec<Entry> {
         published: Vec::new(),
         created: "2024-05-01T00:00:00Z".into(),
     };
-    let admitted = Member { exchange: me.exchange_public() };
+    let admitted = MemberBody { exchange: me.exchange_public() };
     vec![
-        (Key::Member(id), Some(Body::Member(admitted))),
-        (Key::Decision(1), Some(Body::Decision(Decision { ballot, change, votes }))),
-        (Key::Secret(7), Some(Body::Secret(Secret([5; 32])))),
-        (Key::Node(id), Some(Body::Node(node))),
-        (Key::Network(Id([4; 32])), Some(Body::Network(network))),
-        (Key::OwnedRanges(id, Resource::Ipv6), Some(Body::OwnedRanges(OwnedRanges::default()))),
-        (Key::Endpoint(id, Id([4; 32]), Id([6; 32])), Some(Body::Endpoint(endpoint))),
-        (Key::Endpoint(id, Id([4; 32]), Id([7; 32])), None),
+        (EntryKey::Member(id), Some(EntryBody::Member(admitted))),
+        (EntryKey::Decision(1), Some(EntryBody::Decision(QuorumDecision { ballot, change, votes }))),
+        (EntryKey::Secret(7), Some(EntryBody::Secret(ClusterSecret([5; 32])))),
+        (EntryKey::Node(id), Some(EntryBody::Node(node))),
+        (EntryKey::Network(Id([4; 32])), Some(EntryBody::Network(network))),
+        (EntryKey::OwnedRanges(id, IpamResource::Ipv6), Some(EntryBody::OwnedRanges(OwnedRanges::default()))),
+        (EntryKey::Endpoint(id, Id([4; 32]), Id([6; 32])), Some(EntryBody::Endpoint(endpoint))),
+        (EntryKey::Endpoint(id, Id([4; 32]), Id([7; 32])), None),
     ]
     .into_iter()
-    .map(|(key, body)| me.sign_entry(key, Version(12), body))
+    .map(|(key, body)| me.sign_entry(key, EntryVersion(12), body))
     .collect()
 }
 
@@ -78,7 +83,7 @@ fn entries() -> Vec<Entry> {
 fn every_kind_of_entry_survives_the_wire_and_verifies() {
     for entry in entries() {
         let bytes = postcard::to_stdvec(&entry).unwrap();
-        let read: Entry = postcard::from_bytes(&bytes).unwrap();
+        let read: SignedEntry = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(read, entry);
         assert!(verify(&read), "{:?}", read.key);
     }
@@ -88,11 +93,11 @@ fn every_kind_of_entry_survives_the_wire_and_verifies() {
 fn nothing_in_an_entry_can_be_changed() {
     let entry = entries().remove(0);
     let other = entries().remove(1);
-    assert!(!verify(&Entry { key: other.key, ..entry.clone() }));
-    assert!(!verify(&Entry { body: other.body, ..entry.clone() }));
-    assert!(!verify(&Entry { body: None, ..entry.clone() }));
-    assert!(!verify(&Entry { version: Version(13), ..entry.clone() }));
-    assert!(!verify(&Entry { author: identity(2).id(), ..entry.clone() }));
+    assert!(!verify(&SignedEntry { key: other.key, ..entry.clone() }));
+    assert!(!verify(&SignedEntry { body: other.body, ..entry.clone() }));
+    assert!(!verify(&SignedEntry { body: None, ..entry.clone() }));
+    assert!(!verify(&SignedEntry { version: EntryVersion(13), ..entry.clone() }));
+    assert!(!verify(&SignedEntry { author: identity(2).id(), ..entry.clone() }));
 }
 
 #[test]
@@ -100,9 +105,9 @@ fn an_author_of_small_order_signs_nothing() {
     // With a lax check, the neutral point has signed everything: R = the neutral point, and S = 0.
     let mut neutral = [0; 32];
     neutral[0] = 1;
-    let signature = Signature { r: neutral, s: [0; 32] };
+    let signature = NodeSignature { r: neutral, s: [0; 32] };
     let entry = entries().remove(0);
-    assert!(!verify(&Entry { author: NodeId(neutral), signature, ..entry }));
+    assert!(!verify(&SignedEntry { author: NodeId(neutral), signature, ..entry }));
 }
 
 #[test]
@@ -117,12 +122,12 @@ fn a_seed_makes_one_identity_and_its_keys_differ() {
 #[test]
 fn debug_hides_the_keys() {
     let seed: [u8; 32] = std::array::from_fn(|n| 200 - n as u8);
-    let identity = Identity::from_seed(&seed);
+    let identity = NodeIdentity::from_seed(&seed);
     let printed = format!("{identity:?} {identity:#?}");
     assert_hidden(&printed, &seed);
     assert_hidden(&printed, identity.signing.as_bytes());
     assert_hidden(&printed, identity.exchange().as_bytes());
-    assert_eq!(format!("{:?}", Secret(seed)), "Secret(..)");
+    assert_eq!(format!("{:?}", ClusterSecret(seed)), "Secret(..)");
 }
 
 proptest! {
@@ -133,7 +138,7 @@ proptest! {
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         // Some changed bytes do not decode, and some decode to the same entry, which is no forgery.
-        if let Ok(read) = postcard::from_bytes::<Entry>(&bytes) && read != entry {
+        if let Ok(read) = postcard::from_bytes::<SignedEntry>(&bytes) && read != entry {
             prop_assert!(!verify(&read));
         }
     }

@@ -1,8 +1,8 @@
 use proptest::prelude::*;
 
 use super::super::testing::{TAG, assert_hidden, identity, joining, members, shake, token};
-use super::super::token::{Tag, Token};
-use super::{Handshake, Kind, NoiseError, opening};
+use super::super::token::{ClusterTag, JoinToken};
+use super::{HandshakeKind, NoiseError, RpcHandshake, opening};
 
 #[test]
 fn both_ends_learn_who_the_other_is() {
@@ -47,7 +47,7 @@ fn lengths_are_as_announced() {
 }
 
 /// The responder refuses the first message and has no answer.
-fn assert_silent(mut a: Handshake, mut b: Handshake) {
+fn assert_silent(mut a: RpcHandshake, mut b: RpcHandshake) {
     assert_eq!(b.read(&a.write().unwrap()), Err(NoiseError::Forged));
     assert_eq!(b.write(), Err(NoiseError::Protocol));
     assert!(!b.is_finished());
@@ -56,15 +56,15 @@ fn assert_silent(mut a: Handshake, mut b: Handshake) {
 
 #[test]
 fn a_stranger_gets_no_answer() {
-    let wrong = Handshake::initiate_join(&identity(1), &token(8), &[11; 32]);
+    let wrong = RpcHandshake::initiate_join(&identity(1), &token(8), &[11; 32]);
     assert_silent(wrong, joining().1);
-    let elsewhere = Token::new([7; 32], Tag(*b"mesh2"));
-    assert_silent(Handshake::initiate_join(&identity(1), &elsewhere, &[11; 32]), joining().1);
+    let elsewhere = JoinToken::new([7; 32], ClusterTag(*b"mesh2"));
+    assert_silent(RpcHandshake::initiate_join(&identity(1), &elsewhere, &[11; 32]), joining().1);
     // The initiator takes the responder for another member.
     let third = identity(3).exchange_public();
-    assert_silent(Handshake::initiate_member(&identity(1), &third, TAG, &[11; 32]), members().1);
+    assert_silent(RpcHandshake::initiate_member(&identity(1), &third, TAG, &[11; 32]), members().1);
     let peer = identity(2).exchange_public();
-    let elsewhere = Handshake::initiate_member(&identity(1), &peer, Tag(*b"mesh2"), &[11; 32]);
+    let elsewhere = RpcHandshake::initiate_member(&identity(1), &peer, ClusterTag(*b"mesh2"), &[11; 32]);
     assert_silent(elsewhere, members().1);
 }
 
@@ -74,8 +74,8 @@ fn an_impostor_cannot_answer() {
     let (mut a, _) = members();
     a.write().unwrap();
     let peer = identity(3).exchange_public();
-    let mut to_impostor = Handshake::initiate_member(&identity(1), &peer, TAG, &[13; 32]);
-    let mut impostor = Handshake::respond_member(&identity(3), TAG, &[14; 32]);
+    let mut to_impostor = RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[13; 32]);
+    let mut impostor = RpcHandshake::respond_member(&identity(3), TAG, &[14; 32]);
     impostor.read(&to_impostor.write().unwrap()).unwrap();
     assert_eq!(a.read(&impostor.write().unwrap()), Err(NoiseError::Forged));
     assert!(!a.is_finished());
@@ -83,7 +83,7 @@ fn an_impostor_cannot_answer() {
 
 #[test]
 fn a_peer_of_small_order_is_refused() {
-    let mut a = Handshake::initiate_member(&identity(1), &[0; 32], TAG, &[11; 32]);
+    let mut a = RpcHandshake::initiate_member(&identity(1), &[0; 32], TAG, &[11; 32]);
     assert_eq!(a.write(), Err(NoiseError::Forged));
     let (mut a, mut b) = joining();
     b.read(&a.write().unwrap()).unwrap();
@@ -109,15 +109,15 @@ fn messages_out_of_order_are_refused() {
 #[test]
 fn other_seeds_other_bytes() {
     let peer = identity(2).exchange_public();
-    let first = |seed| Handshake::initiate_member(&identity(1), &peer, TAG, &[seed; 32]).write().unwrap();
+    let first = |seed| RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[seed; 32]).write().unwrap();
     assert_eq!(first(1), first(1));
     assert_ne!(first(1)[..32], first(2)[..32]);
 }
 
 #[test]
 fn the_first_byte_says_the_kind() {
-    assert_eq!(opening(1), Some(Kind::Member));
-    assert_eq!(opening(2), Some(Kind::Join));
+    assert_eq!(opening(1), Some(HandshakeKind::Member));
+    assert_eq!(opening(2), Some(HandshakeKind::Join));
     assert!((0..=255).filter(|byte| ![1, 2].contains(byte)).all(|byte| opening(byte).is_none()));
 }
 
@@ -164,8 +164,8 @@ proptest! {
     #[test]
     fn no_two_keys_agree(a in 1u8..9, b in 1u8..9) {
         let pair = (
-            Handshake::initiate_join(&identity(1), &token(a), &[11; 32]),
-            Handshake::respond_join(&identity(2), &token(b), &[12; 32]),
+            RpcHandshake::initiate_join(&identity(1), &token(a), &[11; 32]),
+            RpcHandshake::respond_join(&identity(2), &token(b), &[12; 32]),
         );
         prop_assert_eq!(shake(pair).is_ok(), a == b);
     }

@@ -119,7 +119,7 @@ fn end(vector: &Vector, which: usize) -> HandshakeState {
     let (prologue, psk, ephemeral) = (hex(PROLOGUE), key(PSK), hex(EPHEMERALS[which]));
     let own = hex(vector.statics[which]);
     let peer = vector.pattern.contains("_IK").then(|| public(vector.statics[1]));
-    let resolver = Box::new(Resolver::new(&[0; 32]));
+    let resolver = Box::new(NoiseResolver::new(&[0; 32]));
     let mut builder = Builder::with_resolver(vector.pattern.parse().unwrap(), resolver)
         .prologue(&prologue)
         .unwrap()
@@ -179,7 +179,7 @@ fn x25519() {
 /// RFC 8439, appendix A.5.
 #[test]
 fn chacha20_poly1305() {
-    let mut cipher = ChaChaPoly::new(&[0; KEY]);
+    let mut cipher = ChaChaPoly::new(&[0; NOISE_KEY_LEN]);
     cipher.set(&key("1c9240a5eb55d38af333888604f6b5f0473917c1402b80099dca5cbc207075c0"));
     let header = hex("f33388860000000000004e91");
     let sealed = hex(SEALED);

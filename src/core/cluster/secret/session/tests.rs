@@ -2,10 +2,10 @@ use proptest::prelude::*;
 
 use super::super::noise::NoiseError;
 use super::super::testing::{assert_hidden, members, shake};
-use super::{Frames, Session};
-use crate::core::cluster::rpc::MAX_MESSAGE;
+use super::{NoiseFrameReader, RpcSession};
+use crate::core::cluster::rpc::MAX_RPC_MESSAGE_LEN;
 
-fn pair() -> (Session, Session) {
+fn pair() -> (RpcSession, RpcSession) {
     shake(members()).unwrap()
 }
 
@@ -15,7 +15,7 @@ const FULL: usize = 65_535 - 17;
 #[test]
 fn messages_of_all_sizes() {
     let (mut a, mut b) = pair();
-    let sizes = [0, 1, FULL - 1, FULL, FULL + 1, 65_535, 65_536, 2 * FULL, MAX_MESSAGE];
+    let sizes = [0, 1, FULL - 1, FULL, FULL + 1, 65_535, 65_536, 2 * FULL, MAX_RPC_MESSAGE_LEN];
     for size in sizes {
         let message: Vec<u8> = (0..size).map(|n| ((n * 31) >> 3) as u8).collect();
         let sent = a.seal(&message).unwrap();
@@ -29,19 +29,19 @@ fn messages_of_all_sizes() {
 #[test]
 fn too_long_on_either_end() {
     let (mut a, mut b) = pair();
-    assert_eq!(a.seal(&vec![0; MAX_MESSAGE + 1]), Err(NoiseError::TooLong));
+    assert_eq!(a.seal(&vec![0; MAX_RPC_MESSAGE_LEN + 1]), Err(NoiseError::TooLong));
     // A sender that ignores the limit sends full frames without end.
     let mut sent = Vec::new();
-    while sent.len() <= MAX_MESSAGE {
+    while sent.len() <= MAX_RPC_MESSAGE_LEN {
         frame(&mut a, &vec![0; FULL + 1], &mut sent);
     }
     frame(&mut a, &vec![0; FULL + 1], &mut sent);
     assert_eq!(b.open(&mut &sent[..]), Err(NoiseError::TooLong));
-    assert!(b.message.capacity() <= 2 * MAX_MESSAGE);
+    assert!(b.message.capacity() <= 2 * MAX_RPC_MESSAGE_LEN);
 }
 
 /// Appends a frame with any plaintext.
-fn frame(session: &mut Session, plaintext: &[u8], sent: &mut Vec<u8>) {
+fn frame(session: &mut RpcSession, plaintext: &[u8], sent: &mut Vec<u8>) {
     sent.extend((plaintext.len() as u16 + 16).to_be_bytes());
     let at = sent.len();
     sent.resize(at + plaintext.len() + 16, 0);
@@ -61,13 +61,13 @@ fn only_one_way_to_write_a_message() {
 
 #[test]
 fn claims_are_not_believed() {
-    let mut frames = Frames::default();
+    let mut frames = NoiseFrameReader::default();
     assert_eq!(frames.push(&mut &[0xff, 0xff, 1, 2, 3][..]), Ok(None));
     assert!(frames.partial.capacity() < 64);
     for length in 0..17 {
-        assert_eq!(Frames::default().push(&mut &[0, length][..]), Err(NoiseError::Protocol));
+        assert_eq!(NoiseFrameReader::default().push(&mut &[0, length][..]), Err(NoiseError::Protocol));
     }
-    assert_eq!(Frames::default().push(&mut &[0, 17][..]), Ok(None));
+    assert_eq!(NoiseFrameReader::default().push(&mut &[0, 17][..]), Ok(None));
 }
 
 #[test]

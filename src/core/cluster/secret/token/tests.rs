@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::super::testing::{TAG, assert_hidden, token};
-use super::{Tag, Token, TokenError};
+use super::{ClusterTag, JoinToken, TokenError};
 
 #[test]
 fn parsed_as_revealed() {
@@ -9,7 +9,7 @@ fn parsed_as_revealed() {
     assert_eq!(text.len(), 74);
     assert!(text.starts_with(&format!("vxmesh-1-{TAG}-")));
     for text in [text.to_string(), text.to_uppercase(), format!(" {}\n", *text)] {
-        let parsed = Token::parse(&text).unwrap();
+        let parsed = JoinToken::parse(&text).unwrap();
         assert_eq!((parsed.tag(), parsed.psk()), (TAG, &[7; 32]));
     }
 }
@@ -32,7 +32,7 @@ fn what_is_wrong_with_it() {
         (&[&text[..72], "é"].concat(), TokenError::Typo),
     ];
     for (text, error) in cases {
-        assert_eq!(Token::parse(text).err(), Some(error), "{text}");
+        assert_eq!(JoinToken::parse(text).err(), Some(error), "{text}");
     }
     assert!(TokenError::Incomplete.to_string().contains("74 characters"));
 }
@@ -42,22 +42,22 @@ fn the_token_is_found_in_a_text() {
     let text = token(7).reveal();
     let command = format!("run:\n  vxmesh cluster join --token {} 192.0.2.1:7946\n", *text);
     for text in [format!("\"{}\"", *text), format!("VXMESH_TOKEN={}\r\n", *text), command.repeat(2)] {
-        assert_eq!(Token::parse(&text).unwrap().psk(), &[7; 32], "{text}");
+        assert_eq!(JoinToken::parse(&text).unwrap().psk(), &[7; 32], "{text}");
     }
     let several = format!("{}\n{}\n", *text, *token(8).reveal());
-    assert_eq!(Token::parse(&several).err(), Some(TokenError::Several));
+    assert_eq!(JoinToken::parse(&several).err(), Some(TokenError::Several));
 }
 
 #[test]
 fn base32_as_in_the_rfc() {
     // RFC 4648, section 10: "fooba" is MZXW6YTB.
-    assert_eq!(Tag(*b"fooba").to_string(), "mzxw6ytb");
+    assert_eq!(ClusterTag(*b"fooba").to_string(), "mzxw6ytb");
 }
 
 #[test]
 fn debug_hides_the_secret() {
     let secret: [u8; 32] = std::array::from_fn(|n| 200 - n as u8);
-    let token = Token::new(secret, TAG);
+    let token = JoinToken::new(secret, TAG);
     let printed = format!("{token:?} {token:#?}");
     assert_hidden(&printed, &secret);
     assert!(!printed.contains(&token.reveal()[18..26]));
@@ -66,9 +66,9 @@ fn debug_hides_the_secret() {
 proptest! {
     #[test]
     fn any_token(secret: [u8; 32], tag: [u8; 5]) {
-        let text = Token::new(secret, Tag(tag)).reveal();
-        let parsed = Token::parse(&text).unwrap();
-        prop_assert_eq!((parsed.tag(), parsed.psk()), (Tag(tag), &secret));
+        let text = JoinToken::new(secret, ClusterTag(tag)).reveal();
+        let parsed = JoinToken::parse(&text).unwrap();
+        prop_assert_eq!((parsed.tag(), parsed.psk()), (ClusterTag(tag), &secret));
     }
 
     #[test]
@@ -78,11 +78,11 @@ proptest! {
         prop_assume!(text[at] != digit && text[at] != b'-');
         text[at] = digit;
         let text = String::from_utf8(text).unwrap();
-        prop_assert_eq!(Token::parse(&text).err(), Some(TokenError::Typo));
+        prop_assert_eq!(JoinToken::parse(&text).err(), Some(TokenError::Typo));
     }
 
     #[test]
     fn any_text(text in ".*") {
-        prop_assert!(Token::parse(&text).is_err());
+        prop_assert!(JoinToken::parse(&text).is_err());
     }
 }

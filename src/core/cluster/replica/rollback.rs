@@ -1,0 +1,62 @@
+//! Write-before-gossip and rollback. A node gossips its own entries only once they are on its disk. If the write fails,
+//! the entries that they replaced come back.
+
+use super::super::entry::{EntryVersion, SignedEntry};
+use super::{ReplacedEntries, Replica};
+
+impl Replica {
+    /// Returns an upper bound for the versions of all entries that this node has written so far.
+    pub fn newest(&self) -> EntryVersion {
+        EntryVersion(self.clock)
+    }
+
+    /// Notes that this node's own entries up to a version are on its disk.
+    pub(in crate::core::cluster) fn set_stored(&mut self, stored: EntryVersion) {
+        self.stored = stored;
+    }
+
+    /// Starts to collect the entries that this node's writes replace.
+    pub(in crate::core::cluster) fn begin_undo(&mut self) {
+        self.replaced = Some(ReplacedEntries::new());
+    }
+
+    /// Stops collecting, and returns the replaced entries.
+    pub(in crate::core::cluster) fn take_replaced(&mut self) -> ReplacedEntries {
+        self.replaced.take().unwrap_or_default()
+    }
+
+    /// Undoes this node's writes. Call this only before the writes are gossiped.
+    pub(in crate::core::cluster) fn put_back(&mut self, replaced: ReplacedEntries) {
+        for (key, before) in replaced {
+            // Another node has written the entry since, so the newer entry stays.
+            if self.entry(&key).is_some_and(|entry| entry.author != self.me()) {
+                continue;
+            }
+            match before {
+                // Only this node writes the entry. The floor may have risen above the old version.
+                before if key.owner() == Some(self.me()) => {
+                    self.write(key, before.and_then(|e| e.body));
+                }
+                // A removed node's virtual IPs. Another node may have deleted their service since.
+                Some(before) if key.owner().is_some() && self.is_superseded(&before) => {}
+                // The old version, and not a new one: another node may have written a newer version, of which
+                // this node has not heard yet.
+                Some(before) => self.insert(before),
+                None => self.drop_entry(&key),
+            }
+        }
+    }
+
+    /// Returns new entries for a few datagrams of `budget` bytes each, all of which go to `targets` of
+    /// `hosts` nodes, and the new entries that are too long for a datagram.
+    pub fn rumours(
+        &mut self,
+        budget: usize,
+        hosts: usize,
+        targets: usize,
+    ) -> (Vec<Vec<SignedEntry>>, Vec<SignedEntry>) {
+        let (me, stored) = (self.me(), self.stored);
+        let tellable = |entry: &SignedEntry| entry.author != me || entry.version <= stored;
+        self.rumours.pack(&self.entries, tellable, budget, hosts, targets)
+    }
+}

@@ -1,0 +1,58 @@
+//! Grace periods for the endpoints of unreachable nodes. Users and DNS do not see them, but the node may come back.
+//!
+//! | silent for less than | the node's endpoints |
+//! | --- | --- |
+//! | five minutes | keep their flows, since the host may only have paused |
+//! | a day | prevent the removal of their network |
+//! | any time | keep their addresses, until the node is removed |
+
+use std::time::Duration;
+
+use super::local::STARTUP_GRACE_PERIOD;
+use super::{ClusterOutput, ClusterState};
+use crate::core::Now;
+use crate::core::cluster::entry::{EndpointBody, NodeId};
+use crate::core::tables::Id;
+
+/// How long a node may be silent before flows to its endpoints end.
+const ABSENT_FLOW_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long a silent node's endpoints prevent the removal of their network.
+const ABSENT_NETWORK_HOLD: Duration = Duration::from_secs(24 * 3600);
+
+impl ClusterState {
+    /// Returns a network's hidden endpoints that still prevent its removal: their nodes have been silent for
+    /// less than a day. The time before this node's start does not count.
+    pub fn hidden_endpoints(&self, now: Now, network: &Id) -> impl Iterator<Item = (NodeId, &EndpointBody)> {
+        let network = *network;
+        let recent = move |node: &NodeId| !self.is_visible(now, node) && self.silence(now, node) < ABSENT_NETWORK_HOLD;
+        self.endpoints()
+            .filter(move |(node, of, ..)| *of == network && recent(node))
+            .map(|(node, _, _, body)| (node, body))
+    }
+
+    /// Whether a member does not answer, but may only have paused: the data plane keeps the
+    /// member's endpoints, and nobody else sees them.
+    pub fn is_silent(&self, now: Now, id: &NodeId) -> bool {
+        self.local.admitted.contains_key(id) && !self.is_visible(now, id) && self.silence(now, id) < ABSENT_FLOW_TIMEOUT
+    }
+
+    /// How long a node has been silent. The time before this node's start does not count.
+    pub(super) fn silence(&self, now: Now, id: &NodeId) -> Duration {
+        now.saturating_sub(self.down_since(id).unwrap_or(self.local.started))
+    }
+
+    /// Emits an output when a grace period has expired, which changes [`ClusterState::is_silent`] without any other event.
+    pub(super) fn review_silence(&mut self, now: Now) {
+        if self.next_silence.is_some_and(|at| at <= now) {
+            self.local.outputs.push_back(ClusterOutput::Visible);
+            self.expect_silence(now);
+        }
+    }
+
+    /// Schedules the next [`ClusterState::review_silence`].
+    pub(super) fn expect_silence(&mut self, now: Now) {
+        let unheard = [self.local.started + STARTUP_GRACE_PERIOD, self.local.started + ABSENT_FLOW_TIMEOUT];
+        let down = self.local.down.values().map(|since| *since + ABSENT_FLOW_TIMEOUT);
+        self.next_silence = unheard.into_iter().chain(down).filter(|at| *at > now).min();
+    }
+}

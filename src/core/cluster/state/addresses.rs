@@ -1,0 +1,140 @@
+//! Resolves VTEP address conflicts between members, and exposes the state of the data paths.
+//!
+//! Each node writes its own address, so a compromised node can claim another's. If several members advertise an
+//! address, the first of them in this order has it:
+//!
+//! 1. this node
+//! 2. members that are up
+//! 3. members that have answered probes of the address: an answer echoes the probe's nonce, which
+//!    only the host at the address has seen
+//! 4. the member that was admitted first
+//!
+//! A new host can thus have the address of one that is down. This node exchanges no frames with the rest.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::probes::PROBE_TARGET_REFRESH_DELAY;
+use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection};
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId};
+use crate::core::pmtu::Standing;
+use crate::core::tables::Id;
+
+impl ClusterState {
+    /// Whether a member holds the VTEP address that it advertises, as far as this host knows.
+    pub fn has_its_address(&self, id: &NodeId) -> bool {
+        !self.probes.claims.contains_key(id)
+    }
+
+    /// Members that advertise another member's VTEP address, each with the holder. Only pairs that are both up.
+    pub fn false_claims(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        let both_up = |(id, holder): &(&NodeId, &NodeId)| self.is_up(id) && self.is_up(holder);
+        self.probes.claims.iter().filter(both_up).map(|(id, holder)| (*id, *holder))
+    }
+
+    /// Recomputes the holder of each contested address.
+    fn settle_addresses(&mut self, now: Now) {
+        let mut named: BTreeMap<IpAddr, Vec<NodeId>> = BTreeMap::new();
+        for id in self.local.replica.members() {
+            if let Some(node) = self.local.replica.node(&id) {
+                named.entry(node.vtep).or_default().push(id);
+            }
+        }
+        let mut claims = BTreeMap::new();
+        for (vtep, ids) in named.into_iter().filter(|(_, ids)| ids.len() > 1) {
+            let Some(holder) = ids.iter().copied().max_by_key(|id| self.rank(id, vtep)) else {
+                continue;
+            };
+            claims.extend(ids.into_iter().filter(|id| *id != holder).map(|id| (id, holder)));
+        }
+        if claims != self.probes.claims {
+            self.probes.claims = claims;
+            self.probes.next_survey.get_or_insert(now);
+            self.local.outputs.push_back(ClusterOutput::Visible);
+        }
+    }
+
+    /// Re-ranks contested addresses on a tick, since liveness and probe results change without any entry changing.
+    pub(super) fn review_addresses(&mut self, now: Now) {
+        if !self.probes.claims.is_empty() {
+            self.settle_addresses(now);
+        }
+    }
+
+    fn rank(&self, id: &NodeId, vtep: IpAddr) -> (bool, bool, u8, Reverse<(EntryVersion, NodeId)>) {
+        let answers = match self.probes.prober.standing(*id) {
+            // The probes went to another address.
+            _ if self.probes.probed.get(id) != Some(&vtep) => 1,
+            Standing::Answers(_) => 2,
+            Standing::Unknown => 1,
+            Standing::Silent(_) => 0,
+        };
+        let admitted = self.local.replica.entry(&EntryKey::Member(*id)).map(|entry| entry.version);
+        let first = Reverse((admitted.unwrap_or_default(), *id));
+        (*id == self.me(), self.is_up(id), answers, first)
+    }
+
+    /// Reviews the hosts to probe and the VTEP addresses after a change.
+    pub(super) fn paths_changed(&mut self, now: Now, changed: &BTreeSet<EntryKey>) {
+        let matters = |k: &EntryKey| matches!(k, EntryKey::Endpoint(..) | EntryKey::Member(_) | EntryKey::Node(_));
+        if self.probes.next_survey.is_none() && changed.iter().any(matters) {
+            self.probes.next_survey = Some(now + PROBE_TARGET_REFRESH_DELAY);
+        }
+        if changed.iter().any(|k| matches!(k, EntryKey::Member(_) | EntryKey::Node(_))) {
+            self.settle_addresses(now);
+        }
+    }
+
+    /// The confirmed path MTU to a member. `None` until one is confirmed.
+    pub fn path_mtu(&self, id: &NodeId) -> Option<u16> {
+        self.probes.prober.confirmed(*id)
+    }
+
+    /// The members to which there are data paths.
+    pub fn data_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.probes.probed.keys().copied().filter(|id| self.has_its_address(id))
+    }
+
+    /// The state of the data path to a member. `None` if the path is not probed.
+    pub fn data_path(&self, id: &NodeId) -> Option<DataPathState> {
+        self.probes.data_path(id)
+    }
+
+    /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns the probe's nonce,
+    /// which [`ClusterOutput::Pong`] repeats after an answer.
+    pub fn ping(&mut self, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<u64> {
+        self.probes.ping(&mut self.local, to, direction, size)
+    }
+
+    /// Sets the networks of the routing mesh, into which every host forwards clients of published ports. Their paths
+    /// are probed also from hosts without a container. Returns whether the networks have changed.
+    pub fn set_ingress_networks(&mut self, now: Now, networks: BTreeSet<Id>) -> bool {
+        let changed = self.probes.ingress_networks != networks;
+        if changed {
+            self.probes.ingress_networks = networks;
+            self.probes.next_survey.get_or_insert(now);
+        }
+        changed
+    }
+
+    /// The members that are up, but whose data path seems closed in one direction or both.
+    pub fn suspect_paths(&self) -> BTreeSet<NodeId> {
+        let is_faulty = |path: DataPathState| matches!(path.standing, Standing::Silent(_)) || !path.is_heard;
+        let up = self.data_peers().filter(|id| self.is_up(id));
+        up.filter(|id| self.data_path(id).is_some_and(is_faulty)).collect()
+    }
+
+    /// Tests the [`ClusterState::suspect_paths`], and returns those that earlier calls have found closed. Call this once a
+    /// second.
+    pub fn confirm_closed_paths(&mut self, now: Now) -> BTreeSet<NodeId> {
+        let suspects = self.suspect_paths();
+        self.probes.echoes.round(&mut self.local, now, &suspects)
+    }
+
+    /// Checks the paths to hosts that do not seem to answer containers.
+    pub fn check_paths(&mut self, now: Now, vteps: &[IpAddr]) {
+        self.probes.check(&mut self.local, now, vteps);
+    }
+}

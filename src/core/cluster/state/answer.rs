@@ -1,0 +1,191 @@
+//! The server side of the RPCs between nodes, including admission of new members.
+
+use super::{ClusterState, reclaim};
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, MemberBody, NodeBody, NodeId, SignedEntry};
+use crate::core::cluster::owned::{OwnedRanges, RangeRequest};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::voting::RemovalReason;
+use crate::core::tables::Id;
+
+impl ClusterState {
+    /// Answers a request that `peer` has sent over a connection.
+    pub fn request(&mut self, now: Now, peer: NodeId, request: RpcRequest) -> RpcResponse {
+        let response = self.handle_request(now, peer, request).unwrap_or_else(RpcResponse::Refused);
+        self.after_changes(now);
+        self.drain_membership(now);
+        response
+    }
+
+    fn handle_request(&mut self, now: Now, peer: NodeId, request: RpcRequest) -> Result<RpcResponse, String> {
+        if self.local.replica.is_removed(&peer) {
+            return Ok(self.notice_of_removal(peer));
+        }
+        self.local.check_request(peer, &request)?;
+        match request {
+            RpcRequest::Start(started) => {
+                let starts = self.clone_detector.starts_of(&mut self.local, now, peer, started);
+                return Ok(RpcResponse::Starts(starts));
+            }
+            RpcRequest::Digests { realms, behind } => {
+                let part = self.local.replica.answer_digests(&realms, behind.map(|key| *key));
+                return Ok(RpcResponse::Summaries(part));
+            }
+            RpcRequest::Exchange { entries, want } => {
+                return Ok(self.local.replica.answer_exchange(peer, entries, &want));
+            }
+            RpcRequest::Share { resource, want, entries } => {
+                self.learn(now, peer, entries);
+                return self.share(now, peer, resource, want);
+            }
+            RpcRequest::Leave(entries) => {
+                self.learn(now, peer, entries);
+                self.begin_removal(now, [peer].into(), RemovalReason::Left)?;
+            }
+            RpcRequest::Promise { .. } | RpcRequest::Vote { .. } => {
+                return self.answer_ballot(now, peer, request);
+            }
+            RpcRequest::Ranges(number) => {
+                self.settle_removal(now);
+                return reclaim::tell_ranges(&self.local, number);
+            }
+            RpcRequest::Join { exchange, entries } => {
+                let newcomer = entries.first().map(|entry| entry.author);
+                let newcomer = newcomer.filter(|author| *author != peer);
+                let newcomer = newcomer.ok_or("a member need not join: leave first")?;
+                return self.admit_newcomer(now, newcomer, exchange, entries, Some(peer));
+            }
+            // The caller asks the data plane for the flows.
+            RpcRequest::Drain { entries, .. } => self.learn(now, peer, entries),
+            // The caller detaches interfaces, and reports events, routes and traffic.
+            RpcRequest::Detach { .. } | RpcRequest::Events { .. } | RpcRequest::Routes => {}
+            RpcRequest::Question(_) | RpcRequest::Ping => {}
+        }
+        Ok(RpcResponse::Done)
+    }
+
+    /// Returns the response to any request of a removed node: the proof of its removal.
+    fn notice_of_removal(&self, removed: NodeId) -> RpcResponse {
+        let replica = &self.local.replica;
+        let removal = replica.decisions().find(|(_, d)| d.change.removed.contains(&removed));
+        RpcResponse::Removed(replica.decisions_until(removal.map_or(0, |(number, _)| number)))
+    }
+
+    /// Transfers a part of this node's ranges to the node that asks. The response contains the changed entry,
+    /// so response and gossip may arrive in any order.
+    fn share(
+        &mut self,
+        now: Now,
+        to: NodeId,
+        resource: IpamResource,
+        want: RangeRequest,
+    ) -> Result<RpcResponse, String> {
+        self.check_sole()?;
+        let (key, used) = (EntryKey::OwnedRanges(self.me(), resource), self.used(resource));
+        let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
+        let mut owned = owned.cloned().ok_or("this host owns no range of the requested resource")?;
+        owned.grant(to, want, &used).ok_or("this host has no free part of the requested range")?;
+        self.write(now, key, Some(EntryBody::OwnedRanges(owned)));
+        Ok(RpcResponse::Entries(self.local.replica.entry(&key).cloned().into_iter().collect()))
+    }
+
+    /// Answers a host that has shown the token and asks whether this node can admit it.
+    pub fn greet(&self) -> RpcResponse {
+        if self.waiting {
+            return RpcResponse::Waiting(self.me());
+        }
+        match self.removed_by() {
+            None => RpcResponse::Done,
+            Some(_) => RpcResponse::Refused("it was removed from its cluster itself".to_owned()),
+        }
+    }
+
+    /// Admits a host that has shown the token. The response has the entries that the new member needs first.
+    /// Anti-entropy brings the rest.
+    pub fn admit(&mut self, now: Now, newcomer: NodeId, request: RpcRequest) -> RpcResponse {
+        match request {
+            RpcRequest::Join { exchange, entries } => {
+                self.admit_newcomer(now, newcomer, exchange, entries, None).unwrap_or_else(RpcResponse::Refused)
+            }
+            _ => RpcResponse::Refused("a host that is no member may only ask to join".into()),
+        }
+    }
+
+    /// `copy_of`: the newcomer has started with a copy of this member's data directory.
+    fn admit_newcomer(
+        &mut self,
+        now: Now,
+        newcomer: NodeId,
+        exchange: [u8; 32],
+        entries: Vec<SignedEntry>,
+        copy_of: Option<NodeId>,
+    ) -> Result<RpcResponse, String> {
+        if !self.local.takes_part {
+            return Err("this host is starting: try again".into());
+        }
+        match self.greet() {
+            RpcResponse::Done => {}
+            no => return Ok(no),
+        }
+        // After a restart, this node would not know the new member.
+        self.local.check_disk()?;
+        if self.local.replica.is_removed(&newcomer) {
+            return Err(
+                "this host was removed from the cluster: run `vxmesh cluster leave` here, and join again".into()
+            );
+        }
+        let (own, admissions): (Vec<SignedEntry>, Vec<SignedEntry>) =
+            entries.into_iter().partition(|entry| matches!(entry.key, EntryKey::Node(_)));
+        let said = own.iter().find(|e| e.key == EntryKey::Node(newcomer) && e.author == newcomer);
+        let said = said.and_then(|e| Some((e, e.body.as_ref()?.try_into().ok()?)));
+        let said = said.filter(|(_, node): &(_, &NodeBody)| node.exchange == exchange);
+        let (entry, node) = said.ok_or("the join request lacks the node entry of its sender")?;
+        if !self.local.replica.is_credible(entry) {
+            return Err("the node entry in the join request is invalid".into());
+        }
+        if admissions.is_empty() {
+            self.check_release(node)?;
+            self.check_free(now, newcomer, node, copy_of)?;
+            self.local.replica.write(EntryKey::Member(newcomer), Some(EntryBody::Member(MemberBody { exchange })));
+        } else {
+            // A member rejoins. If the node that admitted it was removed, the member's ranges have another owner.
+            self.local.replica.readmit(admissions);
+            if !self.local.replica.is_member(&newcomer) {
+                return Err(
+                    "the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, \
+                    and join again"
+                        .into(),
+                );
+            }
+        }
+        self.learn(now, newcomer, own);
+        self.drain_membership(now);
+        // Entries of single networks have greater keys.
+        let first = self.local.replica.entries().take_while(|entry| entry.key < EntryKey::Network(Id::FIRST));
+        Ok(RpcResponse::Entries(first.cloned().collect()))
+    }
+
+    /// Fails if a newcomer cannot have its address or name. A clone of a member may keep the member's name, because it
+    /// must not stay without a network for that.
+    fn check_free(&self, now: Now, newcomer: NodeId, new: &NodeBody, copy_of: Option<NodeId>) -> Result<(), String> {
+        let NodeBody { name, vtep, .. } = new;
+        let members = self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
+        for id in members {
+            let Some(node) = self.local.replica.node(&id) else { continue };
+            if copy_of.is_none() && node.name.eq_ignore_ascii_case(name) && self.is_visible(now, &id) {
+                return Err(format!(
+                    "a node named {} is a member already ({id:?}): start the daemon with another --name",
+                    node.name
+                ));
+            }
+            if node.vtep == *vtep && (id == self.me() || self.is_up(&id)) {
+                return Err(format!(
+                    "node {} is up and has the address {vtep} too: give this host another address, or start its daemon \
+                     with another --advertise",
+                    node.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,227 @@
+//! Drives a Paxos decision: this node proposes a change, collects a quorum of votes, writes the result, and settles a
+//! removal.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::proposal::ProposerStep;
+use super::{CallPurpose, ClusterState, reclaim, vote};
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason, is_majority};
+
+/// How long a removal waits for the removed nodes' ranges before it is reported as done.
+const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Staggers automatic removals: a node waits this long for each live node with a lower id.
+const AUTO_REMOVAL_STAGGER: Duration = Duration::from_secs(2);
+
+impl ClusterState {
+    /// Begins to remove nodes. [`Output::Removal`](super::ClusterOutput::Removal) reports the result. Fails if the
+    /// removal cannot begin.
+    pub fn remove(&mut self, now: Now, nodes: Vec<NodeId>) -> Result<(), String> {
+        self.begin_removal(now, nodes.into_iter().collect(), RemovalReason::Command)
+    }
+
+    /// Begins to remove the members that have been silent for `limit`. Live nodes are staggered by id, so usually there
+    /// is a single proposer.
+    pub fn remove_absent(&mut self, now: Now, limit: Duration) {
+        let me = self.me();
+        let up = self.up();
+        let turn = up.iter().filter(|id| **id < me).count() as u32;
+        let is_absent =
+            |id: &NodeId| !self.is_visible(now, id) && self.silence(now, id) >= limit + turn * AUTO_REMOVAL_STAGGER;
+        let mut absent: BTreeSet<NodeId> = self.local.replica.others().filter(is_absent).collect();
+        // Hosts that return after a recovery would remove those that went on, and nobody would hear of the split.
+        absent.retain(|id| !self.disowners.contains(id));
+        let voters = self.voters();
+        let here = voters.iter().filter(|id| **id == me || up.contains(id)).count();
+        if !absent.is_empty() && is_majority(here, &voters) {
+            // If another removal is under way, the next call tries again.
+            let _ = self.begin_removal(now, absent, RemovalReason::Absent);
+        }
+    }
+
+    pub(super) fn begin_removal(
+        &mut self,
+        now: Now,
+        nodes: BTreeSet<NodeId>,
+        reason: RemovalReason,
+    ) -> Result<(), String> {
+        self.local.check_disk()?;
+        self.check_sole()?;
+        // Each removal is reported by itself.
+        if self.proposer.is_removing() || self.reclaim.awaited_until.is_some() {
+            return Err("another removal is under way: try again when it has ended".to_owned());
+        }
+        let is_other = |id: &NodeId| *id != self.me() && self.local.replica.is_member(id);
+        if let Some(stranger) = nodes.iter().find(|id| !is_other(id)) {
+            return Err(format!("{stranger:?} is not another member of the cluster"));
+        }
+        self.proposer.propose(now, nodes, reason);
+        self.begin_attempt(now);
+        self.after_changes(now);
+        Ok(())
+    }
+
+    /// Returns this node's request to be removed, with all entries that the node has written. Fails while the
+    /// host cannot write its state.
+    pub fn farewell(&mut self, now: Now) -> Result<RpcRequest, String> {
+        self.local.check_disk()?;
+        self.local.rewrite_node(|node| node.leaving = true);
+        self.after_changes(now);
+        let me = self.me();
+        let own = |e: &&SignedEntry| e.author == me && !matches!(e.key, EntryKey::Decision(_));
+        Ok(RpcRequest::Leave(self.local.replica.entries().filter(own).cloned().collect()))
+    }
+
+    /// Withdraws [`ClusterState::farewell`]: this node stays a member.
+    pub fn stay(&mut self, now: Now) {
+        self.local.rewrite_node(|node| node.leaving = false);
+        self.after_changes(now);
+    }
+
+    /// Proposes more or other voters if that is due. Only the first voter that is up proposes.
+    pub(super) fn review_voters(&mut self, now: Now) {
+        if !self.proposer.begin_review(&mut self.local, now) {
+            return;
+        }
+        if vote::vouch(&mut self.local, now, self.proposer.setup_end) {
+            self.after_changes(now);
+        }
+        let (me, voters) = (self.me(), self.voters());
+        let first = voters.iter().find(|id| **id == me || self.is_up(id));
+        if first == Some(&me) && self.check_sole().is_ok() && vote::next_voters(&self.local, now) != voters {
+            self.proposer.propose(now, BTreeSet::new(), RemovalReason::Command);
+            self.begin_attempt(now);
+        }
+    }
+
+    pub(super) fn begin_attempt(&mut self, now: Now) {
+        let step = self.proposer.next_attempt(&mut self.local, now);
+        self.take_step(now, step);
+    }
+
+    fn take_step(&mut self, now: Now, step: Option<ProposerStep>) {
+        match step {
+            Some(ProposerStep::Ask { voters, call, request }) => {
+                for to in voters {
+                    if to == self.me() {
+                        let ready = self.local.check_request(to, &request);
+                        let answer = ready.and_then(|()| self.answer_ballot(now, to, request.clone()));
+                        let response = answer.unwrap_or_else(RpcResponse::Refused);
+                        self.voter_answered(now, to, call, Some(response));
+                    } else if !self.local.call(to, call, request.clone()) {
+                        self.voter_answered(now, to, call, None);
+                    }
+                }
+            }
+            Some(ProposerStep::Decided { number, decision }) => {
+                self.write_decision(now, number, decision);
+                self.begin_attempt(now);
+            }
+            Some(ProposerStep::Fulfilled { removes }) => {
+                if removes {
+                    self.reclaim.awaited_until = Some(now + REMOVAL_REPORT_TIMEOUT);
+                }
+                self.settle_removal(now);
+            }
+            None => {}
+        }
+    }
+
+    /// Handles a voter's answer. `None` if there was none.
+    pub(super) fn voter_answered(&mut self, now: Now, from: NodeId, call: CallPurpose, response: Option<RpcResponse>) {
+        if let Some(RpcResponse::Entries(decisions)) = &response {
+            self.learn(now, from, decisions.clone());
+        }
+        let step = self.proposer.count_answer(&mut self.local, now, from, call, response);
+        self.take_step(now, step);
+    }
+
+    /// The Paxos acceptor: answers a prepare or accept request, also this node's own.
+    pub(super) fn answer_ballot(&mut self, now: Now, peer: NodeId, request: RpcRequest) -> Result<RpcResponse, String> {
+        let next = self.local.replica.next_decision();
+        match request {
+            RpcRequest::Promise { number, .. } | RpcRequest::Vote { number, .. } if number < next => {
+                Ok(RpcResponse::Entries(self.local.replica.decisions_until(next - 1)))
+            }
+            RpcRequest::Promise { ballot, .. } | RpcRequest::Vote { ballot, .. } if ballot.by != peer => {
+                Err("this ballot belongs to another node".into())
+            }
+            RpcRequest::Promise { number, ballot } => vote::promise(&mut self.local, number, ballot),
+            RpcRequest::Vote { number, ballot, change, entries } => {
+                self.learn(now, peer, entries);
+                vote::sign(&mut self.local, now, number, ballot, *change)
+            }
+            _ => Ok(RpcResponse::Done),
+        }
+    }
+
+    fn write_decision(&mut self, now: Now, number: u64, decision: QuorumDecision) {
+        let removes = !decision.change.removed.is_empty();
+        self.local.replica.write(EntryKey::Decision(number), Some(EntryBody::Decision(decision)));
+        self.settle_removal(now);
+        if removes {
+            // Removed nodes know the ring's keys. The first new key is used soon, and the second one
+            // retires the keys that they know.
+            self.rotate_key(now);
+            self.rotate_key(now);
+        }
+        self.after_changes(now);
+    }
+
+    /// Takes the next steps after the latest removal, as far as they are possible now.
+    pub(super) fn settle_removal(&mut self, now: Now) {
+        let Some((number, removal)) = self.local.replica.latest_removal() else { return };
+        if self.local.store_failed || self.removed_by().is_some() {
+            return;
+        }
+        let is_successor = removal.change.successor == self.me();
+        if reclaim::settle(&mut self.local, number) {
+            self.after_changes(now);
+        }
+        if is_successor && self.reclaim.ask_for_digests(&mut self.local, now, number) {
+            self.after_changes(now);
+        }
+        self.reclaim.report(&mut self.local, now, number, is_successor);
+    }
+
+    /// Sets whether to accept decisions without a quorum, because another member has recovered the cluster.
+    pub fn follow_recovery(&mut self, follow: bool) {
+        self.local.replica.follow_recovery(follow);
+    }
+
+    /// Recovers from the loss of quorum: removes all members that do not answer, by this node's vote alone. Returns the
+    /// removed members. Call this only if the user says that the members are lost for good.
+    pub fn recover(&mut self, now: Now) -> Result<BTreeSet<NodeId>, String> {
+        self.local.check_disk()?;
+        if !self.until_known(now).is_zero() {
+            return Err(
+                "this daemon has started a moment ago, and does not know yet which nodes answer: try again in \
+                ten seconds"
+                    .to_owned(),
+            );
+        }
+        let me = self.me();
+        let is_lost = |id: &NodeId| !self.is_visible(now, id);
+        let removed: BTreeSet<NodeId> = self.local.replica.members().filter(is_lost).collect();
+        if removed.is_empty() {
+            return Err("all other nodes answer, so there is nothing to recover from".to_owned());
+        }
+        let voters = self.voters();
+        let rest = voters.iter().filter(|id| !is_lost(id)).count();
+        if is_majority(rest, &voters) && !vote::is_blocked(&self.local, now) {
+            return Err(
+                "more than half of the voters answer: remove the nodes that are lost with `vxmesh node rm`".to_owned()
+            );
+        }
+        let number = self.local.replica.next_decision();
+        let ballot = Ballot { round: u32::MAX, by: me, nonce: 0 };
+        let change = MembershipChange { removed: removed.clone(), ..MembershipChange::of_voters(me, [me].into()) };
+        let votes = [(me, self.local.replica.identity().sign_vote(number, ballot, &change))].into();
+        self.proposer.withdraw();
+        self.write_decision(now, number, QuorumDecision { ballot, change, votes });
+        Ok(removed)
+    }
+}

@@ -1,0 +1,243 @@
+//! The context that all parts of the state machine share. Nothing here reacts to changed entries.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng, SeedableRng};
+
+use super::keys::KeyRingState;
+use super::{CallId, CallPurpose, ClusterOutput, ClusterStart, GossipPacket, SyncProgress};
+use crate::core::Now;
+use crate::core::cluster::entry::{ClusterSecret, EntryBody, EntryKey, NodeBody, NodeId};
+use crate::core::cluster::membership::{Membership, SwimPeer};
+use crate::core::cluster::replica::Replica;
+use crate::core::cluster::rpc::RpcRequest;
+use crate::core::cluster::secret::envelope::EnvelopeSealer;
+
+/// The limit of outstanding RPCs. Those for votes, reclaiming ranges and clone detection are exempt.
+const MAX_PENDING_RPCS: usize = 16;
+/// For this long after the start, silent members count as up unless they are declared dead.
+pub(super) const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// This node's entries, the other members' liveness, and calls to members.
+pub(super) struct ClusterContext {
+    /// This host's [`NodeBody`], as the running daemon describes it.
+    pub(super) own: NodeBody,
+    /// Whether this host takes part in the cluster as its node. Only clone detection changes this.
+    pub(super) takes_part: bool,
+    pub(super) replica: Replica,
+    pub(super) membership: Membership,
+    /// The other members that the failure detector knows, and when this process learned of them.
+    pub(super) admitted: BTreeMap<NodeId, Now>,
+    /// Nodes that are down, and since when.
+    pub(super) down: BTreeMap<NodeId, Now>,
+    pub(super) started: Now,
+    pub(super) keys: KeyRingState,
+    pub(super) sealer: EnvelopeSealer,
+    pub(super) rng: ChaCha8Rng,
+    pub(super) calls: BTreeMap<CallId, (NodeId, CallPurpose)>,
+    last_call: u64,
+    /// The last write to disk has failed, so no new entries may leave this node.
+    pub(super) store_failed: bool,
+    pub(super) outputs: VecDeque<ClusterOutput>,
+}
+
+impl ClusterContext {
+    pub(super) fn new(now: Now, start: ClusterStart, seed: [u8; 32], session: [u8; 16]) -> ClusterContext {
+        let mut rng = ChaCha8Rng::from_seed(seed);
+        let me = start.identity.id();
+        let peer = SwimPeer { id: me, control: start.node.control, generation: start.generation };
+        let mut replica = Replica::new(start.identity);
+        replica.restore(start.entries);
+        ClusterContext {
+            own: start.node,
+            takes_part: true,
+            replica,
+            membership: Membership::new(peer, random_bytes(&mut rng)),
+            admitted: BTreeMap::new(),
+            down: BTreeMap::new(),
+            started: now,
+            keys: KeyRingState::new(ClusterSecret(random_bytes(&mut rng))),
+            sealer: EnvelopeSealer::new(me, session),
+            rng,
+            calls: BTreeMap::new(),
+            last_call: 0,
+            store_failed: false,
+            outputs: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn me(&self) -> NodeId {
+        self.replica.me()
+    }
+
+    pub(super) fn name_of(&self, id: &NodeId) -> String {
+        self.replica.node(id).map_or_else(|| format!("{id:?}"), |n| n.name.clone())
+    }
+
+    pub(super) fn names_of(&self, ids: &BTreeSet<NodeId>) -> String {
+        let names: BTreeSet<String> = ids.iter().map(|id| self.name_of(id)).collect();
+        names.into_iter().collect::<Vec<_>>().join(", ")
+    }
+
+    pub(super) fn voters(&self) -> BTreeSet<NodeId> {
+        let latest = self.replica.decisions().next();
+        latest.map(|(_, decision)| decision.change.voters.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn removed_by(&self) -> Option<NodeId> {
+        self.replica.own_removal().map(|change| change.successor)
+    }
+
+    pub(super) fn describe(&mut self, node: NodeBody) {
+        let me = self.me();
+        let exchange = self.replica.identity().exchange_public();
+        let node = match self.replica.node(&me) {
+            Some(NodeBody { floor, settled, vote, .. }) => {
+                NodeBody { floor: *floor, settled: *settled, vote: vote.clone(), exchange, ..node }
+            }
+            None => NodeBody { exchange, ..node },
+        };
+        self.replica.write(EntryKey::Node(me), Some(EntryBody::Node(node)));
+    }
+
+    pub(super) fn rewrite_node(&mut self, change: impl FnOnce(&mut NodeBody)) {
+        let me = self.me();
+        let Some(mut node) = self.replica.node(&me).cloned() else { return };
+        change(&mut node);
+        self.replica.write(EntryKey::Node(me), Some(EntryBody::Node(node)));
+    }
+
+    pub(super) fn is_up(&self, id: &NodeId) -> bool {
+        self.membership.is_up(id)
+    }
+
+    pub(super) fn up(&self) -> Vec<NodeId> {
+        self.membership.up().map(|p| p.id).collect()
+    }
+
+    pub(super) fn until_known(&self, now: Now) -> Duration {
+        (self.started + STARTUP_GRACE_PERIOD).saturating_sub(now)
+    }
+
+    pub(super) fn is_visible(&self, now: Now, id: &NodeId) -> bool {
+        let early = !self.until_known(now).is_zero();
+        let me = *id == self.me();
+        me || self.membership.is_up(id) || (early && !self.down.contains_key(id))
+    }
+
+    /// Fails if the last write to disk has failed.
+    pub(super) fn check_disk(&self) -> Result<(), String> {
+        match self.store_failed {
+            true => Err("this host cannot write its state at present".into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails if this node may not answer a request now.
+    pub(super) fn check_request(&self, peer: NodeId, request: &RpcRequest) -> Result<(), String> {
+        if !self.replica.is_member(&peer) || self.removed_by().is_some() {
+            return Err("this host is not a member of the cluster".into());
+        }
+        match request {
+            RpcRequest::Start(_) => Ok(()),
+            _ if !self.takes_part => Err("this host is starting".into()),
+            _ if request.is_without_entries() => Ok(()),
+            _ => self.check_disk(),
+        }
+    }
+
+    pub(super) fn contact(&self, id: &NodeId) -> Option<([u8; 32], SocketAddr)> {
+        Some((self.replica.exchange_of(id)?, self.control_of(id)?))
+    }
+
+    /// Returns a node's control address. While the node's entry is missing, the address comes from the
+    /// failure detector, so that this node can ask there for the entry.
+    pub(super) fn control_of(&self, id: &NodeId) -> Option<SocketAddr> {
+        let said = self.replica.node(id).map(|node| node.control);
+        said.or_else(|| self.membership.up().find(|peer| peer.id == *id).map(|peer| peer.control))
+    }
+
+    /// Starts an RPC. Returns `false` if the peer is unknown, too many are outstanding, or this node may not send it
+    /// now.
+    pub(super) fn call(&mut self, to: NodeId, call: CallPurpose, request: RpcRequest) -> bool {
+        let Some((exchange, at)) = self.contact(&to) else { return false };
+        let of_claim = matches!(call, CallPurpose::Starts | CallPurpose::Admission);
+        if self.removed_by().is_some() || !(of_claim || self.takes_part) {
+            return false;
+        }
+        // A sync that began earlier would send entries that are not on the disk.
+        if self.store_failed && !request.is_without_entries() {
+            return false;
+        }
+        let must = of_claim || matches!(call, CallPurpose::Voter { .. } | CallPurpose::Ranges);
+        if self.calls.len() >= MAX_PENDING_RPCS && !must {
+            return false;
+        }
+        self.call_at(to, exchange, at, call, request);
+        true
+    }
+
+    pub(super) fn call_at(
+        &mut self,
+        to: NodeId,
+        exchange: [u8; 32],
+        at: SocketAddr,
+        call: CallPurpose,
+        request: RpcRequest,
+    ) {
+        self.last_call += 1;
+        let id = CallId(self.last_call);
+        self.calls.insert(id, (to, call));
+        self.outputs.push_back(ClusterOutput::Call { id, to, exchange, at, request });
+    }
+
+    /// Begins or continues an anti-entropy sync.
+    pub(super) fn sync(&mut self, to: NodeId, at: SyncProgress) {
+        let request = self.replica.ask_digests(at.behind);
+        self.call(to, CallPurpose::Digests(at), request);
+    }
+
+    pub(super) fn send(&mut self, to: SocketAddr, packet: &GossipPacket) {
+        let bytes = self.seal(packet);
+        self.outputs.extend(bytes.map(|bytes| ClusterOutput::Datagram { to, bytes }));
+    }
+
+    /// Like [`ClusterContext::send`], but to the data port.
+    pub(super) fn send_by_data_port(&mut self, vtep: IpAddr, packet: &GossipPacket) {
+        let bytes = self.seal(packet);
+        self.outputs.extend(bytes.map(|bytes| ClusterOutput::Probe { vtep, bytes }));
+    }
+
+    fn seal(&mut self, packet: &GossipPacket) -> Option<Vec<u8>> {
+        let may_send = self.removed_by().is_none() && self.takes_part;
+        may_send.then(|| self.sealer.seal(&self.keys.ring, &packet.encode()))?
+    }
+
+    /// Samples up to `count` nodes without replacement.
+    pub(super) fn choose(&mut self, mut all: Vec<NodeId>, count: usize) -> Vec<NodeId> {
+        let mut chosen = Vec::new();
+        while !all.is_empty() && chosen.len() < count {
+            let i = (self.rng.next_u64() % all.len() as u64) as usize;
+            chosen.push(all.swap_remove(i));
+        }
+        chosen
+    }
+
+    /// Adds ±25 % of jitter, so that nodes do not act in lockstep.
+    pub(super) fn jittered(&mut self, interval: Duration) -> Duration {
+        interval.mul_f64(0.75 + (self.rng.next_u32() as f64 / f64::from(u32::MAX)) / 2.0)
+    }
+
+    pub(super) fn secret(&mut self) -> ClusterSecret {
+        ClusterSecret(random_bytes(&mut self.rng))
+    }
+}
+
+pub(super) fn random_bytes(rng: &mut ChaCha8Rng) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    rng.fill_bytes(&mut bytes);
+    bytes
+}

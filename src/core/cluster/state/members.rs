@@ -1,0 +1,145 @@
+//! Tells the failure detector about new and removed members, and contacts lost members.
+//!
+//! A node that was removed while it was away learns of the removal when it comes back.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::vote::CLUSTER_SETUP_PERIOD;
+use super::{CallPurpose, ClusterOutput, ClusterState, GossipPacket};
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::membership::{self, SwimPeer};
+use crate::core::cluster::rpc::RpcRequest;
+use crate::core::cluster::voting::RemovalReason;
+
+/// How long a member that has gone down counts as one that may come back at once.
+const RECENTLY_DOWN_WINDOW: Duration = Duration::from_secs(30);
+
+impl ClusterState {
+    /// Handles changed entries. A node's admission and its address are two entries, which arrive in any
+    /// order. This node contacts a new member as soon as it has both.
+    pub(super) fn members_changed(&mut self, now: Now, changed: &BTreeSet<EntryKey>) {
+        let described = |key: &EntryKey| if let EntryKey::Node(id) = key { Some(*id) } else { None };
+        let mut sought: BTreeSet<NodeId> = changed.iter().filter_map(described).collect();
+        if changed.iter().any(|k| matches!(k, EntryKey::Member(_) | EntryKey::Decision(_))) {
+            sought.extend(self.review_members(now));
+        }
+        sought.into_iter().for_each(|id| self.look_for(now, id));
+    }
+
+    /// Adds new members to the failure detector and returns them. Drops removed members.
+    fn review_members(&mut self, now: Now) -> Vec<NodeId> {
+        if self.removed_by().is_some() {
+            self.stand_alone(now);
+            return Vec::new();
+        }
+        let me = self.me();
+        let members: BTreeSet<NodeId> = self.local.replica.members().collect();
+        self.local.down.retain(|id, _| members.contains(id));
+        self.differing.retain(|id, _| members.contains(id));
+        if self.proposer.setup_end == Now::MAX && members.len() > 1 {
+            self.proposer.setup_end = now + CLUSTER_SETUP_PERIOD;
+        }
+        let is_new = |id: &NodeId| *id != me && !self.local.admitted.contains_key(id);
+        let new: Vec<NodeId> = members.iter().copied().filter(is_new).collect();
+        for id in &new {
+            self.local.membership.admit(*id);
+            self.local.admitted.insert(*id, now);
+        }
+        for (id, _) in self.local.admitted.extract_if(.., |id, _| !members.contains(id)) {
+            self.local.membership.forget(now, id);
+        }
+        self.local.outputs.push_back(ClusterOutput::Visible);
+        new
+    }
+
+    /// Members with this host's VTEP address that are up, or were up a moment ago. Hosts with the same
+    /// address receive each other's answers.
+    pub fn same_address(&self, now: Now) -> Vec<NodeId> {
+        let recent = |id: &NodeId| self.down_since(id).is_some_and(|at| now.saturating_sub(at) < RECENTLY_DOWN_WINDOW);
+        let same = self.probes.claims.iter().filter(|(_, holder)| **holder == self.me());
+        same.map(|(id, _)| *id).filter(|id| self.is_up(id) || recent(id)).collect()
+    }
+
+    /// Contacts all members that are not up.
+    pub(super) fn look_for_all(&mut self, now: Now) {
+        let all: Vec<NodeId> = self.local.admitted.keys().copied().collect();
+        all.into_iter().for_each(|id| self.look_for(now, id));
+    }
+
+    /// Contacts a member that is not up, if its address is known.
+    fn look_for(&mut self, now: Now, id: NodeId) {
+        let lost = self.local.admitted.contains_key(&id) && !self.is_up(&id);
+        if let Some(node) = self.local.replica.node(&id).filter(|_| lost) {
+            let peer = SwimPeer { id, control: node.control, generation: 0 };
+            self.local.membership.announce(now, peer);
+        }
+    }
+
+    pub(super) fn drain_membership(&mut self, now: Now) {
+        while let Some(output) = self.local.membership.output() {
+            match output {
+                membership::SwimOutput::Datagram { to, bytes } => {
+                    self.local.send(to.control, &GossipPacket::Swim(bytes));
+                    if !self.is_up(&to.id) {
+                        self.sync_with_lost_member(now, to.id);
+                    }
+                }
+                membership::SwimOutput::Stream { to } => {
+                    if !self.local.call(to.id, CallPurpose::Probe, RpcRequest::Ping) {
+                        self.local.membership.reached(now, to.id, false);
+                    }
+                }
+                membership::SwimOutput::Up(peer) => {
+                    self.local.down.remove(&peer.id);
+                    self.sync_soon(now, peer.id);
+                    self.local.outputs.push_back(ClusterOutput::Visible);
+                }
+                membership::SwimOutput::Down(peer) => {
+                    self.local.down.insert(peer.id, now);
+                    self.expect_silence(now);
+                    self.local.outputs.push_back(ClusterOutput::Visible);
+                }
+            }
+        }
+    }
+
+    /// The node with this X25519 public key: a member, or else a removed node.
+    pub fn peer_by_exchange(&self, exchange: &[u8; 32]) -> Option<NodeId> {
+        let mut members = self.local.replica.members();
+        let member = members.find(|id| self.local.replica.exchange_of(id).as_ref() == Some(exchange));
+        let mut admitted = self.local.replica.admitted();
+        member.or_else(|| admitted.find(|(_, key)| key == exchange).map(|(id, _)| id))
+    }
+
+    /// A member that says without proof that this node was removed, while no other member answers. After
+    /// [`ClusterState::recover`], there is no proof, because the lost voters have not agreed.
+    pub fn disowned_by(&self) -> Option<NodeId> {
+        self.disowners().next().filter(|_| self.removed_by().is_none() && self.up().is_empty())
+    }
+
+    /// Members that are down for this node, and say that it was removed. Hosts that were removed together still answer
+    /// each other, and may be the majority of the old voters.
+    pub fn disowners(&self) -> impl Iterator<Item = NodeId> {
+        let counts = |id: &NodeId| self.local.replica.is_member(id) && !self.is_up(id);
+        self.disowners.iter().copied().filter(counts)
+    }
+
+    /// Handles this node's own removal: forgets all members, and hides their endpoints. Datagrams that still
+    /// wait are not sent.
+    fn stand_alone(&mut self, now: Now) {
+        let is_new = !self.local.admitted.is_empty();
+        let reason = self.local.replica.own_removal().map(|change| change.reason);
+        if is_new && reason == Some(RemovalReason::Absent) {
+            self.local.outputs.push_back(ClusterOutput::Forgotten);
+        }
+        for id in std::mem::take(&mut self.local.admitted).into_keys() {
+            self.local.membership.forget(now, id);
+            // Members that were never up since this node's start count as down, too.
+            self.local.down.entry(id).or_insert(now);
+        }
+        self.drain_membership(now);
+        self.local.outputs.push_back(ClusterOutput::Visible);
+    }
+}

@@ -1,0 +1,152 @@
+//! The entries that this node writes: itself, networks, services, endpoints, ranges.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::ClusterState;
+use crate::core::Now;
+use crate::core::cluster::allocate::{self, IpamView, RangeOwner};
+use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, IpamResource, MemberBody, NodeBody};
+use crate::core::cluster::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
+use crate::core::cluster::rpc::RpcRequest;
+use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision};
+use crate::core::tables::{Allocator, Id, NetworkBody};
+
+/// The default pool of automatic subnets, as with Docker.
+const DEFAULT_SUBNET_POOL: ([u8; 4], u8) = ([10, 0, 0, 0], 8);
+const DEFAULT_SUBNET_PREFIX_LEN: u8 = 24;
+
+impl ClusterState {
+    /// Founds a cluster in which this node owns all resources.
+    pub(super) fn found(&mut self) {
+        let me = self.me();
+        let exchange = self.local.replica.identity().exchange_public();
+        self.local.replica.write(EntryKey::Member(me), Some(EntryBody::Member(MemberBody { exchange })));
+        let (ballot, change) = (Ballot { round: 0, by: me, nonce: 0 }, MembershipChange::of_voters(me, [me].into()));
+        let decision = QuorumDecision { ballot, change, votes: BTreeMap::new() };
+        self.local.replica.write(EntryKey::Decision(0), Some(EntryBody::Decision(decision)));
+        for key in [EntryKey::Secret(1), EntryKey::Token] {
+            let secret = self.local.secret();
+            self.local.replica.write(key, Some(EntryBody::Secret(secret)));
+        }
+        let pools = ipnet::Ipv4Net::new(DEFAULT_SUBNET_POOL.0.into(), DEFAULT_SUBNET_POOL.1);
+        let pools = DefaultPools { pools: pools.into_iter().collect(), length: DEFAULT_SUBNET_PREFIX_LEN };
+        self.local.replica.write(EntryKey::Pools, Some(EntryBody::Pools(pools)));
+        for (resource, extent) in allocate::CLUSTER_RESOURCES {
+            let whole = OwnedRanges::whole(extent);
+            self.local.replica.write(EntryKey::OwnedRanges(me, resource), Some(EntryBody::OwnedRanges(whole)));
+        }
+    }
+
+    /// Writes this node's own entry, if it has changed.
+    pub fn describe(&mut self, node: NodeBody) {
+        self.local.describe(node);
+    }
+
+    /// Tells others of a new MTU of this host's underlay.
+    pub fn set_mtu(&mut self, now: Now, mtu: u16) {
+        self.local.own.mtu = mtu;
+        // Otherwise the node's entry may be another host's, and is written when this one takes part.
+        if self.local.takes_part {
+            self.local.rewrite_node(|node| node.mtu = mtu);
+            self.after_changes(now);
+        }
+    }
+
+    /// The pools of automatic subnets.
+    pub fn pools(&self) -> Option<&DefaultPools> {
+        self.local.replica.content(&EntryKey::Pools)
+    }
+
+    /// Publishes a network that was created or changed here. This node hands out the addresses of new subnets,
+    /// unless a container engine does.
+    pub fn publish_network(&mut self, now: Now, network: &NetworkBody) {
+        let (me, id) = (self.me(), network.id);
+        let own = network.allocator == Allocator::Vxmesh;
+        let known: Option<&NetworkBody> = self.local.replica.content(&EntryKey::Network(id));
+        let known = known.map_or(0, |known| known.pools.len());
+        for (i, pool) in network.pools.iter().enumerate().skip(known).filter(|_| own) {
+            let whole = OwnedRanges::whole(pool.net.into());
+            let key = EntryKey::OwnedRanges(me, IpamResource::Pool(id, i as u8));
+            self.local.replica.write(key, Some(EntryBody::OwnedRanges(whole)));
+        }
+        self.write(now, EntryKey::Network(id), Some(EntryBody::Network(network.clone())));
+    }
+
+    /// Keeps an address for an endpoint to come. No other endpoint or host gets the address before `until`.
+    pub fn reserve(&mut self, network: Id, ip: IpAddr, until: Now) {
+        self.reserved.insert((network, ip), until);
+    }
+
+    /// Releases a reserved address. If the endpoint has its entry, the address is in use.
+    pub fn release(&mut self, network: Id, ip: IpAddr) {
+        self.reserved.remove(&(network, ip));
+    }
+
+    /// All numbers of a resource that are in use or reserved.
+    pub fn used(&self, resource: IpamResource) -> RangeSet {
+        match resource {
+            IpamResource::Vni => {
+                let vnis = self.networks().map(|n| u128::from(n.vni.get()));
+                vnis.map(|n| NumberRange { first: n, last: n }).collect()
+            }
+            IpamResource::Ipv4 | IpamResource::Ipv6 => {
+                let nets = self.networks().flat_map(|n| n.pools.iter().map(|p| p.net));
+                let of_family = |n: &IpNet| n.addr().is_ipv4() == (resource == IpamResource::Ipv4);
+                nets.filter(of_family).map(NumberRange::from).collect()
+            }
+            IpamResource::Pool(network, index) => {
+                let found = self.networks().find(|n| n.id == network);
+                let Some(pool) = found.and_then(|n| n.pools.get(usize::from(index))) else {
+                    return RangeSet::default();
+                };
+                let of_network = || self.endpoints().filter(|(_, n, ..)| *n == network);
+                let taken = of_network().flat_map(|(.., body)| body.addresses.iter().copied());
+                let vips = self.local.replica.vips().filter(|(_, n, ..)| *n == network);
+                let vips = vips.flat_map(|(.., vips)| vips.iter().copied());
+                let reserved = self.reserved.keys().filter(|(n, _)| *n == network);
+                let taken = taken.chain(vips).chain(reserved.map(|(_, ip)| *ip));
+                let allowed = of_network().flat_map(|(node, n, id, _)| self.allowed(node, n, id));
+                // A router may use all addresses of the subnet, which endpoints get all the same.
+                let part = |net: &IpNet| pool.net.contains(net) && *net != pool.net;
+                let allowed: RangeSet = allowed.filter(part).map(NumberRange::from).collect();
+                allocate::used_of_pool(pool, taken).union(&allowed)
+            }
+        }
+    }
+
+    /// A snapshot of a resource for IPAM.
+    pub fn view(&self, now: Now, resource: IpamResource) -> IpamView {
+        let peer = |id| RangeOwner { name: self.name_of(&id), alive: self.is_visible(now, &id) };
+        IpamView {
+            resource,
+            me: self.me(),
+            used: self.used(resource),
+            peers: self.local.replica.members().map(|id| (id, peer(id))).collect(),
+            owned_ranges: self.owned_ranges(resource).map(|(id, h)| (id, h.clone())).collect(),
+        }
+    }
+
+    /// Returns a request for a part of a resource, with this node's own ranges. Fails while these may not be
+    /// on the disk, or while another host may allocate as this node.
+    pub fn ask_for_share(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
+        self.local.check_disk()?;
+        self.check_sole()?;
+        let held = self.local.replica.entry(&EntryKey::OwnedRanges(self.me(), resource));
+        Ok(RpcRequest::Share { resource, want, entries: held.cloned().into_iter().collect() })
+    }
+
+    /// The virtual IPs that this node has given to a service on a network.
+    pub fn own_vips(&self, network: &Id, service: &Id) -> BTreeSet<IpAddr> {
+        let vips = self.local.replica.content(&EntryKey::Vips(self.me(), *network, *service));
+        vips.cloned().unwrap_or_default()
+    }
+
+    /// Replaces the virtual IPs that this node has given to a service on a network.
+    pub fn publish_vips(&mut self, now: Now, network: &Id, service: &Id, vips: BTreeSet<IpAddr>) {
+        let body = Some(vips).filter(|vips| !vips.is_empty()).map(EntryBody::Vips);
+        self.write(now, EntryKey::Vips(self.me(), *network, *service), body);
+    }
+}

@@ -1,0 +1,216 @@
+//! The state machine's entry points: construction, datagrams, RPC responses and timers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use rand_core::Rng;
+
+use super::sync::ANTI_ENTROPY_INTERVAL;
+use super::{
+    CallId, CallPurpose, CloneDetector, ClusterContext, ClusterCounters, ClusterOutput, ClusterStart, ClusterState,
+    GossipPacket, IdentityOrigin, PathProbes, PaxosProposer, RangeReclaim, SyncProgress, vote,
+};
+use crate::core::Now;
+use crate::core::cluster::membership::GOSSIP_INTERVAL;
+use crate::core::cluster::rpc::RpcResponse;
+use crate::core::cluster::secret::envelope::EnvelopeOpener;
+
+impl ClusterState {
+    /// Without stored entries, the node founds a cluster of its own and owns all resources. `seed` feeds all random
+    /// choices. `session` must never have been used before.
+    pub fn new(now: Now, start: ClusterStart, seed: [u8; 32], session: [u8; 16]) -> ClusterState {
+        let (fresh, origin) = (start.entries.is_empty(), start.origin);
+        let mut local = ClusterContext::new(now, start, seed, session);
+        let alone = local.replica.members().count() < 2;
+        let mut machine = ClusterState {
+            probes: PathProbes::new(now, local.rng.next_u64()),
+            local,
+            clone_detector: CloneDetector::default(),
+            proposer: PaxosProposer::default(),
+            reclaim: RangeReclaim::default(),
+            opener: EnvelopeOpener::default(),
+            last_gossip: now,
+            next_gossip: now,
+            next_sync: now + ANTI_ENTROPY_INTERVAL,
+            next_seek: now,
+            next_stir: now,
+            sync_soon: VecDeque::new(),
+            differing: BTreeMap::new(),
+            next_silence: None,
+            changes: BTreeSet::new(),
+            reserved: BTreeMap::new(),
+            counters: ClusterCounters::default(),
+            disowners: BTreeSet::new(),
+            tcp_fallbacks: BTreeSet::new(),
+            waiting: false,
+            held_back: BTreeMap::new(),
+        };
+        machine.proposer.setup_end = match origin {
+            _ if alone => Now::MAX,
+            IdentityOrigin::Made => now + vote::CLUSTER_SETUP_PERIOD,
+            _ => now,
+        };
+        if fresh {
+            machine.found();
+        }
+        machine.local.keys.learn(&machine.local.replica, now);
+        match origin {
+            IdentityOrigin::Disk { same_machine } if !alone => {
+                machine.after_changes(now);
+                machine.clone_detector.ask_for_starts(&mut machine.local, now, same_machine);
+                machine.decide_claim(now);
+            }
+            _ => machine.take_part(now),
+        }
+        machine
+    }
+
+    /// Takes part as the node if that is safe.
+    fn decide_claim(&mut self, now: Now) {
+        if self.clone_detector.decide(&mut self.local, now) {
+            self.take_part(now);
+        }
+    }
+
+    /// Takes part in the cluster, once it is clear that no other host runs as this node.
+    fn take_part(&mut self, now: Now) {
+        self.local.started = now;
+        self.describe(self.local.own.clone());
+        self.after_changes(now);
+        self.look_for_all(now);
+        // Two random members may be up.
+        let others = self.local.replica.others().collect();
+        self.sync_soon = self.local.choose(others, 2).into();
+        self.next_sync = if self.sync_soon.is_empty() { self.next_sync } else { now };
+        self.drain_membership(now);
+        self.expect_silence(now);
+    }
+
+    /// Handles a datagram from the control port, or a probe from the data port.
+    pub fn datagram(&mut self, now: Now, bytes: &mut [u8]) {
+        if !self.local.takes_part {
+            return;
+        }
+        let (sender, key, packet) = match self.opener.open(&self.local.keys.ring, bytes) {
+            Ok((sender, key, plain)) => (sender, key, GossipPacket::decode(plain)),
+            Err(refusal) => return self.refuse_datagram(refusal.name()),
+        };
+        if !self.local.replica.is_member(&sender) {
+            return self.refuse_datagram("not-a-member");
+        }
+        self.counters.datagrams += 1;
+        self.local.keys.follow(key);
+        match packet {
+            Some(GossipPacket::Swim(bytes)) => self.local.membership.datagram(now, &bytes),
+            Some(GossipPacket::News(entries)) => self.learn(now, sender, entries),
+            Some(GossipPacket::Probe { nonce, back, .. }) => self.probes.answer(&mut self.local, sender, nonce, back),
+            Some(GossipPacket::ProbeSeen { nonce, unanswered }) => {
+                self.probes.seen(&mut self.local, now, sender, nonce, unanswered);
+            }
+            None => self.refuse_datagram("undecodable"),
+        }
+        self.drain_membership(now);
+    }
+
+    fn refuse_datagram(&mut self, reason: &'static str) {
+        *self.counters.refused.entry(reason).or_default() += 1;
+    }
+
+    /// Handles the response to a call. `None` if there was no answer.
+    pub fn answered(&mut self, now: Now, id: CallId, response: Option<RpcResponse>) {
+        let local = &mut self.local;
+        let Some((to, call)) = local.calls.remove(&id) else { return };
+        if response.as_ref().is_some_and(|response| !matches!(response, RpcResponse::Removed(_))) {
+            self.disowners.remove(&to);
+        }
+        match (call, response) {
+            (
+                CallPurpose::Digests(_) | CallPurpose::Exchange(_) | CallPurpose::Probe,
+                Some(RpcResponse::Removed(entries)),
+            ) => {
+                local.replica.accept(to, entries);
+                self.disowners.insert(to);
+            }
+            (CallPurpose::Digests(at), Some(RpcResponse::Summaries(part))) => self.compare(now, to, at, &part),
+            (CallPurpose::Exchange(at), Some(RpcResponse::Entries(entries))) => {
+                local.replica.accept(to, entries);
+                local.sync(to, at);
+            }
+            // Members hang up on nodes that they do not know.
+            (CallPurpose::Digests(SyncProgress { behind: None, .. }), None) => {
+                let request = self.join_request();
+                self.local.call(to, CallPurpose::Join, request);
+            }
+            (CallPurpose::Join, Some(RpcResponse::Entries(entries))) => {
+                local.replica.accept(to, entries);
+                self.sync_soon(now, to);
+            }
+            (CallPurpose::Digests(_) | CallPurpose::Exchange(_) | CallPurpose::Join, _) => self.sync_failed(now, to),
+            (CallPurpose::Probe, response) => {
+                self.tcp_fallbacks.extend(response.is_some().then_some(to));
+                local.membership.reached(now, to, response.is_some());
+            }
+            (CallPurpose::Voter { .. }, response) => self.voter_answered(now, to, call, response),
+            (CallPurpose::Ranges, response) => self.reclaim.answered(local, to, response),
+            (CallPurpose::Starts | CallPurpose::Other { .. } | CallPurpose::Admission, response) => {
+                self.clone_detector.answered(local, now, call, response);
+                self.decide_claim(now);
+            }
+            (CallPurpose::Push, _) => {}
+        }
+        self.after_changes(now);
+        self.drain_membership(now);
+    }
+
+    /// Runs the timers that are due.
+    pub fn tick(&mut self, now: Now) {
+        self.reserved.retain(|_, until| now < *until);
+        if self.clone_detector.due(&self.local).is_some_and(|due| now >= due) {
+            self.clone_detector.retry(&mut self.local, now);
+            self.decide_claim(now);
+        }
+        if !self.local.takes_part {
+            return self.after_changes(now);
+        }
+        self.local.membership.tick(now);
+        self.drain_membership(now);
+        if now >= self.next_gossip {
+            self.gossip();
+            self.last_gossip = now;
+            self.next_gossip = now + GOSSIP_INTERVAL;
+        }
+        if now >= self.next_sync {
+            self.sync_with_someone();
+            // Sync with new members in quick succession, because some may not answer.
+            let soon = !self.sync_soon.is_empty();
+            self.next_sync = now + self.local.jittered(if soon { GOSSIP_INTERVAL } else { ANTI_ENTROPY_INTERVAL });
+        }
+        self.advance_key_rotation(now);
+        self.probes.tick(&mut self.local, now);
+        self.review_addresses(now);
+        self.review_silence(now);
+        if self.proposer.due().is_some_and(|due| now >= due) {
+            self.begin_attempt(now);
+        }
+        self.review_voters(now);
+        self.settle_removal(now);
+        self.after_changes(now);
+    }
+
+    /// When to call [`ClusterState::tick`] next.
+    pub fn due(&self) -> Now {
+        if !self.local.takes_part {
+            return self.clone_detector.due(&self.local).unwrap_or(Now::MAX);
+        }
+        let heard = self.local.membership.up().next().is_some() && self.local.replica.has_rumours();
+        let gossip = heard.then_some(self.next_gossip);
+        let others = gossip.into_iter().chain([self.local.membership.due()]).chain(self.probes.due());
+        let others = others.chain(self.next_silence).chain(self.clone_detector.due(&self.local));
+        let others = others.chain(self.proposer.due()).chain(self.reclaim.due());
+        others.fold(self.next_sync, Now::min)
+    }
+
+    /// Returns the next output. Drain the outputs after every other call.
+    pub fn output(&mut self) -> Option<ClusterOutput> {
+        self.local.outputs.pop_front()
+    }
+}

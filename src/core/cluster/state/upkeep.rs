@@ -1,0 +1,98 @@
+//! Completes range transfers, and releases the ranges and virtual IPs of deleted networks and services.
+//!
+//! A virtual IP belongs to the node that has given the address to the service, as the
+//! address of an endpoint belongs to the endpoint's node.
+
+use std::collections::BTreeSet;
+
+use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
+use crate::core::cluster::owned::OwnedRanges;
+use crate::core::cluster::replica::Replica;
+use crate::core::tables::{Allocator, Id, NetworkBody, ServiceBody};
+
+/// Updates this node's ranges after entries have changed: takes transfers to this node, forgets transfers
+/// that were taken, and releases ranges and virtual IPs of deleted networks and services.
+pub(super) fn tend(replica: &mut Replica, changed: &BTreeSet<EntryKey>) {
+    for key in changed {
+        match key {
+            EntryKey::OwnedRanges(node, resource) if *node != replica.me() => {
+                complete_transfers(replica, *node, *resource)
+            }
+            EntryKey::Network(id) if replica.get(key).is_none() => {
+                release_pool_ranges(replica, *id);
+                free_vips(replica);
+            }
+            EntryKey::Service(_) => free_vips(replica),
+            EntryKey::Vips(node, network, service) if *node != replica.me() => {
+                follow_engine(replica, *node, *network, *service);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn complete_transfers(replica: &mut Replica, other: NodeId, resource: IpamResource) {
+    let me = replica.me();
+    let theirs: Option<&OwnedRanges> = replica.content(&EntryKey::OwnedRanges(other, resource));
+    let Some(theirs) = theirs else { return };
+    if let IpamResource::Pool(network, _) = resource
+        && replica.get(&EntryKey::Network(network)).is_none()
+    {
+        return;
+    }
+    let key = EntryKey::OwnedRanges(me, resource);
+    let mut mine: OwnedRanges = replica.content(&key).cloned().unwrap_or_default();
+    let took = mine.take(me, other, theirs);
+    let settled = mine.settle(other, theirs, me);
+    if took || settled {
+        replica.write(key, Some(EntryBody::OwnedRanges(mine)));
+    }
+    if settled {
+        // Nodes that see the settled transfer must also see the receiver's new ranges.
+        replica.retell(EntryKey::OwnedRanges(other, resource));
+    }
+}
+
+fn release_pool_ranges(replica: &mut Replica, network: Id) {
+    let me = replica.me();
+    let mine = EntryKey::OwnedRanges(me, IpamResource::Pool(network, 0))
+        ..=EntryKey::OwnedRanges(me, IpamResource::Pool(network, u8::MAX));
+    let keys: Vec<EntryKey> = replica.contents::<OwnedRanges>(mine).map(|(key, _)| key).collect();
+    keys.into_iter().for_each(|key| replica.write(key, None));
+}
+
+/// Deletes this node's virtual IPs of deleted services, and on deleted networks. On a container engine's
+/// network, the engine may use the address again as soon as the service has left.
+fn free_vips(replica: &mut Replica) {
+    let me = replica.me();
+    let own = replica.vips().filter(|(node, ..)| *node == me);
+    let free = own.filter(|(_, network, service, _)| {
+        replica.is_deleted(&EntryKey::Network(*network))
+            || replica.is_deleted(&EntryKey::Service(*service))
+            || (is_engines(replica, *network) && has_left(replica, *service, *network))
+    });
+    let free: Vec<EntryKey> = free.map(|(node, n, s, _)| EntryKey::Vips(node, n, s)).collect();
+    free.into_iter().for_each(|key| replica.write(key, None));
+}
+
+/// Deletes this node's virtual IPs on a container engine's network if another node has written newer
+/// ones. The other node leads the engine's cluster now.
+fn follow_engine(replica: &mut Replica, node: NodeId, network: Id, service: Id) {
+    let version = |node| replica.entry(&EntryKey::Vips(node, network, service));
+    let (own, other) = (version(replica.me()), version(node));
+    let newer = |own| other.is_some_and(|other| other.body.is_some() && other.beats(own));
+    if is_engines(replica, network) && own.is_some_and(newer) {
+        replica.write(EntryKey::Vips(replica.me(), network, service), None);
+    }
+}
+
+/// Whether a container engine gives the addresses of a network.
+fn is_engines(replica: &Replica, network: Id) -> bool {
+    let network: Option<&NetworkBody> = replica.content(&EntryKey::Network(network));
+    network.is_some_and(|network| network.allocator == Allocator::Engine)
+}
+
+fn has_left(replica: &Replica, service: Id, network: Id) -> bool {
+    let service: Option<&ServiceBody> = replica.content(&EntryKey::Service(service));
+    service.is_some_and(|service| !service.networks.contains(&network))
+}

@@ -1,0 +1,150 @@
+//! The Paxos acceptor, and the rules for who may vote. See [`voting`](crate::core::cluster::voting).
+//!
+//! A voter keeps its promises and votes in its own entry, so they outlive a restart.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::ClusterContext;
+use crate::core::Now;
+use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::rpc::RpcResponse;
+use crate::core::cluster::voting::{AcceptorState, Ballot, MAX_VOTERS, MembershipChange, is_majority, must_repeat};
+
+/// How long voters must have known a member before it may vote. A compromised member can admit fake members to gain a
+/// quorum (a Sybil attack), but has to wait, and everybody sees them meanwhile.
+const VOTER_PROBATION: Duration = Duration::from_secs(24 * 3600);
+/// New members skip the probation for this long after a node is first joined by another.
+pub(super) const CLUSTER_SETUP_PERIOD: Duration = Duration::from_secs(3600);
+/// The most members that a voter vouches for.
+const MAX_VOTER_CANDIDATES: usize = 16;
+/// After this time, another member takes the place of a voter that is down.
+const VOTER_REPLACEMENT_DELAY: Duration = Duration::from_secs(60);
+
+/// Paxos phase 1: answers [`Request::Promise`](crate::core::cluster::rpc::RpcRequest::Promise).
+pub(super) fn promise(local: &mut ClusterContext, number: u64, ballot: Ballot) -> Result<RpcResponse, String> {
+    let mut record = own_record(local, number, ballot)?;
+    record.promised = record.promised.max(ballot);
+    local.rewrite_node(|node| node.vote = Some(Box::new(record.clone())));
+    Ok(RpcResponse::Promise(record))
+}
+
+/// Paxos phase 2: answers [`Request::Vote`](crate::core::cluster::rpc::RpcRequest::Vote).
+pub(super) fn sign(
+    local: &mut ClusterContext,
+    now: Now,
+    number: u64,
+    ballot: Ballot,
+    change: MembershipChange,
+) -> Result<RpcResponse, String> {
+    let mut record = own_record(local, number, ballot)?;
+    if ballot < record.promised {
+        return Ok(RpcResponse::Promise(record));
+    }
+    // The change may have been decided with this node's vote already.
+    let repeated = record.accepted.as_ref().is_some_and(|(_, accepted)| *accepted == change);
+    if let Some(why) = objection(local, now, &change).filter(|_| !repeated) {
+        return Err(why);
+    }
+    let vote = local.replica.identity().sign_vote(number, ballot, &change);
+    record.promised = ballot;
+    record.accepted = Some((ballot, change));
+    local.rewrite_node(|node| node.vote = Some(Box::new(record)));
+    Ok(RpcResponse::Vote(vote))
+}
+
+/// Returns this node's record for the next decision. Fails if the node cannot take part in it.
+fn own_record(local: &ClusterContext, number: u64, ballot: Ballot) -> Result<AcceptorState, String> {
+    let (me, name) = (local.me(), &local.own.name);
+    if number > local.replica.next_decision() {
+        return Err(format!("{name} has not heard of the latest decision yet"));
+    }
+    if !local.voters().contains(&me) {
+        return Err(format!("{name} does not vote"));
+    }
+    Ok(record_of(local, &me, number).cloned().unwrap_or_else(|| AcceptorState::new(number, ballot)))
+}
+
+/// Returns a node's record for a decision, as far as this node has heard.
+fn record_of<'a>(local: &'a ClusterContext, id: &NodeId, number: u64) -> Option<&'a AcceptorState> {
+    local.replica.node(id)?.vote.as_deref().filter(|record| record.number == number)
+}
+
+/// Returns why this node does not vote for a change. Only members that do not answer, or have asked for
+/// it, may be removed.
+fn objection(local: &ClusterContext, now: Now, change: &MembershipChange) -> Option<String> {
+    let me = local.me();
+    let is_here = |id: &NodeId| *id == me || local.is_visible(now, id);
+    let members = |ids: &BTreeSet<NodeId>| ids.iter().all(|id| local.replica.is_member(id));
+    if !members(&change.removed) || !members(&change.voters) {
+        return Some("a proposed voter or a node to remove is not a member of the cluster".to_owned());
+    }
+    let leaves = |id: &NodeId| local.replica.node(id).is_some_and(|node| node.leaving);
+    if let Some(up) = change.removed.iter().find(|id| is_here(id) && !leaves(id)) {
+        return Some(format!("{} still hears from {}", local.name_of(&me), local.name_of(up)));
+    }
+    let before = local.voters();
+    let dropped = before.difference(&change.voters).find(|id| !change.removed.contains(id) && is_here(id));
+    // If all voters go, somebody else must vote.
+    let is_last = before.is_subset(&change.removed) && change.voters == [change.successor].into();
+    let added = change.voters.difference(&before).find(|id| !is_last && !may_vote(local, id));
+    let wrong = dropped.or(added).or(change.voters.intersection(&change.removed).next())?;
+    Some(format!("{} does not agree about the vote of {}", local.name_of(&me), local.name_of(wrong)))
+}
+
+/// Whether a quorum vouches for a member. Their entries prove it, so all nodes come to the same result.
+fn may_vote(local: &ClusterContext, id: &NodeId) -> bool {
+    let voters = local.voters();
+    let vouches = |voter: &&NodeId| local.replica.node(voter).is_some_and(|n| n.vouches.contains(id));
+    is_majority(voters.iter().filter(vouches).count(), &voters)
+}
+
+/// Vouches for members that this node has known for long enough, while more voters are needed. Returns
+/// whether this node's entry has changed.
+pub(super) fn vouch(local: &mut ClusterContext, now: Now, setup_end: Now) -> bool {
+    let (me, voters) = (local.me(), local.voters());
+    let is_complete = voters.len() == MAX_VOTERS && voters.iter().all(|id| local.is_visible(now, id));
+    let Some(node) = local.replica.node(&me).filter(|_| voters.contains(&me) && !is_complete) else {
+        return false;
+    };
+    let is_known = |id: &NodeId| {
+        let since = local.admitted.get(id);
+        now < setup_end || since.is_some_and(|since| now >= *since + VOTER_PROBATION)
+    };
+    let new = local.up().into_iter().filter(|id| !node.vouches.contains(id) && is_known(id));
+    let vouches = node.vouches.iter().copied().chain(new);
+    let is_candidate = |id: &NodeId| local.replica.is_member(id) && !voters.contains(id);
+    let vouches: BTreeSet<NodeId> = vouches.filter(is_candidate).take(MAX_VOTER_CANDIDATES).collect();
+    let changed = vouches != node.vouches;
+    if changed {
+        local.rewrite_node(|node| node.vouches = vouches);
+    }
+    changed
+}
+
+/// The voters that this node wants: as many as possible. Voters that are away lose their places to other
+/// members.
+pub(super) fn next_voters(local: &ClusterContext, now: Now) -> BTreeSet<NodeId> {
+    let mut voters = local.voters();
+    let is_fit = |id: &NodeId| !voters.contains(id) && local.is_up(id) && may_vote(local, id);
+    let others: Vec<NodeId> = local.replica.members().filter(is_fit).collect();
+    let is_away =
+        |id: &&NodeId| local.down.get(*id).is_some_and(|since| now.saturating_sub(*since) >= VOTER_REPLACEMENT_DELAY);
+    let away = voters.iter().filter(is_away).take(others.len()).copied();
+    voters = &voters - &away.collect();
+    let free = MAX_VOTERS - voters.len();
+    voters.extend(others.into_iter().take(free));
+    voters
+}
+
+/// Whether the voters that answer can decide nothing. A change may have been decided already, and they do not
+/// agree to it, because a member that it removes has come back. Or a member has used up the ballots.
+pub(super) fn is_blocked(local: &ClusterContext, now: Now) -> bool {
+    let (next, voters) = (local.replica.next_decision(), local.voters());
+    let none = AcceptorState::new(next, Ballot { round: 0, by: local.me(), nonce: 0 });
+    let heard = voters.iter().filter(|id| local.is_visible(now, id));
+    let mut records = heard.map(|id| record_of(local, id, next).unwrap_or(&none));
+    let change = must_repeat(&voters, records.clone());
+    change.is_some_and(|change| objection(local, now, change).is_some())
+        || records.any(|record| record.promised.round == u32::MAX)
+}
