@@ -3,16 +3,16 @@
 
 use std::hint::black_box;
 
-use vxmesh::core::seal::cipher::{Backend, Suite};
-use vxmesh::core::seal::lane::{Receiver, Sender};
+use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
+use vxmesh::core::seal::lane::{LaneReceiver, LaneSender};
 use vxmesh::wire::sealed::{HEADROOM, Header, TAG};
 use vxmesh::wire::vxlan::Vni;
 use zeroize::Zeroizing;
 
 use crate::subjects::{Subject, Work};
 
-use Backend::{Portable, Ring};
-use Suite::{Aegis256X2 as Aegis, Aes256Gcm as Aes, ChaCha20Poly1305 as ChaCha};
+use CipherBackend::{Portable, Ring};
+use CipherSuite::{Aegis256X2 as Aegis, Aes256Gcm as Aes, ChaCha20Poly1305 as ChaCha};
 
 /// Datagrams that are opened before the sequence repeats.
 const BATCH: usize = 256;
@@ -41,12 +41,12 @@ pub(crate) const SUBJECTS: &[Subject] = &[
     subject("open/aegis-1450", 1_450, || open(Ring, Aegis, 1_450)),
 ];
 
-fn sender(backend: Backend, suite: Suite) -> Sender {
-    Sender::new(backend, suite, &Zeroizing::new([1; 32]), 0, 7).expect("a cipher that it has")
+fn sender(backend: CipherBackend, suite: CipherSuite) -> LaneSender {
+    LaneSender::new(backend, suite, &Zeroizing::new([1; 32]), 0, 7).expect("a cipher that it has")
 }
 
-fn receiver(backend: Backend, suite: Suite) -> Receiver {
-    Receiver::new(backend, suite, &Zeroizing::new([1; 32])).expect("a cipher that it has")
+fn receiver(backend: CipherBackend, suite: CipherSuite) -> LaneReceiver {
+    LaneReceiver::new(backend, suite, &Zeroizing::new([1; 32])).expect("a cipher that it has")
 }
 
 fn network() -> Vni {
@@ -58,7 +58,7 @@ fn datagram(frame: usize) -> Vec<u8> {
     (0..HEADROOM + frame + TAG).map(|i| i as u8).collect()
 }
 
-fn seal(backend: Backend, suite: Suite, frame: usize) -> Work {
+fn seal(backend: CipherBackend, suite: CipherSuite, frame: usize) -> Work {
     let (mut sender, mut datagram) = (sender(backend, suite), datagram(frame));
     Box::new(move || {
         sender.seal(network(), black_box(&mut datagram)).expect("the key is not used up");
@@ -67,7 +67,7 @@ fn seal(backend: Backend, suite: Suite, frame: usize) -> Work {
 
 /// Opens datagrams. Includes a copy, which keeps the sealed datagram for the next round, and a new
 /// lane every [`BATCH`] datagrams.
-fn open(backend: Backend, suite: Suite, frame: usize) -> Work {
+fn open(backend: CipherBackend, suite: CipherSuite, frame: usize) -> Work {
     let mut sender = sender(backend, suite);
     let sealed: Vec<Vec<u8>> = (0..BATCH)
         .map(|_| {

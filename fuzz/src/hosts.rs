@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::core::cluster::entry::{ClusterSecret, NodeId};
 use crate::core::group::Group;
-use crate::core::seal::cipher::{Backend, Suite};
-use crate::core::seal::{Config, Offer, Peer, Seal};
+use crate::core::seal::cipher::{CipherBackend, CipherSuite};
+use crate::core::seal::{CipherOffer, Seal, SealConfig, SealPeer};
 use crate::wire::sealed::{DATA, HEADROOM, TAG};
 use crate::wire::vxlan::Vni;
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -66,9 +66,9 @@ impl Hosts {
 
     fn configure(&mut self, which: usize) {
         let other = 1 - which;
-        let config = Config {
+        let config = SealConfig {
             private: private(which).into(),
-            peers: vec![Peer {
+            peers: vec![SealPeer {
                 node: NodeId([other as u8; 32]),
                 public: public(other),
                 vtep: vtep(other),
@@ -168,10 +168,10 @@ impl Default for Hosts {
 }
 
 fn seal(which: usize, start: u64) -> Seal {
-    let suites = vec![Suite::ChaCha20Poly1305];
+    let suites = vec![CipherSuite::ChaCha20Poly1305];
     let mut seed = [which as u8 + 1; 32];
     seed[8..16].copy_from_slice(&start.to_be_bytes());
-    let offer = Offer { suites, backend: Backend::Portable };
+    let offer = CipherOffer { suites, backend: CipherBackend::Portable };
     Seal::new(Duration::from_secs(1_000), false, offer, start, seed)
 }
 

@@ -7,8 +7,8 @@
 
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::drops::Reason;
-use vxmesh_fuzz::core::seal::cipher::{Backend, Suite};
-use vxmesh_fuzz::core::seal::lane::{LANES, Receiver, Sender};
+use vxmesh_fuzz::core::seal::cipher::{CipherBackend, CipherSuite};
+use vxmesh_fuzz::core::seal::lane::{LANES_PER_ROW, LaneReceiver, LaneSender};
 use vxmesh_fuzz::wire::sealed::{HEADROOM, Header, TAG};
 use vxmesh_fuzz::wire::vxlan::Vni;
 use zeroize::Zeroizing;
@@ -26,30 +26,30 @@ fuzz_target!(|input: &[u8]| {
 });
 
 struct Ends {
-    from: Backend,
-    to: Backend,
-    suite: Suite,
+    from: CipherBackend,
+    to: CipherBackend,
+    suite: CipherSuite,
 }
 
 impl Ends {
     fn of(which: u8) -> Ends {
         let (from, to, suite) = match which % 4 {
-            0 => (Backend::Portable, Backend::Ring, Suite::ChaCha20Poly1305),
-            1 => (Backend::Ring, Backend::Portable, Suite::ChaCha20Poly1305),
-            2 => (Backend::Ring, Backend::Ring, Suite::Aes256Gcm),
-            _ => (Backend::Ring, Backend::Ring, Suite::Aegis256X2),
+            0 => (CipherBackend::Portable, CipherBackend::Ring, CipherSuite::ChaCha20Poly1305),
+            1 => (CipherBackend::Ring, CipherBackend::Portable, CipherSuite::ChaCha20Poly1305),
+            2 => (CipherBackend::Ring, CipherBackend::Ring, CipherSuite::Aes256Gcm),
+            _ => (CipherBackend::Ring, CipherBackend::Ring, CipherSuite::Aegis256X2),
         };
         Ends { from, to, suite }
     }
 
-    fn sender(&self, lane: u8, index: u32) -> Sender {
+    fn sender(&self, lane: u8, index: u32) -> LaneSender {
         let secret = Zeroizing::new(SECRET);
-        Sender::new(self.from, self.suite, &secret, lane, index).expect("it has the cipher")
+        LaneSender::new(self.from, self.suite, &secret, lane, index).expect("it has the cipher")
     }
 
-    fn receiver(&self) -> Receiver {
+    fn receiver(&self) -> LaneReceiver {
         let secret = Zeroizing::new(SECRET);
-        Receiver::new(self.to, self.suite, &secret).expect("it has the cipher")
+        LaneReceiver::new(self.to, self.suite, &secret).expect("it has the cipher")
     }
 
     /// Checks a stranger's datagram. If it opens, the peer would have sealed the same bytes.
@@ -65,7 +65,7 @@ impl Ends {
                     assert_eq!(self.resealed(&header, vni, datagram), bytes);
                 }
             }
-            Err(Reason::SealedLane) => assert!(header.lane >= LANES),
+            Err(Reason::SealedLane) => assert!(header.lane >= LANES_PER_ROW),
             Err(Reason::SealedExpired) => assert!(header.counter >= self.suite.reject_after()),
             Err(reason) => assert_eq!(reason, Reason::SealedForged),
         }
@@ -84,7 +84,7 @@ impl Ends {
 
     /// Sends a frame, if there is one, and a keepalive.
     fn sealed(&self, frame: &[u8], bit: usize) {
-        let (mut sender, mut receiver) = (self.sender(LANES - 1, 9), self.receiver());
+        let (mut sender, mut receiver) = (self.sender(LANES_PER_ROW - 1, 9), self.receiver());
         let vni = Vni::new(0x0012_3456).expect("it fits");
         let mut datagram = [&[0; HEADROOM], frame, &[0; TAG]].concat();
         let sealed = sender.seal(vni, &mut datagram);
@@ -98,7 +98,7 @@ impl Ends {
         self.travel(&mut receiver, &life, bit, None);
     }
 
-    fn travel(&self, receiver: &mut Receiver, sealed: &[u8], bit: usize, is: Option<(Vni, &[u8])>) {
+    fn travel(&self, receiver: &mut LaneReceiver, sealed: &[u8], bit: usize, is: Option<(Vni, &[u8])>) {
         let mut flipped = sealed.to_vec();
         let bit = bit % (flipped.len() * 8);
         flipped[bit / 8] ^= 1 << (bit % 8);
@@ -113,6 +113,6 @@ impl Ends {
     }
 }
 
-fn again(receiver: &mut Receiver, header: &Header, sealed: &[u8]) -> Result<Option<Vni>, Reason> {
+fn again(receiver: &mut LaneReceiver, header: &Header, sealed: &[u8]) -> Result<Option<Vni>, Reason> {
     receiver.open(header, &mut sealed.to_vec())
 }

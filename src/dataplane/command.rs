@@ -32,7 +32,7 @@ use crate::wire::vxlan::Vni;
 pub(super) type Left = (Vec<u8>, Vec<(PortId, Tap)>);
 
 /// The latest peers that the worker has not taken yet.
-pub(super) type PendingPeers = AtomicCell<Option<Box<seal::Config>>>;
+pub(super) type PendingPeers = AtomicCell<Option<Box<seal::SealConfig>>>;
 
 /// From a shard to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::sessions::Sessions;
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
-use crate::core::seal::Route;
+use crate::core::seal::SealedRoute;
 use crate::core::switch::Encap;
 use crate::wire::gso::Split;
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -46,7 +46,7 @@ pub(super) struct Written {
     /// Bytes of each datagram; the last may be shorter.
     pub(super) size: usize,
     /// The route of a sealed datagram. A plain one goes to the VTEP's address.
-    pub(super) route: Option<Route>,
+    pub(super) route: Option<SealedRoute>,
 }
 
 impl Datagrams {
@@ -116,7 +116,12 @@ fn margins(encap: Encap) -> (usize, usize) {
 }
 
 /// Writes the VXLAN header, or seals the datagram.
-fn finish(sessions: &mut Sessions, now: Now, tunnel: Tunnel, datagram: &mut [u8]) -> Result<Option<Route>, Reason> {
+fn finish(
+    sessions: &mut Sessions,
+    now: Now,
+    tunnel: Tunnel,
+    datagram: &mut [u8],
+) -> Result<Option<SealedRoute>, Reason> {
     match tunnel.encap {
         Encap::Plain => {
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));

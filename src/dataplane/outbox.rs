@@ -25,7 +25,7 @@ use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, PortId};
-use crate::core::seal::Route;
+use crate::core::seal::SealedRoute;
 use crate::core::switch::Encap;
 use crate::core::traffic::Volume;
 use crate::wire::ecn::Ecn;
@@ -429,10 +429,10 @@ fn check(
 }
 
 /// The sending socket and the destination address. To a peer behind NAT, datagrams leave from the VXLAN port.
-fn way(sender: &Sender, route: Option<Route>, number: usize, vtep: IpAddr) -> (usize, SocketAddr) {
+fn way(sender: &Sender, route: Option<SealedRoute>, number: usize, vtep: IpAddr) -> (usize, SocketAddr) {
     match route {
-        Some(Route { translated: true, to }) => (VXLAN_PORT, to),
-        Some(Route { to, .. }) => (number, to),
+        Some(SealedRoute { translated: true, to }) => (VXLAN_PORT, to),
+        Some(SealedRoute { to, .. }) => (number, to),
         None => (number, sender.address(vtep)),
     }
 }

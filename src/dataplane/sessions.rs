@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
-use crate::core::seal::{GroupSeal, Opened, Route, Seal};
+use crate::core::seal::{OpenedFrame, Seal, SealedRoute, ShardSeal};
 use crate::wire::sealed::{self, Header};
 use crate::wire::vxlan::Vni;
 
 pub(super) enum Sessions {
     Common(Box<Seal>),
-    OfGroup(GroupSeal),
+    OfGroup(ShardSeal),
 }
 
 impl Sessions {
@@ -22,7 +22,7 @@ impl Sessions {
         to: (IpAddr, Group),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<Route, Reason> {
+    ) -> Result<SealedRoute, Reason> {
         match self {
             Sessions::Common(seal) => seal.seal(now, to, vni, datagram),
             Sessions::OfGroup(seal) => seal.seal(now, to, vni, datagram),
@@ -30,7 +30,12 @@ impl Sessions {
     }
 
     /// Decrypts a sealed frame, or handles a handshake or a keepalive.
-    pub(super) fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<Opened>, Reason> {
+    pub(super) fn open(
+        &mut self,
+        now: Now,
+        source: SocketAddr,
+        datagram: &mut [u8],
+    ) -> Result<Option<OpenedFrame>, Reason> {
         match self {
             Sessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),
             Sessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),

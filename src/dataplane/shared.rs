@@ -16,7 +16,7 @@ use crate::core::Now;
 use crate::core::connections::RecordCount;
 use crate::core::group::{ByGroup, Group};
 use crate::core::plan::Plan;
-use crate::core::seal::{Keyring, Usage};
+use crate::core::seal::{SealUsage, SessionKeyring};
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const REPORTS: usize = 64;
@@ -25,9 +25,9 @@ pub(super) struct Shared {
     started: Instant,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// Only the common shard writes this.
-    pub(super) keyring: ArcSwap<Keyring>,
+    pub(super) keyring: ArcSwap<SessionKeyring>,
     /// Only the common shard reads this.
-    pub(super) usage: ArrayQueue<Usage>,
+    pub(super) usage: ArrayQueue<SealUsage>,
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: ByGroup<CachePadded<Load>>,

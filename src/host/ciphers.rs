@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-use crate::core::seal::Offer;
-use crate::core::seal::cipher::{Aead, Backend, Suite};
+use crate::core::seal::CipherOffer;
+use crate::core::seal::cipher::{Aead, CipherBackend, CipherSuite};
 use crate::host::config::Cipher;
 use crate::host::error::Error;
 use crate::wire::sealed;
 
 /// The backend of the daemon, which has all ciphers.
-const BACKEND: Backend = Backend::Ring;
+const BACKEND: CipherBackend = CipherBackend::Ring;
 /// The length of the frame in the measurement: that of a full underlay packet.
 const FRAME: usize = 1450;
 /// Frames per round, and the number of rounds. Only the fastest round counts, because a round may be preempted. The
@@ -26,7 +26,7 @@ const ROWS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ability {
     /// The ciphers, in order of preference.
-    pub(crate) ciphers: Vec<(Suite, Duration)>,
+    pub(crate) ciphers: Vec<(CipherSuite, Duration)>,
 }
 
 impl Ability {
@@ -36,8 +36,8 @@ impl Ability {
     }
 
     /// The offer for the data plane.
-    pub(crate) fn offer(&self) -> Offer {
-        Offer { suites: self.ciphers.iter().map(|(suite, _)| *suite).collect(), backend: BACKEND }
+    pub(crate) fn offer(&self) -> CipherOffer {
+        CipherOffer { suites: self.ciphers.iter().map(|(suite, _)| *suite).collect(), backend: BACKEND }
     }
 }
 
@@ -54,23 +54,23 @@ impl fmt::Display for Ability {
 
 fn choose(
     wanted: Cipher,
-    is_supported: impl Fn(Suite) -> bool,
-    pace: impl Fn(Suite) -> Duration,
+    is_supported: impl Fn(CipherSuite) -> bool,
+    pace: impl Fn(CipherSuite) -> Duration,
 ) -> Result<Ability, Error> {
     let only = |suite, refusal: &str| match is_supported(suite) {
         true => Ok(vec![suite]),
         false => Err(Error::invalid(refusal)),
     };
     let suites = match wanted {
-        Cipher::Auto => Suite::ALL.iter().copied().filter(|suite| is_supported(*suite)).collect(),
-        Cipher::ChaCha20Poly1305 => vec![Suite::ChaCha20Poly1305],
+        Cipher::Auto => CipherSuite::ALL.iter().copied().filter(|suite| is_supported(*suite)).collect(),
+        Cipher::ChaCha20Poly1305 => vec![CipherSuite::ChaCha20Poly1305],
         Cipher::Aes256Gcm => only(
-            Suite::Aes256Gcm,
+            CipherSuite::Aes256Gcm,
             "--cipher aes-256-gcm needs a processor with AES instructions, and this one has none: \
              use auto or chacha20-poly1305",
         )?,
         Cipher::Aegis256X2 => only(
-            Suite::Aegis256X2,
+            CipherSuite::Aegis256X2,
             "--cipher aegis-256x2 needs a processor with AES instructions, and with AVX on x86-64: \
              use auto or chacha20-poly1305",
         )?,
@@ -82,25 +82,25 @@ fn choose(
 
 /// Whether the CPU has the instructions for a cipher. AES in software is slow, or leaks its key through a timing side
 /// channel.
-fn is_supported(suite: Suite) -> bool {
+fn is_supported(suite: CipherSuite) -> bool {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::is_x86_feature_detected as has;
         match suite {
-            Suite::ChaCha20Poly1305 => true,
-            Suite::Aes256Gcm => has!("aes") && has!("pclmulqdq"),
+            CipherSuite::ChaCha20Poly1305 => true,
+            CipherSuite::Aes256Gcm => has!("aes") && has!("pclmulqdq"),
             // Without AVX, libaegis ignores AES-NI.
-            Suite::Aegis256X2 => has!("aes") && has!("avx"),
+            CipherSuite::Aegis256X2 => has!("aes") && has!("avx"),
         }
     }
     #[cfg(target_arch = "aarch64")]
-    return suite == Suite::ChaCha20Poly1305 || std::arch::is_aarch64_feature_detected!("aes");
+    return suite == CipherSuite::ChaCha20Poly1305 || std::arch::is_aarch64_feature_detected!("aes");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    return suite == Suite::ChaCha20Poly1305;
+    return suite == CipherSuite::ChaCha20Poly1305;
 }
 
 /// How long sealing a full packet takes.
-fn pace(suite: Suite) -> Duration {
+fn pace(suite: CipherSuite) -> Duration {
     let Some(make) = BACKEND.maker(suite) else { return Duration::MAX };
     // Any key will do: no sealed frame leaves this function.
     let key = make(&Zeroizing::new([0; 32]));
@@ -120,16 +120,16 @@ fn row(key: &dyn Aead) -> Duration {
 mod tests {
     use super::*;
 
-    const AES: Suite = Suite::Aes256Gcm;
-    const CHACHA: Suite = Suite::ChaCha20Poly1305;
-    const AEGIS: Suite = Suite::Aegis256X2;
+    const AES: CipherSuite = CipherSuite::Aes256Gcm;
+    const CHACHA: CipherSuite = CipherSuite::ChaCha20Poly1305;
+    const AEGIS: CipherSuite = CipherSuite::Aegis256X2;
 
     /// `supported` are the ciphers of a CPU, the fastest first.
-    fn chosen(wanted: Cipher, supported: &[Suite]) -> Result<Vec<Suite>, Error> {
+    fn chosen(wanted: Cipher, supported: &[CipherSuite]) -> Result<Vec<CipherSuite>, Error> {
         let place = |suite| supported.iter().position(|other| *other == suite);
         let pace = |suite| Duration::from_nanos(300) * (place(suite).unwrap() as u32 + 1);
         let ability = choose(wanted, |suite| place(suite).is_some(), pace)?;
-        assert_eq!(ability.offer().backend, Backend::Ring);
+        assert_eq!(ability.offer().backend, CipherBackend::Ring);
         assert!(ability.to_string().starts_with(ability.ciphers[0].0.name()), "{ability}");
         Ok(ability.offer().suites)
     }

@@ -18,7 +18,7 @@ impl Local {
         let containers = [Container::new(2), Container::new(3)];
         let ports = vec![containers[0].port(0), containers[1].port(1)];
         let plan = plan(vtep, Spec { mtu: 1450, ports, ..Spec::default() });
-        let (plane, events) = start(&host, vtep, true, Suite::ChaCha20Poly1305, plan);
+        let (plane, events) = start(&host, vtep, true, CipherSuite::ChaCha20Poly1305, plan);
         for ((container, kind), id) in containers.iter().zip(kinds).zip(0..) {
             plane.add_port(PortId(id), Group::of(container.mac), container.tap(kind, 1450));
         }

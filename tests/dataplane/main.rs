@@ -32,8 +32,8 @@ use vxmesh::core::group::Group;
 use vxmesh::core::ledger::Ledger;
 use vxmesh::core::node::TapKind;
 use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet};
-use vxmesh::core::seal::Offer;
-use vxmesh::core::seal::cipher::{Backend, Suite};
+use vxmesh::core::seal::CipherOffer;
+use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh::dataplane::tap::Tap;
 use vxmesh::dataplane::{Config, Dataplane, Event};
 use vxmesh::lab::custody::until;
@@ -188,11 +188,11 @@ fn start(
     netns: &Netns,
     vtep: IpAddr,
     gso: bool,
-    suite: Suite,
+    suite: CipherSuite,
     plan: Arc<ArcSwap<Plan>>,
 ) -> (Dataplane, Receiver<Event>) {
     let no_udp_gso = (!gso).then(|| "switched off".into());
-    let offer = Offer { suites: vec![suite], backend: Backend::Ring };
+    let offer = CipherOffer { suites: vec![suite], backend: CipherBackend::Ring };
     // The only source of randomness for the sessions.
     static STARTS: AtomicU32 = AtomicU32::new(0);
     let mut secret = [7; 32];
@@ -219,7 +219,13 @@ impl Lab {
     }
 
     /// Creates the lab. With `sealed`, the network is encrypted, and both hosts share the ledger.
-    fn of(vteps: [&str; 2], kinds: [TapKind; 2], gso: bool, mtu: u16, sealed: Option<(Suite, Arc<Ledger>)>) -> Lab {
+    fn of(
+        vteps: [&str; 2],
+        kinds: [TapKind; 2],
+        gso: bool,
+        mtu: u16,
+        sealed: Option<(CipherSuite, Arc<Ledger>)>,
+    ) -> Lab {
         let hosts = [Netns::new("host"), Netns::new("host")];
         ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", hosts[0].0, hosts[1].0));
         let vteps: [IpAddr; 2] = vteps.map(|vtep| vtep.parse().unwrap());
@@ -235,7 +241,7 @@ impl Lab {
             let encrypted = sealed.as_ref().map(|(_, ledger)| ledger.clone());
             let spec = Spec { mtu, ports, remotes, encrypted, ..Spec::default() };
             let plan = plan(vteps[me], spec);
-            let suite = sealed.as_ref().map_or(Suite::ChaCha20Poly1305, |(suite, _)| *suite);
+            let suite = sealed.as_ref().map_or(CipherSuite::ChaCha20Poly1305, |(suite, _)| *suite);
             let (plane, events) = start(&hosts[me], vteps[me], gso, suite, plan.clone());
             plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(kinds[me], mtu));
             (plane, plan, events)

@@ -12,7 +12,7 @@ fn burst() -> u64 {
     let (host, here) = (Netns::new("host"), IpAddr::from([127, 0, 0, 1]));
     let [a, b] = [2, 17].map(Container::new);
     let spec = Spec { mtu: 1450, ports: vec![a.port(2), b.port(3)], ..Spec::default() };
-    let (plane, _events) = start(&host, here, true, Suite::Aes256Gcm, plan(here, spec));
+    let (plane, _events) = start(&host, here, true, CipherSuite::Aes256Gcm, plan(here, spec));
     plane.add_port(PortId(3), Group::of(b.mac), b.tap(TapKind::Plain, 1450));
     let tap = a.tap(TapKind::Fast, 1450);
     a.netns.ip("link set eth0 txqueuelen 4000");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use vxmesh::core::cluster::entry::{ClusterSecret, NodeId};
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
-use vxmesh::core::seal::{self, Peer, SessionReport};
+use vxmesh::core::seal::{self, SealPeer, SessionReport};
 
 use super::*;
 
@@ -18,13 +18,13 @@ struct Sealed {
 }
 
 /// The configuration of a host, with its own keys and the other host.
-pub(super) fn config(me: usize, primary: u32) -> seal::Config {
+pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
     let identity = |n: usize| NodeIdentity::from_seed(&[n as u8 + 1; 32]);
     let other = 1 - me;
     let key = |n: u32| (n, ClusterSecret([n as u8; 32]));
-    seal::Config {
+    seal::SealConfig {
         private: identity(me).exchange_private(),
-        peers: vec![Peer {
+        peers: vec![SealPeer {
             node: NodeId([other as u8; 32]),
             public: identity(other).exchange_public(),
             vtep: VTEPS[other].parse().unwrap(),
@@ -37,7 +37,7 @@ pub(super) fn config(me: usize, primary: u32) -> seal::Config {
 }
 
 impl Sealed {
-    fn new(suite: Suite, kinds: [TapKind; 2], gso: bool) -> Sealed {
+    fn new(suite: CipherSuite, kinds: [TapKind; 2], gso: bool) -> Sealed {
         let ledger = Arc::new(Ledger::default());
         let lab = Lab::of(VTEPS, kinds, gso, MTU, Some((suite, ledger.clone())));
         let sealed = Sealed { lab, ledger };
@@ -110,7 +110,7 @@ fn all_ciphers_carry_super_frames() {
     if !able() {
         return;
     }
-    for suite in Suite::ALL.iter().copied() {
+    for suite in CipherSuite::ALL.iter().copied() {
         let sealed = Sealed::new(suite, [TapKind::Fast, TapKind::Fast], true);
         sealed.lab.exercise();
         sealed.assert_sealed();
@@ -128,7 +128,7 @@ fn plain_taps_and_no_segmentation_do_too() {
         return;
     }
     for (kinds, gso) in [([TapKind::Plain, TapKind::Fast], true), ([TapKind::Fast, TapKind::Fast], false)] {
-        let sealed = Sealed::new(Suite::Aes256Gcm, kinds, gso);
+        let sealed = Sealed::new(CipherSuite::Aes256Gcm, kinds, gso);
         sealed.lab.exercise();
         sealed.assert_sealed();
     }
@@ -140,7 +140,7 @@ fn ten_new_keys_under_a_transfer() {
     if !able() {
         return;
     }
-    let sealed = Sealed::new(Suite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
+    let sealed = Sealed::new(CipherSuite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
     let [a, b] = &sealed.lab.containers;
     let before = sealed.lost();
     thread::scope(|scope| {
@@ -160,7 +160,7 @@ fn a_path_too_narrow_is_reported_in_the_size_that_sealing_leaves() {
     if !able() {
         return;
     }
-    let sealed = Sealed::new(Suite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
+    let sealed = Sealed::new(CipherSuite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
     let lab = &sealed.lab;
     for host in &lab.hosts {
         host.ip("link set veth0 mtu 1400");

@@ -33,7 +33,7 @@ impl World {
         let containers = [Container::new(2), Container::new(3)];
         let plans = [0, 1].map(|me| World::plan(&containers, vteps, me, backends, 1));
         let side = |me: usize| {
-            let suite = Suite::ChaCha20Poly1305;
+            let suite = CipherSuite::ChaCha20Poly1305;
             let (plane, events) = start(&hosts[me], vteps[me], true, suite, plans[me].clone());
             plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(TapKind::Fast, 1450));
             (plane, events)

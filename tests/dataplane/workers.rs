@@ -18,7 +18,7 @@ struct Busy {
 impl Busy {
     fn new(encrypted: Option<Arc<Ledger>>) -> Busy {
         WORKERS.set(3);
-        let suite = encrypted.clone().map(|ledger| (Suite::Aes256Gcm, ledger));
+        let suite = encrypted.clone().map(|ledger| (CipherSuite::Aes256Gcm, ledger));
         let lab = Lab::of(VTEPS, [TapKind::Fast; 2], true, MTU, suite);
         let more = [4, 5, 6].map(Container::new);
         let [a, b] = &lab.containers;

@@ -19,8 +19,8 @@ use vxmesh_fuzz::core::cluster::voting::{Ballot, MembershipChange, QuorumDecisio
 use vxmesh_fuzz::core::edge::Flow;
 use vxmesh_fuzz::core::edge::handover::{Connection, Datagrams, Item, Owner, Rest, Stage, Way};
 use vxmesh_fuzz::core::edge::message::{Container, Origin, encode};
-use vxmesh_fuzz::core::seal::cipher::{Backend, Suite};
-use vxmesh_fuzz::core::seal::lane::{LANES, Sender};
+use vxmesh_fuzz::core::seal::cipher::{CipherBackend, CipherSuite};
+use vxmesh_fuzz::core::seal::lane::{LANES_PER_ROW, LaneSender};
 use vxmesh_fuzz::core::tables::Id;
 use vxmesh_fuzz::testing::{Packet, Sum, flag};
 use vxmesh_fuzz::wire::frame::View;
@@ -140,16 +140,16 @@ fn names() -> io::Result<()> {
 /// Frames, and sealed datagrams of the target's peer, for each cipher.
 fn sealed() -> io::Result<()> {
     let suites = [
-        ("chacha-to-ring", 0, Suite::ChaCha20Poly1305),
-        ("chacha-from-ring", 1, Suite::ChaCha20Poly1305),
-        ("aes", 2, Suite::Aes256Gcm),
-        ("aegis", 3, Suite::Aegis256X2),
+        ("chacha-to-ring", 0, CipherSuite::ChaCha20Poly1305),
+        ("chacha-from-ring", 1, CipherSuite::ChaCha20Poly1305),
+        ("aes", 2, CipherSuite::Aes256Gcm),
+        ("aegis", 3, CipherSuite::Aegis256X2),
     ];
     for (name, which, suite) in suites {
         let write =
             |kind: &str, bytes: &[u8]| seed("sealed", &format!("{name}-{kind}"), &[&[which, 1, 9][..], bytes].concat());
         let secret = Zeroizing::new([7; 32]);
-        let mut peer = Sender::new(Backend::Ring, suite, &secret, 0, 3).expect("it has all");
+        let mut peer = LaneSender::new(CipherBackend::Ring, suite, &secret, 0, 3).expect("it has all");
         let life = peer.keepalive().expect("the first");
         let mut datagram = [&[0; HEADROOM][..], &arp(), &[0; TAG]].concat();
         peer.seal(Vni::new(4_096).expect("fits"), &mut datagram).expect("the second");
@@ -157,7 +157,7 @@ fn sealed() -> io::Result<()> {
         write("empty", &[])?;
         write("life", &life)?;
         write("sealed", &datagram)?;
-        datagram[1] = LANES;
+        datagram[1] = LANES_PER_ROW;
         write("lane", &datagram)?;
         write("late", &late(suite))?;
     }
@@ -165,13 +165,13 @@ fn sealed() -> io::Result<()> {
 }
 
 /// A keepalive with the first counter that is too high.
-fn late(suite: Suite) -> Vec<u8> {
+fn late(suite: CipherSuite) -> Vec<u8> {
     // Lane 0 of the secret above.
     const KEY: [u8; 32] = [
         0x6e, 0xec, 0x7f, 0x3c, 0xf0, 0x8d, 0xd7, 0x90, 0x12, 0x27, 0x77, 0x4f, 0x70, 0x1b, 0x02, 0x47, 0x3e, 0x34,
         0x92, 0xc6, 0x7d, 0xda, 0x84, 0xd8, 0x6c, 0xd6, 0x5b, 0x80, 0xf2, 0x18, 0xbe, 0xb0,
     ];
-    let key = Backend::Ring.maker(suite).expect("it has all")(&Zeroizing::new(KEY));
+    let key = CipherBackend::Ring.maker(suite).expect("it has all")(&Zeroizing::new(KEY));
     let header = Header { lane: 0, index: 3, counter: suite.reject_after() };
     let tag = key.seal(header.counter, &header.bytes(), &mut []);
     [&header.bytes()[..], &tag].concat()

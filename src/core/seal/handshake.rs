@@ -3,16 +3,19 @@
 use std::net::SocketAddr;
 
 use super::Seal;
-use super::gate::Verdict;
-use super::noise::{INITIATION_MAC1, Message, NONCE, RESPONSE_MAC1, Reply, Responder, SEALED, Stamp, choose};
-use super::peer::ANSWERS;
-use super::session::{Session, Terms};
-use super::trouble::Trouble;
+use super::failure::HandshakeFailure;
+use super::gate::InitiationVerdict;
+use super::noise::{
+    COOKIE_NONCE_LEN, HandshakeMessage, HandshakeResponder, INITIATION_MAC1, InitiationStamp, RESPONSE_MAC1,
+    ResponsePayload, SEALED_COOKIE_LEN, choose,
+};
+use super::peer::MAX_FORGED_RESPONSES;
+use super::session::{SealSession, SessionParams};
 use crate::core::Now;
 use crate::core::drops::Reason;
 
 /// The drop reason, and the peer's index in `links` if it is known.
-type Dropped = (Reason, Option<usize>);
+type HandshakeDrop = (Reason, Option<usize>);
 
 impl Seal {
     /// Handles a handshake message. [`Seal::output`] then has the answer, if there is one.
@@ -21,15 +24,15 @@ impl Seal {
     /// Why the message is dropped. With [`Reason::HandshakeFlood`] and [`Reason::HandshakeCipher`]
     /// there may still be an answer.
     pub fn handshake(&mut self, now: Now, source: SocketAddr, datagram: &[u8]) -> Result<(), Reason> {
-        let taken = match Message::parse(datagram) {
+        let taken = match HandshakeMessage::parse(datagram) {
             None => Err((Reason::SealedMalformed, None)),
-            Some(Message::Initiation { ring, index, noise }) => {
+            Some(HandshakeMessage::Initiation { ring, index, noise }) => {
                 self.initiation(now, source, (ring, index, noise), datagram)
             }
-            Some(Message::Response { receiver, index, noise }) => {
+            Some(HandshakeMessage::Response { receiver, index, noise }) => {
                 self.response(now, source, (receiver, index, noise), datagram)
             }
-            Some(Message::Cookie { receiver, nonce, sealed }) => self.cookie(now, receiver, (nonce, sealed)),
+            Some(HandshakeMessage::Cookie { receiver, nonce, sealed }) => self.cookie(now, receiver, (nonce, sealed)),
         };
         taken.map_err(|(reason, whose)| self.refuse(source, whose, reason))
     }
@@ -40,11 +43,11 @@ impl Seal {
         source: SocketAddr,
         (ring, index, noise): (u32, u32, &[u8]),
         datagram: &[u8],
-    ) -> Result<(), Dropped> {
+    ) -> Result<(), HandshakeDrop> {
         let forged = (Reason::HandshakeForged, None);
         let shared = self.shared.as_ref().ok_or(forged)?;
         let Some(key) = shared.keys.get(&ring) else {
-            self.suspect(now, source, Trouble::UnknownKey(ring));
+            self.suspect(now, source, HandshakeFailure::UnknownKey(ring));
             return Err(forged);
         };
         if !key.verify(&shared.pair.public, datagram, INITIATION_MAC1) {
@@ -54,26 +57,32 @@ impl Seal {
             self.gate.renew(now, self.seeds.draw());
         }
         match self.gate.admit(now, source, key, datagram, &self.seeds.draw()) {
-            Verdict::Admit => {}
-            Verdict::Refuse => return Err((Reason::HandshakeFlood, None)),
-            Verdict::Prove(cookie) => {
+            InitiationVerdict::Admit => {}
+            InitiationVerdict::Refuse => return Err((Reason::HandshakeFlood, None)),
+            InitiationVerdict::SendCookie(cookie) => {
                 self.send(source, cookie);
                 return Err((Reason::HandshakeFlood, None));
             }
         }
         self.exchanges += 1;
         let seed = self.seeds.draw();
-        let responder = Responder::read(&shared.pair, &key.psk, &seed, noise).ok_or(forged)?;
+        let responder = HandshakeResponder::read(&shared.pair, &key.psk, &seed, noise).ok_or(forged)?;
         let Some(at) = self.by_public.get(&responder.peer).copied() else {
-            self.suspect(now, source, Trouble::Identity);
+            self.suspect(now, source, HandshakeFailure::Identity);
             return Err((Reason::HandshakeStranger, None));
         };
-        self.meet(now, at, source, responder.hello.stamp)?;
+        self.check_replay(now, at, source, responder.hello.stamp)?;
         self.answer(now, at, source, (ring, index), responder)
     }
 
-    /// Replay check: an authentic initiation must have a higher [`Stamp`] than the peer's last one.
-    fn meet(&mut self, now: Now, at: usize, source: SocketAddr, stamp: Stamp) -> Result<(), Dropped> {
+    /// Replay check: an authentic initiation must have a higher [`InitiationStamp`] than the peer's last one.
+    fn check_replay(
+        &mut self,
+        now: Now,
+        at: usize,
+        source: SocketAddr,
+        stamp: InitiationStamp,
+    ) -> Result<(), HandshakeDrop> {
         let link = &mut self.links[at];
         if link.contested {
             return Err((Reason::HandshakeStranger, Some(at)));
@@ -96,14 +105,14 @@ impl Seal {
         at: usize,
         source: SocketAddr,
         (ring, theirs): (u32, u32),
-        responder: Responder,
-    ) -> Result<(), Dropped> {
+        responder: HandshakeResponder,
+    ) -> Result<(), HandshakeDrop> {
         let forged = (Reason::HandshakeForged, Some(at));
         let (offered, grouped) = (responder.hello.suites.clone(), responder.hello.grouped);
         let suite = choose(&self.offer.suites, &offered);
         let translated = source != self.links[at].home;
         let suites = self.offer.suites.clone();
-        let reply = Reply { suite, translated, suites, grouped: self.kind.grouped };
+        let reply = ResponsePayload { suite, translated, suites, grouped: self.kind.grouped };
         let index = self.number(at);
         self.exchanges += 1;
         let peer = responder.peer;
@@ -111,7 +120,7 @@ impl Seal {
         let key = self.shared.as_ref().and_then(|shared| shared.keys.get(&ring)).ok_or(forged)?;
         key.sign(&peer, &mut message, RESPONSE_MAC1);
         self.send(source, message);
-        let terms = Terms {
+        let terms = SessionParams {
             index,
             theirs,
             ring,
@@ -122,10 +131,10 @@ impl Seal {
             translated: false,
             grouped,
         };
-        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, split));
+        let session = suite.and_then(|suite| SealSession::new(&self.kind, suite, terms, split));
         let link = &mut self.links[at];
         let Some(session) = session else {
-            link.trouble = Some((Trouble::Cipher(offered), now));
+            link.failure = Some((HandshakeFailure::Cipher(offered), now));
             return Err((Reason::HandshakeCipher, Some(at)));
         };
         link.responded(now, session);
@@ -140,7 +149,7 @@ impl Seal {
         source: SocketAddr,
         (receiver, theirs, noise): (u32, u32, &[u8]),
         datagram: &[u8],
-    ) -> Result<(), Dropped> {
+    ) -> Result<(), HandshakeDrop> {
         let unasked = (Reason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
@@ -152,16 +161,16 @@ impl Seal {
         if !key.verify(&shared.pair.public, datagram, RESPONSE_MAC1) {
             return Err(forged);
         }
-        if pending.forged >= ANSWERS {
+        if pending.forged >= MAX_FORGED_RESPONSES {
             return Err((Reason::HandshakeFlood, Some(at)));
         }
         self.exchanges += 1;
         let Some((reply, split)) = pending.initiator.read(noise) else {
             pending.forged += 1;
-            link.trouble = Some((Trouble::Identity, now));
+            link.failure = Some((HandshakeFailure::Identity, now));
             return Err(forged);
         };
-        let terms = Terms {
+        let terms = SessionParams {
             index: receiver,
             theirs,
             ring: pending.ring,
@@ -174,9 +183,9 @@ impl Seal {
         };
         link.pending = None;
         let suite = reply.suite.filter(|suite| self.offer.suites.contains(suite));
-        let session = suite.and_then(|suite| Session::new(&self.kind, suite, terms, split));
+        let session = suite.and_then(|suite| SealSession::new(&self.kind, suite, terms, split));
         let Some(session) = session else {
-            link.trouble = Some((Trouble::Cipher(reply.suites), now));
+            link.failure = Some((HandshakeFailure::Cipher(reply.suites), now));
             self.by_index.remove(&receiver);
             return Err((Reason::HandshakeCipher, Some(at)));
         };
@@ -193,8 +202,8 @@ impl Seal {
         &mut self,
         now: Now,
         receiver: u32,
-        (nonce, sealed): (&[u8; NONCE], &[u8; SEALED]),
-    ) -> Result<(), Dropped> {
+        (nonce, sealed): (&[u8; COOKIE_NONCE_LEN], &[u8; SEALED_COOKIE_LEN]),
+    ) -> Result<(), HandshakeDrop> {
         let unasked = (Reason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
@@ -209,11 +218,11 @@ impl Seal {
 
     /// Reports a problem with the peer that has the source address of a message. If there is a
     /// session with that peer, the message is probably forged, and nothing is reported.
-    fn suspect(&mut self, now: Now, source: SocketAddr, trouble: Trouble) {
+    fn suspect(&mut self, now: Now, source: SocketAddr, failure: HandshakeFailure) {
         if let Some(at) = self.by_vtep.get(&source.ip())
             && self.links[*at].current.is_none()
         {
-            self.links[*at].trouble = Some((trouble, now));
+            self.links[*at].failure = Some((failure, now));
         }
     }
 }

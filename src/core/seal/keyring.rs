@@ -1,13 +1,13 @@
 //! Sealing and opening in a container shard.
 //!
-//! The common shard runs the handshakes and the timers, and publishes a [`Keyring`]. Each other shard owns its
-//! counters and replay windows, and reports its [`Usage`], because the timers depend on the traffic.
+//! The common shard runs the handshakes and the timers, and publishes a [`SessionKeyring`]. Each other shard owns its
+//! counters and replay windows, and reports its [`SealUsage`], because the timers depend on the traffic.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::keys::{Heard, Keys, Lanes, Route, Spoken};
+use super::keys::{OpenedStats, SealedRoute, SealedStats, SessionKeys, ShardLanes};
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
@@ -16,11 +16,11 @@ use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
 /// How long a report may wait, unless a handshake waits for it.
-const DELAY: Duration = Duration::from_millis(100);
+const USAGE_REPORT_DELAY: Duration = Duration::from_millis(100);
 
 /// The sender and the network of an opened frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenedFrame {
     /// The VTEP of the peer whose key opened the datagram. The outer source address may differ.
     pub vtep: IpAddr,
     pub vni: Vni,
@@ -28,67 +28,67 @@ pub struct Opened {
 
 /// A snapshot of all sessions.
 #[derive(Default)]
-pub struct Keyring {
+pub struct SessionKeyring {
     /// By the peer's VTEP: the local index of the session to seal with, and its route.
-    pub(super) peers: Map<IpAddr, Option<(u32, Route)>>,
+    pub(super) peers: Map<IpAddr, Option<(u32, SealedRoute)>>,
     /// By local index: the peer's VTEP, and the keys.
-    pub(super) sessions: Map<u32, (IpAddr, Arc<Keys>)>,
+    pub(super) sessions: Map<u32, (IpAddr, Arc<SessionKeys>)>,
 }
 
 /// A shard's sealed, opened and dropped datagrams since the last report.
 #[derive(Debug, Default)]
-pub struct Usage {
-    pub(super) sessions: Vec<Use>,
+pub struct SealUsage {
+    pub(super) sessions: Vec<SessionUsage>,
     pub(super) drops: Vec<((IpAddr, Reason), u64)>,
 }
 
 /// The use of one session.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Use {
+pub(super) struct SessionUsage {
     pub(super) vtep: IpAddr,
     pub(super) index: u32,
-    pub(super) spoken: Option<Spoken>,
-    pub(super) heard: Option<Heard>,
+    pub(super) spoken: Option<SealedStats>,
+    pub(super) heard: Option<OpenedStats>,
 }
 
-impl Use {
+impl SessionUsage {
     /// Takes what is not reported yet.
-    fn take(&mut self) -> Option<Use> {
+    fn take(&mut self) -> Option<SessionUsage> {
         let (spoken, heard) = (self.spoken.take(), self.heard.take());
-        (spoken.is_some() || heard.is_some()).then_some(Use { spoken, heard, ..*self })
+        (spoken.is_some() || heard.is_some()).then_some(SessionUsage { spoken, heard, ..*self })
     }
 }
 
 /// A session that the shard has used.
-struct Held {
-    lanes: Lanes,
-    unreported: Use,
+struct ShardSession {
+    lanes: ShardLanes,
+    unreported: SessionUsage,
     /// Whether the shard has opened a datagram. The first one may confirm the session.
     confirmed: bool,
 }
 
 /// A shard's part of all sessions.
-pub struct GroupSeal {
-    group: Group,
-    keyring: Arc<Keyring>,
-    held: Map<u32, Held>,
+pub struct ShardSeal {
+    shard: Group,
+    keyring: Arc<SessionKeyring>,
+    held: Map<u32, ShardSession>,
     /// The unreported use of sessions that have ended.
-    ended: Vec<Use>,
+    ended: Vec<SessionUsage>,
     drops: Map<(IpAddr, Reason), u64>,
     due: Option<Now>,
 }
 
-impl GroupSeal {
+impl ShardSeal {
     /// Starts without sessions. Create only one for each container shard: a second would reuse nonces.
-    pub fn new(group: Group, seed: u64) -> GroupSeal {
-        assert_ne!(group, Group::COMMON, "the common group has its lanes already");
+    pub fn new(shard: Group, seed: u64) -> ShardSeal {
+        assert_ne!(shard, Group::COMMON, "the common group has its lanes already");
         let (held, drops) = (map(seed), map(seed));
-        GroupSeal { group, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
+        ShardSeal { shard, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
     }
 
     /// Switches to the latest keyring, and zeroizes the keys that it lacks. Never go back to an earlier one: its
     /// lanes would restart their counters.
-    pub fn follow(&mut self, keyring: &Arc<Keyring>) {
+    pub fn follow(&mut self, keyring: &Arc<SessionKeyring>) {
         if Arc::ptr_eq(keyring, &self.keyring) {
             return;
         }
@@ -112,14 +112,14 @@ impl GroupSeal {
         (vtep, to): (IpAddr, Group),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<Route, Reason> {
+    ) -> Result<SealedRoute, Reason> {
         let current = self.keyring.peers.get(&vtep).copied().flatten();
         let (index, route) = current.ok_or(Reason::NoSession)?;
-        let Held { lanes, unreported, .. } = self.session(index).ok_or(Reason::NoSession)?;
+        let ShardSession { lanes, unreported, .. } = self.session(index).ok_or(Reason::NoSession)?;
         let worn = lanes.seal(now, (to, route), vni, datagram)?;
-        let so_far = unreported.spoken.get_or_insert(Spoken { datagrams: 0, last: now, worn });
-        *so_far = Spoken { datagrams: so_far.datagrams + 1, last: now, worn: so_far.worn || worn };
-        self.due.get_or_insert(now + DELAY);
+        let so_far = unreported.spoken.get_or_insert(SealedStats { datagrams: 0, last: now, worn });
+        *so_far = SealedStats { datagrams: so_far.datagrams + 1, last: now, worn: so_far.worn || worn };
+        self.due.get_or_insert(now + USAGE_REPORT_DELAY);
         Ok(route)
     }
 
@@ -130,9 +130,9 @@ impl GroupSeal {
         source: SocketAddr,
         header: &Header,
         datagram: &mut [u8],
-    ) -> Result<Option<Opened>, Reason> {
-        self.due.get_or_insert(now + DELAY);
-        let Some(Held { lanes, unreported, confirmed }) = self.session(header.index) else {
+    ) -> Result<Option<OpenedFrame>, Reason> {
+        self.due.get_or_insert(now + USAGE_REPORT_DELAY);
+        let Some(ShardSession { lanes, unreported, confirmed }) = self.session(header.index) else {
             return Err(self.refuse(source.ip(), Reason::SealedUnknownKey));
         };
         let vtep = unreported.vtep;
@@ -142,32 +142,32 @@ impl GroupSeal {
         };
         let (datagrams, frames) = unreported.heard.map_or((0, 0), |h| (h.datagrams, h.frames));
         let (datagrams, frames) = (datagrams + 1, frames + u64::from(vni.is_some()));
-        unreported.heard = Some(Heard { datagrams, frames, last: now, source });
+        unreported.heard = Some(OpenedStats { datagrams, frames, last: now, source });
         if !std::mem::replace(confirmed, true) {
             self.due = Some(now);
         }
-        Ok(vni.map(|vni| Opened { vtep, vni }))
+        Ok(vni.map(|vni| OpenedFrame { vtep, vni }))
     }
 
-    /// When to call [`GroupSeal::take_usage`] next.
+    /// When to call [`ShardSeal::take_usage`] next.
     pub fn due(&self) -> Option<Now> {
         self.due
     }
 
     /// Takes the report for [`Seal::note`](super::Seal::note).
-    pub fn take_usage(&mut self) -> Usage {
+    pub fn take_usage(&mut self) -> SealUsage {
         self.due = None;
         let mut sessions = std::mem::take(&mut self.ended);
         sessions.extend(self.held.values_mut().filter_map(|held| held.unreported.take()));
-        Usage { sessions, drops: self.drops.drain().collect() }
+        SealUsage { sessions, drops: self.drops.drain().collect() }
     }
 
-    fn session(&mut self, index: u32) -> Option<&mut Held> {
+    fn session(&mut self, index: u32) -> Option<&mut ShardSession> {
         if !self.held.contains_key(&index) {
             let (vtep, keys) = self.keyring.sessions.get(&index)?.clone();
-            let unreported = Use { vtep, index, spoken: None, heard: None };
-            let lanes = Lanes::new(keys, self.group)?;
-            self.held.insert(index, Held { lanes, unreported, confirmed: false });
+            let unreported = SessionUsage { vtep, index, spoken: None, heard: None };
+            let lanes = ShardLanes::new(keys, self.shard)?;
+            self.held.insert(index, ShardSession { lanes, unreported, confirmed: false });
         }
         self.held.get_mut(&index)
     }

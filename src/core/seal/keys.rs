@@ -7,9 +7,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::cipher::{Backend, Suite};
-use super::lane::{LANES, Receiver, Sender};
-use super::noise::Split;
+use super::cipher::{CipherBackend, CipherSuite};
+use super::lane::{LANES_PER_ROW, LaneReceiver, LaneSender};
+use super::noise::TransportKeys;
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::{ByGroup, Group};
@@ -18,7 +18,7 @@ use crate::wire::vxlan::Vni;
 
 /// The route of a sealed datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
+pub struct SealedRoute {
     pub to: SocketAddr,
     /// The peer is behind NAT, and `to` is not its VTEP. The NAT only lets in datagrams from the
     /// port that the peer has sent to, so the datagram must leave from the VXLAN port itself.
@@ -27,19 +27,19 @@ pub struct Route {
 
 /// The shard that opens a datagram, on a host with several workers.
 pub fn opener(header: &Header) -> Group {
-    Group::numbered(usize::from(header.lane / LANES) ^ header.index as usize)
+    Group::numbered(usize::from(header.lane / LANES_PER_ROW) ^ header.index as usize)
 }
 
 /// The row that leads to a shard, in the session with this receiver index.
-fn row(group: Group, index: u32) -> u8 {
-    (group.index() as u8 ^ index as u8) % LANES
+fn row(shard: Group, index: u32) -> u8 {
+    (shard.index() as u8 ^ index as u8) % LANES_PER_ROW
 }
 
 /// The result of a handshake.
-pub(super) struct Keys {
-    pub(super) backend: Backend,
-    pub(super) suite: Suite,
-    pub(super) split: Split,
+pub(super) struct SessionKeys {
+    pub(super) backend: CipherBackend,
+    pub(super) suite: CipherSuite,
+    pub(super) split: TransportKeys,
     /// The local session index, and the peer's.
     pub(super) indices: (u32, u32),
     /// Whether this host has several workers, and whether the peer has.
@@ -49,31 +49,31 @@ pub(super) struct Keys {
 }
 
 /// A shard's lanes of a session. A shard must create them only once, or it would reuse nonces, and accept replays.
-pub(super) struct Lanes {
-    pub(super) keys: Arc<Keys>,
-    group: Group,
+pub(super) struct ShardLanes {
+    pub(super) keys: Arc<SessionKeys>,
+    shard: Group,
     /// By row.
-    senders: ByGroup<Option<Sender>>,
-    receiver: Receiver,
+    senders: ByGroup<Option<LaneSender>>,
+    receiver: LaneReceiver,
 }
 
-impl Lanes {
+impl ShardLanes {
     /// `None` if the library does not have the cipher.
-    pub(super) fn new(keys: Arc<Keys>, group: Group) -> Option<Lanes> {
-        let own = if keys.grouped.0 { row(group, keys.indices.0) } else { 0 };
-        let receiver = Receiver::new(keys.backend, keys.suite, &keys.split.receiving)?.of_row(own);
-        Some(Lanes { keys, group, senders: Default::default(), receiver })
+    pub(super) fn new(keys: Arc<SessionKeys>, shard: Group) -> Option<ShardLanes> {
+        let own = if keys.grouped.0 { row(shard, keys.indices.0) } else { 0 };
+        let receiver = LaneReceiver::new(keys.backend, keys.suite, &keys.split.receiving)?.of_row(own);
+        Some(ShardLanes { keys, shard, senders: Default::default(), receiver })
     }
 
     /// The lane to a shard of the peer.
-    pub(super) fn sender(&mut self, to: Group, route: Route) -> Option<&mut Sender> {
-        let Keys { backend, suite, ref split, indices: (_, theirs), grouped, .. } = *self.keys;
+    pub(super) fn sender(&mut self, to: Group, route: SealedRoute) -> Option<&mut LaneSender> {
+        let SessionKeys { backend, suite, ref split, indices: (_, theirs), grouped, .. } = *self.keys;
         // UDP GRO at the receiver coalesces datagrams with the same source port, so rows need separate ports.
         let row = if grouped == (true, true) && !route.translated { row(to, theirs) } else { 0 };
         let sender = &mut self.senders[usize::from(row)];
         if sender.is_none() {
-            let lane = row * LANES + self.group.index() as u8;
-            *sender = Sender::new(backend, suite, &split.sending, lane, theirs);
+            let lane = row * LANES_PER_ROW + self.shard.index() as u8;
+            *sender = LaneSender::new(backend, suite, &split.sending, lane, theirs);
         }
         sender.as_mut()
     }
@@ -82,7 +82,7 @@ impl Lanes {
     pub(super) fn seal(
         &mut self,
         now: Now,
-        (to, route): (Group, Route),
+        (to, route): (Group, SealedRoute),
         vni: Vni,
         datagram: &mut [u8],
     ) -> Result<bool, Reason> {
@@ -95,7 +95,7 @@ impl Lanes {
         }
     }
 
-    /// As [`Receiver::open`].
+    /// As [`LaneReceiver::open`].
     pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
         if now >= self.keys.end {
             return Err(Reason::SealedExpired);
@@ -106,7 +106,7 @@ impl Lanes {
 
 /// Datagrams that a shard has sealed in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Spoken {
+pub(super) struct SealedStats {
     pub(super) datagrams: u64,
     pub(super) last: Now,
     /// Whether a rekey is due.
@@ -115,7 +115,7 @@ pub(super) struct Spoken {
 
 /// Datagrams that a shard has opened in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct OpenedStats {
     pub(super) datagrams: u64,
     /// The datagrams that were not keepalives.
     pub(super) frames: u64,

@@ -8,7 +8,7 @@ mod tests;
 
 use zeroize::Zeroizing;
 
-use super::cipher::{Aead, Backend, Maker, Suite};
+use super::cipher::{Aead, AeadConstructor, CipherBackend, CipherSuite};
 use crate::core::cluster::secret::derive;
 use crate::core::drops::Reason;
 use crate::core::window;
@@ -16,12 +16,12 @@ use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
 /// The lanes in a row: one from each sending shard. A row belongs to one receiving shard.
-pub const LANES: u8 = 16;
+pub const LANES_PER_ROW: u8 = 16;
 
 /// The replay window of a lane, in datagrams: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
-pub const WINDOW: u64 = Window::SIZE;
+pub const LANE_REPLAY_WINDOW: u64 = LaneReplayWindow::SIZE;
 
-type Window = window::Window<129>;
+type LaneReplayWindow = window::Window<129>;
 
 /// Derives the key of a lane from its direction's.
 fn lane_key(secret: &Zeroizing<[u8; 32]>, lane: u8) -> Zeroizing<[u8; 32]> {
@@ -29,20 +29,26 @@ fn lane_key(secret: &Zeroizing<[u8; 32]>, lane: u8) -> Zeroizing<[u8; 32]> {
 }
 
 /// The sending end of one lane.
-pub struct Sender {
+pub struct LaneSender {
     key: Box<dyn Aead>,
-    suite: Suite,
+    suite: CipherSuite,
     lane: u8,
     index: u32,
     counter: u64,
 }
 
-impl Sender {
+impl LaneSender {
     /// `secret` is the direction's key, `index` the receiver's session index. `None` if the library does not have
     /// that cipher.
-    pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>, lane: u8, index: u32) -> Option<Sender> {
+    pub fn new(
+        backend: CipherBackend,
+        suite: CipherSuite,
+        secret: &Zeroizing<[u8; 32]>,
+        lane: u8,
+        index: u32,
+    ) -> Option<LaneSender> {
         let key = backend.maker(suite)?(&lane_key(secret, lane));
-        Some(Sender { key, suite, lane, index, counter: 0 })
+        Some(LaneSender { key, suite, lane, index, counter: 0 })
     }
 
     /// Seals a datagram with room for header and tag around the frame:
@@ -88,39 +94,39 @@ impl Sender {
         self.counter
     }
 
-    /// Whether a rekey is due ([`Suite::rekey_after`]).
+    /// Whether a rekey is due ([`CipherSuite::rekey_after`]).
     pub fn is_worn(&self) -> bool {
         self.counter >= self.suite.rekey_after()
     }
 }
 
 /// The receiving end of a row of lanes.
-pub struct Receiver {
+pub struct LaneReceiver {
     /// The first lane.
     first: u8,
     secret: Zeroizing<[u8; 32]>,
-    maker: Maker,
-    suite: Suite,
-    lanes: [Option<Box<Lane>>; LANES as usize],
+    maker: AeadConstructor,
+    suite: CipherSuite,
+    lanes: [Option<Box<ReceiveLane>>; LANES_PER_ROW as usize],
     opened: u64,
 }
 
 /// The receiving end of one lane.
-struct Lane {
+struct ReceiveLane {
     key: Box<dyn Aead>,
-    window: Window,
+    window: LaneReplayWindow,
 }
 
-impl Receiver {
+impl LaneReceiver {
     /// `secret` is the direction's key. `None` if the library does not have that cipher.
-    pub fn new(backend: Backend, suite: Suite, secret: &Zeroizing<[u8; 32]>) -> Option<Receiver> {
+    pub fn new(backend: CipherBackend, suite: CipherSuite, secret: &Zeroizing<[u8; 32]>) -> Option<LaneReceiver> {
         let maker = backend.maker(suite)?;
-        Some(Receiver { first: 0, secret: secret.clone(), maker, suite, lanes: Default::default(), opened: 0 })
+        Some(LaneReceiver { first: 0, secret: secret.clone(), maker, suite, lanes: Default::default(), opened: 0 })
     }
 
     /// The receiver of another row than the first. `row` is below 16.
-    pub(super) fn of_row(self, row: u8) -> Receiver {
-        Receiver { first: row * LANES, ..self }
+    pub(super) fn of_row(self, row: u8) -> LaneReceiver {
+        LaneReceiver { first: row * LANES_PER_ROW, ..self }
     }
 
     /// Opens a datagram in place. `header` must be the datagram's. `None` means a keepalive.
@@ -128,12 +134,12 @@ impl Receiver {
     /// # Errors
     /// After an error, the text must not be used. [`Reason::SealedLane`] for a lane that does not
     /// exist, [`Reason::SealedReplay`] for a datagram that was opened before or is older than
-    /// [`WINDOW`], [`Reason::SealedForged`] if the lane's key did not seal the datagram,
-    /// [`Reason::SealedExpired`] if the key was used too often ([`Suite::reject_after`]).
+    /// [`LANE_REPLAY_WINDOW`], [`Reason::SealedForged`] if the lane's key did not seal the datagram,
+    /// [`Reason::SealedExpired`] if the key was used too often ([`CipherSuite::reject_after`]).
     pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
         let sender = header.lane.wrapping_sub(self.first);
         let lane = self.lanes.get_mut(usize::from(sender)).ok_or(Reason::SealedLane)?;
-        let lane = lane.get_or_insert_with(|| Lane::new(self.maker, &self.secret, header.lane));
+        let lane = lane.get_or_insert_with(|| ReceiveLane::new(self.maker, &self.secret, header.lane));
         let (_, text, tag) = parts(datagram).ok_or(Reason::SealedMalformed)?;
         if !lane.window.is_fresh(header.counter) {
             return Err(Reason::SealedReplay);
@@ -156,10 +162,10 @@ impl Receiver {
     }
 }
 
-impl Lane {
+impl ReceiveLane {
     /// Created lazily with the lane's first datagram, because most sessions use a single lane.
-    fn new(maker: Maker, secret: &Zeroizing<[u8; 32]>, lane: u8) -> Box<Lane> {
-        Box::new(Lane { key: maker(&lane_key(secret, lane)), window: Window::seen_below(0) })
+    fn new(maker: AeadConstructor, secret: &Zeroizing<[u8; 32]>, lane: u8) -> Box<ReceiveLane> {
+        Box::new(ReceiveLane { key: maker(&lane_key(secret, lane)), window: LaneReplayWindow::seen_below(0) })
     }
 }
 

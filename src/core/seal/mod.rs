@@ -15,12 +15,13 @@
 //! | `keyring` | how the container shards seal and open |
 //! | `peer` | the sessions with one host, and their timers |
 //! | `handshake` | handles incoming handshake messages |
-//! | `report`, `trouble` | the status of a session, and why a handshake failed |
+//! | `report`, `failure` | the status of a session, and why a handshake failed |
 //! | `seeds` | a forward-secure random generator |
 //!
 //! Handshakes and sealed frames use the VXLAN port ([`sealed`](crate::wire::sealed)).
 
 pub mod cipher;
+mod failure;
 mod gate;
 mod handshake;
 mod keyring;
@@ -33,7 +34,6 @@ mod seeds;
 mod session;
 #[cfg(test)]
 mod tests;
-mod trouble;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -42,19 +42,21 @@ use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-use self::cipher::{Backend, Suite};
-use self::gate::{Gate, RingKey};
-use self::keyring::Use;
-pub use self::keyring::{GroupSeal, Keyring, Opened, Usage};
-use self::keys::{Heard, Spoken};
-pub use self::keys::{Route, opener};
-use self::noise::{Hello, INITIATION_MAC1, Initiator, MAC, Pair, Stamp};
-pub use self::peer::Peer;
-use self::peer::{Link, Pending};
-pub use self::report::{Established, SessionReport};
-use self::seeds::Seeds;
-use self::session::Kind;
-use self::trouble::Trouble;
+use self::cipher::{CipherBackend, CipherSuite};
+use self::failure::HandshakeFailure;
+use self::gate::{HandshakeGate, RingKey};
+use self::keyring::SessionUsage;
+pub use self::keyring::{OpenedFrame, SealUsage, SessionKeyring, ShardSeal};
+use self::keys::{OpenedStats, SealedStats};
+pub use self::keys::{SealedRoute, opener};
+use self::noise::{
+    HANDSHAKE_MAC_LEN, HandshakeInitiator, INITIATION_MAC1, InitiationPayload, InitiationStamp, StaticKeyPair,
+};
+pub use self::peer::SealPeer;
+use self::peer::{PeerSessions, PendingInitiation};
+pub use self::report::{EstablishedSession, SessionReport};
+use self::seeds::SeedRatchet;
+use self::session::LocalSessionParams;
 use super::Now;
 use super::cluster::entry::{ClusterSecret, NodeId};
 use super::drops::Reason;
@@ -64,29 +66,29 @@ use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
 /// Most handshakes that start in one tick.
-const AT_ONCE: usize = 4;
+const MAX_HANDSHAKES_PER_TICK: usize = 4;
 /// Most datagrams that wait to be sent.
-const QUEUE: usize = 1_024;
+const MAX_SEAL_OUTPUT_QUEUE: usize = 1_024;
 /// When two running hosts come to need a session, the one with the higher public key waits this long
 /// for the other to start the handshake.
-const HEAD_START: Now = Duration::from_millis(100);
+const INITIATOR_HEAD_START: Now = Duration::from_millis(100);
 
 /// The ciphers of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct CipherOffer {
     /// The accepted ciphers, in order of preference. Not empty.
-    pub suites: Vec<Suite>,
+    pub suites: Vec<CipherSuite>,
     /// The library that implements them.
-    pub backend: Backend,
+    pub backend: CipherBackend,
 }
 
 /// The peers and keys from the cluster's tables.
 #[derive(Clone)]
-pub struct Config {
+pub struct SealConfig {
     /// This host's X25519 private key.
     pub private: Zeroizing<[u8; 32]>,
     /// The other members.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<SealPeer>,
     /// All accepted keys of the cluster's key ring, by number.
     pub keys: BTreeMap<u32, ClusterSecret>,
     /// The number of the ring key for new handshakes.
@@ -97,7 +99,7 @@ pub struct Config {
 
 /// A datagram to send from the VXLAN port itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Datagram {
+pub struct SealDatagram {
     pub to: SocketAddr,
     /// The UDP payload.
     pub bytes: Vec<u8>,
@@ -105,41 +107,41 @@ pub struct Datagram {
 
 /// A host's sessions.
 pub struct Seal {
-    kind: Kind,
-    offer: Offer,
+    kind: LocalSessionParams,
+    offer: CipherOffer,
     generation: u64,
     /// The counter in this host's last initiation.
     count: u64,
-    seeds: Seeds,
-    gate: Gate,
-    shared: Option<Shared>,
+    seeds: SeedRatchet,
+    gate: HandshakeGate,
+    shared: Option<StaticKeys>,
     /// Sorted by the peers' ids.
-    links: Vec<Link>,
+    links: Vec<PeerSessions>,
     /// Positions in `links` by the peer's VTEP, the peer's public key, and the local session index.
     by_vtep: Map<IpAddr, usize>,
     by_public: Map<[u8; 32], usize>,
     by_index: Map<u32, usize>,
-    output: VecDeque<Datagram>,
+    output: VecDeque<SealDatagram>,
     /// No timer is due before this time.
     wake: Option<Now>,
     exchanges: u64,
     /// Whether the last keyring is outdated.
     changed: bool,
     /// The last frame that has updated the timers, unless anything else has touched them since.
-    last_frame: Option<(Now, Frame)>,
+    last_frame: Option<(Now, TimerFrameKey)>,
 }
 
 /// All that the timers take from a frame, besides its time. The frames of a batch have one time,
 /// so only the first of a run of equal ones can move a timer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Frame {
+enum TimerFrameKey {
     Sealed { link: usize },
     Opened { index: u32, source: IpAddr },
 }
 
 /// The keys that this host uses with all peers.
-struct Shared {
-    pair: Pair,
+struct StaticKeys {
+    pair: StaticKeyPair,
     keys: BTreeMap<u32, RingKey>,
     primary: u32,
 }
@@ -147,15 +149,15 @@ struct Shared {
 impl Seal {
     /// Starts without peers. `grouped`: the host has several workers. `generation`
     /// rises with each start of the daemon. `seed` is random and never used again.
-    pub fn new(now: Now, grouped: bool, mut offer: Offer, generation: u64, seed: [u8; 32]) -> Seal {
-        let mut seeds = Seeds::new(seed);
+    pub fn new(now: Now, grouped: bool, mut offer: CipherOffer, generation: u64, seed: [u8; 32]) -> Seal {
+        let mut seeds = SeedRatchet::new(seed);
         offer.suites.retain(|suite| offer.backend.maker(*suite).is_some());
         Seal {
-            kind: Kind { backend: offer.backend, grouped },
+            kind: LocalSessionParams { backend: offer.backend, grouped },
             offer,
             generation,
             count: 0,
-            gate: Gate::new(now, seeds.draw()),
+            gate: HandshakeGate::new(now, seeds.draw()),
             shared: None,
             links: Vec::new(),
             by_vtep: map(seeds.number()),
@@ -179,22 +181,23 @@ impl Seal {
     /// is no longer wanted, its session is not rekeyed. A new primary ring key rekeys all sessions. If several
     /// members claim one VTEP, only the single wanted one keeps its session. If several of them are wanted, none
     /// has a session.
-    pub fn configure(&mut self, now: Now, config: Config) {
-        let pair = Pair::new(config.private.clone());
+    pub fn configure(&mut self, now: Now, config: SealConfig) {
+        let pair = StaticKeyPair::new(config.private.clone());
         if self.shared.as_ref().is_some_and(|shared| shared.pair.public != pair.public) {
             self.links.clear();
         }
         let keys = config.keys.iter().map(|(number, key)| (*number, RingKey::new(key))).collect();
         let (primary, port) = (config.primary, config.port);
         let turned = self.shared.as_ref().is_some_and(|shared| shared.primary != primary);
-        let mut links: BTreeMap<NodeId, Link> = self.links.drain(..).map(|link| (link.peer.node, link)).collect();
+        let mut links: BTreeMap<NodeId, PeerSessions> =
+            self.links.drain(..).map(|link| (link.peer.node, link)).collect();
         let contested = contested(&config.peers, &pair.public);
         // After a restart, peers still trust their old sessions and would not start a handshake.
         let is_start = self.shared.is_none();
         for peer in &config.peers {
             let home = SocketAddr::new(peer.vtep, port);
             let same = links.remove(&peer.node).filter(|link| link.peer.public == peer.public);
-            let mut link = same.unwrap_or_else(|| Link::new(peer.clone(), home, &pair.public));
+            let mut link = same.unwrap_or_else(|| PeerSessions::new(peer.clone(), home, &pair.public));
             let head_start = if is_start { Now::ZERO } else { delay(self.seeds.number()) };
             link.follow(now, peer.clone(), home, head_start);
             link.contest(contested.contains(&peer.node));
@@ -204,7 +207,7 @@ impl Seal {
             self.links.push(link);
         }
         self.links.sort_by_key(|link| link.peer.node);
-        self.shared = Some(Shared { pair, keys, primary });
+        self.shared = Some(StaticKeys { pair, keys, primary });
         self.index();
         self.changed = true;
         (self.wake, self.last_frame) = (Some(now), None);
@@ -239,15 +242,15 @@ impl Seal {
         (vtep, to): (IpAddr, Group),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<Route, Reason> {
+    ) -> Result<SealedRoute, Reason> {
         let at = *self.by_vtep.get(&vtep).ok_or(Reason::NoSession)?;
         let link = &mut self.links[at];
         let (route, worn) = link.seal(now, to, vni, datagram)?;
-        let frame = Some((now, Frame::Sealed { link: at }));
+        let frame = Some((now, TimerFrameKey::Sealed { link: at }));
         if frame == self.last_frame && !worn {
             link.sealed += 1;
         } else {
-            link.note_spoken(now, Spoken { datagrams: 1, last: now, worn });
+            link.note_sent(now, SealedStats { datagrams: 1, last: now, worn });
             self.settle(at);
             self.last_frame = frame;
         }
@@ -260,7 +263,7 @@ impl Seal {
     ///
     /// # Errors
     /// The reason to drop the datagram. The content must not be used then.
-    pub fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<Opened>, Reason> {
+    pub fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<OpenedFrame>, Reason> {
         let Some(header) = Header::parse(datagram) else {
             return Err(self.refuse(source, None, Reason::SealedMalformed));
         };
@@ -269,19 +272,19 @@ impl Seal {
         };
         let opened = self.links[at].open(now, &header, datagram);
         let vni = opened.map_err(|reason| self.refuse(source, Some(at), reason))?;
-        let frame = vni.and(Some((now, Frame::Opened { index: header.index, source: source.ip() })));
+        let frame = vni.and(Some((now, TimerFrameKey::Opened { index: header.index, source: source.ip() })));
         if frame.is_some() && frame == self.last_frame {
             self.links[at].opened += 1;
         } else {
-            let heard = Heard { datagrams: 1, frames: vni.is_some().into(), last: now, source };
+            let heard = OpenedStats { datagrams: 1, frames: vni.is_some().into(), last: now, source };
             self.hear(now, at, header.index, heard);
             self.last_frame = frame;
         }
-        Ok(vni.map(|vni| Opened { vtep: self.links[at].peer.vtep, vni }))
+        Ok(vni.map(|vni| OpenedFrame { vtep: self.links[at].peer.vtep, vni }))
     }
 
-    fn hear(&mut self, now: Now, at: usize, index: u32, heard: Heard) {
-        let elsewhere = self.links[at].note_heard(now, index, heard);
+    fn hear(&mut self, now: Now, at: usize, index: u32, heard: OpenedStats) {
+        let elsewhere = self.links[at].note_received(now, index, heard);
         self.settle(at);
         if elsewhere.is_some() {
             self.begin(now, at, elsewhere);
@@ -289,11 +292,11 @@ impl Seal {
     }
 
     /// Accounts for what another shard has sealed, opened and dropped.
-    pub fn note(&mut self, now: Now, usage: Usage) {
-        for Use { vtep, index, spoken, heard } in usage.sessions {
+    pub fn note(&mut self, now: Now, usage: SealUsage) {
+        for SessionUsage { vtep, index, spoken, heard } in usage.sessions {
             let Some(&at) = self.by_vtep.get(&vtep) else { continue };
             if let Some(spoken) = spoken {
-                self.links[at].note_spoken(now, spoken);
+                self.links[at].note_sent(now, spoken);
                 self.settle(at);
             }
             if let Some(heard) = heard {
@@ -309,7 +312,7 @@ impl Seal {
 
     /// The keys for the other shards, if they have changed. Publish the keys before sending [`Seal::output`], which
     /// tells peers to use them.
-    pub fn take_keyring(&mut self) -> Option<Keyring> {
+    pub fn take_keyring(&mut self) -> Option<SessionKeyring> {
         if !std::mem::take(&mut self.changed) {
             return None;
         }
@@ -320,7 +323,7 @@ impl Seal {
             peers.insert(vtep, link.current.as_ref().map(|s| (s.terms.index, link.route())));
             sessions.extend(link.sessions().map(|s| (s.terms.index, (vtep, s.lanes.keys.clone()))));
         }
-        Some(Keyring { peers, sessions })
+        Some(SessionKeyring { peers, sessions })
     }
 
     /// Runs the timers that are due. Starts only a few handshakes at a time, so that frames do not
@@ -336,13 +339,13 @@ impl Seal {
                 let to = link.route;
                 self.send(to, bytes);
             }
-            if begins < AT_ONCE && self.links[at].begins(now) {
+            if begins < MAX_HANDSHAKES_PER_TICK && self.links[at].begins(now) {
                 begins += 1;
                 self.begin(now, at, None);
             }
             self.settle(at);
         }
-        self.wake = self.links.iter().filter_map(Link::due).min();
+        self.wake = self.links.iter().filter_map(PeerSessions::due).min();
     }
 
     /// When to call [`Seal::tick`] next.
@@ -351,7 +354,7 @@ impl Seal {
     }
 
     /// The next datagram to send, if there is one.
-    pub fn output(&mut self) -> Option<Datagram> {
+    pub fn output(&mut self) -> Option<SealDatagram> {
         self.output.pop_front()
     }
 
@@ -371,24 +374,24 @@ impl Seal {
         let Some(shared) = &self.shared else { return };
         let link = &mut self.links[at];
         let to = to.unwrap_or_else(|| link.target());
-        let pending = shared.keys.get(&shared.primary).ok_or(Trouble::NoKey(shared.primary));
+        let pending = shared.keys.get(&shared.primary).ok_or(HandshakeFailure::NoKey(shared.primary));
         let pending = pending.and_then(|key| {
             self.count += 1;
             self.exchanges += 1;
-            let stamp = Stamp { generation: self.generation, count: self.count };
-            let hello = Hello { stamp, suites: self.offer.suites.clone(), grouped: self.kind.grouped };
+            let stamp = InitiationStamp { generation: self.generation, count: self.count };
+            let hello = InitiationPayload { stamp, suites: self.offer.suites.clone(), grouped: self.kind.grouped };
             let (pair, peer) = (&shared.pair, &link.peer.public);
             let numbers = (shared.primary, index);
-            let made = Initiator::new(pair, peer, &key.psk, &seed, numbers, &hello);
-            let (initiator, mut message) = made.ok_or(Trouble::BadKey)?;
+            let made = HandshakeInitiator::new(pair, peer, &key.psk, &seed, numbers, &hello);
+            let (initiator, mut message) = made.ok_or(HandshakeFailure::BadKey)?;
             key.sign(peer, &mut message, INITIATION_MAC1);
             if let Some(cookie) = link.cookie(now) {
                 cookie.sign(&mut message);
             }
-            let mut mac1 = [0; MAC];
-            mac1.copy_from_slice(&message[INITIATION_MAC1..][..MAC]);
+            let mut mac1 = [0; HANDSHAKE_MAC_LEN];
+            mac1.copy_from_slice(&message[INITIATION_MAC1..][..HANDSHAKE_MAC_LEN]);
             let ring = shared.primary;
-            Ok((Pending { initiator, index, ring, mac1, sent: now, forged: 0 }, message))
+            Ok((PendingInitiation { initiator, index, ring, mac1, sent: now, forged: 0 }, message))
         });
         match pending {
             Ok((pending, message)) => {
@@ -396,8 +399,8 @@ impl Seal {
                 self.by_index.insert(index, at);
                 self.send(to, message);
             }
-            Err(trouble) => {
-                link.trouble = Some((trouble, now));
+            Err(failure) => {
+                link.failure = Some((failure, now));
                 link.begun(now, None);
             }
         }
@@ -438,8 +441,8 @@ impl Seal {
 
     /// Queues a datagram. If the queue is full, the datagram is lost, as any datagram may be.
     fn send(&mut self, to: SocketAddr, bytes: Vec<u8>) {
-        if self.output.len() < QUEUE {
-            self.output.push_back(Datagram { to, bytes });
+        if self.output.len() < MAX_SEAL_OUTPUT_QUEUE {
+            self.output.push_back(SealDatagram { to, bytes });
         }
     }
 }
@@ -452,7 +455,7 @@ impl fmt::Debug for Seal {
 }
 
 /// Prints no keys.
-impl fmt::Debug for Config {
+impl fmt::Debug for SealConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let keys: Vec<&u32> = self.keys.keys().collect();
         let mut config = f.debug_struct("Config");
@@ -463,9 +466,9 @@ impl fmt::Debug for Config {
 
 /// Members that must not have a session. Several members may share a VTEP or a key: all of them are
 /// refused, except a single wanted one. Members with this host's own key are refused too.
-fn contested(peers: &[Peer], own: &[u8; 32]) -> BTreeSet<NodeId> {
-    let mut vteps: BTreeMap<IpAddr, Vec<&Peer>> = BTreeMap::new();
-    let mut keys: BTreeMap<[u8; 32], Vec<&Peer>> = BTreeMap::new();
+fn contested(peers: &[SealPeer], own: &[u8; 32]) -> BTreeSet<NodeId> {
+    let mut vteps: BTreeMap<IpAddr, Vec<&SealPeer>> = BTreeMap::new();
+    let mut keys: BTreeMap<[u8; 32], Vec<&SealPeer>> = BTreeMap::new();
     for peer in peers {
         vteps.entry(peer.vtep).or_default().push(peer);
         keys.entry(peer.public).or_default().push(peer);
@@ -481,7 +484,7 @@ fn contested(peers: &[Peer], own: &[u8; 32]) -> BTreeSet<NodeId> {
 
 /// How long the host with the higher public key waits for the other to start a handshake.
 fn delay(random: u64) -> Now {
-    HEAD_START + Duration::from_millis(random % 256)
+    INITIATOR_HEAD_START + Duration::from_millis(random % 256)
 }
 
 fn earliest(a: Option<Now>, b: Option<Now>) -> Option<Now> {

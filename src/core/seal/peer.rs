@@ -18,11 +18,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::gate::{COOKIE_TIME, Cookie};
-use super::keys::{Heard, Route, Spoken};
-use super::noise::{Initiator, MAC, Stamp};
-use super::session::Session;
-use super::trouble::Trouble;
+use super::failure::HandshakeFailure;
+use super::gate::{COOKIE_LIFETIME, HandshakeCookie};
+use super::keys::{OpenedStats, SealedRoute, SealedStats};
+use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
+use super::session::SealSession;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::drops::Reason;
@@ -31,31 +31,31 @@ use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
 /// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
-const RETRY: Now = Duration::from_secs(1);
+const INITIATION_RETRY: Now = Duration::from_secs(1);
 /// The initiator sends a keepalive to confirm a session, and repeats it after this time, with exponential backoff,
-/// until the peer sends a datagram in the session. After [`PAUSE`] it starts a new handshake, since the peer may
+/// until the peer sends a datagram in the session. After [`MIN_INITIATION_INTERVAL`] it starts a new handshake, since the peer may
 /// have restarted right after its response.
-const REPEAT: Now = Duration::from_secs(1);
+const CONFIRM_KEEPALIVE_RETRY: Now = Duration::from_secs(1);
 /// How long the responder waits for the first datagram in a session before it initiates its own.
-const CONFIRM: Now = Duration::from_secs(3);
+const SESSION_CONFIRM_TIMEOUT: Now = Duration::from_secs(3);
 /// The shortest time between two initiations that datagrams have triggered (WireGuard's REKEY_TIMEOUT).
-const PAUSE: Now = Duration::from_secs(5);
+const MIN_INITIATION_INTERVAL: Now = Duration::from_secs(5);
 /// A host that has received frames and has sent none sends a keepalive after this time (WireGuard's KEEPALIVE_TIMEOUT).
-const KEEPALIVE: Now = Duration::from_secs(10);
+const PASSIVE_KEEPALIVE_TIMEOUT: Now = Duration::from_secs(10);
 /// A host that has sent frames and has received none starts a new handshake after this time.
-const DEAF: Now = Duration::from_secs(15);
+const NO_REPLY_TIMEOUT: Now = Duration::from_secs(15);
 /// The interval of keepalives that hold a NAT mapping open. Frames do not replace these keepalives, because frames
 /// may leave from other ports.
-const TRANSLATED: Now = Duration::from_secs(25);
+const NAT_KEEPALIVE_INTERVAL: Now = Duration::from_secs(25);
 /// Most sessions that only open datagrams. There is usually one. If responses are lost, the peer
 /// repeats its initiation, and each makes a session.
-const OTHERS: usize = 4;
+const MAX_RECEIVE_ONLY_SESSIONS: usize = 4;
 /// Most forged responses to one initiation that are decrypted.
-pub(super) const ANSWERS: u32 = 4;
+pub(super) const MAX_FORGED_RESPONSES: u32 = 4;
 
 /// Another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct SealPeer {
     pub node: NodeId,
     /// The node's X25519 public key.
     pub public: [u8; 32],
@@ -65,13 +65,13 @@ pub struct Peer {
 }
 
 /// An initiation without a response so far.
-pub(super) struct Pending {
-    pub(super) initiator: Initiator,
+pub(super) struct PendingInitiation {
+    pub(super) initiator: HandshakeInitiator,
     /// The local index of the future session.
     pub(super) index: u32,
     /// The number of the ring key in the initiation.
     pub(super) ring: u32,
-    pub(super) mac1: [u8; MAC],
+    pub(super) mac1: [u8; HANDSHAKE_MAC_LEN],
     pub(super) sent: Now,
     /// Responses that were not authentic.
     pub(super) forged: u32,
@@ -79,14 +79,14 @@ pub(super) struct Pending {
 
 /// An unbroken series of sessions.
 #[derive(Clone, Copy)]
-pub(super) struct Row {
+pub(super) struct SessionStreak {
     pub(super) since: Now,
     pub(super) handshakes: u64,
 }
 
 /// The sessions and timers of one peer.
-pub(super) struct Link {
-    pub(super) peer: Peer,
+pub(super) struct PeerSessions {
+    pub(super) peer: SealPeer,
     /// The address and port of the peer's VTEP.
     pub(super) home: SocketAddr,
     /// The address of the peer in the last handshake.
@@ -94,35 +94,35 @@ pub(super) struct Link {
     /// Whether the peer's public key is higher than this host's.
     higher: bool,
     /// The peer's newest initiation, and when it came.
-    pub(super) stamp: Option<(Stamp, Now)>,
-    pub(super) pending: Option<Pending>,
-    pub(super) current: Option<Session>,
+    pub(super) stamp: Option<(InitiationStamp, Now)>,
+    pub(super) pending: Option<PendingInitiation>,
+    pub(super) current: Option<SealSession>,
     /// Newest first.
-    others: Vec<Session>,
+    others: Vec<SealSession>,
     /// When to start the next handshake.
     begin_at: Option<Now>,
     /// When the last handshake began.
     begun: Option<Now>,
     /// Initiations since the last session.
     pub(super) attempts: u32,
-    /// The passive keepalive: see [`KEEPALIVE`].
+    /// The passive keepalive: see [`PASSIVE_KEEPALIVE_TIMEOUT`].
     keepalive_at: Option<Now>,
-    /// The initiator's next confirming keepalive: see [`REPEAT`].
+    /// The initiator's next confirming keepalive: see [`CONFIRM_KEEPALIVE_RETRY`].
     repeat_at: Option<Now>,
-    /// When the lack of replies triggers a handshake: see [`DEAF`].
-    deaf_at: Option<Now>,
-    /// The next NAT keepalive: see [`TRANSLATED`].
-    alive_at: Option<Now>,
+    /// When the lack of replies triggers a handshake: see [`NO_REPLY_TIMEOUT`].
+    no_reply_at: Option<Now>,
+    /// The next NAT keepalive: see [`NAT_KEEPALIVE_INTERVAL`].
+    nat_keepalive_at: Option<Now>,
     /// When the last frame was sealed, and when the last datagram was opened. Shards report both late, in any order.
-    spoken_at: Now,
-    heard_at: Now,
+    last_sent_at: Now,
+    last_received_at: Now,
     /// Another address that the peer was heard from. This host has sent an initiation there,
     /// without an answer so far.
     probed: Option<IpAddr>,
-    cookie: Option<(Cookie, Now)>,
-    pub(super) row: Option<Row>,
+    cookie: Option<(HandshakeCookie, Now)>,
+    pub(super) streak: Option<SessionStreak>,
     /// Why and when the last handshake failed.
-    pub(super) trouble: Option<(Trouble, Now)>,
+    pub(super) failure: Option<(HandshakeFailure, Now)>,
     /// Another member claims the peer's VTEP or key.
     pub(super) contested: bool,
     pub(super) sealed: u64,
@@ -134,14 +134,14 @@ pub(super) struct Link {
     pub(super) changed: bool,
 }
 
-impl Link {
+impl PeerSessions {
     /// `own` is this host's public key.
-    pub(super) fn new(peer: Peer, home: SocketAddr, own: &[u8; 32]) -> Link {
-        Link {
+    pub(super) fn new(peer: SealPeer, home: SocketAddr, own: &[u8; 32]) -> PeerSessions {
+        PeerSessions {
             home,
             route: home,
             higher: peer.public > *own,
-            peer: Peer { wanted: false, ..peer },
+            peer: SealPeer { wanted: false, ..peer },
             stamp: None,
             pending: None,
             current: None,
@@ -151,14 +151,14 @@ impl Link {
             attempts: 0,
             keepalive_at: None,
             repeat_at: None,
-            deaf_at: None,
-            alive_at: None,
-            spoken_at: Now::ZERO,
-            heard_at: Now::ZERO,
+            no_reply_at: None,
+            nat_keepalive_at: None,
+            last_sent_at: Now::ZERO,
+            last_received_at: Now::ZERO,
             probed: None,
             cookie: None,
-            row: None,
-            trouble: None,
+            streak: None,
+            failure: None,
             contested: false,
             sealed: 0,
             opened: 0,
@@ -170,7 +170,7 @@ impl Link {
 
     /// Applies the cluster's tables. If this host has the higher public key, it waits for `delay`, so that the peer
     /// initiates first.
-    pub(super) fn follow(&mut self, now: Now, peer: Peer, home: SocketAddr, delay: Now) {
+    pub(super) fn follow(&mut self, now: Now, peer: SealPeer, home: SocketAddr, delay: Now) {
         let moved = home != self.home;
         if moved {
             if self.route == self.home {
@@ -207,15 +207,15 @@ impl Link {
         self.contested = contested;
         if contested {
             self.peer.wanted = false;
-            (self.pending, self.current, self.row) = (None, None, None);
+            (self.pending, self.current, self.streak) = (None, None, None);
             self.others.clear();
             self.begin_at = None;
-            self.still();
+            self.stop_keepalives();
         }
     }
 
     /// All sessions that open datagrams.
-    pub(super) fn sessions(&self) -> impl Iterator<Item = &Session> {
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &SealSession> {
         self.current.iter().chain(&self.others)
     }
 
@@ -225,8 +225,8 @@ impl Link {
     }
 
     /// Where to send datagrams for the peer.
-    pub(super) fn route(&self) -> Route {
-        Route { to: self.route, translated: self.route != self.home }
+    pub(super) fn route(&self) -> SealedRoute {
+        SealedRoute { to: self.route, translated: self.route != self.home }
     }
 
     /// Where to send the next initiation. Goes to the address where the peer was last heard, and
@@ -235,11 +235,11 @@ impl Link {
         if self.attempts.is_multiple_of(2) { self.route } else { self.home }
     }
 
-    /// When to call [`Link::tick`] next.
+    /// When to call [`PeerSessions::tick`] next.
     pub(super) fn due(&self) -> Option<Now> {
-        let ends = self.sessions().map(Session::end).min();
-        let lives = [self.keepalive_at, self.repeat_at, self.alive_at];
-        lives.into_iter().chain([self.begin_at, self.deaf_at, ends]).flatten().min()
+        let ends = self.sessions().map(SealSession::end).min();
+        let lives = [self.keepalive_at, self.repeat_at, self.nat_keepalive_at];
+        lives.into_iter().chain([self.begin_at, self.no_reply_at, ends]).flatten().min()
     }
 
     /// Whether a handshake is due.
@@ -250,35 +250,35 @@ impl Link {
     /// Ends expired sessions. Returns a keepalive if one is due.
     pub(super) fn tick(&mut self, now: Now) -> Option<Vec<u8>> {
         self.expire(now);
-        if self.deaf_at.is_some_and(|at| at <= now) {
-            self.deaf_at = None;
-            self.hurry(now);
+        if self.no_reply_at.is_some_and(|at| at <= now) {
+            self.no_reply_at = None;
+            self.handshake_soon(now);
         }
         let due = |timer: Option<Now>| timer.is_some_and(|at| at <= now);
         if due(self.repeat_at) {
-            let age = self.current.as_ref().map_or(PAUSE, |session| session.age(now));
-            if age >= PAUSE {
+            let age = self.current.as_ref().map_or(MIN_INITIATION_INTERVAL, |session| session.age(now));
+            if age >= MIN_INITIATION_INTERVAL {
                 self.repeat_at = None;
-                self.hurry(now);
+                self.handshake_soon(now);
             } else {
-                self.repeat_at = Some(now + age.max(REPEAT));
+                self.repeat_at = Some(now + age.max(CONFIRM_KEEPALIVE_RETRY));
                 return self.keepalive(now);
             }
         }
-        if due(self.keepalive_at) || due(self.alive_at) {
+        if due(self.keepalive_at) || due(self.nat_keepalive_at) {
             return self.keepalive(now);
         }
         None
     }
 
     /// Whether a datagram may trigger a handshake again.
-    fn is_rested(&self, now: Now) -> bool {
-        self.begun.is_none_or(|begun| begun + PAUSE <= now)
+    fn may_initiate(&self, now: Now) -> bool {
+        self.begun.is_none_or(|begun| begun + MIN_INITIATION_INTERVAL <= now)
     }
 
     /// Starts a handshake, if the last one is not too recent.
-    fn hurry(&mut self, now: Now) {
-        if self.peer.wanted && self.is_rested(now) {
+    fn handshake_soon(&mut self, now: Now) {
+        if self.peer.wanted && self.may_initiate(now) {
             self.begin_at = Some(now);
         }
     }
@@ -286,16 +286,16 @@ impl Link {
     /// Whether to answer an old initiation with one of this host. An initiation that may just have
     /// been delayed or duplicated gets no answer.
     pub(super) fn is_stale(&self, now: Now) -> bool {
-        let settled = self.stamp.is_some_and(|(_, at)| at + PAUSE <= now);
+        let settled = self.stamp.is_some_and(|(_, at)| at + MIN_INITIATION_INTERVAL <= now);
         let known = self.peer.wanted || self.current.is_some();
-        settled && known && self.is_rested(now)
+        settled && known && self.may_initiate(now)
     }
 
     /// Records that an initiation was sent, or could not be made, and schedules the retransmission with backoff and
     /// jitter.
-    pub(super) fn begun(&mut self, now: Now, pending: Option<Pending>) {
+    pub(super) fn begun(&mut self, now: Now, pending: Option<PendingInitiation>) {
         let jitter = pending.as_ref().map_or(0, |pending| pending.index % 256);
-        let wait = RETRY * (1 << self.attempts.min(4));
+        let wait = INITIATION_RETRY * (1 << self.attempts.min(4));
         self.attempts = self.attempts.saturating_add(1);
         self.begun = Some(now);
         self.begin_at = self.peer.wanted.then(|| now + wait + Duration::from_millis(jitter.into()));
@@ -304,43 +304,49 @@ impl Link {
     }
 
     /// Keeps a cookie for the next initiations, and sends the next one soon.
-    pub(super) fn take_cookie(&mut self, now: Now, cookie: Cookie) {
+    pub(super) fn take_cookie(&mut self, now: Now, cookie: HandshakeCookie) {
         self.cookie = Some((cookie, now));
-        self.begin_at = self.begin_at.map(|at| at.min(now + RETRY));
+        self.begin_at = self.begin_at.map(|at| at.min(now + INITIATION_RETRY));
     }
 
     /// The cookie for the next initiation, if it is still valid.
-    pub(super) fn cookie(&self, now: Now) -> Option<&Cookie> {
-        let good = |(_, at): &&(Cookie, Now)| now < *at + COOKIE_TIME;
+    pub(super) fn cookie(&self, now: Now) -> Option<&HandshakeCookie> {
+        let good = |(_, at): &&(HandshakeCookie, Now)| now < *at + COOKIE_LIFETIME;
         self.cookie.as_ref().filter(good).map(|(cookie, _)| cookie)
     }
 
     /// Adds a session that this host has started. Returns the keepalive that tells the peer to use
     /// it.
-    pub(super) fn initiated(&mut self, now: Now, session: Session) -> Option<Vec<u8>> {
-        let yields = |current: &Session| !self.higher && session.crosses(current);
+    pub(super) fn initiated(&mut self, now: Now, session: SealSession) -> Option<Vec<u8>> {
+        let yields = |current: &SealSession| !self.higher && session.crosses(current);
         if self.current.as_ref().is_some_and(yields) {
             self.keep(session);
             return None;
         }
         self.establish(now, session);
-        self.repeat_at = Some(now + REPEAT);
+        self.repeat_at = Some(now + CONFIRM_KEEPALIVE_RETRY);
         self.keepalive(now)
     }
 
     /// Adds a session that the peer has started. If the peer does not use it soon, this host starts
     /// its own.
-    pub(super) fn responded(&mut self, now: Now, session: Session) {
+    pub(super) fn responded(&mut self, now: Now, session: SealSession) {
         self.attempts = 0;
         self.begin_at = self.begin_at.map(|at| match self.current {
-            Some(_) => at.max(now + CONFIRM),
-            None => now + CONFIRM,
+            Some(_) => at.max(now + SESSION_CONFIRM_TIMEOUT),
+            None => now + SESSION_CONFIRM_TIMEOUT,
         });
         self.keep(session);
     }
 
     /// Seals a datagram of the common shard for a shard of the peer. Also returns whether a rekey is due.
-    pub(super) fn seal(&mut self, now: Now, to: Group, vni: Vni, datagram: &mut [u8]) -> Result<(Route, bool), Reason> {
+    pub(super) fn seal(
+        &mut self,
+        now: Now,
+        to: Group,
+        vni: Vni,
+        datagram: &mut [u8],
+    ) -> Result<(SealedRoute, bool), Reason> {
         let route = self.route();
         let session = self.current.as_mut().ok_or(Reason::NoSession)?;
         let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
@@ -348,15 +354,15 @@ impl Link {
     }
 
     /// Updates counters and timers for sealed frames.
-    pub(super) fn note_spoken(&mut self, now: Now, Spoken { datagrams, last, worn }: Spoken) {
+    pub(super) fn note_sent(&mut self, now: Now, SealedStats { datagrams, last, worn }: SealedStats) {
         if worn {
-            self.hurry(now);
+            self.handshake_soon(now);
         }
         self.sealed += datagrams;
-        self.spoken_at = self.spoken_at.max(last);
-        if last >= self.heard_at {
+        self.last_sent_at = self.last_sent_at.max(last);
+        if last >= self.last_received_at {
             self.keepalive_at = None;
-            self.deaf_at.get_or_insert(last + DEAF);
+            self.no_reply_at.get_or_insert(last + NO_REPLY_TIMEOUT);
         }
     }
 
@@ -369,17 +375,17 @@ impl Link {
 
     /// Updates counters and timers for datagrams that were opened in a session. Returns an address if a handshake
     /// should go there.
-    pub(super) fn note_heard(&mut self, now: Now, index: u32, heard: Heard) -> Option<SocketAddr> {
-        let Heard { datagrams, frames, last, source } = heard;
+    pub(super) fn note_received(&mut self, now: Now, index: u32, heard: OpenedStats) -> Option<SocketAddr> {
+        let OpenedStats { datagrams, frames, last, source } = heard;
         self.opened += datagrams;
-        self.heard_at = self.heard_at.max(last);
-        self.deaf_at = (self.spoken_at > self.heard_at).then_some(self.spoken_at + DEAF);
-        if frames > 0 && last >= self.spoken_at {
-            self.keepalive_at.get_or_insert(last + KEEPALIVE);
+        self.last_received_at = self.last_received_at.max(last);
+        self.no_reply_at = (self.last_sent_at > self.last_received_at).then_some(self.last_sent_at + NO_REPLY_TIMEOUT);
+        if frames > 0 && last >= self.last_sent_at {
+            self.keepalive_at.get_or_insert(last + PASSIVE_KEEPALIVE_TIMEOUT);
         }
         let taken = self.prefer(now, index);
         let current = self.current.as_ref().filter(|session| session.terms.index == index)?;
-        let young = !current.terms.ours && current.age(now) < KEEPALIVE;
+        let young = !current.terms.ours && current.age(now) < PASSIVE_KEEPALIVE_TIMEOUT;
         self.repeat_at = None;
         if young && (frames < datagrams || taken) {
             // The peer has started the session, and repeats its keepalive until it gets a datagram.
@@ -392,7 +398,7 @@ impl Link {
     /// handshake. Only the IP address counts, since frames leave from many ports.
     fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<SocketAddr> {
         let elsewhere = source != self.route.ip() && self.probed != Some(source);
-        if !elsewhere || !self.is_rested(now) {
+        if !elsewhere || !self.may_initiate(now) {
             return None;
         }
         self.probed = Some(source);
@@ -417,36 +423,36 @@ impl Link {
     }
 
     /// Makes a session the current one.
-    fn establish(&mut self, now: Now, session: Session) {
-        (self.trouble, self.changed) = (None, true);
+    fn establish(&mut self, now: Now, session: SealSession) {
+        (self.failure, self.changed) = (None, true);
         if session.terms.route != self.route {
             (self.route, self.probed) = (session.terms.route, None);
         }
-        let row = self.row.filter(|_| self.current.as_ref().is_some_and(|old| now < old.end()));
-        let Row { since, handshakes } = row.unwrap_or(Row { since: now, handshakes: 0 });
-        self.row = Some(Row { since, handshakes: handshakes + 1 });
+        let row = self.streak.filter(|_| self.current.as_ref().is_some_and(|old| now < old.end()));
+        let SessionStreak { since, handshakes } = row.unwrap_or(SessionStreak { since: now, handshakes: 0 });
+        self.streak = Some(SessionStreak { since, handshakes: handshakes + 1 });
         self.forget_pending();
         self.attempts = 0;
         self.begin_at = self.peer.wanted.then(|| session.rekey_at());
         let through = session.terms.translated || self.route().translated;
-        self.alive_at = through.then_some(now + TRANSLATED);
-        (self.deaf_at, self.repeat_at) = (None, None);
+        self.nat_keepalive_at = through.then_some(now + NAT_KEEPALIVE_INTERVAL);
+        (self.no_reply_at, self.repeat_at) = (None, None);
         if let Some(before) = self.current.replace(session) {
             self.keep(before);
         }
     }
 
     /// Stops all keepalives.
-    fn still(&mut self) {
-        (self.keepalive_at, self.repeat_at, self.alive_at) = (None, None, None);
-        self.deaf_at = None;
+    fn stop_keepalives(&mut self) {
+        (self.keepalive_at, self.repeat_at, self.nat_keepalive_at) = (None, None, None);
+        self.no_reply_at = None;
     }
 
     /// Keeps a session for opening datagrams.
-    fn keep(&mut self, session: Session) {
+    fn keep(&mut self, session: SealSession) {
         self.changed = true;
         self.others.insert(0, session);
-        let room = OTHERS.min(self.others.len());
+        let room = MAX_RECEIVE_ONLY_SESSIONS.min(self.others.len());
         self.retired.extend(self.others.drain(room..).map(|other| other.terms.index));
     }
 
@@ -456,20 +462,20 @@ impl Link {
 
     /// Ends expired sessions.
     fn expire(&mut self, now: Now) {
-        let over = |session: &mut Session| session.end() <= now;
+        let over = |session: &mut SealSession| session.end() <= now;
         if let Some(session) = self.current.take_if(over) {
             self.retired.push(session.terms.index);
-            self.still();
-            self.row = None;
-            self.hurry(now);
+            self.stop_keepalives();
+            self.streak = None;
+            self.handshake_soon(now);
         }
         self.retired.extend(self.others.extract_if(.., over).map(|other| other.terms.index));
     }
 
     fn keepalive(&mut self, now: Now) -> Option<Vec<u8>> {
         self.keepalive_at = None;
-        if self.alive_at.is_some() {
-            self.alive_at = Some(now + TRANSLATED);
+        if self.nat_keepalive_at.is_some() {
+            self.nat_keepalive_at = Some(now + NAT_KEEPALIVE_INTERVAL);
         }
         let route = self.route();
         let datagram = self.current.as_mut()?.lanes.sender(Group::COMMON, route)?.keepalive().ok()?;

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::cipher::Suite;
-use super::peer::Link;
-use super::trouble;
+use super::cipher::CipherSuite;
+use super::failure;
+use super::peer::PeerSessions;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
 /// How long a failure is reported. Handshakes are repeated more often.
-const RECENT: Now = Duration::from_secs(40);
+const FAILURE_REPORT_TIME: Now = Duration::from_secs(40);
 
 /// The status of the session with one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionReport {
     pub node: NodeId,
     /// The current session.
-    pub session: Option<Established>,
+    pub session: Option<EstablishedSession>,
     /// Why there is no session, or why the last handshake failed: one sentence.
     pub trouble: Option<String>,
     /// Datagrams sealed for the peer, over all sessions.
@@ -30,8 +30,8 @@ pub struct SessionReport {
 
 /// A session in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Established {
-    pub suite: Suite,
+pub struct EstablishedSession {
+    pub suite: CipherSuite,
     /// How long there has been a session without interruption.
     pub age: Now,
     /// Time since the last handshake.
@@ -40,9 +40,9 @@ pub struct Established {
     pub handshakes: u64,
 }
 
-impl Link {
+impl PeerSessions {
     /// `ours` are the ciphers of this host.
-    pub(super) fn report(&self, now: Now, ours: &[Suite]) -> SessionReport {
+    pub(super) fn report(&self, now: Now, ours: &[CipherSuite]) -> SessionReport {
         SessionReport {
             node: self.peer.node,
             session: self.established(now),
@@ -53,10 +53,10 @@ impl Link {
         }
     }
 
-    fn established(&self, now: Now) -> Option<Established> {
+    fn established(&self, now: Now) -> Option<EstablishedSession> {
         let session = self.current.as_ref().filter(|session| now < session.end())?;
-        let row = self.row?;
-        Some(Established {
+        let row = self.streak?;
+        Some(EstablishedSession {
             suite: session.suite,
             age: now.saturating_sub(row.since),
             handshake: session.age(now),
@@ -64,20 +64,20 @@ impl Link {
         })
     }
 
-    fn why(&self, now: Now, ours: &[Suite]) -> Option<String> {
+    fn why(&self, now: Now, ours: &[CipherSuite]) -> Option<String> {
         if self.contested {
-            return Some(trouble::contested(self.home.ip()));
+            return Some(failure::contested(self.home.ip()));
         }
-        if let Some((trouble, at)) = &self.trouble
-            && now < *at + RECENT
+        if let Some((failure, at)) = &self.failure
+            && now < *at + FAILURE_REPORT_TIME
         {
-            return Some(trouble.sentence(self.home, ours));
+            return Some(failure.sentence(self.home, ours));
         }
         match (self.attempts, self.established(now)) {
             _ if !self.peer.wanted => None,
             (0, Some(_)) | (1, Some(_)) => None,
-            (0, None) => Some(trouble::beginning(self.home)),
-            (attempts, _) => Some(trouble::silent(self.target(), attempts)),
+            (0, None) => Some(failure::beginning(self.home)),
+            (attempts, _) => Some(failure::silent(self.target(), attempts)),
         }
     }
 }

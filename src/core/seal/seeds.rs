@@ -6,12 +6,12 @@ use crate::core::cluster::secret::derive;
 
 /// After each 32 bytes, the seed is replaced by a hash of itself. An attacker who reads the host's
 /// memory therefore cannot compute the keys of earlier sessions.
-pub(super) struct Seeds(Zeroizing<[u8; 32]>);
+pub(super) struct SeedRatchet(Zeroizing<[u8; 32]>);
 
-impl Seeds {
+impl SeedRatchet {
     /// The seed is random and never used again.
-    pub(super) fn new(seed: [u8; 32]) -> Seeds {
-        Seeds(Zeroizing::new(seed))
+    pub(super) fn new(seed: [u8; 32]) -> SeedRatchet {
+        SeedRatchet(Zeroizing::new(seed))
     }
 
     pub(super) fn draw(&mut self) -> Zeroizing<[u8; 32]> {

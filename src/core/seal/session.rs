@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cipher::{Backend, Suite};
-use super::keys::{Keys, Lanes};
-use super::noise::Split;
+use super::cipher::{CipherBackend, CipherSuite};
+use super::keys::{SessionKeys, ShardLanes};
+use super::noise::TransportKeys;
 use crate::core::Now;
 use crate::core::group::Group;
 
@@ -18,15 +18,15 @@ const REKEY_GRACE: Now = Duration::from_secs(15);
 pub(super) const REJECT_AFTER: Now = Duration::from_secs(180);
 
 /// Keys for both directions, agreed on by two hosts.
-pub(super) struct Session {
-    pub(super) suite: Suite,
+pub(super) struct SealSession {
+    pub(super) suite: CipherSuite,
     /// The common shard's lanes.
-    pub(super) lanes: Lanes,
-    pub(super) terms: Terms,
+    pub(super) lanes: ShardLanes,
+    pub(super) terms: SessionParams,
 }
 
 /// The properties of a session, except its keys.
-pub(super) struct Terms {
+pub(super) struct SessionParams {
     /// The local session index. The peer writes it into its datagrams.
     pub(super) index: u32,
     /// The peer's session index.
@@ -48,23 +48,28 @@ pub(super) struct Terms {
 }
 
 /// The properties of all sessions of a host.
-pub(super) struct Kind {
-    pub(super) backend: Backend,
+pub(super) struct LocalSessionParams {
+    pub(super) backend: CipherBackend,
     /// This host has several workers.
     pub(super) grouped: bool,
 }
 
-impl Session {
+impl SealSession {
     /// `None` if the library does not have that cipher.
-    pub(super) fn new(kind: &Kind, suite: Suite, terms: Terms, split: Split) -> Option<Session> {
+    pub(super) fn new(
+        kind: &LocalSessionParams,
+        suite: CipherSuite,
+        terms: SessionParams,
+        split: TransportKeys,
+    ) -> Option<SealSession> {
         let (indices, grouped) = ((terms.index, terms.theirs), (kind.grouped, terms.grouped));
         let (backend, end) = (kind.backend, terms.made + REJECT_AFTER);
-        let keys = Arc::new(Keys { backend, suite, split, indices, grouped, end });
-        Some(Session { suite, lanes: Lanes::new(keys, Group::COMMON)?, terms })
+        let keys = Arc::new(SessionKeys { backend, suite, split, indices, grouped, end });
+        Some(SealSession { suite, lanes: ShardLanes::new(keys, Group::COMMON)?, terms })
     }
 
     /// Whether each host started one of the two sessions, and the handshakes overlapped.
-    pub(super) fn crosses(&self, other: &Session) -> bool {
+    pub(super) fn crosses(&self, other: &SealSession) -> bool {
         let (a, b) = (&self.terms, &other.terms);
         a.ours != b.ours && a.began <= b.made && b.began <= a.made
     }

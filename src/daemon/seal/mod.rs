@@ -17,7 +17,7 @@ use super::state::{LastPeerConfig, Shared, State};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::Host;
-use crate::core::seal::{Config, Peer};
+use crate::core::seal::{SealConfig, SealPeer};
 use crate::core::tables::{Endpoint, Holder, Id, Network, Tables};
 
 impl Shared {
@@ -40,15 +40,15 @@ impl Shared {
 }
 
 /// `nodes` says which node holds each endpoint of another host.
-fn config(machine: &ClusterState, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port: u16) -> Config {
+fn config(machine: &ClusterState, tables: &Tables, nodes: &BTreeMap<Id, NodeId>, port: u16) -> SealConfig {
     let replica = machine.replica();
     let wanted = wanted(tables, nodes, replica.members());
     let others = replica.others().filter(|id| machine.has_its_address(id));
     let peers = others.filter_map(|node| {
         let (vtep, public) = (replica.node(&node)?.vtep, replica.exchange_of(&node)?);
-        Some(Peer { node, public, vtep, wanted: wanted.contains(&node) })
+        Some(SealPeer { node, public, vtep, wanted: wanted.contains(&node) })
     });
-    Config {
+    SealConfig {
         private: replica.identity().exchange_private(),
         peers: peers.collect(),
         keys: machine.ring().keys.clone(),

@@ -11,8 +11,8 @@ use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, IdentityOrigin};
 use crate::core::group::Group;
 use crate::core::plan::PortId;
-use crate::core::seal::cipher::Suite;
-use crate::core::seal::{Established, SessionReport};
+use crate::core::seal::cipher::CipherSuite;
+use crate::core::seal::{EstablishedSession, SessionReport};
 use crate::core::tables::{NewEndpoint, NewNetwork, Underlay};
 use crate::wire::vxlan::Vni;
 
@@ -97,13 +97,13 @@ impl Lab {
         }
     }
 
-    fn config(&self) -> Config {
+    fn config(&self) -> SealConfig {
         config(&self.machine, &self.tables, &self.nodes, 4789)
     }
 
     /// The peers by number, and whether they are wanted.
     fn peers(&self) -> Vec<(u8, bool)> {
-        let number = |p: &Peer| (1..9).find(|n| identity(*n).id() == p.node).unwrap();
+        let number = |p: &SealPeer| (1..9).find(|n| identity(*n).id() == p.node).unwrap();
         let mut peers: Vec<_> = self.config().peers.iter().map(|p| (number(p), p.wanted)).collect();
         peers.sort_unstable();
         peers
@@ -122,7 +122,7 @@ fn all_other_members_are_told_with_their_keys() {
     assert_eq!((config.primary, config.port), (1, 4789));
     assert!(config.keys.contains_key(&1));
     let expected =
-        |n| Peer { node: identity(n).id(), public: identity(n).exchange_public(), vtep: vtep(n), wanted: false };
+        |n| SealPeer { node: identity(n).id(), public: identity(n).exchange_public(), vtep: vtep(n), wanted: false };
     let mut peers = config.peers;
     peers.sort_by_key(|p| p.vtep);
     assert_eq!(peers, [expected(2), expected(3)]);
@@ -195,8 +195,8 @@ fn keys_are_not_printed() {
     assert!(!printed.contains("Secret") && !printed.contains("private"), "{printed}");
 }
 
-fn report(n: u8, sealed_with: Option<Suite>, trouble: Option<&str>) -> SessionReport {
-    let session = sealed_with.map(|suite| Established {
+fn report(n: u8, sealed_with: Option<CipherSuite>, trouble: Option<&str>) -> SessionReport {
+    let session = sealed_with.map(|suite| EstablishedSession {
         suite,
         age: Duration::from_millis(3_723_900),
         handshake: Duration::from_secs(61),
@@ -228,7 +228,7 @@ fn a_session_is_shown_whole() {
     let mut lab = Lab::new();
     let red = lab.network(1, true);
     [1, 2].into_iter().for_each(|at| lab.attach(&red, at));
-    let sessions = lab.sessions(&[report(2, Some(Suite::Aes256Gcm), None)]);
+    let sessions = lab.sessions(&[report(2, Some(CipherSuite::Aes256Gcm), None)]);
     let expected = api::Session {
         node: "n2".into(),
         wanted: true,
@@ -260,7 +260,7 @@ fn an_encrypted_network_names_whom_it_does_not_reach() {
     let says = |node: &str, why: &str| (node.to_owned(), why.to_owned());
     assert_eq!(lab.unreachable(&red, &[]), [says("n2", wait), says("n3", wait)]);
     let reports = [
-        report(2, Some(Suite::ChaCha20Poly1305), Some("it did not answer the last time")),
+        report(2, Some(CipherSuite::ChaCha20Poly1305), Some("it did not answer the last time")),
         report(3, None, Some("it does not answer")),
     ];
     assert_eq!(lab.unreachable(&red, &reports), [says("n3", "it does not answer")]);

@@ -87,7 +87,7 @@ pub(in crate::daemon) fn encrypted(ability: &Ability, state: &State, reports: &[
 }
 
 fn ciphers(ability: &Ability) -> Vec<api::Cipher> {
-    let cipher = |(suite, pace): &(crate::core::seal::cipher::Suite, std::time::Duration)| {
+    let cipher = |(suite, pace): &(crate::core::seal::cipher::CipherSuite, std::time::Duration)| {
         let nanoseconds = u64::try_from(pace.as_nanos()).unwrap_or(u64::MAX);
         api::Cipher { name: suite.name().to_owned(), nanoseconds }
     };

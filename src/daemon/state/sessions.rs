@@ -5,11 +5,11 @@ use std::fmt;
 
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
-use crate::core::seal::{Config, SessionReport};
+use crate::core::seal::{SealConfig, SessionReport};
 
 /// The configuration that the data plane has.
 #[derive(Default)]
-pub(in crate::daemon) struct LastPeerConfig(pub(in crate::daemon) Option<Config>);
+pub(in crate::daemon) struct LastPeerConfig(pub(in crate::daemon) Option<SealConfig>);
 
 /// The keys are not printed.
 impl fmt::Debug for LastPeerConfig {
@@ -20,9 +20,9 @@ impl fmt::Debug for LastPeerConfig {
 }
 
 impl LastPeerConfig {
-    pub(in crate::daemon) fn is(&self, new: &Config) -> bool {
+    pub(in crate::daemon) fn is(&self, new: &SealConfig) -> bool {
         // Name each field, so that a new one cannot be forgotten here.
-        let Config { private, peers, keys, primary, port } = new;
+        let SealConfig { private, peers, keys, primary, port } = new;
         self.0.as_ref().is_some_and(|old| {
             (&old.private, &old.peers, &old.keys) == (private, peers, keys)
                 && (old.primary, old.port) == (*primary, *port)
@@ -73,16 +73,16 @@ impl LoggedSessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::seal::Established;
-    use crate::core::seal::cipher::Suite;
+    use crate::core::seal::EstablishedSession;
+    use crate::core::seal::cipher::CipherSuite;
 
     #[test]
     fn each_change_of_a_session_is_one_line() {
         let node = NodeId([1; 32]);
         let report = |handshakes: u64, trouble: Option<&str>| {
             let time = std::time::Duration::ZERO;
-            let suite = Suite::Aes256Gcm;
-            let session = Established { suite, age: time, handshake: time, handshakes };
+            let suite = CipherSuite::Aes256Gcm;
+            let session = EstablishedSession { suite, age: time, handshake: time, handshakes };
             SessionReport {
                 node,
                 session: (handshakes > 0).then_some(session),

@@ -12,7 +12,7 @@ use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, Target};
-use crate::core::seal::{Opened, opener};
+use crate::core::seal::{OpenedFrame, opener};
 use crate::core::switch::{Admission, Encap, Switch, Verdict};
 use crate::core::traffic::Volume;
 use crate::dataplane::datagrams::Tunnel;
@@ -243,7 +243,7 @@ impl Forwarder {
         }
         let opened = self.outbox.datagrams.sessions.open(now, source, datagram)?;
         let range = range.start + sealed::HEADROOM..range.end.saturating_sub(sealed::TAG);
-        Ok(opened.map(|Opened { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
+        Ok(opened.map(|OpenedFrame { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
     }
 }
 

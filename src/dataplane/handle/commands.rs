@@ -50,7 +50,7 @@ impl Dataplane {
     }
 
     /// Sets the other hosts. This host keeps encrypted sessions with those that are wanted.
-    pub fn set_peers(&self, config: seal::Config) {
+    pub fn set_peers(&self, config: seal::SealConfig) {
         let pending = self.pending_peers.load_full();
         if pending.swap(Some(Box::new(config))).is_none() {
             self.command(Command::SetPeers(pending));

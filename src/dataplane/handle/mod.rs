@@ -42,7 +42,7 @@ use crate::core::Now;
 use crate::core::balance::FlowCount;
 use crate::core::group::{Group, MOST_WORKERS};
 use crate::core::plan::{Plan, PortId};
-use crate::core::seal::{self, GroupSeal, Seal};
+use crate::core::seal::{self, Seal, ShardSeal};
 use crate::core::switch::Switch;
 use crate::core::traffic::Traffic;
 
@@ -57,7 +57,7 @@ pub struct Config {
     /// The seed of all hash tables, from the operating system's randomness.
     pub seed: u64,
     /// The ciphers that this host offers for encrypted networks.
-    pub offer: seal::Offer,
+    pub offer: seal::CipherOffer,
     /// Higher at each start of the daemon on this host.
     pub generation: u64,
     /// The session keys are derived from this secret, which comes from the operating system's
@@ -159,7 +159,7 @@ impl Dataplane {
         let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);
         let sessions = match group {
             Group::COMMON => Sessions::Common(Box::new(seal())),
-            _ => Sessions::OfGroup(GroupSeal::new(group, seed)),
+            _ => Sessions::OfGroup(ShardSeal::new(group, seed)),
         };
         let outbox = Outbox::new(sender, Datagrams::new(sessions), grouped.then_some(group), seed);
         let switch = if grouped { Switch::of_group(seed, group, flows.clone()) } else { Switch::new(seed) };

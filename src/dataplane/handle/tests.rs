@@ -6,9 +6,9 @@ use crate::core::balance::SaveScope;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn start(workers: usize) -> Dataplane {
-    use seal::cipher::{Backend, Suite};
+    use seal::cipher::{CipherBackend, CipherSuite};
     let vtep = IpAddr::from([127, 0, 0, 1]);
-    let offer = seal::Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
+    let offer = seal::CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let secret = [1; 32].into();
     let config = Config { vtep, port: 0, no_udp_gso: None, seed: 1, offer, generation: 1, secret, workers };
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(1, vtep, [])));

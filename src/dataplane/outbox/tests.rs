@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use proptest::{prop_assert_eq, proptest};
 
 use super::*;
-use crate::core::seal::cipher::{Backend, Suite};
-use crate::core::seal::{Offer, Seal};
+use crate::core::seal::cipher::{CipherBackend, CipherSuite};
+use crate::core::seal::{CipherOffer, Seal};
 use crate::dataplane::counters::Counters;
 use crate::dataplane::gso_paths::GsoPaths;
 use crate::dataplane::mmsg::Inbox;
@@ -36,7 +36,7 @@ fn lab() -> Lab {
     let counters = Arc::default();
     let senders = underlay.senders;
     let sender = Sender::new(senders, socket.clone(), port, paths, Arc::clone(&counters));
-    let offer = Offer { suites: vec![Suite::ChaCha20Poly1305], backend: Backend::Portable };
+    let offer = CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let seal = Sessions::Common(Box::new(Seal::new(Now::ZERO, false, offer, 1, [1; 32])));
     let outbox = Outbox::new(sender, Datagrams::new(seal), None, 7);
     Lab { outbox, socket, inbox: Inbox::new(), plan: Plan::new(7, HERE, []), counters }

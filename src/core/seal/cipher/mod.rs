@@ -15,7 +15,7 @@ pub use self::aead::Aead;
 /// A cipher suite. The discriminant is its number in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Suite {
+pub enum CipherSuite {
     /// RFC 8439.
     ChaCha20Poly1305 = 1,
     /// NIST SP 800-38D.
@@ -24,24 +24,24 @@ pub enum Suite {
     Aegis256X2 = 3,
 }
 
-impl Suite {
+impl CipherSuite {
     /// All, by number.
-    pub const ALL: &[Suite] = &[Suite::ChaCha20Poly1305, Suite::Aes256Gcm, Suite::Aegis256X2];
+    pub const ALL: &[CipherSuite] = &[CipherSuite::ChaCha20Poly1305, CipherSuite::Aes256Gcm, CipherSuite::Aegis256X2];
 
     pub fn name(self) -> &'static str {
         match self {
-            Suite::ChaCha20Poly1305 => "ChaCha20-Poly1305",
-            Suite::Aes256Gcm => "AES-256-GCM",
-            Suite::Aegis256X2 => "AEGIS-256X2",
+            CipherSuite::ChaCha20Poly1305 => "ChaCha20-Poly1305",
+            CipherSuite::Aes256Gcm => "AES-256-GCM",
+            CipherSuite::Aegis256X2 => "AEGIS-256X2",
         }
     }
 
     /// Datagrams that one key seals before a new key is needed.
     pub const fn rekey_after(self) -> u64 {
         match self {
-            Suite::ChaCha20Poly1305 => 1 << 60,
-            Suite::Aes256Gcm => 1 << 26,
-            Suite::Aegis256X2 => 1 << 46,
+            CipherSuite::ChaCha20Poly1305 => 1 << 60,
+            CipherSuite::Aes256Gcm => 1 << 26,
+            CipherSuite::Aegis256X2 => 1 << 46,
         }
     }
 
@@ -63,16 +63,16 @@ impl Suite {
     /// for AEGIS-128L with random nonces, which no lane reaches in three minutes.
     pub const fn reject_after(self) -> u64 {
         match self {
-            Suite::ChaCha20Poly1305 => u64::MAX - (1 << 13) + 1,
-            Suite::Aes256Gcm => 1 << 28,
-            Suite::Aegis256X2 => 1 << 48,
+            CipherSuite::ChaCha20Poly1305 => u64::MAX - (1 << 13) + 1,
+            CipherSuite::Aes256Gcm => 1 << 28,
+            CipherSuite::Aegis256X2 => 1 << 48,
         }
     }
 }
 
 /// The library that implements the ciphers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backend {
+pub enum CipherBackend {
     /// The chacha20poly1305 crate: pure Rust, for every CPU.
     Portable,
     /// The ring crate: assembly, several times as fast, and AES-GCM. The aegis crate adds AEGIS.
@@ -80,17 +80,17 @@ pub enum Backend {
 }
 
 /// Makes a key of one cipher.
-pub type Maker = fn(&Zeroizing<[u8; 32]>) -> Box<dyn Aead>;
+pub type AeadConstructor = fn(&Zeroizing<[u8; 32]>) -> Box<dyn Aead>;
 
-impl Backend {
+impl CipherBackend {
     /// The function that makes keys of a cipher. `None` if the library does not have the cipher.
-    pub fn maker(self, suite: Suite) -> Option<Maker> {
+    pub fn maker(self, suite: CipherSuite) -> Option<AeadConstructor> {
         match (self, suite) {
-            (Backend::Portable, Suite::ChaCha20Poly1305) => Some(portable::chacha20_poly1305),
-            (Backend::Portable, Suite::Aes256Gcm | Suite::Aegis256X2) => None,
-            (Backend::Ring, Suite::ChaCha20Poly1305) => Some(fast::chacha20_poly1305),
-            (Backend::Ring, Suite::Aes256Gcm) => Some(fast::aes_256_gcm),
-            (Backend::Ring, Suite::Aegis256X2) => Some(aegis::aegis_256x2),
+            (CipherBackend::Portable, CipherSuite::ChaCha20Poly1305) => Some(portable::chacha20_poly1305),
+            (CipherBackend::Portable, CipherSuite::Aes256Gcm | CipherSuite::Aegis256X2) => None,
+            (CipherBackend::Ring, CipherSuite::ChaCha20Poly1305) => Some(fast::chacha20_poly1305),
+            (CipherBackend::Ring, CipherSuite::Aes256Gcm) => Some(fast::aes_256_gcm),
+            (CipherBackend::Ring, CipherSuite::Aegis256X2) => Some(aegis::aegis_256x2),
         }
     }
 }

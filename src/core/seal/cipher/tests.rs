@@ -6,13 +6,13 @@ use super::*;
 use crate::wire::sealed::TAG;
 
 /// All pairs of a library and a cipher that it has.
-pub(in crate::core::seal) fn every() -> impl Iterator<Item = (Backend, Suite)> {
-    let backends = [Backend::Portable, Backend::Ring].into_iter();
-    let pairs = backends.flat_map(|backend| Suite::ALL.iter().map(move |suite| (backend, *suite)));
+pub(in crate::core::seal) fn every() -> impl Iterator<Item = (CipherBackend, CipherSuite)> {
+    let backends = [CipherBackend::Portable, CipherBackend::Ring].into_iter();
+    let pairs = backends.flat_map(|backend| CipherSuite::ALL.iter().map(move |suite| (backend, *suite)));
     pairs.filter(|(backend, suite)| backend.maker(*suite).is_some())
 }
 
-fn key(backend: Backend, suite: Suite, key: &[u8; 32]) -> Box<dyn Aead> {
+fn key(backend: CipherBackend, suite: CipherSuite, key: &[u8; 32]) -> Box<dyn Aead> {
     backend.maker(suite).unwrap()(&Zeroizing::new(*key))
 }
 
@@ -21,8 +21,8 @@ pub(in crate::core::seal) fn unhex(digits: &str) -> Vec<u8> {
     digits.as_bytes().chunks(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
 }
 
-struct Known {
-    suite: Suite,
+struct KnownAnswer {
+    suite: CipherSuite,
     key: &'static str,
     number: u64,
     header: &'static str,
@@ -31,10 +31,10 @@ struct Known {
     sealed: &'static str,
 }
 
-const KNOWN: &[Known] = &[
+const KNOWN_ANSWERS: &[KnownAnswer] = &[
     // RFC 8439, appendix A.5.
-    Known {
-        suite: Suite::ChaCha20Poly1305,
+    KnownAnswer {
+        suite: CipherSuite::ChaCha20Poly1305,
         key: "1c9240a5eb55d38af333888604f6b5f0473917c1402b80099dca5cbc207075c0",
         number: u64::from_le_bytes([1, 2, 3, 4, 5, 6, 7, 8]),
         header: "f33388860000000000004e91",
@@ -56,16 +56,16 @@ const KNOWN: &[Known] = &[
     },
     // The Galois/Counter Mode of Operation (GCM), test cases 13 and 14: the only ones
     // whose nonce begins with 32 zero bits.
-    Known {
-        suite: Suite::Aes256Gcm,
+    KnownAnswer {
+        suite: CipherSuite::Aes256Gcm,
         key: "0000000000000000000000000000000000000000000000000000000000000000",
         number: 0,
         header: "",
         text: "",
         sealed: "530f8afbc74536b9a963b4f1c4cb738b",
     },
-    Known {
-        suite: Suite::Aes256Gcm,
+    KnownAnswer {
+        suite: CipherSuite::Aes256Gcm,
         key: "0000000000000000000000000000000000000000000000000000000000000000",
         number: 0,
         header: "",
@@ -77,8 +77,8 @@ const KNOWN: &[Known] = &[
 #[test]
 fn known_answers() {
     // The published vectors of AEGIS have a nonce that no number gives: see its module.
-    for (backend, suite) in every().filter(|(_, suite)| *suite != Suite::Aegis256X2) {
-        let of_suite: Vec<_> = KNOWN.iter().filter(|known| known.suite == suite).collect();
+    for (backend, suite) in every().filter(|(_, suite)| *suite != CipherSuite::Aegis256X2) {
+        let of_suite: Vec<_> = KNOWN_ANSWERS.iter().filter(|known| known.suite == suite).collect();
         assert!(!of_suite.is_empty());
         for known in of_suite {
             let key = key(backend, suite, &unhex(known.key).try_into().unwrap());
@@ -94,12 +94,12 @@ fn known_answers() {
 
 #[test]
 fn the_portable_one_has_chacha_only_and_ring_has_all() {
-    use Suite::{Aegis256X2, Aes256Gcm, ChaCha20Poly1305};
+    use CipherSuite::{Aegis256X2, Aes256Gcm, ChaCha20Poly1305};
     let expected = [
-        (Backend::Portable, ChaCha20Poly1305),
-        (Backend::Ring, ChaCha20Poly1305),
-        (Backend::Ring, Aes256Gcm),
-        (Backend::Ring, Aegis256X2),
+        (CipherBackend::Portable, ChaCha20Poly1305),
+        (CipherBackend::Ring, ChaCha20Poly1305),
+        (CipherBackend::Ring, Aes256Gcm),
+        (CipherBackend::Ring, Aegis256X2),
     ];
     assert_eq!(every().collect::<Vec<_>>(), expected);
 }
@@ -134,12 +134,12 @@ fn nothing_opens_but_what_was_sealed() {
 fn limits_are_as_their_arithmetic_says() {
     // Blocks of 16 bytes in a packet of 1500 bytes, and one block for the tag.
     let blocks = 1_500_f64 / 16.0 + 1.0;
-    let sealed = blocks * Suite::Aes256Gcm.reject_after() as f64;
+    let sealed = blocks * CipherSuite::Aes256Gcm.reject_after() as f64;
     assert!((2.0 * sealed.log2() - 129.0) < -59.0);
-    for suite in Suite::ALL {
+    for suite in CipherSuite::ALL {
         assert!(suite.rekey_after() <= suite.reject_after() / 4, "there is time to agree on one");
     }
-    assert_eq!(Suite::ChaCha20Poly1305.reject_after(), ((1_u128 << 64) - (1 << 13)) as u64);
+    assert_eq!(CipherSuite::ChaCha20Poly1305.reject_after(), ((1_u128 << 64) - (1 << 13)) as u64);
 }
 
 proptest! {

@@ -3,15 +3,15 @@
 use super::*;
 use crate::wire::sealed;
 
-fn keys(numbers: &[u32], primary: u32, n: u8) -> Config {
+fn keys(numbers: &[u32], primary: u32, n: u8) -> SealConfig {
     let secret = |number: &u32| (*number, ClusterSecret([*number as u8; 32]));
-    Config { keys: numbers.iter().map(secret).collect(), primary, ..config(n, &[1, 2]) }
+    SealConfig { keys: numbers.iter().map(secret).collect(), primary, ..config(n, &[1, 2]) }
 }
 
 #[test]
 fn a_removed_peer_is_gone_at_once() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.send(2, 1, b"on its way").unwrap();
         let held = world.last(sealed::DATA);
@@ -30,7 +30,7 @@ fn a_removed_peer_is_gone_at_once() {
 #[test]
 fn a_peer_with_another_key_is_another() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         let mut changed = config(2, &[1, 2]);
         changed.peers[0].public = public(9);
@@ -44,7 +44,7 @@ fn a_peer_with_another_key_is_another() {
         assert!(trouble.contains("192.0.2.1 does not have the identity"), "{trouble}");
 
         world.add(1, offer(backend), 3);
-        world.configure(1, Config { private: private(9), ..config(1, &[1, 2]) });
+        world.configure(1, SealConfig { private: private(9), ..config(1, &[1, 2]) });
         world.run(seconds(5));
         assert!(world.talks(1, 2));
         assert_eq!(world.report(2, 1).trouble, None);
@@ -54,9 +54,9 @@ fn a_peer_with_another_key_is_another() {
 #[test]
 fn this_hosts_own_key_may_change() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
-        world.configure(1, Config { private: private(9), ..config(1, &[1, 2]) });
+        world.configure(1, SealConfig { private: private(9), ..config(1, &[1, 2]) });
         assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
         let mut changed = config(2, &[1, 2]);
         changed.peers[0].public = public(9);
@@ -76,7 +76,7 @@ fn the_ring_turns_without_a_gap() {
             (keys(&[6, 7], 6, 1), keys(&[5, 6], 5, 2)),
         ];
         for (a, b) in rings {
-            let mut world = World::empty();
+            let mut world = SealTestWorld::empty();
             for n in [1, 2] {
                 world.add(n, offer(backend), 1);
             }
@@ -99,7 +99,7 @@ fn the_ring_turns_without_a_gap() {
 #[test]
 fn a_ring_key_that_is_not_known_is_named() {
     for backend in BACKENDS {
-        let mut world = World::empty();
+        let mut world = SealTestWorld::empty();
         for n in [1, 2] {
             world.add(n, offer(backend), 1);
             world.configure(n, keys(&[6 + u32::from(n)], 6 + u32::from(n), n));
@@ -120,9 +120,9 @@ fn a_ring_key_that_is_not_known_is_named() {
 
 #[test]
 fn a_primary_key_that_is_missing_is_named() {
-    let mut world = World::pair(Backend::Ring);
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
     world.configure(1, keys(&[7], 8, 1));
-    world.add(2, offer(Backend::Ring), 1);
+    world.add(2, offer(CipherBackend::Ring), 1);
     world.run(seconds(1));
     let trouble = world.report(1, 2).trouble.unwrap();
     assert!(trouble.contains("does not have key 8 of the cluster's ring"), "{trouble}");
@@ -131,9 +131,9 @@ fn a_primary_key_that_is_missing_is_named() {
 #[test]
 fn another_key_of_the_same_number_is_forged() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         let keys = BTreeMap::from([(7, ClusterSecret([78; 32]))]);
-        world.configure(1, Config { keys, ..config(1, &[1, 2]) });
+        world.configure(1, SealConfig { keys, ..config(1, &[1, 2]) });
         world.run(seconds(5));
         assert_eq!(world.report(1, 2).session, None);
         assert!(world.host(2).drops.iter().all(|reason| *reason == Reason::HandshakeForged));
@@ -147,7 +147,7 @@ fn a_host_that_was_set_back_is_not_locked_out() {
         // To an earlier start, and to the same one again.
         for generation in [3, 5] {
             for back in [1, 2] {
-                let mut world = World::empty();
+                let mut world = SealTestWorld::empty();
                 for n in [1, 2] {
                     world.add(n, offer(backend), 5);
                     world.configure(n, config(n, &[1, 2]));
@@ -167,18 +167,18 @@ fn a_host_that_was_set_back_is_not_locked_out() {
 }
 
 /// The ciphers of the two hosts, and the chosen one.
-fn agree(ours: &[Suite], theirs: &[Suite]) -> (Option<Suite>, World) {
-    let offer = |suites: &[Suite]| Offer { suites: suites.to_vec(), backend: Backend::Ring };
-    let mut world = World::new(vec![offer(ours), offer(theirs)]);
+fn agree(ours: &[CipherSuite], theirs: &[CipherSuite]) -> (Option<CipherSuite>, SealTestWorld) {
+    let offer = |suites: &[CipherSuite]| CipherOffer { suites: suites.to_vec(), backend: CipherBackend::Ring };
+    let mut world = SealTestWorld::new(vec![offer(ours), offer(theirs)]);
     world.run(seconds(2));
     (world.report(1, 2).session.map(|session| session.suite), world)
 }
 
 #[test]
 fn the_cipher_is_one_that_both_like() {
-    const CHACHA: Suite = Suite::ChaCha20Poly1305;
-    const AES: Suite = Suite::Aes256Gcm;
-    const AEGIS: Suite = Suite::Aegis256X2;
+    const CHACHA: CipherSuite = CipherSuite::ChaCha20Poly1305;
+    const AES: CipherSuite = CipherSuite::Aes256Gcm;
+    const AEGIS: CipherSuite = CipherSuite::Aegis256X2;
     for (ours, theirs, suite) in [
         (&[AES, CHACHA][..], &[AES, CHACHA][..], AES),
         (&[AES, CHACHA], &[CHACHA], CHACHA),
@@ -201,7 +201,7 @@ fn the_cipher_is_one_that_both_like() {
 
 #[test]
 fn without_a_common_cipher_both_say_so() {
-    let (suite, mut world) = agree(&[Suite::Aes256Gcm], &[Suite::ChaCha20Poly1305]);
+    let (suite, mut world) = agree(&[CipherSuite::Aes256Gcm], &[CipherSuite::ChaCha20Poly1305]);
     assert_eq!(suite, None);
     assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
     for (n, other, sentence) in [
@@ -222,19 +222,19 @@ fn without_a_common_cipher_both_say_so() {
 
 #[test]
 fn what_the_library_lacks_is_not_offered() {
-    let all = vec![Suite::Aes256Gcm, Suite::ChaCha20Poly1305];
-    let portable = Offer { suites: all.clone(), backend: Backend::Portable };
-    let mut world = World::new(vec![portable, Offer { suites: all, backend: Backend::Ring }]);
+    let all = vec![CipherSuite::Aes256Gcm, CipherSuite::ChaCha20Poly1305];
+    let portable = CipherOffer { suites: all.clone(), backend: CipherBackend::Portable };
+    let mut world = SealTestWorld::new(vec![portable, CipherOffer { suites: all, backend: CipherBackend::Ring }]);
     world.run(seconds(1));
-    assert_eq!(world.report(2, 1).session.unwrap().suite, Suite::ChaCha20Poly1305);
+    assert_eq!(world.report(2, 1).session.unwrap().suite, CipherSuite::ChaCha20Poly1305);
     assert!(world.talks(1, 2), "and the two libraries understand each other");
 }
 
 #[test]
 fn of_two_with_one_vtep_none_is_sealed_for() {
-    let mut world = World::new(vec![offer(Backend::Ring), offer(Backend::Ring)]);
+    let mut world = SealTestWorld::new(vec![offer(CipherBackend::Ring), offer(CipherBackend::Ring)]);
     world.run(seconds(1));
-    let double = Peer { vtep: address(2).ip(), ..peer(3) };
+    let double = SealPeer { vtep: address(2).ip(), ..peer(3) };
     let mut with = config(1, &[1, 2]);
     with.peers.push(double.clone());
     world.configure(1, with.clone());
@@ -253,7 +253,7 @@ fn of_two_with_one_vtep_none_is_sealed_for() {
     assert!(world.talks(1, 2));
     world.host(2).drops.clear();
     // The other member gets no session if it starts a handshake.
-    world.add(3, offer(Backend::Ring), 1);
+    world.add(3, offer(CipherBackend::Ring), 1);
     world.configure(3, config(3, &[1, 3]));
     world.host(3).outside = address(3);
     world.run(seconds(5));
@@ -263,10 +263,10 @@ fn of_two_with_one_vtep_none_is_sealed_for() {
 
 #[test]
 fn of_two_with_one_key_none_is_sealed_for() {
-    let mut world = World::pair(Backend::Ring);
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
     let mut with = config(1, &[1, 2]);
-    with.peers.push(Peer { public: public(2), ..peer(3) });
-    with.peers.push(Peer { public: public(1), ..peer(4) });
+    with.peers.push(SealPeer { public: public(2), ..peer(3) });
+    with.peers.push(SealPeer { public: public(1), ..peer(4) });
     world.configure(1, with);
     world.run(seconds(5));
     for n in [2, 3, 4] {
@@ -278,7 +278,7 @@ fn of_two_with_one_key_none_is_sealed_for() {
 
 #[test]
 fn a_key_that_is_none_is_named() {
-    let mut world = World::pair(Backend::Ring);
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
     let mut with = config(1, &[1, 2]);
     with.peers[0].public = [0; 32];
     world.configure(1, with);

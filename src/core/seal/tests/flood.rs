@@ -1,7 +1,9 @@
 //! Floods of handshakes.
 
-use super::super::gate::{COOKIE_TIME, FREE, Gate, RingKey, SHOWN, Verdict};
-use super::super::noise::{INITIATION, MAC, Message};
+use super::super::gate::{
+    COOKIE_LIFETIME, COOKIE_TOTAL_RATE, COOKIELESS_RATE, HandshakeGate, InitiationVerdict, RingKey,
+};
+use super::super::noise::{HANDSHAKE_MAC_LEN, HandshakeMessage, INITIATION_LEN};
 use super::*;
 use crate::wire::sealed;
 
@@ -15,13 +17,13 @@ fn strange(n: u64) -> SocketAddr {
 #[test]
 fn random_datagrams_cost_no_key_exchange() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         let before = world.host(1).seal.exchanges();
         let numbers = world.host(1).seal.by_index.len();
         let mut bytes = [0; 200];
         for n in 0..FLOOD {
-            let lengths = [INITIATION, 83, 61, sealed::HEADER + TAG, 100, 5, 0, 200];
+            let lengths = [INITIATION_LEN, 83, 61, sealed::HEADER + TAG, 100, 5, 0, 200];
             let len = lengths[(n % 8) as usize];
             for chunk in bytes.chunks_mut(8) {
                 chunk.copy_from_slice(&world.dice(u64::MAX).to_be_bytes()[..chunk.len()]);
@@ -44,7 +46,7 @@ fn random_datagrams_cost_no_key_exchange() {
 #[test]
 fn played_back_initiations_do_not_stop_a_rekeying() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         // A good initiation that never arrived, which is the best that an attacker can replay.
         world.eats.insert(sealed::INITIATION, 2);
@@ -67,9 +69,9 @@ fn played_back_initiations_do_not_stop_a_rekeying() {
             world.run(millis(1));
         }
         // 20,000 times 1 ms, and 100 times 50 ms more; a response to each.
-        let most = 2 * (FREE.burst + 25 * 100) + 20;
+        let max = 2 * (COOKIELESS_RATE.burst + 25 * 100) + 20;
         let work = world.host(to).seal.exchanges() - before;
-        assert!(work <= u64::from(most), "{work}");
+        assert!(work <= u64::from(max), "{work}");
         assert!(world.host(to).seal.gate.addresses() <= 1);
         let handshakes = world.report(1, 2).session.unwrap().handshakes;
         assert!((2..=6).contains(&handshakes), "{handshakes}");
@@ -78,37 +80,37 @@ fn played_back_initiations_do_not_stop_a_rekeying() {
 }
 
 /// The gate alone, and initiations that are nothing but MACs.
-struct Door {
-    gate: Gate,
+struct GateRig {
+    gate: HandshakeGate,
     ring: RingKey,
     now: Now,
 }
 
-impl Door {
-    fn new() -> Door {
-        let gate = Gate::new(seconds(0), Zeroizing::new([1; 32]));
-        Door { gate, ring: RingKey::new(&ClusterSecret([77; 32])), now: seconds(0) }
+impl GateRig {
+    fn new() -> GateRig {
+        let gate = HandshakeGate::new(seconds(0), Zeroizing::new([1; 32]));
+        GateRig { gate, ring: RingKey::new(&ClusterSecret([77; 32])), now: seconds(0) }
     }
 
-    fn knock(&mut self, source: SocketAddr, initiation: &[u8]) -> Verdict {
+    fn knock(&mut self, source: SocketAddr, initiation: &[u8]) -> InitiationVerdict {
         self.gate.admit(self.now, source, &self.ring, initiation, &[3; 32])
     }
 
     /// Uses up the rate of initiations without a cookie.
     fn crowd(&mut self) -> usize {
-        let bytes = [0; INITIATION];
-        (0..).take_while(|n| matches!(self.knock(strange(*n), &bytes), Verdict::Admit)).count()
+        let bytes = [0; INITIATION_LEN];
+        (0..).take_while(|n| matches!(self.knock(strange(*n), &bytes), InitiationVerdict::Admit)).count()
     }
 
     /// An initiation that proves the address of its sender.
     fn shown(&mut self, source: SocketAddr) -> Vec<u8> {
-        let mut bytes = vec![8; INITIATION];
-        let Verdict::Prove(told) = self.knock(source, &bytes) else { panic!("no cookie") };
+        let mut bytes = vec![8; INITIATION_LEN];
+        let InitiationVerdict::SendCookie(told) = self.knock(source, &bytes) else { panic!("no cookie") };
         assert!(told.len() < bytes.len());
-        let Some(Message::Cookie { nonce, sealed, .. }) = Message::parse(&told) else {
+        let Some(HandshakeMessage::Cookie { nonce, sealed, .. }) = HandshakeMessage::parse(&told) else {
             panic!("no cookie");
         };
-        let mac1 = &bytes[INITIATION - 2 * MAC..][..MAC];
+        let mac1 = &bytes[INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN..][..HANDSHAKE_MAC_LEN];
         self.ring.open(nonce, mac1, sealed).unwrap().sign(&mut bytes);
         bytes
     }
@@ -116,53 +118,53 @@ impl Door {
 
 #[test]
 fn a_crowd_has_to_show_its_addresses() {
-    let mut rig = Door::new();
-    assert_eq!(rig.crowd(), FREE.burst as usize);
+    let mut rig = GateRig::new();
+    assert_eq!(rig.crowd(), COOKIELESS_RATE.burst as usize);
     let bytes = rig.shown(strange(1));
-    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
+    assert!(matches!(rig.knock(strange(1), &bytes), InitiationVerdict::Admit));
     // The cookie proves nothing for another address, another port or another message.
     let port = SocketAddr::new(strange(1).ip(), 9);
     let mut other = bytes.clone();
     other[20] ^= 1;
     for (source, bytes) in [(strange(2), &bytes), (port, &bytes), (strange(1), &other)] {
-        assert!(matches!(rig.knock(source, bytes), Verdict::Prove(_)));
+        assert!(matches!(rig.knock(source, bytes), InitiationVerdict::SendCookie(_)));
     }
     // One address has a burst, and then a rate.
-    let admitted = (0..100).filter(|_| matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
+    let admitted = (0..100).filter(|_| matches!(rig.knock(strange(1), &bytes), InitiationVerdict::Admit));
     assert_eq!(admitted.count(), 9);
-    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Refuse));
+    assert!(matches!(rig.knock(strange(1), &bytes), InitiationVerdict::Refuse));
     rig.now = millis(210);
     assert!(rig.crowd() <= 21);
-    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Admit));
-    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Refuse));
+    assert!(matches!(rig.knock(strange(1), &bytes), InitiationVerdict::Admit));
+    assert!(matches!(rig.knock(strange(1), &bytes), InitiationVerdict::Refuse));
     // With another secret, the cookie is invalid.
-    assert!(!rig.gate.is_old(COOKIE_TIME - millis(1)) && rig.gate.is_old(COOKIE_TIME));
-    rig.gate.renew(COOKIE_TIME, Zeroizing::new([2; 32]));
-    assert!(matches!(rig.knock(strange(1), &bytes), Verdict::Prove(_)));
+    assert!(!rig.gate.is_old(COOKIE_LIFETIME - millis(1)) && rig.gate.is_old(COOKIE_LIFETIME));
+    rig.gate.renew(COOKIE_LIFETIME, Zeroizing::new([2; 32]));
+    assert!(matches!(rig.knock(strange(1), &bytes), InitiationVerdict::SendCookie(_)));
 }
 
 #[test]
 fn all_shown_addresses_together_have_a_limit() {
-    let mut rig = Door::new();
+    let mut rig = GateRig::new();
     rig.crowd();
     let mut admitted = 0;
     for n in 0..3_000 {
         let bytes = rig.shown(strange(n));
-        admitted += usize::from(matches!(rig.knock(strange(n), &bytes), Verdict::Admit));
+        admitted += usize::from(matches!(rig.knock(strange(n), &bytes), InitiationVerdict::Admit));
     }
-    assert_eq!(admitted, SHOWN.burst as usize);
+    assert_eq!(admitted, COOKIE_TOTAL_RATE.burst as usize);
     assert!(rig.gate.addresses() <= 1_024);
     rig.now = seconds(100);
     rig.crowd();
     let bytes = rig.shown(strange(5_000));
-    assert!(matches!(rig.knock(strange(5_000), &bytes), Verdict::Admit), "the old are forgotten");
+    assert!(matches!(rig.knock(strange(5_000), &bytes), InitiationVerdict::Admit), "the old are forgotten");
     assert!(rig.gate.addresses() <= 1_024);
 }
 
 #[test]
 fn a_cookie_opens_a_crowded_door_at_once() {
     for backend in BACKENDS {
-        let mut world = World::empty();
+        let mut world = SealTestWorld::empty();
         for n in [1, 2] {
             world.add(n, offer(backend), 1);
             let now = world.now;

@@ -2,32 +2,32 @@
 
 use std::sync::Arc;
 
-use super::super::{GroupSeal, opener};
+use super::super::{ShardSeal, opener};
 use super::*;
 use crate::wire::sealed::{DATA, Header};
 
 /// A host's common group, and its other groups if it has several workers.
-struct Side {
+struct ShardedSealHost {
     common: Seal,
-    groups: Vec<GroupSeal>,
+    shards: Vec<ShardSeal>,
 }
 
-struct Pair {
+struct ShardedSealPair {
     now: Now,
-    sides: [Side; 2],
+    sides: [ShardedSealHost; 2],
 }
 
-impl Pair {
-    fn new(grouped: [bool; 2]) -> Pair {
+impl ShardedSealPair {
+    fn new(grouped: [bool; 2]) -> ShardedSealPair {
         let now = seconds(1_000);
         let sides = [1, 2].map(|n: u8| {
             let grouped = grouped[usize::from(n) - 1];
-            let mut common = Seal::new(now, grouped, offer(Backend::Ring), 1, [n; 32]);
+            let mut common = Seal::new(now, grouped, offer(CipherBackend::Ring), 1, [n; 32]);
             common.configure(now, config(n, &[1, 2]));
-            let groups = Group::of_containers().filter(|_| grouped);
-            Side { common, groups: groups.map(|group| GroupSeal::new(group, 1)).collect() }
+            let shards = Group::of_containers().filter(|_| grouped);
+            ShardedSealHost { common, shards: shards.map(|shard| ShardSeal::new(shard, 1)).collect() }
         });
-        let mut pair = Pair { now, sides };
+        let mut pair = ShardedSealPair { now, sides };
         pair.pass(1);
         pair
     }
@@ -36,12 +36,12 @@ impl Pair {
     fn pass(&mut self, seconds: u32) {
         for side in (0..2).cycle().take(20 * seconds as usize) {
             self.now += millis(50);
-            let (now, Side { common, groups }) = (self.now, &mut self.sides[side]);
-            let due = groups.iter_mut().filter(|group| group.due().is_some_and(|at| at <= now));
-            due.for_each(|group| common.note(now, group.take_usage()));
+            let (now, ShardedSealHost { common, shards }) = (self.now, &mut self.sides[side]);
+            let due = shards.iter_mut().filter(|shard| shard.due().is_some_and(|at| at <= now));
+            due.for_each(|shard| common.note(now, shard.take_usage()));
             common.tick(now);
             if let Some(keyring) = common.take_keyring().map(Arc::new) {
-                groups.iter_mut().for_each(|group| group.follow(&keyring));
+                shards.iter_mut().for_each(|shard| shard.follow(&keyring));
             }
             while let Some(out) = self.sides[side].common.output() {
                 match out.bytes[0] {
@@ -56,7 +56,7 @@ impl Pair {
         let (mut bytes, to) = (datagram(b"frame"), (at(1 - side).ip(), Group::numbered(to)));
         match from {
             0 => self.sides[side].common.seal(self.now, to, vni(), &mut bytes)?,
-            _ => self.sides[side].groups[from - 1].seal(self.now, to, vni(), &mut bytes)?,
+            _ => self.sides[side].shards[from - 1].seal(self.now, to, vni(), &mut bytes)?,
         };
         Ok(bytes)
     }
@@ -64,16 +64,16 @@ impl Pair {
     /// Returns the group that has opened the datagram.
     fn open(&mut self, side: usize, bytes: &[u8]) -> Result<usize, Reason> {
         let group = opener(&Header::parse(bytes).unwrap()).index();
-        let group = if self.sides[side].groups.is_empty() { 0 } else { group };
+        let group = if self.sides[side].shards.is_empty() { 0 } else { group };
         self.open_in(side, group, bytes).map(|_| group)
     }
 
-    fn open_in(&mut self, side: usize, group: usize, bytes: &[u8]) -> Result<Option<Opened>, Reason> {
+    fn open_in(&mut self, side: usize, group: usize, bytes: &[u8]) -> Result<Option<OpenedFrame>, Reason> {
         let (header, source) = (Header::parse(bytes).unwrap(), at(1 - side));
-        let (Side { common, groups }, bytes) = (&mut self.sides[side], &mut bytes.to_vec());
+        let (ShardedSealHost { common, shards }, bytes) = (&mut self.sides[side], &mut bytes.to_vec());
         match group {
             0 => common.open(self.now, source, bytes),
-            _ => groups[group - 1].open(self.now, source, &header, bytes),
+            _ => shards[group - 1].open(self.now, source, &header, bytes),
         }
     }
 
@@ -88,7 +88,7 @@ fn at(side: usize) -> SocketAddr {
 
 #[test]
 fn each_pair_of_groups_has_a_lane_and_no_group_takes_a_replay() {
-    let mut pair = Pair::new([true, true]);
+    let mut pair = ShardedSealPair::new([true, true]);
     let mut lanes = BTreeSet::new();
     for (from, to) in (0..256).map(|n| (n / 16, n % 16)) {
         let bytes = pair.seal(0, from, to).unwrap();
@@ -106,7 +106,7 @@ fn each_pair_of_groups_has_a_lane_and_no_group_takes_a_replay() {
 
 #[test]
 fn a_host_with_one_worker_uses_one_row_and_always_reaches_the_same_group() {
-    let mut pair = Pair::new([true, false]);
+    let mut pair = ShardedSealPair::new([true, false]);
     let mut openers = BTreeSet::new();
     for group in 0..Group::COUNT {
         let there = pair.seal(0, group, 7).unwrap();
@@ -122,7 +122,7 @@ fn a_host_with_one_worker_uses_one_row_and_always_reaches_the_same_group() {
 
 #[test]
 fn new_keys_lose_nothing_and_let_no_replay_in() {
-    let mut pair = Pair::new([true, true]);
+    let mut pair = ShardedSealPair::new([true, true]);
     let mut opened: Vec<Vec<u8>> = Vec::new();
     for second in 0..300 {
         let late = pair.seal(0, 3, 1 + second % 2).unwrap();
@@ -138,7 +138,7 @@ fn new_keys_lose_nothing_and_let_no_replay_in() {
 
 #[test]
 fn a_removed_peer_has_no_session_in_any_group() {
-    let mut pair = Pair::new([true, true]);
+    let mut pair = ShardedSealPair::new([true, true]);
     let [first, second] = [(); 2].map(|()| pair.seal(1, 2, 5).unwrap());
     pair.open(0, &first).unwrap();
     pair.sides[0].common.configure(pair.now, config(1, &[1]));

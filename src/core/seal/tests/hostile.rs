@@ -1,8 +1,8 @@
 //! Messages of an attacker.
 
 use super::super::gate::RingKey;
-use super::super::noise::{COOKIE, INITIATION, MAC, RESPONSE};
-use super::super::peer::ANSWERS;
+use super::super::noise::{COOKIE_REPLY_LEN, HANDSHAKE_MAC_LEN, HANDSHAKE_RESPONSE_LEN, INITIATION_LEN};
+use super::super::peer::MAX_FORGED_RESPONSES;
 use super::*;
 use crate::wire::sealed;
 
@@ -12,8 +12,8 @@ fn ring() -> RingKey {
 
 /// One host waits for the response to an initiation that was lost. Returns the world, the two
 /// hosts, and the initiation.
-fn waiting(backend: Backend) -> (World, u8, u8, Packet) {
-    let mut world = World::pair(backend);
+fn waiting(backend: CipherBackend) -> (SealTestWorld, u8, u8, SealTestPacket) {
+    let mut world = SealTestWorld::pair(backend);
     world.eats.insert(sealed::INITIATION, 1);
     world.run(millis(50));
     let lost = world.last(sealed::INITIATION);
@@ -22,7 +22,7 @@ fn waiting(backend: Backend) -> (World, u8, u8, Packet) {
 }
 
 /// As above, but the response was lost.
-fn answered(backend: Backend) -> (World, u8, u8, Packet) {
+fn answered(backend: CipherBackend) -> (SealTestWorld, u8, u8, SealTestPacket) {
     let (mut world, from, to, initiation) = waiting(backend);
     world.play(to, initiation.from, &initiation.bytes).unwrap();
     world.eats.insert(sealed::RESPONSE, 1);
@@ -48,11 +48,11 @@ fn an_initiation_that_was_changed_is_refused() {
     for backend in BACKENDS {
         let (mut world, _, to, initiation) = waiting(backend);
         // mac2 is only looked at under load.
-        for other in changed(&initiation.bytes, MAC) {
+        for other in changed(&initiation.bytes, HANDSHAKE_MAC_LEN) {
             let refused = world.play(to, initiation.from, &other).unwrap_err();
             let expected = match other.len() {
-                INITIATION if other[0] == sealed::INITIATION => Reason::HandshakeForged,
-                INITIATION if other[0] == sealed::DATA => Reason::SealedUnknownKey,
+                INITIATION_LEN if other[0] == sealed::INITIATION => Reason::HandshakeForged,
+                INITIATION_LEN if other[0] == sealed::DATA => Reason::SealedUnknownKey,
                 _ => Reason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
@@ -73,10 +73,10 @@ fn a_response_that_was_changed_is_refused() {
         for other in changed(&response.bytes, 0) {
             let refused = world.play(from, response.from, &other).unwrap_err();
             let expected = match other.len() {
-                RESPONSE if other[0] == sealed::RESPONSE && other[1..5] == response.bytes[1..5] => {
+                HANDSHAKE_RESPONSE_LEN if other[0] == sealed::RESPONSE && other[1..5] == response.bytes[1..5] => {
                     Reason::HandshakeForged
                 }
-                RESPONSE if other[0] == sealed::RESPONSE => Reason::HandshakeReplay,
+                HANDSHAKE_RESPONSE_LEN if other[0] == sealed::RESPONSE => Reason::HandshakeReplay,
                 _ => Reason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
@@ -91,11 +91,11 @@ fn a_response_that_was_changed_is_refused() {
 #[test]
 fn nothing_is_taken_twice() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         for wait in [0, 10, 400] {
             world.run(seconds(wait));
-            let packets: Vec<Packet> = world.log.clone();
+            let packets: Vec<SealTestPacket> = world.log.clone();
             let settled = world.current(1, 2);
             for packet in packets {
                 let to = if packet.to == address(1) { 1 } else { 2 };
@@ -112,7 +112,7 @@ fn nothing_is_taken_twice() {
 #[test]
 fn replays_make_no_more_than_a_handshake_in_five_seconds() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(100));
         let old = world.last(sealed::INITIATION);
         let to = if old.to == address(1) { 1 } else { 2 };
@@ -131,10 +131,10 @@ fn replays_make_no_more_than_a_handshake_in_five_seconds() {
 fn a_member_cannot_change_what_another_writes() {
     for backend in BACKENDS {
         let (mut world, from, to, initiation) = waiting(backend);
-        for at in 9..INITIATION - 2 * MAC {
+        for at in 9..INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN {
             let mut other = initiation.bytes.clone();
             other[at] ^= 1;
-            ring().sign(&public(to), &mut other, INITIATION - 2 * MAC);
+            ring().sign(&public(to), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
             let source = address(100 + (at % 100) as u8);
             assert_eq!(world.play(to, source, &other), Err(Reason::HandshakeForged));
             world.run(millis(10));
@@ -142,12 +142,12 @@ fn a_member_cannot_change_what_another_writes() {
         // A key of small order, with which the secret would be known.
         let mut other = initiation.bytes.clone();
         other[9..41].fill(0);
-        ring().sign(&public(to), &mut other, INITIATION - 2 * MAC);
+        ring().sign(&public(to), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
         assert_eq!(world.play(to, initiation.from, &other), Err(Reason::HandshakeForged));
         // Hosts that the message was not written to, and its sender.
         let mut other = initiation.bytes.clone();
         assert_eq!(world.play(from, initiation.from, &other), Err(Reason::HandshakeForged));
-        ring().sign(&public(from), &mut other, INITIATION - 2 * MAC);
+        ring().sign(&public(from), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
         assert_eq!(world.play(from, initiation.from, &other), Err(Reason::HandshakeForged));
         world.run(seconds(10));
         assert!(world.talks(1, 2));
@@ -162,13 +162,13 @@ fn a_member_cannot_answer_for_another() {
         for n in 0..100 {
             let mut other = response.bytes.clone();
             other[9 + n % 50] ^= 1;
-            ring().sign(&public(from), &mut other, RESPONSE - MAC);
+            ring().sign(&public(from), &mut other, HANDSHAKE_RESPONSE_LEN - HANDSHAKE_MAC_LEN);
             let refused = world.play(from, response.from, &other).unwrap_err();
-            let looked_at = n < ANSWERS as usize;
+            let looked_at = n < MAX_FORGED_RESPONSES as usize;
             let expected = if looked_at { Reason::HandshakeForged } else { Reason::HandshakeFlood };
             assert_eq!(refused, expected);
         }
-        assert_eq!(world.host(from).seal.exchanges() - before, u64::from(ANSWERS));
+        assert_eq!(world.host(from).seal.exchanges() - before, u64::from(MAX_FORGED_RESPONSES));
         let trouble = world.report(from, to).trouble.unwrap();
         assert!(trouble.contains("does not have the identity"), "{trouble}");
         world.run(seconds(5));
@@ -182,7 +182,7 @@ fn one_forged_response_does_not_keep_out_the_right_one() {
         let (mut world, from, _, response) = answered(backend);
         let mut other = response.bytes.clone();
         other[20] ^= 1;
-        ring().sign(&public(from), &mut other, RESPONSE - MAC);
+        ring().sign(&public(from), &mut other, HANDSHAKE_RESPONSE_LEN - HANDSHAKE_MAC_LEN);
         assert!(world.play(from, response.from, &other).is_err());
         world.play(from, response.from, &response.bytes).unwrap();
         world.run(millis(10));
@@ -193,7 +193,7 @@ fn one_forged_response_does_not_keep_out_the_right_one() {
 #[test]
 fn a_host_with_the_ring_key_and_no_membership_is_a_stranger() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.add(3, offer(backend), 1);
         world.configure(3, config(3, &[1, 2, 3]));
@@ -211,21 +211,21 @@ fn a_host_with_the_ring_key_and_no_membership_is_a_stranger() {
 fn a_forged_cookie_is_nothing() {
     for backend in BACKENDS {
         let (mut world, from, to, initiation) = waiting(backend);
-        let mac1 = &initiation.bytes[INITIATION - 2 * MAC..][..MAC];
+        let mac1 = &initiation.bytes[INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN..][..HANDSHAKE_MAC_LEN];
         let index: [u8; 4] = initiation.bytes[5..9].try_into().unwrap();
-        let good = ring().tell(&[5; 24], mac1, index, [9; MAC]);
-        assert_eq!(good.len(), COOKIE);
+        let good = ring().cookie_reply(&[5; 24], mac1, index, [9; HANDSHAKE_MAC_LEN]);
+        assert_eq!(good.len(), COOKIE_REPLY_LEN);
         for other in changed(&good, 0) {
             let refused = world.play(from, address(to), &other).unwrap_err();
             let expected = match other.len() {
-                COOKIE if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => Reason::HandshakeForged,
-                COOKIE if other[0] == sealed::COOKIE => Reason::HandshakeReplay,
+                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => Reason::HandshakeForged,
+                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE => Reason::HandshakeReplay,
                 _ => Reason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
         }
         // For another initiation.
-        let strange = ring().tell(&[5; 24], &[1; MAC], index, [9; MAC]);
+        let strange = ring().cookie_reply(&[5; 24], &[1; HANDSHAKE_MAC_LEN], index, [9; HANDSHAKE_MAC_LEN]);
         assert_eq!(world.play(from, address(to), &strange), Err(Reason::HandshakeForged));
         // A member on the path can make a valid cookie. The two hosts still get a session.
         world.play(from, address(to), &good).unwrap();
@@ -254,7 +254,7 @@ fn data_before_its_session_is_refused() {
 
 #[test]
 fn no_key_is_printed() {
-    let mut world = World::pair(Backend::Ring);
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
     world.run(seconds(1));
     let printed = format!("{:?} {:?}", world.host(1).seal, config(1, &[1, 2]));
     assert!(printed.contains("Config") && printed.contains("Seal"));

@@ -6,7 +6,7 @@ use crate::wire::sealed;
 #[test]
 fn a_session_comes_up_at_once() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         assert_eq!(world.send(1, 2, b"early"), Err(Reason::NoSession));
         world.run(millis(10));
         for (a, b) in [(1, 2), (2, 1)] {
@@ -25,12 +25,12 @@ fn handshakes_that_cross_settle_on_one_session() {
     for backend in BACKENDS {
         let mut crossed = 0;
         for luck in 1..25 {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.random = luck;
-            world.weather = Weather { lost: 0, doubled: 0, delay: (80, 400) };
+            world.weather = LinkFaults { lost: 0, doubled: 0, delay: (80, 400) };
             world.run(seconds(2));
             crossed += usize::from(world.count(sealed::INITIATION) > 1);
-            world.weather = FAIR;
+            world.weather = NO_LINK_FAULTS;
             assert!(world.talks(1, 2), "{luck}");
             assert!(world.is_settled(1, 2), "{luck}");
             world.run(seconds(3_600));
@@ -45,8 +45,8 @@ fn handshakes_that_cross_settle_on_one_session() {
 #[test]
 fn ten_rekeys_lose_nothing() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
-        world.weather = Weather { lost: 0, doubled: 5, delay: (1, 40) };
+        let mut world = SealTestWorld::pair(backend);
+        world.weather = LinkFaults { lost: 0, doubled: 5, delay: (1, 40) };
         world.run(millis(500));
         let end = world.now + seconds(1_250);
         let mut sent = 0u64;
@@ -72,12 +72,13 @@ fn ten_rekeys_lose_nothing() {
     }
 }
 
-const DIRECT: Route = Route { to: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT), translated: false };
+const DIRECT: SealedRoute =
+    SealedRoute { to: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT), translated: false };
 
 #[test]
 fn a_worn_key_is_replaced() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(10));
         for (worn, other) in [(1, 2), (2, 1)] {
             let before = world.current(1, 2);
@@ -100,7 +101,7 @@ fn a_worn_key_is_replaced() {
 #[test]
 fn a_used_up_key_seals_nothing_any_more() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(10));
         world.weather.lost = 100;
         let session = world.host(1).seal.links[0].current.as_mut().unwrap();
@@ -113,7 +114,7 @@ fn a_used_up_key_seals_nothing_any_more() {
 #[test]
 fn without_the_peer_a_session_ends_after_180_seconds() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.send(2, 1, b"held back").unwrap();
         let held = world.last(sealed::DATA);
@@ -136,7 +137,7 @@ fn without_the_peer_a_session_ends_after_180_seconds() {
         assert!(trouble.contains("UDP port 4789 is open"), "{trouble}");
         assert_eq!(world.host(1).seal.by_index.len(), 1, "only the pending one");
 
-        world.weather = FAIR;
+        world.weather = NO_LINK_FAULTS;
         world.run(seconds(20));
         assert!(world.talks(1, 2));
         let session = world.report(1, 2).session.unwrap();
@@ -149,7 +150,7 @@ fn without_the_peer_a_session_ends_after_180_seconds() {
 fn a_peer_that_restarts_is_back_at_once() {
     for backend in BACKENDS {
         for (restarted, other) in [(1, 2), (2, 1)] {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.run(seconds(30));
             for generation in 2..6 {
                 world.add(restarted, offer(backend), generation);
@@ -168,7 +169,7 @@ fn a_peer_that_restarts_is_back_at_once() {
 fn a_peer_that_restarts_right_after_its_response_is_not_lost() {
     for backend in BACKENDS {
         for (restarted, other) in [(1, 2), (2, 1)] {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.weather.delay = (200, 200);
             // A response is on its way, and so is an initiation of the restarted host.
             world.run(millis(210));
@@ -176,7 +177,7 @@ fn a_peer_that_restarts_right_after_its_response_is_not_lost() {
             world.configure(restarted, config(restarted, &[1, 2]));
             world.run(seconds(12));
             assert!(world.is_settled(1, 2), "{restarted} {other}");
-            world.weather = FAIR;
+            world.weather = NO_LINK_FAULTS;
             assert!(world.talks(1, 2));
         }
     }
@@ -185,7 +186,7 @@ fn a_peer_that_restarts_right_after_its_response_is_not_lost() {
 #[test]
 fn who_only_receives_gives_signs_of_life() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.run(seconds(10));
         let start = world.log.len();
@@ -204,7 +205,7 @@ fn who_only_receives_gives_signs_of_life() {
 #[test]
 fn a_quiet_session_is_quiet() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(600));
         // Two messages and two keepalives for each session.
         assert!(world.log.len() <= 5 * 4, "{}", world.log.len());
@@ -215,7 +216,7 @@ fn a_quiet_session_is_quiet() {
 #[test]
 fn who_sends_and_hears_nothing_begins_anew() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         // The peer forgets everything and is not told of this host for a while.
         world.add(2, offer(backend), 2);
@@ -232,7 +233,7 @@ fn who_sends_and_hears_nothing_begins_anew() {
 #[test]
 fn who_is_not_wanted_gets_no_new_session() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         for n in [1, 2] {
             let mut config = config(n, &[1, 2]);
@@ -256,8 +257,8 @@ fn who_is_not_wanted_gets_no_new_session() {
 fn many_peers_are_begun_with_a_few_at_a_time() {
     let all: Vec<u8> = (1..=100).collect();
     let lowest = all.iter().copied().min_by_key(|n| public(*n)).unwrap();
-    let mut world = World::empty();
-    world.add(lowest, offer(Backend::Ring), 1);
+    let mut world = SealTestWorld::empty();
+    world.add(lowest, offer(CipherBackend::Ring), 1);
     world.configure(lowest, config(lowest, &all));
     let now = world.now;
     let seal = &mut world.host(lowest).seal;
@@ -275,9 +276,9 @@ fn many_peers_are_begun_with_a_few_at_a_time() {
 fn a_restarted_host_has_its_session_after_one_round_trip() {
     // One of the two has the higher public key.
     for (restarted, other) in [(1, 2), (2, 1)] {
-        let mut world = World::pair(Backend::Ring);
+        let mut world = SealTestWorld::pair(CipherBackend::Ring);
         world.run(seconds(10));
-        world.add(restarted, offer(Backend::Ring), 2);
+        world.add(restarted, offer(CipherBackend::Ring), 2);
         world.configure(restarted, config(restarted, &[1, 2]));
         world.run(millis(3));
         assert!(world.is_settled(restarted, other), "{restarted}");
@@ -289,7 +290,7 @@ fn a_restarted_host_has_its_session_after_one_round_trip() {
 #[test]
 fn timers_follow_the_last_frame_of_a_batch() {
     for (batch, keepalives) in [("ssoo", 1), ("ooss", 0), ("oosso", 1), ("ssoos", 0)] {
-        let mut world = World::pair(Backend::Ring);
+        let mut world = SealTestWorld::pair(CipherBackend::Ring);
         world.run(seconds(30));
         let (now, before) = (world.now, world.report(1, 2));
         for step in batch.chars() {

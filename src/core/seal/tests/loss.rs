@@ -10,7 +10,7 @@ fn every_message_of_a_handshake_may_be_lost() {
     for backend in BACKENDS {
         for kind in [sealed::INITIATION, sealed::RESPONSE, sealed::DATA] {
             for times in 1..4 {
-                let mut world = World::pair(backend);
+                let mut world = SealTestWorld::pair(backend);
                 world.eats.insert(kind, times);
                 world.run(seconds(20));
                 assert!(world.is_settled(1, 2), "{kind} {times}");
@@ -23,7 +23,7 @@ fn every_message_of_a_handshake_may_be_lost() {
 #[test]
 fn a_lost_keepalive_costs_no_handshake() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.eats.insert(sealed::DATA, 2);
         world.run(seconds(10));
         assert!(world.is_settled(1, 2));
@@ -37,7 +37,7 @@ fn every_message_of_a_rekeying_may_be_lost() {
     for backend in BACKENDS {
         for kind in [sealed::INITIATION, sealed::RESPONSE] {
             for times in 1..5 {
-                let mut world = World::pair(backend);
+                let mut world = SealTestWorld::pair(backend);
                 world.run(seconds(110));
                 world.eats.insert(kind, times);
                 for _ in 0..80 {
@@ -54,7 +54,7 @@ fn every_message_of_a_rekeying_may_be_lost() {
 fn a_partition_heals_by_itself() {
     for backend in BACKENDS {
         for cut in [20, 100, 170, 400, 4_000] {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.run(seconds(1));
             world.weather.lost = 100;
             let end = world.now + seconds(cut);
@@ -63,7 +63,7 @@ fn a_partition_heals_by_itself() {
                 let _ = world.send(1, 2, b"into the void");
                 world.run(seconds(1));
             }
-            world.weather = FAIR;
+            world.weather = NO_LINK_FAULTS;
             world.run(seconds(17));
             assert!(world.talks(1, 2), "{cut}");
         }
@@ -71,8 +71,8 @@ fn a_partition_heals_by_itself() {
 }
 
 /// The hosts refuse only duplicates, and messages of finished handshakes.
-fn soak(backend: Backend, weather: Weather, luck: u64, minutes: u64) {
-    let mut world = World::pair(backend);
+fn soak(backend: CipherBackend, weather: LinkFaults, luck: u64, minutes: u64) {
+    let mut world = SealTestWorld::pair(backend);
     world.random = luck;
     world.weather = weather;
     world.run(seconds(60));
@@ -90,7 +90,7 @@ fn soak(backend: Backend, weather: Weather, luck: u64, minutes: u64) {
         assert!(world.host(host).seal.by_index.len() <= 6);
         assert!(world.report(host, other).session.is_some());
     }
-    world.weather = FAIR;
+    world.weather = NO_LINK_FAULTS;
     world.run(seconds(200));
     assert!(world.is_settled(1, 2) && world.talks(1, 2));
     let initiations = world.count(sealed::INITIATION);
@@ -101,7 +101,7 @@ fn soak(backend: Backend, weather: Weather, luck: u64, minutes: u64) {
 #[test]
 fn a_bad_underlay() {
     for backend in BACKENDS {
-        soak(backend, Weather { lost: 20, doubled: 10, delay: (1, 300) }, 4_711, 8);
+        soak(backend, LinkFaults { lost: 20, doubled: 10, delay: (1, 300) }, 4_711, 8);
     }
 }
 
@@ -113,6 +113,6 @@ proptest! {
         ring: bool, lost in 0u64..15, doubled in 0u64..30, delay in 1u64..700, luck in 1u64..,
     ) {
         let backend = BACKENDS[usize::from(ring)];
-        soak(backend, Weather { lost, doubled, delay: (1, delay) }, luck, 5);
+        soak(backend, LinkFaults { lost, doubled, delay: (1, delay) }, luck, 5);
     }
 }

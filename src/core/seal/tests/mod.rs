@@ -16,8 +16,8 @@ use std::time::Duration;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
-use super::cipher::{Backend, Suite};
-use super::{Config, Offer, Opened, Peer, Route, Seal, SessionReport};
+use super::cipher::{CipherBackend, CipherSuite};
+use super::{CipherOffer, OpenedFrame, Seal, SealConfig, SealPeer, SealedRoute, SessionReport};
 use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, NodeId};
 use crate::core::drops::Reason;
@@ -27,9 +27,9 @@ use crate::wire::vxlan::Vni;
 
 const PORT: u16 = 4789;
 /// The source port of frames that go straight to a VTEP.
-const POOL: u16 = 51_111;
+const FRAME_SOURCE_PORT: u16 = 51_111;
 
-const BACKENDS: [Backend; 2] = [Backend::Portable, Backend::Ring];
+const BACKENDS: [CipherBackend; 2] = [CipherBackend::Portable, CipherBackend::Ring];
 
 fn seconds(n: u64) -> Now {
     Duration::from_secs(n)
@@ -59,21 +59,21 @@ fn public(n: u8) -> [u8; 32] {
     PublicKey::from(&StaticSecret::from(*private(n))).to_bytes()
 }
 
-fn peer(n: u8) -> Peer {
-    Peer { node: node(n), public: public(n), vtep: address(n).ip(), wanted: true }
+fn peer(n: u8) -> SealPeer {
+    SealPeer { node: node(n), public: public(n), vtep: address(n).ip(), wanted: true }
 }
 
-fn offer(backend: Backend) -> Offer {
+fn offer(backend: CipherBackend) -> CipherOffer {
     let suites = match backend {
-        Backend::Portable => vec![Suite::ChaCha20Poly1305],
-        Backend::Ring => vec![Suite::Aes256Gcm, Suite::ChaCha20Poly1305],
+        CipherBackend::Portable => vec![CipherSuite::ChaCha20Poly1305],
+        CipherBackend::Ring => vec![CipherSuite::Aes256Gcm, CipherSuite::ChaCha20Poly1305],
     };
-    Offer { suites, backend }
+    CipherOffer { suites, backend }
 }
 
 /// The configuration of host `n`. All hosts want sessions with each other.
-fn config(n: u8, all: &[u8]) -> Config {
-    Config {
+fn config(n: u8, all: &[u8]) -> SealConfig {
+    SealConfig {
         private: private(n),
         peers: all.iter().filter(|m| **m != n).map(|m| peer(*m)).collect(),
         keys: BTreeMap::from([(7, ClusterSecret([77; 32]))]),
@@ -82,7 +82,7 @@ fn config(n: u8, all: &[u8]) -> Config {
     }
 }
 
-fn seal(now: Now, n: u8, offer: Offer, generation: u64) -> Seal {
+fn seal(now: Now, n: u8, offer: CipherOffer, generation: u64) -> Seal {
     let mut seed = [n; 32];
     seed[1..9].copy_from_slice(&generation.to_be_bytes());
     seed[9..17].copy_from_slice(&(now.as_nanos() as u64).to_be_bytes());
@@ -99,7 +99,7 @@ fn frame(datagram: &[u8]) -> &[u8] {
 }
 
 /// One host.
-struct Host {
+struct SealTestHost {
     n: u8,
     seal: Seal,
     /// The host's address as others see it, behind NAT.
@@ -110,7 +110,7 @@ struct Host {
 }
 
 #[derive(Clone, Debug)]
-struct Packet {
+struct SealTestPacket {
     from: SocketAddr,
     to: SocketAddr,
     bytes: Vec<u8>,
@@ -118,30 +118,30 @@ struct Packet {
 
 /// The probabilities of faults in percent, and the delay of packets.
 #[derive(Clone, Copy)]
-struct Weather {
+struct LinkFaults {
     lost: u64,
     doubled: u64,
     delay: (u64, u64),
 }
 
-const FAIR: Weather = Weather { lost: 0, doubled: 0, delay: (1, 1) };
+const NO_LINK_FAULTS: LinkFaults = LinkFaults { lost: 0, doubled: 0, delay: (1, 1) };
 
-struct World {
+struct SealTestWorld {
     now: Now,
-    hosts: Vec<Host>,
-    air: BTreeMap<(Now, u64), Packet>,
-    weather: Weather,
+    hosts: Vec<SealTestHost>,
+    air: BTreeMap<(Now, u64), SealTestPacket>,
+    weather: LinkFaults,
     random: u64,
     sent: u64,
     /// All packets that were sent, for replays.
-    log: Vec<Packet>,
+    log: Vec<SealTestPacket>,
     /// How many handshake messages of a type are lost.
     eats: BTreeMap<u8, u32>,
 }
 
-impl World {
-    fn new(offers: Vec<Offer>) -> World {
-        let mut world = World::empty();
+impl SealTestWorld {
+    fn new(offers: Vec<CipherOffer>) -> SealTestWorld {
+        let mut world = SealTestWorld::empty();
         let all: Vec<u8> = (1..=offers.len() as u8).collect();
         for (n, offer) in all.iter().zip(offers) {
             world.add(*n, offer, 1);
@@ -152,16 +152,16 @@ impl World {
         world
     }
 
-    fn pair(backend: Backend) -> World {
-        World::new(vec![offer(backend), offer(backend)])
+    fn pair(backend: CipherBackend) -> SealTestWorld {
+        SealTestWorld::new(vec![offer(backend), offer(backend)])
     }
 
-    fn empty() -> World {
-        World {
+    fn empty() -> SealTestWorld {
+        SealTestWorld {
             now: seconds(1_000),
             hosts: Vec::new(),
             air: BTreeMap::new(),
-            weather: FAIR,
+            weather: NO_LINK_FAULTS,
             random: 88_172_645_463_325_252,
             sent: 0,
             log: Vec::new(),
@@ -169,19 +169,19 @@ impl World {
         }
     }
 
-    fn add(&mut self, n: u8, offer: Offer, generation: u64) {
+    fn add(&mut self, n: u8, offer: CipherOffer, generation: u64) {
         self.hosts.retain(|host| host.n != n);
         let seal = seal(self.now, n, offer, generation);
         let (got, drops) = Default::default();
-        self.hosts.push(Host { n, seal, outside: address(n), got, drops });
+        self.hosts.push(SealTestHost { n, seal, outside: address(n), got, drops });
         self.hosts.sort_by_key(|host| host.n);
     }
 
-    fn host(&mut self, n: u8) -> &mut Host {
+    fn host(&mut self, n: u8) -> &mut SealTestHost {
         self.hosts.iter_mut().find(|host| host.n == n).unwrap()
     }
 
-    fn configure(&mut self, n: u8, config: Config) {
+    fn configure(&mut self, n: u8, config: SealConfig) {
         let now = self.now;
         self.host(n).seal.configure(now, config);
     }
@@ -194,7 +194,7 @@ impl World {
     }
 
     /// Sends a packet.
-    fn throw(&mut self, packet: Packet) {
+    fn throw(&mut self, packet: SealTestPacket) {
         self.log.push(packet.clone());
         if let Some(left) = self.eats.get_mut(&packet.bytes[0])
             && *left > 0
@@ -207,8 +207,8 @@ impl World {
             if self.dice(100) < self.weather.lost {
                 continue;
             }
-            let (least, most) = self.weather.delay;
-            let delay = least + self.dice(most - least + 1);
+            let (least, max) = self.weather.delay;
+            let delay = least + self.dice(max - least + 1);
             self.sent += 1;
             self.air.insert((self.now + millis(delay), self.sent), packet.clone());
         }
@@ -218,7 +218,7 @@ impl World {
         for at in 0..self.hosts.len() {
             while let Some(out) = self.hosts[at].seal.output() {
                 let from = self.hosts[at].outside;
-                self.throw(Packet { from, to: out.to, bytes: out.bytes });
+                self.throw(SealTestPacket { from, to: out.to, bytes: out.bytes });
             }
         }
     }
@@ -228,15 +228,16 @@ impl World {
         let mut bytes = datagram(text);
         let now = self.now;
         let host = self.host(from);
-        let Route { to, translated } = host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
-        let port = if translated { host.outside.port() } else { POOL };
+        let SealedRoute { to, translated } =
+            host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
+        let port = if translated { host.outside.port() } else { FRAME_SOURCE_PORT };
         let from = SocketAddr::new(host.outside.ip(), port);
         self.drain();
-        self.throw(Packet { from, to, bytes });
+        self.throw(SealTestPacket { from, to, bytes });
         Ok(())
     }
 
-    fn deliver(&mut self, mut packet: Packet) {
+    fn deliver(&mut self, mut packet: SealTestPacket) {
         let now = self.now;
         let Some(host) = self.hosts.iter_mut().find(|host| host.outside == packet.to) else {
             return;
@@ -251,7 +252,7 @@ impl World {
         }
         match host.seal.open(now, packet.from, &mut packet.bytes) {
             Ok(None) => {}
-            Ok(Some(Opened { vtep, vni: got })) => {
+            Ok(Some(OpenedFrame { vtep, vni: got })) => {
                 assert_eq!(got, vni());
                 host.got.push((vtep, frame(&packet.bytes).to_vec()));
             }
@@ -299,8 +300,9 @@ impl World {
             }
         }
         self.run(millis(50));
-        let got =
-            |world: &mut World, from: u8, to: u8| world.host(to).got.contains(&(address(from).ip(), text.to_vec()));
+        let got = |world: &mut SealTestWorld, from: u8, to: u8| {
+            world.host(to).got.contains(&(address(from).ip(), text.to_vec()))
+        };
         got(self, a, b) && got(self, b, a)
     }
 
@@ -319,7 +321,7 @@ impl World {
     }
 
     /// The last packet of a type.
-    fn last(&self, kind: u8) -> Packet {
+    fn last(&self, kind: u8) -> SealTestPacket {
         self.log.iter().rfind(|packet| packet.bytes[0] == kind).unwrap().clone()
     }
 

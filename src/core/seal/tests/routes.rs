@@ -7,7 +7,7 @@ fn elsewhere(n: u8, port: u16) -> SocketAddr {
     (Ipv4Addr::new(198, 51, 100, n), port).into()
 }
 
-fn route(world: &mut World, from: u8, to: u8) -> Route {
+fn route(world: &mut SealTestWorld, from: u8, to: u8) -> SealedRoute {
     let now = world.now;
     let vtep = address(to).ip();
     world.host(from).seal.seal(now, (vtep, Group::COMMON), vni(), &mut datagram(b"where")).unwrap()
@@ -17,15 +17,15 @@ fn route(world: &mut World, from: u8, to: u8) -> Route {
 fn a_peer_behind_a_translator() {
     for backend in BACKENDS {
         for inside in [1, 2] {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.host(inside).outside = elsewhere(1, 60_001);
             let other = 3 - inside;
             world.run(seconds(10));
             assert!(world.talks(1, 2));
             let to = elsewhere(1, 60_001);
-            assert_eq!(route(&mut world, other, inside), Route { to, translated: true });
+            assert_eq!(route(&mut world, other, inside), SealedRoute { to, translated: true });
             let to = address(other);
-            assert_eq!(route(&mut world, inside, other), Route { to, translated: false });
+            assert_eq!(route(&mut world, inside, other), SealedRoute { to, translated: false });
 
             // Both hosts keep the NAT's entry alive, whatever else is sent.
             let start = world.log.len();
@@ -34,8 +34,8 @@ fn a_peer_behind_a_translator() {
                 world.send(other, inside, b"back").unwrap();
                 world.run(seconds(1));
             }
-            let lives = |world: &World, from: SocketAddr| {
-                let sign = |packet: &&Packet| packet.from == from && packet.bytes.len() == sealed::HEADER + TAG;
+            let lives = |world: &SealTestWorld, from: SocketAddr| {
+                let sign = |packet: &&SealTestPacket| packet.from == from && packet.bytes.len() == sealed::HEADER + TAG;
                 world.log[start..].iter().filter(sign).count()
             };
             assert!(lives(&world, elsewhere(1, 60_001)) >= 3);
@@ -49,7 +49,7 @@ fn a_peer_behind_a_translator() {
 fn a_peer_that_moves_is_asked_where_it_is_heard() {
     for backend in BACKENDS {
         for (mover, other) in [(1, 2), (2, 1)] {
-            let mut world = World::pair(backend);
+            let mut world = SealTestWorld::pair(backend);
             world.run(seconds(30));
             world.host(mover).outside = elsewhere(7, PORT);
             world.send(mover, other, b"from elsewhere").unwrap();
@@ -61,7 +61,7 @@ fn a_peer_that_moves_is_asked_where_it_is_heard() {
             world.host(mover).outside = address(mover);
             world.send(mover, other, b"from home").unwrap();
             world.run(millis(20));
-            let home = Route { to: address(mover), translated: false };
+            let home = SealedRoute { to: address(mover), translated: false };
             assert_eq!(route(&mut world, other, mover), home);
         }
     }
@@ -70,13 +70,13 @@ fn a_peer_that_moves_is_asked_where_it_is_heard() {
 #[test]
 fn an_address_that_does_not_answer_is_asked_once() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(30));
         for _ in 0..60 {
             let mut bytes = datagram(b"frame");
             let now = world.now;
             world.host(1).seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut bytes).unwrap();
-            world.play(2, elsewhere(9, POOL), &bytes).unwrap();
+            world.play(2, elsewhere(9, FRAME_SOURCE_PORT), &bytes).unwrap();
             world.run(seconds(1));
         }
         let asked = world.log.iter().filter(|packet| packet.to == elsewhere(9, PORT)).count();
@@ -89,7 +89,7 @@ fn an_address_that_does_not_answer_is_asked_once() {
 #[test]
 fn a_relayed_initiation_moves_nothing() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.eats.insert(sealed::INITIATION, 1);
         world.run(seconds(120));
@@ -109,7 +109,7 @@ fn a_relayed_initiation_moves_nothing() {
 #[test]
 fn a_vtep_that_changes_in_the_tables() {
     for backend in BACKENDS {
-        let mut world = World::pair(backend);
+        let mut world = SealTestWorld::pair(backend);
         world.run(seconds(10));
         let mut moved = config(1, &[1, 2]);
         moved.peers[0].vtep = address(5).ip();
@@ -119,7 +119,7 @@ fn a_vtep_that_changes_in_the_tables() {
         let now = world.now;
         let seal = &mut world.host(1).seal;
         let route = seal.seal(now, (address(5).ip(), Group::COMMON), vni(), &mut datagram(b"new")).unwrap();
-        assert_eq!(route, Route { to: address(5), translated: false });
+        assert_eq!(route, SealedRoute { to: address(5), translated: false });
         let old = seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut datagram(b"old"));
         assert_eq!(old, Err(Reason::NoSession));
     }

@@ -14,7 +14,7 @@ fn every_flipped_bit_is_noticed() {
                 flipped[bit / 8] ^= 1 << (bit % 8);
                 let expected = match bit / 8 {
                     0 => Reason::SealedMalformed,
-                    1 if flipped[1] >= LANES => Reason::SealedLane,
+                    1 if flipped[1] >= LANES_PER_ROW => Reason::SealedLane,
                     _ => Reason::SealedForged,
                 };
                 assert_eq!(ends.open(&flipped), Err(expected), "{}, bit {bit}", ends.what);
@@ -64,7 +64,7 @@ fn lengths_that_no_header_has_are_refused_too() {
 fn a_lane_that_does_not_exist_is_refused() {
     for mut ends in every_ends() {
         let datagram = ends.seal(b"frame");
-        for lane in LANES..=u8::MAX {
+        for lane in LANES_PER_ROW..=u8::MAX {
             let mut other = datagram.clone();
             other[1] = lane;
             assert_eq!(ends.open(&other), Err(Reason::SealedLane), "{} {lane}", ends.what);
@@ -77,7 +77,7 @@ fn a_lane_that_does_not_exist_is_refused() {
 fn a_datagram_belongs_to_its_lane_session_direction_and_cipher() {
     for mut ends in every_ends() {
         let datagram = ends.seal(b"frame");
-        for lane in (0..LANES).filter(|lane| *lane != 3) {
+        for lane in (0..LANES_PER_ROW).filter(|lane| *lane != 3) {
             let mut other = datagram.clone();
             other[1] = lane;
             assert_eq!(ends.open(&other), Err(Reason::SealedForged), "{} {lane}", ends.what);
@@ -87,10 +87,10 @@ fn a_datagram_belongs_to_its_lane_session_direction_and_cipher() {
         assert_eq!(ends.open(&other), Err(Reason::SealedForged), "{}", ends.what);
 
         for (backend, suite) in every() {
-            let mut another = Receiver::new(backend, suite, &secret(2)).unwrap();
+            let mut another = LaneReceiver::new(backend, suite, &secret(2)).unwrap();
             assert_eq!(open(&mut another, &datagram), Err(Reason::SealedForged), "{}", ends.what);
             if suite != ends.sender.suite {
-                let mut another = Receiver::new(backend, suite, &secret(1)).unwrap();
+                let mut another = LaneReceiver::new(backend, suite, &secret(1)).unwrap();
                 assert_eq!(open(&mut another, &datagram), Err(Reason::SealedForged));
             }
         }
@@ -102,7 +102,7 @@ fn a_datagram_belongs_to_its_lane_session_direction_and_cipher() {
 fn a_forged_counter_does_not_move_the_window() {
     for mut ends in every_ends() {
         let datagram = ends.seal(b"frame");
-        for counter in [1, WINDOW, 1 << 27, 1 << 40, u64::MAX - 1, u64::MAX] {
+        for counter in [1, LANE_REPLAY_WINDOW, 1 << 27, 1 << 40, u64::MAX - 1, u64::MAX] {
             let mut forged = datagram.clone();
             forged[6..14].copy_from_slice(&counter.to_be_bytes());
             assert_eq!(ends.open(&forged), Err(Reason::SealedForged), "{} {counter}", ends.what);
@@ -115,7 +115,7 @@ proptest! {
     /// No datagram panics, opens, or makes a lane that does not exist.
     #[test]
     fn strange_bytes_come_to_nothing(
-        lane in 0..2 * LANES,
+        lane in 0..2 * LANES_PER_ROW,
         counter in prop_oneof![0..3u64, any::<u64>()],
         rest in prop::collection::vec(any::<u8>(), 0..120),
     ) {

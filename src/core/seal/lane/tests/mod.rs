@@ -20,19 +20,19 @@ fn network() -> Vni {
 }
 
 /// The two ends of one direction.
-struct Ends {
+struct LanePair {
     /// For messages of failed tests.
     what: String,
-    sender: Sender,
-    receiver: Receiver,
+    sender: LaneSender,
+    receiver: LaneReceiver,
 }
 
-impl Ends {
-    fn new(from: Backend, to: Backend, suite: Suite) -> Ends {
-        Ends {
+impl LanePair {
+    fn new(from: CipherBackend, to: CipherBackend, suite: CipherSuite) -> LanePair {
+        LanePair {
             what: format!("{} from {from:?} to {to:?}", suite.name()),
-            sender: Sender::new(from, suite, &secret(1), 3, INDEX).unwrap(),
-            receiver: Receiver::new(to, suite, &secret(1)).unwrap(),
+            sender: LaneSender::new(from, suite, &secret(1), 3, INDEX).unwrap(),
+            receiver: LaneReceiver::new(to, suite, &secret(1)).unwrap(),
         }
     }
 
@@ -54,10 +54,10 @@ impl Ends {
 }
 
 /// Each cipher, with all pairs of libraries that have it.
-fn every_ends() -> impl Iterator<Item = Ends> {
+fn every_ends() -> impl Iterator<Item = LanePair> {
     every().flat_map(|(from, suite)| {
         let to = every().filter(move |(_, other)| *other == suite);
-        to.map(move |(to, _)| Ends::new(from, to, suite))
+        to.map(move |(to, _)| LanePair::new(from, to, suite))
     })
 }
 
@@ -68,13 +68,13 @@ fn frame(bytes: &[u8]) -> Result<Content, Reason> {
     Ok(Some((network(), bytes.to_vec())))
 }
 
-fn seal(sender: &mut Sender, frame: &[u8]) -> Result<Vec<u8>, Reason> {
+fn seal(sender: &mut LaneSender, frame: &[u8]) -> Result<Vec<u8>, Reason> {
     let mut datagram = [&[0xee; HEADROOM], frame, &[0xee; TAG]].concat();
     sender.seal(network(), &mut datagram).map(|()| datagram)
 }
 
 /// Opens a datagram as the worker does.
-fn open(receiver: &mut Receiver, datagram: &[u8]) -> Result<Content, Reason> {
+fn open(receiver: &mut LaneReceiver, datagram: &[u8]) -> Result<Content, Reason> {
     let header = Header::parse(datagram).ok_or(Reason::SealedMalformed)?;
     let mut datagram = datagram.to_vec();
     let vni = receiver.open(&header, &mut datagram)?;
@@ -130,8 +130,8 @@ fn a_keepalive_has_nothing_in_it_and_counts() {
 #[test]
 fn lanes_do_not_know_of_each_other() {
     for (backend, suite) in every() {
-        let mut receiver = Receiver::new(backend, suite, &secret(1)).unwrap();
-        let senders = (0..LANES).map(|lane| Sender::new(backend, suite, &secret(1), lane, INDEX));
+        let mut receiver = LaneReceiver::new(backend, suite, &secret(1)).unwrap();
+        let senders = (0..LANES_PER_ROW).map(|lane| LaneSender::new(backend, suite, &secret(1), lane, INDEX));
         let mut texts = Vec::new();
         for mut sender in senders.flatten() {
             // All with counter 0.
@@ -142,14 +142,14 @@ fn lanes_do_not_know_of_each_other() {
         }
         texts.sort();
         texts.dedup();
-        assert_eq!(texts.len(), usize::from(LANES), "each lane has its own key");
+        assert_eq!(texts.len(), usize::from(LANES_PER_ROW), "each lane has its own key");
     }
 }
 
 #[test]
 fn a_lane_takes_memory_when_it_is_used() {
     for mut ends in every_ends() {
-        let lanes = |ends: &Ends| ends.receiver.lanes.iter().flatten().count();
+        let lanes = |ends: &LanePair| ends.receiver.lanes.iter().flatten().count();
         assert_eq!(lanes(&ends), 0);
         let datagram = ends.seal(b"frame");
         ends.open(&datagram).unwrap();
@@ -215,12 +215,12 @@ fn without_a_frame_there_is_nothing_to_seal() {
 
 #[test]
 fn a_library_without_the_cipher_says_so() {
-    let (backend, suite) = (Backend::Portable, Suite::Aes256Gcm);
-    assert!(Sender::new(backend, suite, &secret(1), 0, INDEX).is_none());
-    assert!(Receiver::new(backend, suite, &secret(1)).is_none());
+    let (backend, suite) = (CipherBackend::Portable, CipherSuite::Aes256Gcm);
+    assert!(LaneSender::new(backend, suite, &secret(1), 0, INDEX).is_none());
+    assert!(LaneReceiver::new(backend, suite, &secret(1)).is_none());
 }
 
-impl Sender {
+impl LaneSender {
     /// Sets the number of sealed datagrams.
     pub(in crate::core::seal) fn skip_to(&mut self, counter: u64) {
         self.counter = counter;

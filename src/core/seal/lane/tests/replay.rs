@@ -24,10 +24,10 @@ fn what_comes_again_is_refused() {
 
 #[test]
 fn the_window_is_as_long_as_it_says() {
-    const { assert!(WINDOW >= 2_048) }
+    const { assert!(LANE_REPLAY_WINDOW >= 2_048) }
     for mut ends in every_ends() {
-        for top in [WINDOW, 5 * WINDOW + 13, 1 << 27, (1 << 28) - 1] {
-            let oldest = top + 1 - WINDOW;
+        for top in [LANE_REPLAY_WINDOW, 5 * LANE_REPLAY_WINDOW + 13, 1 << 27, (1 << 28) - 1] {
+            let oldest = top + 1 - LANE_REPLAY_WINDOW;
             for counter in [top, oldest, top - 1, oldest + 1] {
                 let datagram = ends.seal_as(counter, b"frame");
                 assert_eq!(ends.open(&datagram), frame(b"frame"), "{} {counter}", ends.what);
@@ -45,7 +45,7 @@ fn the_window_is_as_long_as_it_says() {
 #[test]
 fn any_order_within_the_window_is_good() {
     for mut ends in every_ends() {
-        let mut datagrams: Vec<_> = (0..WINDOW).map(|_| ends.seal(b"f")).collect();
+        let mut datagrams: Vec<_> = (0..LANE_REPLAY_WINDOW).map(|_| ends.seal(b"f")).collect();
         datagrams.reverse();
         for datagram in &datagrams {
             assert_eq!(ends.open(datagram), frame(b"f"), "{}", ends.what);
@@ -55,7 +55,7 @@ fn any_order_within_the_window_is_good() {
         }
         let next = ends.seal(b"next");
         assert_eq!(ends.open(&next), frame(b"next"), "{}", ends.what);
-        assert_eq!(ends.receiver.opened(), WINDOW + 1);
+        assert_eq!(ends.receiver.opened(), LANE_REPLAY_WINDOW + 1);
     }
 }
 
@@ -63,12 +63,12 @@ proptest! {
     /// Compares the window with a set of all counters. Within the window each opens once, and
     /// beyond it none.
     #[test]
-    fn like_a_set(steps in prop::collection::vec((any::<bool>(), 0..WINDOW * 3 / 2), 1..60)) {
+    fn like_a_set(steps in prop::collection::vec((any::<bool>(), 0..LANE_REPLAY_WINDOW * 3 / 2), 1..60)) {
         for mut ends in every_ends() {
             let (mut seen, mut top) = (BTreeSet::new(), 0);
             for (forward, step) in &steps {
                 let counter = if *forward { top + step } else { top.saturating_sub(*step) };
-                let fresh = !seen.contains(&counter) && counter + WINDOW > top;
+                let fresh = !seen.contains(&counter) && counter + LANE_REPLAY_WINDOW > top;
                 let datagram = ends.seal_as(counter, b"frame");
                 prop_assert_eq!(ends.open(&datagram), if fresh { frame(b"frame") } else { REPLAY });
                 seen.insert(counter);

@@ -7,12 +7,12 @@ use super::*;
 const FILE: &str = include_str!("../../../../../tests/vectors/sealed.json");
 
 #[derive(Deserialize)]
-struct File {
-    vectors: Vec<Vector>,
+struct LaneVectorFile {
+    vectors: Vec<LaneVector>,
 }
 
 #[derive(Deserialize)]
-struct Vector {
+struct LaneVector {
     suite: String,
     secret: String,
     lane: u8,
@@ -24,9 +24,9 @@ struct Vector {
     datagram: String,
 }
 
-impl Vector {
-    fn suite(&self) -> Suite {
-        *Suite::ALL.iter().find(|suite| suite.name() == self.suite).unwrap()
+impl LaneVector {
+    fn suite(&self) -> CipherSuite {
+        *CipherSuite::ALL.iter().find(|suite| suite.name() == self.suite).unwrap()
     }
 
     fn secret(&self) -> Zeroizing<[u8; 32]> {
@@ -45,9 +45,9 @@ impl Vector {
         self.vni.map(|vni| (Vni::new(vni).unwrap(), unhex(&self.frame)))
     }
 
-    fn seal(&self, backend: Backend) -> Vec<u8> {
+    fn seal(&self, backend: CipherBackend) -> Vec<u8> {
         let Header { lane, index, counter } = self.header();
-        let mut sender = Sender::new(backend, self.suite(), &self.secret(), lane, index).unwrap();
+        let mut sender = LaneSender::new(backend, self.suite(), &self.secret(), lane, index).unwrap();
         sender.counter = counter;
         let Some((vni, frame)) = self.content() else { return sender.keepalive().unwrap() };
         let mut datagram = [&[0; HEADROOM], &frame[..], &[0; TAG]].concat();
@@ -58,7 +58,7 @@ impl Vector {
 
 #[test]
 fn datagrams_are_as_in_the_vectors() {
-    let File { vectors } = serde_json::from_str(FILE).unwrap();
+    let LaneVectorFile { vectors } = serde_json::from_str(FILE).unwrap();
     for (backend, suite) in every() {
         let of_suite: Vec<_> = vectors.iter().filter(|vector| vector.suite() == suite).collect();
         assert!(of_suite.len() >= 5);
@@ -67,7 +67,7 @@ fn datagrams_are_as_in_the_vectors() {
             assert_eq!(*lane_key(&vector.secret(), vector.lane), *unhex(&vector.key));
             assert_eq!(Header::parse(&expected), Some(vector.header()));
             assert_eq!(vector.seal(backend), expected, "{backend:?} {}", vector.suite);
-            let mut receiver = Receiver::new(backend, suite, &vector.secret()).unwrap();
+            let mut receiver = LaneReceiver::new(backend, suite, &vector.secret()).unwrap();
             assert_eq!(open(&mut receiver, &expected), Ok(vector.content()));
         }
     }

@@ -2,13 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::cipher::Suite;
+use super::cipher::CipherSuite;
 
 /// Why the last handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum HandshakeFailure {
     /// The two hosts have no cipher in common. Has the peer's ciphers.
-    Cipher(Vec<Suite>),
+    Cipher(Vec<CipherSuite>),
     /// The peer uses a ring key with this number, which this host does not have.
     UnknownKey(u32),
     /// This host does not have the primary ring key, which has this number.
@@ -19,31 +19,31 @@ pub(super) enum Trouble {
     BadKey,
 }
 
-impl Trouble {
+impl HandshakeFailure {
     /// One sentence: what is wrong, and what to do. `home` is the peer's VTEP and port.
-    pub(super) fn sentence(&self, home: SocketAddr, ours: &[Suite]) -> String {
+    pub(super) fn sentence(&self, home: SocketAddr, ours: &[CipherSuite]) -> String {
         let vtep = home.ip();
         match self {
-            Trouble::Cipher(theirs) => format!(
+            HandshakeFailure::Cipher(theirs) => format!(
                 "{vtep} takes {} and this host takes {}, so there is no cipher that both take: run \
                  the same version on both, and let both take {}",
                 names(theirs),
                 names(ours),
-                Suite::ChaCha20Poly1305.name()
+                CipherSuite::ChaCha20Poly1305.name()
             ),
-            Trouble::UnknownKey(number) => format!(
+            HandshakeFailure::UnknownKey(number) => format!(
                 "{vtep} uses key {number} of the cluster's ring, which this host does not have: \
                  check that the two hosts reach each other's gossip port and belong to one cluster"
             ),
-            Trouble::NoKey(number) => format!(
+            HandshakeFailure::NoKey(number) => format!(
                 "this host does not have key {number} of the cluster's ring: check that it reaches \
                  the gossip port of other members"
             ),
-            Trouble::Identity => format!(
+            HandshakeFailure::Identity => format!(
                 "the host at {vtep} does not have the identity that the cluster knows for this \
                  address: if it was set up anew, remove the old node"
             ),
-            Trouble::BadKey => format!(
+            HandshakeFailure::BadKey => format!(
                 "the public key of the host at {vtep} cannot be used: remove the node, and join it \
                  again"
             ),
@@ -74,7 +74,7 @@ pub(super) fn beginning(to: SocketAddr) -> String {
     format!("the first handshake with {to} is about to begin: wait a second")
 }
 
-fn names(suites: &[Suite]) -> String {
+fn names(suites: &[CipherSuite]) -> String {
     let names: Vec<&str> = suites.iter().map(|suite| suite.name()).collect();
     if names.is_empty() { "none that this host knows".to_owned() } else { names.join(" and ") }
 }
