@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
-use crate::core::names::gateway;
+use crate::core::dns::gateway;
 use crate::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
 use crate::core::switch::{Encap, Switch, Verdict};
 use crate::testing::ones_sum;

@@ -23,7 +23,7 @@
 //! | [`bounds`] | limits that cost traffic, with their numbers |
 //! | [`abridge`] | how much of its input an error repeats |
 //! | [`tables`] | networks, endpoints and services: checks, and the plan for the data plane |
-//! | [`names`] | what DNS answers in a container, and which resolver is asked for the rest |
+//! | [`dns`] | what DNS answers in a container, and which resolver is asked for the rest |
 //! | [`node`] | what a host decides: its commands, and the tables that follow from the cluster |
 //! | [`health`] | when backends of services are tested, and which state follows |
 //! | [`guest`] | addresses of virtual machines that were restored from a snapshot |
@@ -38,6 +38,7 @@ pub mod bounds;
 pub mod cluster;
 pub mod connections;
 pub mod conntrack;
+pub mod dns;
 pub mod drops;
 pub mod edge;
 pub mod envelope;
@@ -50,7 +51,6 @@ pub mod ledger;
 mod limit;
 pub mod map;
 mod named;
-pub mod names;
 pub mod node;
 pub mod plan;
 pub mod pmtu;

@@ -13,7 +13,7 @@ use crate::core::cluster::owned::RangeRequest;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, IdentityOrigin};
-use crate::core::names::{self, Transport, Verdict, View};
+use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
 use crate::core::plan::PortId;
 use crate::core::tables::{Endpoint, Holder, Network, NewEndpoint, NewNetwork, Underlay};
 
@@ -267,18 +267,18 @@ fn nobody_outside_is_asked_for_names_on_a_silent_host() {
     host.tables.bind(&id, PortId::FIRST);
     host.show_nodes(NOW + Duration::from_secs(3600));
     assert_eq!(host.tables.endpoints().count(), 1, "the other is hidden");
-    let view = View::new(host.tables.zones().into_values().collect(), host.tables.subnets());
+    let view = DnsView::new(host.tables.zones().into_values().collect(), host.tables.subnets());
     let view = view.knowing(host.tables.known_names());
     let asked = |name: &[u8]| {
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let question = [&header[..], name, &[0, 0, 1, 0, 1]].concat();
-        names::answer(&view, Transport::Tcp, &question, 1)
+        dns::answer(&view, DnsTransport::Tcp, &question, 1)
     };
     for name in [&b"\x02c1"[..], b"\x02c1\x03web"] {
-        let Verdict::Answer(answer) = asked(name) else { panic!("{name:?} is asked outside") };
+        let DnsVerdict::Answer(answer) = asked(name) else { panic!("{name:?} is asked outside") };
         assert_eq!(answer[3] & 0xf, 3, "NXDOMAIN");
     }
-    assert!(matches!(asked(b"\x02c2\x03web"), Verdict::Forward(_)), "a name of nobody");
+    assert!(matches!(asked(b"\x02c2\x03web"), DnsVerdict::Forward(_)), "a name of nobody");
 }
 
 #[test]

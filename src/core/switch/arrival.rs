@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use crate::core::Now;
 use crate::core::balance::Context;
+use crate::core::dns::gateway;
 use crate::core::drops::Reason;
 use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::names::gateway;
 use crate::core::plan::{Network, Plan, Target};
 use crate::wire::frame::View;
 use crate::wire::nat::is_partial;
@@ -31,7 +31,7 @@ pub enum Verdict {
     Common,
     /// The frame is the answer to a frame of `network verify`.
     Verified,
-    /// The frame is a DNS query to the gateway; see [`crate::core::names::gateway`].
+    /// The frame is a DNS query to the gateway; see [`crate::core::dns::gateway`].
     Question,
     /// Send [`Switch::reply`](super::Switch::reply) to the sender, and drop the frame. If there is a reason, count it.
     Reply(Option<Reason>),

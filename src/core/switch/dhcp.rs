@@ -9,8 +9,8 @@ use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 
 use super::arrival::{Arrival, Verdict};
 use super::inside::Inside;
+use crate::core::dns::{CLUSTER_DOMAIN, gateway};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::names::{DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::{View, protocol};
 
@@ -72,7 +72,7 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
     };
     let mtu = network.mtu.to_be_bytes();
     let mut options =
-        vec![DhcpOption { kind: DOMAIN_NAME, data: DOMAIN.as_bytes() }, DhcpOption { kind: MTU, data: &mtu }];
+        vec![DhcpOption { kind: DOMAIN_NAME, data: CLUSTER_DOMAIN.as_bytes() }, DhcpOption { kind: MTU, data: &mtu }];
     // Without a default route, the client needs one for each other subnet.
     let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
     // Clients concatenate the parts of a long option (RFC 3396).

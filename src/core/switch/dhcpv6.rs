@@ -6,7 +6,7 @@ use super::advertise;
 use super::arrival::{Arrival, Verdict};
 use super::inside::Inside;
 use crate::core::balance::Notice;
-use crate::core::names::{DOMAIN, gateway};
+use crate::core::dns::{CLUSTER_DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
@@ -118,7 +118,7 @@ fn addresses(id: &[u8], own: Ipv6Addr) -> Vec<u8> {
 
 /// The domain search list, in DNS wire format.
 fn search_list() -> Vec<u8> {
-    let labels = DOMAIN.split('.').chain([""]);
+    let labels = CLUSTER_DOMAIN.split('.').chain([""]);
     labels.flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()).collect()
 }
 

@@ -4,8 +4,8 @@ use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError, Seen};
 use super::inside::Inside;
 use super::replies::router_address;
+use crate::core::dns::gateway;
 use crate::core::drops::Reason;
-use crate::core::names::gateway;
 use crate::core::plan::{PortId, Target};
 use crate::wire::frame::protocol;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{Endpoint, Id, Service};
 use crate::core::balance::Vip;
+use crate::core::dns::DnsZone;
 use crate::core::ledger::Ledger;
-use crate::core::names::Zone;
 use crate::core::plan;
 use crate::core::traffic::Meter;
 
@@ -16,7 +16,7 @@ pub(super) struct Built {
     /// For the data plane.
     pub(super) networks: BTreeMap<Id, Arc<plan::Network>>,
     /// For DNS.
-    pub(super) zones: BTreeMap<Id, Arc<Zone>>,
+    pub(super) zones: BTreeMap<Id, Arc<DnsZone>>,
     /// Virtual IPs for the data plane, by service, each paired with its network.
     pub(super) vips: BTreeMap<Id, Vec<(Id, Arc<Vip>)>>,
     /// The number of virtual IPs built so far.

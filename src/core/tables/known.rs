@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{Id, Tables};
-use crate::core::names::Known;
+use crate::core::dns::KnownNames;
 
 /// Per network.
 const MOST: usize = 10_000;
@@ -30,7 +30,7 @@ impl Tables {
     }
 
     /// The remembered names of all networks.
-    pub fn known_names(&self) -> Known {
+    pub fn known_names(&self) -> KnownNames {
         let network = |id| self.networks.get(id).map(|network| network.name.to_ascii_lowercase());
         let known = self.known.iter();
         known.filter_map(|(id, names)| Some((network(id)?, names.clone()))).collect()

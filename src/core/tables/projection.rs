@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::built::Lasting;
 use super::{Endpoint, Holder, Id, Network, Tables};
-use crate::core::names::{self, Zone};
+use crate::core::dns::{self, DnsZone};
 use crate::core::plan::{self, Plan, PortId};
 
 impl Tables {
@@ -57,7 +57,7 @@ impl Tables {
 
     /// The DNS zones of all networks in the plan, by the network's id. Zones that have not changed
     /// since the last call are shared with it.
-    pub fn zones(&mut self) -> BTreeMap<Id, Arc<Zone>> {
+    pub fn zones(&mut self) -> BTreeMap<Id, Arc<DnsZone>> {
         let mut zones = BTreeMap::new();
         for id in self.live() {
             let Some(network) = self.networks.get(&id) else { continue };
@@ -99,15 +99,15 @@ impl Tables {
         self.networks.values().flat_map(|n| n.pools.iter().map(|p| p.net)).collect()
     }
 
-    fn zone(&self, network: &Network) -> Zone {
+    fn zone(&self, network: &Network) -> DnsZone {
         // An endpoint that is still being attached has no name yet.
         let there = |e: &&Endpoint| self.is_made(e);
-        let entries = self.endpoints_of(&network.id).filter(there).map(|e| names::Entry {
+        let entries = self.endpoints_of(&network.id).filter(there).map(|e| dns::ZoneEndpoint {
             name: &e.name,
             aliases: &e.aliases,
             addresses: &e.addresses,
         });
-        Zone::new(&network.name, network.internal, entries, self.named_services(network))
+        DnsZone::new(&network.name, network.internal, entries, self.named_services(network))
     }
 
     /// The networks for the plan, one for each VNI, because the data plane identifies networks by VNI. An encrypted

@@ -458,16 +458,16 @@ proptest! {
 
 #[test]
 fn names_follow_what_is_on_the_networks() {
-    use crate::core::names::{Transport, Verdict, View, answer};
+    use crate::core::dns::{DnsTransport, DnsVerdict, DnsView, answer};
     let mut tables = web();
     let asks = |tables: &mut Tables, name: &str| {
-        let view = View::new(tables.zones().into_values().collect(), tables.subnets());
+        let view = DnsView::new(tables.zones().into_values().collect(), tables.subnets());
         let labels = name.split('.').flat_map(|l| [&[l.len() as u8][..], l.as_bytes()].concat());
         let name: Vec<u8> = labels.collect();
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let question = [&header[..], &name, &[0, 0, 1, 0, 1]].concat();
-        match answer(&view, Transport::Datagram(4096), &question, 1) {
-            Verdict::Answer(reply) => reply[7],
+        match answer(&view, DnsTransport::Datagram(4096), &question, 1) {
+            DnsVerdict::Answer(reply) => reply[7],
             _ => 0,
         }
     };

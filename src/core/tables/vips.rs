@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::{Endpoint, Id, Mode, Network, Service, Tables};
 use crate::core::balance::{Backend, Standing, Vip, VipSpec};
-use crate::core::names;
+use crate::core::dns;
 
 impl Tables {
     /// The services of a network, the oldest first.
-    pub(super) fn named_services<'a>(&'a self, network: &'a Network) -> Vec<names::Service<'a>> {
+    pub(super) fn named_services<'a>(&'a self, network: &'a Network) -> Vec<dns::ZoneService<'a>> {
         let services = self.services_on(&network.id);
         if services.is_empty() {
             return Vec::new();
@@ -25,7 +25,7 @@ impl Tables {
         let named = |service: &'a Service| {
             let vips = sound(network, self.vips(&service.id, &network.id));
             let vips = vips.filter(|ip| has(service, ip));
-            names::Service {
+            dns::ZoneService {
                 name: &service.name,
                 aliases: &service.aliases,
                 vips: (service.mode == Mode::Vip).then(|| vips.collect()),
@@ -37,9 +37,9 @@ impl Tables {
     }
 
     /// The endpoints that take new flows.
-    fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<names::Task<'a>> {
+    fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<dns::ZoneTask<'a>> {
         let usable = |e: &&Endpoint| e.takes_flows(service) && self.is_made(e) && self.is_reachable(e);
-        let task = |e: &'a Endpoint| names::Task {
+        let task = |e: &'a Endpoint| dns::ZoneTask {
             name: &e.name,
             addresses: &e.addresses,
             weight: e.service.as_ref().map_or(0, |b| service.weight_of(&e.id, b)),

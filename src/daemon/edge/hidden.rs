@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::core::names::forward;
+use crate::core::dns::forward;
 use crate::daemon::state::Shared;
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;

@@ -8,8 +8,8 @@ use crate::core::bounds::{
     CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
     MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
+use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
 use crate::core::drops::Reason;
-use crate::core::names::forward::{MOST_IN_FLIGHT, MOST_OF_ONE};
 use crate::daemon::state::Fault;
 
 /// The name of the replica's counter among the others.
@@ -263,7 +263,7 @@ impl Sample<'_> {
                 "dns",
                 Once,
                 format!(
-                    "DNS queries for outside names fail, because {MOST_OF_ONE} of one container or {MOST_IN_FLIGHT} \
+                    "DNS queries for outside names fail, because {MAX_PENDING_QUERIES_PER_CLIENT} of one container or {MAX_PENDING_QUERIES} \
                      of all already wait for an answer: give the daemon a faster resolver with --dns"
                 ),
             ),

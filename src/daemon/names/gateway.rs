@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::Receiver;
 
-use crate::core::names::{Transport, Verdict, gateway, nxdomain_after_refusal};
+use crate::core::dns::{DnsTransport, DnsVerdict, gateway, nxdomain_after_refusal};
 use crate::core::plan::PortId;
 use crate::daemon::state::Shared;
 use crate::host::names::Asker;
@@ -46,10 +46,10 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
         let service = shared.dns.service.clone();
         // The endpoint may have been detached meanwhile.
         let Some((asker, mtu)) = shared.dns.asker_at(port, view.destination) else { continue };
-        let transport = Transport::DatagramOnly(gateway::room(&view, mtu));
+        let transport = DnsTransport::DatagramOnly(gateway::room(&view, mtu));
         let message = gateway::message(&frame, &view);
         match service.decide(&asker, transport, message) {
-            Verdict::Answer(answer) => {
+            DnsVerdict::Answer(answer) => {
                 reply(&shared, port, &view, &answer);
                 if matches!(asker, Asker::Endpoint(_))
                     && delayed.len() < MAX_DELAYED
@@ -61,14 +61,14 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
                     });
                 }
             }
-            Verdict::Forward(question) => waiting.push(async move {
+            DnsVerdict::Forward(question) => waiting.push(async move {
                 let answer = match service.begin(asker, question) {
                     Ok(pending) => pending.forward(transport).await,
                     Err(refusal) => refusal,
                 };
                 (port, view, answer)
             }),
-            Verdict::Drop => {}
+            DnsVerdict::Drop => {}
         }
     }
 }

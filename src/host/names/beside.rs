@@ -17,7 +17,7 @@ use super::iptables;
 use super::nftables::Nftables;
 use super::service::{Asker, Service};
 use super::sockets::{BATCH, DATAGRAM, PAUSE};
-use crate::core::names::{LARGEST_QUESTION, Verdict};
+use crate::core::dns::{DnsVerdict, MAX_DNS_QUERY_LEN};
 use crate::host::error::{Error, failed};
 
 /// How many queries of a sandbox may wait for the engine. A new query replaces the oldest.
@@ -90,11 +90,11 @@ impl Sockets {
                 let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
                 let question = &mut buffer[..length];
                 match service.decide(&asker, DATAGRAM, question) {
-                    Verdict::Answer(answer) if answer.get(CODE).is_some_and(|b| b & 0xf != REFUSED) => {
+                    DnsVerdict::Answer(answer) if answer.get(CODE).is_some_and(|b| b & 0xf != REFUSED) => {
                         let _ = clients.try_send_to(&answer, client);
                     }
-                    Verdict::Drop => {}
-                    _ if length > LARGEST_QUESTION => {}
+                    DnsVerdict::Drop => {}
+                    _ if length > MAX_DNS_QUERY_LEN => {}
                     _ => {
                         let id = [question[0], question[1]];
                         waiting[next] = Some(Asked { client, id });

@@ -6,7 +6,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
 use super::service::{Asker, Service};
-use crate::core::names::{Transport, Verdict};
+use crate::core::dns::{DnsTransport, DnsVerdict};
 
 /// Why a name has no address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub(crate) async fn look_up(
         message.metadata.recursion_desired = true;
         message.queries.push(Query::query(name.clone(), kind));
         let question = message.to_vec().map_err(|_| Unresolved::Inside)?;
-        result = match service.decide(asker, Transport::Tcp, &question) {
-            Verdict::Answer(answer) => match read(&answer, Unresolved::Inside) {
+        result = match service.decide(asker, DnsTransport::Tcp, &question) {
+            DnsVerdict::Answer(answer) => match read(&answer, Unresolved::Inside) {
                 Err(Unresolved::Silence) if is_of_engine => forward(service, asker, question).await,
                 read => read.map_err(|_| Unresolved::Inside),
             },
-            Verdict::Forward(question) => forward(service, asker, question).await,
-            Verdict::Drop => Err(Unresolved::Inside),
+            DnsVerdict::Forward(question) => forward(service, asker, question).await,
+            DnsVerdict::Drop => Err(Unresolved::Inside),
         };
         if matches!(result, Ok(_) | Err(Unresolved::Silence)) {
             break;
@@ -50,7 +50,7 @@ pub(crate) async fn look_up(
 
 async fn forward(service: &Service, asker: &Asker, question: Vec<u8>) -> Result<Vec<IpAddr>, Unresolved> {
     let pending = service.begin(asker.clone(), question).map_err(|_| Unresolved::Silence)?;
-    read(&pending.forward(Transport::Datagram(512)).await, Unresolved::Outside)
+    read(&pending.forward(DnsTransport::Datagram(512)).await, Unresolved::Outside)
 }
 
 /// The addresses in an answer. `none` is the error for an answer that says that there are none.

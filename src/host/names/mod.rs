@@ -50,7 +50,7 @@ use tokio::runtime::Handle;
 use super::error::Error;
 use super::netns;
 use super::store::{self, Store};
-use crate::core::names::{View, Zone, forward};
+use crate::core::dns::{DnsView, DnsZone, forward};
 use crate::core::node::{self, NamespaceId, Sandbox};
 use crate::core::plan::PortId;
 use crate::core::tables::{Id, Network, Tables};
@@ -128,7 +128,7 @@ impl NameServer {
     pub(crate) fn publish(&self, host: &mut node::Host) {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
         let known = host.tables.known_names();
-        let mut seen: BTreeMap<Asker, Vec<Arc<Zone>>> = BTreeMap::new();
+        let mut seen: BTreeMap<Asker, Vec<Arc<DnsZone>>> = BTreeMap::new();
         let mut ports = BTreeMap::new();
         for (id, attachment) in &host.attachments {
             let bound = host.tables.port(id).zip(host.tables.get_endpoint(id));
@@ -151,7 +151,7 @@ impl NameServer {
             .filter_map(|attachment| Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?)));
         let domains: BTreeMap<NamespaceId, &str> = domains.collect();
         let view = |(asker, zones)| {
-            let view = View::new(zones, subnets.clone()).knowing(known.clone());
+            let view = DnsView::new(zones, subnets.clone()).knowing(known.clone());
             let view = match &asker {
                 Asker::Endpoint(_) => view.of_machine(),
                 Asker::Sandbox(sandbox) if of_engine.contains(sandbox) => view.of_engine(),
@@ -160,7 +160,7 @@ impl NameServer {
             };
             (asker, view)
         };
-        let mut views: BTreeMap<Asker, View> = seen.into_iter().map(view).collect();
+        let mut views: BTreeMap<Asker, DnsView> = seen.into_iter().map(view).collect();
         if let Some(port) = host.tables.host_port() {
             for (network, view) in views_of_host(&host.tables, &zones) {
                 let asker = Asker::Programs(network.id);
@@ -288,10 +288,10 @@ fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
 }
 
 /// For each network that the host reaches: the names that its gateway gives to the host.
-fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<Zone>>) -> Vec<(&'a Network, View)> {
+fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<DnsZone>>) -> Vec<(&'a Network, DnsView)> {
     let open = tables.open_to_host();
     let open: Vec<_> = open.into_iter().filter_map(|(id, network)| Some((network, zones.get(id)?))).collect();
     let all: Vec<_> = open.iter().map(|(_, zone)| (*zone).clone()).collect();
-    let view = |own| View::new(all.clone(), tables.subnets()).of_host(own);
+    let view = |own| DnsView::new(all.clone(), tables.subnets()).of_host(own);
     open.into_iter().map(|(network, own)| (network, view(own))).collect()
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::address::ADDRESS;
 use super::{directory, file};
 use crate::api::{self, Sandbox};
-use crate::core::names::{DOMAIN, forward};
+use crate::core::dns::{CLUSTER_DOMAIN, forward};
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 
@@ -203,8 +203,8 @@ fn text(seen: &str) -> String {
     let (mut search, mut options) = (String::new(), vec!["ndots:0"]);
     if !domains.is_empty() {
         // The host may itself be a container.
-        domains.retain(|domain| *domain != DOMAIN);
-        search = format!("search {DOMAIN} {}\n", domains.join(" "));
+        domains.retain(|domain| *domain != CLUSTER_DOMAIN);
+        search = format!("search {CLUSTER_DOMAIN} {}\n", domains.join(" "));
         options.insert(0, &for_musl);
     }
     options.extend(others);

@@ -11,8 +11,8 @@ use tokio::time::timeout_at;
 
 use super::upstream;
 use crate::core::Now;
-use crate::core::names::forward::{Forwarder, Heard, Question};
-use crate::core::names::{self, Transport, Verdict, View};
+use crate::core::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamOutcome};
+use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
 use crate::core::node::NamespaceId;
 use crate::core::tables::Id;
 
@@ -30,9 +30,9 @@ pub(crate) enum Asker {
 /// Answers queries. Lives as long as the daemon.
 #[derive(Debug)]
 pub(crate) struct Service {
-    views: ArcSwap<BTreeMap<Asker, View>>,
+    views: ArcSwap<BTreeMap<Asker, DnsView>>,
     /// Locked only briefly.
-    forwarder: Mutex<Forwarder<Asker>>,
+    forwarder: Mutex<DnsForwarder<Asker>>,
     started: Instant,
     answered: AtomicU64,
     forwarded: AtomicU64,
@@ -62,7 +62,7 @@ impl Default for Service {
 
 impl Service {
     /// Replaces each client's view.
-    pub(crate) fn publish(&self, views: BTreeMap<Asker, View>) {
+    pub(crate) fn publish(&self, views: BTreeMap<Asker, DnsView>) {
         self.views.store(views.into());
     }
 
@@ -86,15 +86,15 @@ impl Service {
     }
 
     /// Decides what to do with a message from a sandbox.
-    pub(crate) fn decide(&self, asker: &Asker, transport: Transport, message: &[u8]) -> Verdict {
+    pub(crate) fn decide(&self, asker: &Asker, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
         let views = self.views.load();
-        let Some(view) = views.get(asker) else { return Verdict::Drop };
+        let Some(view) = views.get(asker) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
-        let verdict = names::answer(view, transport, message, random().unwrap_or(0));
+        let verdict = dns::answer(view, transport, message, random().unwrap_or(0));
         let counter = match verdict {
-            Verdict::Answer(_) => &self.answered,
-            Verdict::Forward(_) => &self.forwarded,
-            Verdict::Drop => &self.dropped,
+            DnsVerdict::Answer(_) => &self.answered,
+            DnsVerdict::Forward(_) => &self.forwarded,
+            DnsVerdict::Drop => &self.dropped,
         };
         counter.fetch_add(1, Ordering::Relaxed);
         verdict
@@ -112,7 +112,7 @@ impl Service {
         begun.map(|question| Pending { service: self, question })
     }
 
-    fn forwarder(&self) -> MutexGuard<'_, Forwarder<Asker>> {
+    fn forwarder(&self) -> MutexGuard<'_, DnsForwarder<Asker>> {
         // The lock is never poisoned, because a panic ends the daemon.
         self.forwarder.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -125,12 +125,12 @@ impl Service {
 /// A query in flight to upstream resolvers. Dropping it frees its slot, also when its sandbox goes away.
 pub(crate) struct Pending<'a> {
     service: &'a Service,
-    question: Question<Asker>,
+    question: PendingDnsQuery<Asker>,
 }
 
 impl Pending<'_> {
     /// Asks one resolver after the other. Returns the answer for the client.
-    pub(crate) async fn forward(mut self, transport: Transport) -> Vec<u8> {
+    pub(crate) async fn forward(mut self, transport: DnsTransport) -> Vec<u8> {
         let (service, mut is_silent) = (self.service, true);
         // Without randomness, give up: a predictable query ID invites spoofed responses (RFC 5452).
         while let Some(id) = random() {
@@ -140,15 +140,15 @@ impl Pending<'_> {
             let judge = |answer| service.forwarder().heard(&mut self.question, answer);
             let exchange = upstream::exchange(transport, &attempt, judge);
             match timeout_at(deadline.into(), exchange).await {
-                Ok(Ok(Heard::Answer(answer))) => {
+                Ok(Ok(UpstreamOutcome::Answer(answer))) => {
                     service.upstream_replies.fetch_add(1, Ordering::Relaxed);
                     return self.question.fit(transport, answer);
                 }
-                Ok(Ok(Heard::Next)) => {
+                Ok(Ok(UpstreamOutcome::Next)) => {
                     service.upstream_replies.fetch_add(1, Ordering::Relaxed);
                     is_silent = false;
                 }
-                Ok(Ok(Heard::Noise) | Err(_)) | Err(_) => {
+                Ok(Ok(UpstreamOutcome::Noise) | Err(_)) | Err(_) => {
                     service.forwarder().failed(service.now(), &self.question);
                 }
             }

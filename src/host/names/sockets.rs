@@ -17,13 +17,13 @@ use super::address::{ADDRESS, PORT};
 use super::framing::{read_message, write_message};
 use super::redirect::Redirect;
 use super::service::{Asker, Service};
-use crate::core::names::{LARGEST_DATAGRAM, LARGEST_QUESTION, Transport, Verdict};
+use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
 use crate::dataplane::fallback::Feature;
 use crate::host::error::{Error, failed};
 use crate::host::netlink::Netlink;
 
 /// A container's loopback interface carries datagrams of this size without fragmentation.
-pub(crate) const DATAGRAM: Transport = Transport::Datagram(LARGEST_DATAGRAM);
+pub(crate) const DATAGRAM: DnsTransport = DnsTransport::Datagram(MAX_DNS_UDP_LEN);
 /// Queries that are handled before the task yields to other sandboxes.
 pub(crate) const BATCH: usize = 16;
 /// TCP connections per sandbox. Others wait in the listen backlog.
@@ -135,7 +135,7 @@ impl Drop for Server {
 }
 
 async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
-    let mut buffer = vec![0; LARGEST_QUESTION + 1];
+    let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
     loop {
@@ -151,14 +151,14 @@ async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
                 for _ in 0..BATCH {
                     let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
                     match service.decide(asker, DATAGRAM, &buffer[..len]) {
-                        Verdict::Answer(answer) => clients.send(&answer, client),
-                        Verdict::Forward(question) => match service.begin(asker.clone(), question) {
+                        DnsVerdict::Answer(answer) => clients.send(&answer, client),
+                        DnsVerdict::Forward(question) => match service.begin(asker.clone(), question) {
                             Ok(pending) => waiting.push(async move {
                                 (pending.forward(DATAGRAM).await, client)
                             }),
                             Err(refusal) => clients.send(&refusal, client),
                         },
-                        Verdict::Drop => {}
+                        DnsVerdict::Drop => {}
                     }
                 }
                 yield_now().await;
@@ -183,15 +183,15 @@ async fn connections(service: &Service, asker: &Asker, listener: &TcpListener) {
 /// Serves one query after the other (RFC 7766), until the client closes, times out, or sends something else.
 async fn converse(service: &Service, asker: &Asker, mut stream: TcpStream) {
     loop {
-        let question = timeout(SLOWEST, read_message(&mut stream, LARGEST_QUESTION)).await;
+        let question = timeout(SLOWEST, read_message(&mut stream, MAX_DNS_QUERY_LEN)).await;
         let Ok(Ok(question)) = question else { return };
-        let answer = match service.decide(asker, Transport::Tcp, &question) {
-            Verdict::Answer(answer) => answer,
-            Verdict::Forward(question) => match service.begin(asker.clone(), question) {
-                Ok(pending) => pending.forward(Transport::Tcp).await,
+        let answer = match service.decide(asker, DnsTransport::Tcp, &question) {
+            DnsVerdict::Answer(answer) => answer,
+            DnsVerdict::Forward(question) => match service.begin(asker.clone(), question) {
+                Ok(pending) => pending.forward(DnsTransport::Tcp).await,
                 Err(refusal) => refusal,
             },
-            Verdict::Drop => return,
+            DnsVerdict::Drop => return,
         };
         let Ok(Ok(())) = timeout(SLOWEST, write_message(&mut stream, &answer)).await else {
             return;

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::framing::{read_message, write_message};
-use crate::core::names::Transport;
-use crate::core::names::forward::{Attempt, Heard};
+use crate::core::dns::DnsTransport;
+use crate::core::dns::forward::{UpstreamAttempt, UpstreamOutcome};
 
 /// The receive buffer. We advertise an EDNS payload size of 1232 bytes at most.
 const LARGEST: usize = 4096;
@@ -16,19 +16,22 @@ const MOST_NOISE: usize = 32;
 
 /// Sends a query. `judge` decides what each reply is. An error means that the resolver could not be reached.
 pub(crate) async fn exchange(
-    transport: Transport,
-    attempt: &Attempt,
-    judge: impl FnMut(Vec<u8>) -> Heard,
-) -> io::Result<Heard> {
+    transport: DnsTransport,
+    attempt: &UpstreamAttempt,
+    judge: impl FnMut(Vec<u8>) -> UpstreamOutcome,
+) -> io::Result<UpstreamOutcome> {
     match transport {
-        Transport::Datagram(_) | Transport::DatagramOnly(_) => by_datagram(attempt, judge).await,
-        Transport::Tcp => by_connection(attempt).await.map(judge),
+        DnsTransport::Datagram(_) | DnsTransport::DatagramOnly(_) => by_datagram(attempt, judge).await,
+        DnsTransport::Tcp => by_connection(attempt).await.map(judge),
     }
 }
 
 /// Asks from a new socket, and so from a random port. The socket is connected: the kernel then drops datagrams from
 /// other addresses, and reports an ICMP port unreachable as ECONNREFUSED.
-async fn by_datagram(attempt: &Attempt, mut judge: impl FnMut(Vec<u8>) -> Heard) -> io::Result<Heard> {
+async fn by_datagram(
+    attempt: &UpstreamAttempt,
+    mut judge: impl FnMut(Vec<u8>) -> UpstreamOutcome,
+) -> io::Result<UpstreamOutcome> {
     let any = match attempt.upstream.ip() {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -40,14 +43,14 @@ async fn by_datagram(attempt: &Attempt, mut judge: impl FnMut(Vec<u8>) -> Heard)
         let mut answer = Vec::with_capacity(LARGEST);
         socket.recv_buf(&mut answer).await?;
         let heard = judge(answer);
-        if heard != Heard::Noise {
+        if heard != UpstreamOutcome::Noise {
             return Ok(heard);
         }
     }
-    Ok(Heard::Noise)
+    Ok(UpstreamOutcome::Noise)
 }
 
-async fn by_connection(attempt: &Attempt) -> io::Result<Vec<u8>> {
+async fn by_connection(attempt: &UpstreamAttempt) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(attempt.upstream).await?;
     write_message(&mut stream, &attempt.message).await?;
     read_message(&mut stream, usize::from(u16::MAX)).await

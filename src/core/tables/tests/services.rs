@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::core::balance::{Scheduler, Standing, Vip};
-use crate::core::names::{Transport, Verdict, View, answer};
+use crate::core::dns::{DnsTransport, DnsVerdict, DnsView, answer};
 
 /// The membership of a healthy endpoint in a service.
 fn of(n: u8) -> Backing {
@@ -48,11 +48,11 @@ fn vip(tables: &mut Tables, address: &str) -> Option<Arc<Vip>> {
 
 /// The IPv4 addresses of a name for a client on all networks; `None` if there is no such name.
 fn resolve(tables: &mut Tables, name: &str) -> Option<Vec<IpAddr>> {
-    let view = View::new(tables.zones().into_values().collect(), tables.subnets());
+    let view = DnsView::new(tables.zones().into_values().collect(), tables.subnets());
     let labels = name.split('.').flat_map(|l| [&[l.len() as u8][..], l.as_bytes()].concat());
     let name: Vec<u8> = labels.collect();
     let question = [&[0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], &name, &[0, 0, 1, 0, 1]].concat();
-    let Verdict::Answer(reply) = answer(&view, Transport::Datagram(4096), &question, 1) else {
+    let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Datagram(4096), &question, 1) else {
         return None;
     };
     let records = reply[question.len()..].chunks_exact(16);

@@ -7,14 +7,14 @@ use hickory_proto::rr::{Name, RData};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 
-use super::zone::Target;
+use super::zone::SrvTarget;
 
 /// The result of looking up a name that the cluster owns.
-pub(super) enum Found<'a> {
+pub(super) enum DnsLookup<'a> {
     /// Addresses of one family.
     Addresses(Vec<IpAddr>),
     /// The targets that serve a port.
-    Targets(u16, Vec<&'a Target>),
+    Targets(u16, Vec<&'a SrvTarget>),
     Record(RData),
     /// NODATA: the name exists, and has no record of this type.
     NoData,
@@ -29,12 +29,12 @@ pub(super) fn to_name(name: &str) -> Option<Name> {
 
 /// Answers an ANY query with a single HINFO record instead of all records (RFC 8482, section
 /// 4.2).
-pub(super) fn any() -> Found<'static> {
-    Found::Record(RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new())))
+pub(super) fn any() -> DnsLookup<'static> {
+    DnsLookup::Record(RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new())))
 }
 
 /// A partial Fisher-Yates shuffle: takes up to `room` elements in random order. Returns whether these are all.
-pub(super) fn chosen<T>(mut all: Vec<T>, room: usize, seed: u64) -> (Vec<T>, bool) {
+pub(super) fn shuffle_and_take<T>(mut all: Vec<T>, room: usize, seed: u64) -> (Vec<T>, bool) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let count = all.len();
     let taken = count.min(room);

@@ -7,16 +7,16 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 /// The addresses that a reverse name covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Reverse {
+pub(super) struct ReverseName {
     /// All addresses whose reverse names are equal to this name or below it.
     pub(super) net: IpNet,
     /// Whether the name has more labels in front, which are no part of an address.
     pub(super) below: bool,
 }
 
-impl Reverse {
+impl ReverseName {
     /// `None` if the name is in neither tree.
-    pub(super) fn read(name: &Name) -> Option<Reverse> {
+    pub(super) fn read(name: &Name) -> Option<ReverseName> {
         let mut labels = name.iter().rev();
         if !labels.next()?.eq_ignore_ascii_case(b"arpa") {
             return None;
@@ -34,7 +34,7 @@ impl Reverse {
         } else {
             return None;
         };
-        Some(Reverse { net, below: name.iter().count() > usize::from(read) + 2 })
+        Some(ReverseName { net, below: name.iter().count() > usize::from(read) + 2 })
     }
 
     /// The address, if the name has all its parts.
@@ -76,7 +76,7 @@ mod tests {
 
     fn read(name: &str) -> Option<(String, bool)> {
         let name = Name::from_labels(name.split('.').map(str::as_bytes)).unwrap();
-        Reverse::read(&name).map(|r| (r.net.to_string(), r.below))
+        ReverseName::read(&name).map(|r| (r.net.to_string(), r.below))
     }
 
     fn net(name: &str) -> String {

@@ -1,6 +1,6 @@
 //! DNS and service discovery for containers: answers queries for the cluster's names, and forwards all others.
 //!
-//! [`answer`] takes the client's [`View`] of the cluster and a DNS message. The result is the answer's bytes, or
+//! [`answer`] takes the client's [`DnsView`] of the cluster and a DNS message. The result is the answer's bytes, or
 //! the decision to ask an upstream resolver. [`forward`] then chooses the resolver. hickory-proto implements the
 //! protocol. This module does no I/O.
 //!
@@ -14,8 +14,8 @@
 //! 5. `_port._proto.` and a name of a service with that port: SRV (RFC 2782) to `service.network`, or to each
 //!    endpoint for `tasks.` and DNS round robin.
 //! 6. The reverse name of such an endpoint's or service's address: PTR to `name.network`.
-//! 7. Any of these names below [`DOMAIN`]: the same.
-//! 8. Anything else below [`DOMAIN`] or in a subnet of the cluster, or a name that a network of the cluster has or
+//! 7. Any of these names below [`CLUSTER_DOMAIN`]: the same.
+//! 8. Anything else below [`CLUSTER_DOMAIN`] or in a subnet of the cluster, or a name that a network of the cluster has or
 //!    had: NXDOMAIN, never forwarded.
 //! 9. From a container that is on internal networks only: NXDOMAIN.
 //! 10. At a gateway, from an endpoint of an internal network: REFUSED, and later [`nxdomain_after_refusal`].
@@ -40,22 +40,22 @@ use std::net::IpAddr;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
-use message::Request;
-pub use message::{LARGEST_DATAGRAM, LARGEST_QUESTION, TTL, Transport};
-use records::{Found, any, chosen, to_name};
-use reverse::Reverse;
-pub use zone::{Entry, Known, Service, Task, View, Zone};
+use message::DnsRequest;
+pub use message::{DNS_TTL, DnsTransport, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
+use records::{DnsLookup, any, shuffle_and_take, to_name};
+use reverse::ReverseName;
+pub use zone::{DnsView, DnsZone, KnownNames, ZoneEndpoint, ZoneService, ZoneTask};
 
 /// The domain of all names of the cluster. Programs that look up a name without a dot only in search domains find
 /// `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so no public name collides.
-pub const DOMAIN: &str = "vxmesh.internal";
+pub const CLUSTER_DOMAIN: &str = "vxmesh.internal";
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DnsVerdict {
     /// Send these bytes back.
     Answer(Vec<u8>),
-    /// Send this query to an upstream resolver; see [`forward::Forwarder`]. The message has the
+    /// Send this query to an upstream resolver; see [`forward::DnsForwarder`]. The message has the
     /// client's id.
     Forward(Vec<u8>),
     /// Send no answer.
@@ -63,30 +63,30 @@ pub enum Verdict {
 }
 
 /// Decides about a client's message. `seed` determines the order of the answer's records.
-pub fn answer(view: &View, transport: Transport, message: &[u8], seed: u64) -> Verdict {
-    let Some(request) = Request::read(message) else { return Verdict::Drop };
+pub fn answer(view: &DnsView, transport: DnsTransport, message: &[u8], seed: u64) -> DnsVerdict {
+    let Some(request) = DnsRequest::read(message) else { return DnsVerdict::Drop };
     let (name, kind) = match request.question() {
-        Ok(question) => question,
-        Err(code) => return Verdict::Answer(request.refuse(code)),
+        Ok(query) => query,
+        Err(code) => return DnsVerdict::Answer(request.refuse(code)),
     };
     if let Some(found) = lookup(view, name, kind) {
-        return Verdict::Answer(match found {
-            Found::Addresses(addresses) => {
+        return DnsVerdict::Answer(match found {
+            DnsLookup::Addresses(addresses) => {
                 let data = if addresses.iter().any(IpAddr::is_ipv6) { 16 } else { 4 };
-                let room = request.room(transport, data);
-                let (addresses, whole) = chosen(addresses, room, seed);
+                let room = request.max_records(transport, data);
+                let (addresses, whole) = shuffle_and_take(addresses, room, seed);
                 let data = addresses.into_iter().map(RData::from).collect();
                 request.reply(transport, data, Vec::new(), whole)
             }
-            Found::Targets(port, targets) => service::reply(&request, transport, port, targets, seed),
-            Found::Record(record) => request.reply(transport, vec![record], Vec::new(), true),
-            Found::NoData => request.reply(transport, Vec::new(), Vec::new(), true),
-            Found::NoName => request.refuse(ResponseCode::NXDomain),
+            DnsLookup::Targets(port, targets) => service::reply(&request, transport, port, targets, seed),
+            DnsLookup::Record(record) => request.reply(transport, vec![record], Vec::new(), true),
+            DnsLookup::NoData => request.reply(transport, Vec::new(), Vec::new(), true),
+            DnsLookup::NoName => request.refuse(ResponseCode::NXDomain),
         });
     }
     match view.refusal() {
-        Some(code) => Verdict::Answer(request.refuse(code)),
-        None => Verdict::Forward(request.forwarded()),
+        Some(code) => DnsVerdict::Answer(request.refuse(code)),
+        None => DnsVerdict::Forward(request.forwarded()),
     }
 }
 
@@ -100,56 +100,56 @@ pub fn nxdomain_after_refusal(message: &[u8], answer: &[u8]) -> Option<Vec<u8>> 
     if code != ResponseCode::Refused.low() {
         return None;
     }
-    let request = Request::read(message)?;
+    let request = DnsRequest::read(message)?;
     request.question().is_ok().then(|| request.refuse(ResponseCode::NXDomain))
 }
 
 /// Looks up a name. `None` if the cluster does not own it.
-fn lookup<'a>(view: &'a View, name: &Name, kind: RecordType) -> Option<Found<'a>> {
-    match Reverse::read(name) {
-        Some(reverse) if view.keeps(&reverse.net) => return Some(pointer(view, &reverse, kind)),
+fn lookup<'a>(view: &'a DnsView, name: &Name, kind: RecordType) -> Option<DnsLookup<'a>> {
+    match ReverseName::read(name) {
+        Some(reverse) if view.owns_reverse_zone(&reverse.net) => return Some(pointer(view, &reverse, kind)),
         Some(_) => return None,
         None => {}
     }
     let key = key(name)?;
-    let Some(below) = key.strip_suffix(DOMAIN) else { return named(view, &key, kind) };
+    let Some(below) = key.strip_suffix(CLUSTER_DOMAIN) else { return named(view, &key, kind) };
     match below.strip_suffix('.') {
-        Some(key) => Some(named(view, key, kind).unwrap_or(Found::NoName)),
-        None if below.is_empty() => Some(Found::NoData),
+        Some(key) => Some(named(view, key, kind).unwrap_or(DnsLookup::NoName)),
+        None if below.is_empty() => Some(DnsLookup::NoData),
         None => named(view, &key, kind),
     }
 }
 
 /// Looks up a forward name.
-fn named<'a>(view: &'a View, key: &str, kind: RecordType) -> Option<Found<'a>> {
+fn named<'a>(view: &'a DnsView, key: &str, kind: RecordType) -> Option<DnsLookup<'a>> {
     if let Some(named) = view.find(key) {
         let of = |v4: bool| {
             let family: Vec<IpAddr> = named.addresses.iter().copied().filter(|ip| ip.is_ipv4() == v4).collect();
-            if family.is_empty() { Found::NoData } else { Found::Addresses(family) }
+            if family.is_empty() { DnsLookup::NoData } else { DnsLookup::Addresses(family) }
         };
         return Some(match kind {
             RecordType::A => of(true),
             RecordType::AAAA => of(false),
             RecordType::ANY => any(),
-            _ => Found::NoData,
+            _ => DnsLookup::NoData,
         });
     }
-    service::lookup(view, key, kind).or_else(|| view.is_known(key).then_some(Found::NoName))
+    service::lookup(view, key, kind).or_else(|| view.is_known(key).then_some(DnsLookup::NoName))
 }
 
 /// Looks up a reverse name in the cluster's subnets.
-fn pointer(view: &View, reverse: &Reverse, kind: RecordType) -> Found<'static> {
+fn pointer(view: &DnsView, reverse: &ReverseName, kind: RecordType) -> DnsLookup<'static> {
     let Some(ip) = reverse.address() else {
         // A shorter name is an empty non-terminal, and exists. Names below an address do not.
-        return if reverse.below { Found::NoName } else { Found::NoData };
+        return if reverse.below { DnsLookup::NoName } else { DnsLookup::NoData };
     };
     match (view.name_of(ip), kind) {
-        (None, _) => Found::NoName,
+        (None, _) => DnsLookup::NoName,
         (Some(name), RecordType::PTR) => {
-            to_name(name).map_or(Found::NoData, |name| Found::Record(RData::PTR(PTR(name))))
+            to_name(name).map_or(DnsLookup::NoData, |name| DnsLookup::Record(RData::PTR(PTR(name))))
         }
         (Some(_), RecordType::ANY) => any(),
-        (Some(_), _) => Found::NoData,
+        (Some(_), _) => DnsLookup::NoData,
     }
 }
 

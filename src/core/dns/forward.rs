@@ -9,7 +9,7 @@
 //!
 //! The caller sends the messages, waits, and must [`end`] every query.
 //!
-//! [`end`]: Forwarder::end
+//! [`end`]: DnsForwarder::end
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,83 +18,83 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
-use super::message::{Request, Transport};
+use super::message::{DnsRequest, DnsTransport};
 use crate::core::Now;
 
 /// The most queries that wait for upstream resolvers.
-pub const MOST_IN_FLIGHT: usize = 1024;
+pub const MAX_PENDING_QUERIES: usize = 1024;
 /// The most pending queries of one client, so that others still get answers while it floods.
-pub const MOST_OF_ONE: usize = 128;
+pub const MAX_PENDING_QUERIES_PER_CLIENT: usize = 128;
 /// Once so many clients have failures at a resolver, those whose backoff has expired are forgotten.
-pub const MOST_REMEMBERED: usize = 4096;
+pub const MAX_CLIENT_BACKOFFS: usize = 4096;
 /// The timeout of one attempt.
-pub const PATIENCE: Duration = Duration::from_millis(1500);
+pub const UPSTREAM_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of all attempts together. Most clients retry after five seconds, and should get an error before that.
-pub const BUDGET: Duration = Duration::from_secs(4);
-/// After this many consecutive failures, a resolver is in backoff for [`REST`]. Then a single query probes it.
+pub const UPSTREAM_TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// After this many consecutive failures, a resolver is in backoff for [`UPSTREAM_BACKOFF`]. Then a single query probes it.
 /// Failures are counted per client, and for all together. A client that has put a resolver into backoff has waited
 /// long enough: it skips the resolver, and gets errors at once. Other clients only try that resolver last, since
 /// the first one may have asked for names that no resolver can answer.
-const FAILURES: u32 = 3;
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The backoff of a failing resolver.
-pub const REST: Duration = Duration::from_secs(2);
-const PORT: u16 = 53;
+pub const UPSTREAM_BACKOFF: Duration = Duration::from_secs(2);
+const UPSTREAM_DNS_PORT: u16 = 53;
 
 /// Attempts per resolver and query, since datagrams get lost.
-const ROUNDS: usize = 2;
+const ATTEMPTS_PER_UPSTREAM: usize = 2;
 
 /// The length and some fields of a DNS header (RFC 1035, section 4.1.1).
-const HEADER: usize = 12;
-const RESPONSE: u8 = 0x80;
-const OPCODE: u8 = 0x78;
-const CODE: u8 = 0x0f;
-const SERVFAIL: u8 = 2;
-const REFUSED: u8 = 5;
+const DNS_HEADER_LEN: usize = 12;
+const DNS_QR_BIT: u8 = 0x80;
+const DNS_OPCODE_MASK: u8 = 0x78;
+const DNS_RCODE_MASK: u8 = 0x0f;
+const RCODE_SERVFAIL: u8 = 2;
+const RCODE_REFUSED: u8 = 5;
 
 /// The upstream resolvers with their failures, and the waiting queries. `C` identifies clients.
 #[derive(Debug)]
-pub struct Forwarder<C> {
-    upstreams: Vec<Upstream<C>>,
+pub struct DnsForwarder<C> {
+    upstreams: Vec<UpstreamResolver<C>>,
     waiting: BTreeMap<C, usize>,
     in_flight: usize,
 }
 
 #[derive(Debug)]
-struct Upstream<C> {
+struct UpstreamResolver<C> {
     address: SocketAddr,
-    for_all: Record,
+    for_all: ResolverBackoff,
     /// Failures by client. Any answer of the resolver clears them all.
-    for_one: BTreeMap<C, Record>,
+    for_one: BTreeMap<C, ResolverBackoff>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Record {
+struct ResolverBackoff {
     /// Consecutive failures.
     failures: u32,
-    rests_until: Now,
+    backoff_until: Now,
 }
 
-impl Record {
-    fn rests(&self, now: Now) -> bool {
-        self.failures >= FAILURES && now < self.rests_until
+impl ResolverBackoff {
+    fn in_backoff(&self, now: Now) -> bool {
+        self.failures >= FAILURES_BEFORE_BACKOFF && now < self.backoff_until
     }
 
     fn fail(&mut self, now: Now) {
         self.failures = self.failures.saturating_add(1);
-        self.rests_until = now + REST;
+        self.backoff_until = now + UPSTREAM_BACKOFF;
     }
 
     /// A query probes the resolver after its backoff. Others skip it meanwhile.
     fn tried(&mut self, now: Now) {
-        if self.failures >= FAILURES {
-            self.rests_until = now + REST;
+        if self.failures >= FAILURES_BEFORE_BACKOFF {
+            self.backoff_until = now + UPSTREAM_BACKOFF;
         }
     }
 }
 
 /// A query that waits for an upstream resolver.
 #[derive(Debug)]
-pub struct Question<C> {
+pub struct PendingDnsQuery<C> {
     client: C,
     /// The query with the client's id.
     message: Vec<u8>,
@@ -106,39 +106,39 @@ pub struct Question<C> {
     tried: Vec<SocketAddr>,
     id: u16,
     /// The first error from a resolver. The client gets it if there is no better answer.
-    poor: Option<Vec<u8>>,
+    first_error: Option<Vec<u8>>,
 }
 
 /// A message to send, and the deadline for its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct UpstreamAttempt {
     /// The resolver. Answers from other addresses must be ignored.
     pub upstream: SocketAddr,
     pub message: Vec<u8>,
-    /// After this time, call [`Forwarder::failed`].
+    /// After this time, call [`DnsForwarder::failed`].
     pub deadline: Now,
 }
 
-/// What a message that arrived after an [`Attempt`] means.
+/// What a message that arrived after an [`UpstreamAttempt`] means.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum UpstreamOutcome {
     /// The answer, for the client.
     Answer(Vec<u8>),
-    /// The resolver has returned an error: go on with [`Forwarder::next`].
+    /// The resolver has returned an error: go on with [`DnsForwarder::next`].
     Next,
     /// The message does not match this query: keep waiting.
     Noise,
 }
 
-impl<C: Clone + Ord> Forwarder<C> {
-    pub fn new() -> Forwarder<C> {
-        Forwarder { upstreams: Vec::new(), waiting: BTreeMap::new(), in_flight: 0 }
+impl<C: Clone + Ord> DnsForwarder<C> {
+    pub fn new() -> DnsForwarder<C> {
+        DnsForwarder { upstreams: Vec::new(), waiting: BTreeMap::new(), in_flight: 0 }
     }
 
     /// Sets the resolvers in the order of preference. Resolvers that were set before keep their
     /// failures. A scoped address (RFC 4007) keeps its scope.
     pub fn set_upstreams(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) {
-        let mut upstreams: Vec<Upstream<C>> = Vec::new();
+        let mut upstreams: Vec<UpstreamResolver<C>> = Vec::new();
         for address in addresses {
             if upstreams.iter().any(|u| u.address == address) {
                 continue;
@@ -146,7 +146,7 @@ impl<C: Clone + Ord> Forwarder<C> {
             let known = self.upstreams.iter().position(|u| u.address == address);
             upstreams.push(match known {
                 Some(known) => self.upstreams.swap_remove(known),
-                None => Upstream { address, for_all: Record::default(), for_one: BTreeMap::new() },
+                None => UpstreamResolver { address, for_all: ResolverBackoff::default(), for_one: BTreeMap::new() },
             });
         }
         self.upstreams = upstreams;
@@ -163,123 +163,129 @@ impl<C: Clone + Ord> Forwarder<C> {
         self.upstreams.iter().map(|upstream| upstream.for_one.len()).sum()
     }
 
-    /// Begins a query from [`super::Verdict::Forward`]. If the client or all clients have too
+    /// Begins a query from [`super::DnsVerdict::Forward`]. If the client or all clients have too
     /// many, the error is the answer for the client: SERVFAIL.
-    pub fn begin(&mut self, now: Now, client: C, message: Vec<u8>) -> Result<Question<C>, Vec<u8>> {
+    pub fn begin(&mut self, now: Now, client: C, message: Vec<u8>) -> Result<PendingDnsQuery<C>, Vec<u8>> {
         let Some(head) = head_of(&message) else { return Err(Vec::new()) };
         let of_client = self.waiting.get(&client).copied().unwrap_or(0);
-        if self.in_flight >= MOST_IN_FLIGHT || of_client >= MOST_OF_ONE {
+        if self.in_flight >= MAX_PENDING_QUERIES || of_client >= MAX_PENDING_QUERIES_PER_CLIENT {
             return Err(refuse(&message, ResponseCode::ServFail));
         }
         self.in_flight += 1;
         self.waiting.insert(client.clone(), of_client + 1);
-        let (tried, end) = (Vec::new(), now + BUDGET);
-        Ok(Question { client, message, head, end, tried, id: 0, poor: None })
+        let (tried, end) = (Vec::new(), now + UPSTREAM_TOTAL_TIMEOUT);
+        Ok(PendingDnsQuery { client, message, head, end, tried, id: 0, first_error: None })
     }
 
     /// Ends a query, and frees its slot.
-    pub fn end(&mut self, question: &Question<C>) {
+    pub fn end(&mut self, query: &PendingDnsQuery<C>) {
         self.in_flight = self.in_flight.saturating_sub(1);
-        if let Some(count) = self.waiting.get_mut(&question.client) {
+        if let Some(count) = self.waiting.get_mut(&query.client) {
             *count -= 1;
             if *count == 0 {
-                self.waiting.remove(&question.client);
+                self.waiting.remove(&query.client);
             }
         }
     }
 
     /// Chooses the next resolver. `id` must be random, against forged responses (RFC 5452). `None` if no resolver
-    /// or no time is left: then the client gets [`Question::give_up`].
-    pub fn next(&mut self, now: Now, question: &mut Question<C>, id: u16) -> Option<Attempt> {
-        let left = question.end.checked_sub(now).filter(|left| !left.is_zero())?;
-        let asked = |u: &Upstream<C>| question.tried.iter().filter(|a| **a == u.address).count();
-        let rests = |u: &Upstream<C>| u.for_one.get(&question.client).is_some_and(|r| r.rests(now));
-        let fit = self.upstreams.iter_mut().filter(|u| asked(u) < ROUNDS && !rests(u));
+    /// or no time is left: then the client gets [`PendingDnsQuery::give_up`].
+    pub fn next(&mut self, now: Now, query: &mut PendingDnsQuery<C>, id: u16) -> Option<UpstreamAttempt> {
+        let left = query.end.checked_sub(now).filter(|left| !left.is_zero())?;
+        let asked = |u: &UpstreamResolver<C>| query.tried.iter().filter(|a| **a == u.address).count();
+        let rests = |u: &UpstreamResolver<C>| u.for_one.get(&query.client).is_some_and(|r| r.in_backoff(now));
+        let fit = self.upstreams.iter_mut().filter(|u| asked(u) < ATTEMPTS_PER_UPSTREAM && !rests(u));
         // Of the resolvers that were tried least, the first that is not in backoff.
-        let upstream = fit.min_by_key(|u| (asked(u), u.for_all.rests(now)))?;
+        let upstream = fit.min_by_key(|u| (asked(u), u.for_all.in_backoff(now)))?;
         upstream.for_all.tried(now);
-        if let Some(record) = upstream.for_one.get_mut(&question.client) {
+        if let Some(record) = upstream.for_one.get_mut(&query.client) {
             record.tried(now);
         }
-        question.tried.push(upstream.address);
-        question.id = id;
-        let mut message = question.message.clone();
+        query.tried.push(upstream.address);
+        query.id = id;
+        let mut message = query.message.clone();
         message[..2].copy_from_slice(&id.to_be_bytes());
-        Some(Attempt { upstream: upstream.address, message, deadline: now + PATIENCE.min(left) })
+        Some(UpstreamAttempt {
+            upstream: upstream.address,
+            message,
+            deadline: now + UPSTREAM_ATTEMPT_TIMEOUT.min(left),
+        })
     }
 
     /// Checks a message from the resolver that was asked last.
-    pub fn heard(&mut self, question: &mut Question<C>, mut answer: Vec<u8>) -> Heard {
-        let asked = &question.message[..question.head];
-        let of_it = answer.len() >= HEADER
-            && answer[..2] == question.id.to_be_bytes()
-            && answer[2] & (RESPONSE | OPCODE) == RESPONSE;
+    pub fn heard(&mut self, query: &mut PendingDnsQuery<C>, mut answer: Vec<u8>) -> UpstreamOutcome {
+        let asked = &query.message[..query.head];
+        let of_it = answer.len() >= DNS_HEADER_LEN
+            && answer[..2] == query.id.to_be_bytes()
+            && answer[2] & (DNS_QR_BIT | DNS_OPCODE_MASK) == DNS_QR_BIT;
         if !of_it {
-            return Heard::Noise;
+            return UpstreamOutcome::Noise;
         }
-        let code = answer[3] & CODE;
+        let code = answer[3] & DNS_RCODE_MASK;
         let same = answer[4..6] == [0, 1]
-            && answer.get(HEADER..question.head).is_some_and(|theirs| theirs.eq_ignore_ascii_case(&asked[HEADER..]));
+            && answer
+                .get(DNS_HEADER_LEN..query.head)
+                .is_some_and(|theirs| theirs.eq_ignore_ascii_case(&asked[DNS_HEADER_LEN..]));
         // A resolver that cannot parse the query may send an error without a question section.
         let error_alone = answer[4..6] == [0, 0] && code != 0;
         if !same && !error_alone {
-            return Heard::Noise;
+            return UpstreamOutcome::Noise;
         }
-        self.answered(question);
+        self.answered(query);
         if same {
             // Restore the client's case in the name, which some clients check (0x20 encoding).
-            answer[HEADER..question.head].copy_from_slice(&asked[HEADER..]);
+            answer[DNS_HEADER_LEN..query.head].copy_from_slice(&asked[DNS_HEADER_LEN..]);
             answer[..2].copy_from_slice(&asked[..2]);
-            if code != SERVFAIL && code != REFUSED {
-                return Heard::Answer(answer);
+            if code != RCODE_SERVFAIL && code != RCODE_REFUSED {
+                return UpstreamOutcome::Answer(answer);
             }
-            question.poor.get_or_insert(answer);
+            query.first_error.get_or_insert(answer);
         }
         // Listing the resolver again uses up its attempts.
-        question.tried.extend(question.tried.last().copied());
-        Heard::Next
+        query.tried.extend(query.tried.last().copied());
+        UpstreamOutcome::Next
     }
 
-    fn answered(&mut self, question: &Question<C>) {
-        if let Some(upstream) = self.asked_last(question) {
-            upstream.for_all = Record::default();
+    fn answered(&mut self, query: &PendingDnsQuery<C>) {
+        if let Some(upstream) = self.asked_last(query) {
+            upstream.for_all = ResolverBackoff::default();
             upstream.for_one.clear();
         }
     }
 
     /// Records that the last resolver was unreachable, or timed out.
-    pub fn failed(&mut self, now: Now, question: &Question<C>) {
-        if let Some(upstream) = self.asked_last(question) {
+    pub fn failed(&mut self, now: Now, query: &PendingDnsQuery<C>) {
+        if let Some(upstream) = self.asked_last(query) {
             upstream.for_all.fail(now);
-            if upstream.for_one.len() >= MOST_REMEMBERED {
-                upstream.for_one.retain(|_, record| now < record.rests_until);
+            if upstream.for_one.len() >= MAX_CLIENT_BACKOFFS {
+                upstream.for_one.retain(|_, record| now < record.backoff_until);
             }
-            upstream.for_one.entry(question.client.clone()).or_default().fail(now);
+            upstream.for_one.entry(query.client.clone()).or_default().fail(now);
         }
     }
 
-    fn asked_last(&mut self, question: &Question<C>) -> Option<&mut Upstream<C>> {
-        let last = question.tried.last()?;
+    fn asked_last(&mut self, query: &PendingDnsQuery<C>) -> Option<&mut UpstreamResolver<C>> {
+        let last = query.tried.last()?;
         self.upstreams.iter_mut().find(|upstream| upstream.address == *last)
     }
 }
 
-impl<C: Clone + Ord> Default for Forwarder<C> {
-    fn default() -> Forwarder<C> {
-        Forwarder::new()
+impl<C: Clone + Ord> Default for DnsForwarder<C> {
+    fn default() -> DnsForwarder<C> {
+        DnsForwarder::new()
     }
 }
 
-impl<C> Question<C> {
+impl<C> PendingDnsQuery<C> {
     /// Truncates an answer to the size that the client accepts.
-    pub fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
-        Request::read(&self.message).map(|r| r.fit(transport, answer)).unwrap_or_default()
+    pub fn fit(&self, transport: DnsTransport, answer: Vec<u8>) -> Vec<u8> {
+        DnsRequest::read(&self.message).map(|r| r.truncate_to_limit(transport, answer)).unwrap_or_default()
     }
 
     /// Whether the name has no dot.
     pub fn is_single_label(&self) -> bool {
-        let label = usize::from(self.message[HEADER]);
-        label > 0 && self.message.get(HEADER + 1 + label) == Some(&0)
+        let label = usize::from(self.message[DNS_HEADER_LEN]);
+        label > 0 && self.message.get(DNS_HEADER_LEN + 1 + label) == Some(&0)
     }
 
     /// The answer for the client if no resolver is left: the first error from a resolver, or SERVFAIL. A
@@ -294,22 +300,22 @@ impl<C> Question<C> {
             return refuse(&self.message, ResponseCode::NXDomain);
         }
         let kind = &self.message[self.head - 4..self.head - 2];
-        let is_refused = self.poor.as_ref().is_some_and(|answer| answer[3] & CODE == REFUSED);
+        let is_refused = self.first_error.as_ref().is_some_and(|answer| answer[3] & DNS_RCODE_MASK == RCODE_REFUSED);
         if is_refused && kind == u16::from(RecordType::AAAA).to_be_bytes() {
             return refuse(&self.message, ResponseCode::NoError);
         }
-        self.poor.take().unwrap_or_else(|| refuse(&self.message, ResponseCode::ServFail))
+        self.first_error.take().unwrap_or_else(|| refuse(&self.message, ResponseCode::ServFail))
     }
 }
 
 /// The socket address of a resolver.
 pub fn at(ip: IpAddr) -> SocketAddr {
-    SocketAddr::new(ip, PORT)
+    SocketAddr::new(ip, UPSTREAM_DNS_PORT)
 }
 
 /// Length of the header and the question section, whose name is not compressed.
 fn head_of(message: &[u8]) -> Option<usize> {
-    let mut at = HEADER;
+    let mut at = DNS_HEADER_LEN;
     loop {
         match *message.get(at)? {
             0 => break,
@@ -323,5 +329,5 @@ fn head_of(message: &[u8]) -> Option<usize> {
 
 /// A response with only this RCODE. Empty if the message is not a query.
 fn refuse(message: &[u8], code: ResponseCode) -> Vec<u8> {
-    Request::read(message).map(|r| r.refuse(code)).unwrap_or_default()
+    DnsRequest::read(message).map(|r| r.refuse(code)).unwrap_or_default()
 }

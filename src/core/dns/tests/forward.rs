@@ -11,8 +11,8 @@ use super::*;
 
 const ID: u16 = 0x7777;
 
-fn forwarder(count: u8) -> Forwarder<u32> {
-    let mut forwarder = Forwarder::new();
+fn forwarder(count: u8) -> DnsForwarder<u32> {
+    let mut forwarder = DnsForwarder::new();
     forwarder.set_upstreams((1..=count).map(|n| at(IpAddr::from([192, 0, 2, n]))));
     forwarder
 }
@@ -26,8 +26,8 @@ fn ms(n: u64) -> Duration {
 }
 
 /// The last byte of the next resolver's address.
-fn asked(f: &mut Forwarder<u32>, now: Duration, question: &mut Question<u32>) -> Option<u8> {
-    f.next(now, question, ID).map(|attempt| match attempt.upstream.ip() {
+fn asked(f: &mut DnsForwarder<u32>, now: Duration, query: &mut PendingDnsQuery<u32>) -> Option<u8> {
+    f.next(now, query, ID).map(|attempt| match attempt.upstream.ip() {
         IpAddr::V4(ip) => ip.octets()[3],
         IpAddr::V6(_) => 0,
     })
@@ -44,19 +44,19 @@ fn reply(edit: impl FnOnce(&mut Message)) -> Vec<u8> {
 #[test]
 fn an_answer_comes_back_under_the_clients_id_and_letters() {
     let mut f = forwarder(1);
-    let mut question = f.begin(ms(0), 1, message()).unwrap();
-    let attempt = f.next(ms(0), &mut question, ID).unwrap();
+    let mut query = f.begin(ms(0), 1, message()).unwrap();
+    let attempt = f.next(ms(0), &mut query, ID).unwrap();
     assert_eq!(attempt.message[..2], ID.to_be_bytes());
     assert_eq!(attempt.message[2..], message()[2..]);
-    assert_eq!(attempt.deadline, PATIENCE);
+    assert_eq!(attempt.deadline, UPSTREAM_ATTEMPT_TIMEOUT);
     let lower = reply(|r| {
         let name = r.queries[0].name.to_lowercase();
         r.queries[0].set_name(name);
     });
-    let Heard::Answer(answer) = f.heard(&mut question, lower) else { panic!() };
+    let UpstreamOutcome::Answer(answer) = f.heard(&mut query, lower) else { panic!() };
     assert_eq!(answer[..2], message()[..2]);
     assert_eq!(answer[12..], message()[12..]);
-    f.end(&question);
+    f.end(&query);
     assert_eq!(f.in_flight(), 0);
 }
 
@@ -79,30 +79,30 @@ fn long_answer(aliases: u8, addresses: u8) -> Vec<u8> {
 
 #[test]
 fn an_answer_that_is_too_long_for_the_client_is_compressed_or_cut() {
-    let question = forwarder(1).begin(ms(0), 1, message()).unwrap();
+    let query = forwarder(1).begin(ms(0), 1, message()).unwrap();
     let fitted = |transport, answer: Vec<u8>| {
         assert!(answer.len() > 512);
-        let bytes = question.fit(transport, answer);
+        let bytes = query.fit(transport, answer);
         assert!(bytes.len() <= 512);
         let Message { answers, metadata, .. } = Message::from_vec(&bytes).unwrap();
         (answers.len(), metadata.truncation, metadata.response_code)
     };
-    let datagram = Transport::Datagram(4096);
+    let datagram = DnsTransport::Datagram(4096);
     assert_eq!(fitted(datagram, long_answer(9, 1)), (10, false, ResponseCode::NoError));
     assert!(matches!(fitted(datagram, long_answer(0, 50)), (24..=27, true, _)));
-    let gateway = Transport::DatagramOnly(1400);
+    let gateway = DnsTransport::DatagramOnly(1400);
     assert!(matches!(fitted(gateway, long_answer(0, 50)), (24..=27, false, _)));
     let broken = long_answer(0, 50)[..1000].to_vec();
     assert_eq!(fitted(datagram, broken), (0, false, ResponseCode::ServFail));
-    assert_eq!(question.fit(datagram, long_answer(1, 1)), long_answer(1, 1));
-    assert_eq!(question.fit(Transport::Tcp, long_answer(0, 50)), long_answer(0, 50));
+    assert_eq!(query.fit(datagram, long_answer(1, 1)), long_answer(1, 1));
+    assert_eq!(query.fit(DnsTransport::Tcp, long_answer(0, 50)), long_answer(0, 50));
 }
 
 #[test]
 fn only_answers_to_the_question_count() {
     let mut f = forwarder(1);
-    let mut question = f.begin(ms(0), 1, message()).unwrap();
-    f.next(ms(0), &mut question, ID).unwrap();
+    let mut query = f.begin(ms(0), 1, message()).unwrap();
+    f.next(ms(0), &mut query, ID).unwrap();
     let other = |name: &str| Name::from_ascii(name).unwrap();
     for noise in [
         reply(|r| r.metadata.id = ID + 1),
@@ -116,41 +116,41 @@ fn only_answers_to_the_question_count() {
         vec![0; 3],
         Vec::new(),
     ] {
-        assert_eq!(f.heard(&mut question, noise.clone()), Heard::Noise, "{noise:?}");
+        assert_eq!(f.heard(&mut query, noise.clone()), UpstreamOutcome::Noise, "{noise:?}");
     }
-    assert!(matches!(f.heard(&mut question, reply(|_| {})), Heard::Answer(_)));
+    assert!(matches!(f.heard(&mut query, reply(|_| {})), UpstreamOutcome::Answer(_)));
 }
 
 #[test]
 fn the_next_one_is_asked_where_one_fails() {
     let mut f = forwarder(3);
-    let mut question = f.begin(ms(0), 1, message()).unwrap();
-    assert_eq!(asked(&mut f, ms(0), &mut question), Some(1));
-    f.failed(ms(1500), &question);
-    assert_eq!(asked(&mut f, ms(1500), &mut question), Some(2));
+    let mut query = f.begin(ms(0), 1, message()).unwrap();
+    assert_eq!(asked(&mut f, ms(0), &mut query), Some(1));
+    f.failed(ms(1500), &query);
+    assert_eq!(asked(&mut f, ms(1500), &mut query), Some(2));
     let cannot = reply(|r| r.metadata.response_code = ResponseCode::ServFail);
-    assert_eq!(f.heard(&mut question, cannot.clone()), Heard::Next);
-    assert_eq!(asked(&mut f, ms(1600), &mut question), Some(3));
-    f.failed(ms(3100), &question);
+    assert_eq!(f.heard(&mut query, cannot.clone()), UpstreamOutcome::Next);
+    assert_eq!(asked(&mut f, ms(1600), &mut query), Some(3));
+    f.failed(ms(3100), &query);
     // A resolver that has refused is not asked again, and a silent one is.
-    assert_eq!(f.next(ms(3100), &mut question, ID).unwrap().deadline, BUDGET, "no longer than that");
-    assert_eq!(asked(&mut f, ms(3200), &mut question), Some(3));
-    assert_eq!(asked(&mut f, ms(3300), &mut question), None);
-    let answer = question.give_up();
+    assert_eq!(f.next(ms(3100), &mut query, ID).unwrap().deadline, UPSTREAM_TOTAL_TIMEOUT, "no longer than that");
+    assert_eq!(asked(&mut f, ms(3200), &mut query), Some(3));
+    assert_eq!(asked(&mut f, ms(3300), &mut query), None);
+    let answer = query.give_up();
     assert_eq!((&answer[..2], &answer[2..]), (&message()[..2], &cannot[2..]), "the poor answer");
 }
 
 #[test]
 fn a_complaint_without_the_question_is_heard() {
     let mut f = forwarder(2);
-    let mut question = f.begin(ms(0), 1, message()).unwrap();
-    assert_eq!(asked(&mut f, ms(0), &mut question), Some(1));
+    let mut query = f.begin(ms(0), 1, message()).unwrap();
+    assert_eq!(asked(&mut f, ms(0), &mut query), Some(1));
     let complaint = reply(|r| {
         r.queries.clear();
         r.metadata.response_code = ResponseCode::FormErr;
     });
-    assert_eq!(f.heard(&mut question, complaint), Heard::Next);
-    assert_eq!(asked(&mut f, ms(0), &mut question), Some(2));
+    assert_eq!(f.heard(&mut query, complaint), UpstreamOutcome::Next);
+    assert_eq!(asked(&mut f, ms(0), &mut query), Some(2));
 }
 
 #[test]
@@ -166,16 +166,16 @@ fn a_name_without_a_dot_that_no_resolver_finds_does_not_exist() {
 }
 
 /// Runs a question that no resolver answers.
-fn fail(f: &mut Forwarder<u32>, now: Duration) -> usize {
-    let mut question = f.begin(now, 1, message()).unwrap();
+fn fail(f: &mut DnsForwarder<u32>, now: Duration) -> usize {
+    let mut query = f.begin(now, 1, message()).unwrap();
     let mut attempts = 0;
-    while f.next(now, &mut question, ID).is_some() {
-        f.failed(now, &question);
+    while f.next(now, &mut query, ID).is_some() {
+        f.failed(now, &query);
         attempts += 1;
     }
-    let answer = Message::from_vec(&question.give_up()).unwrap();
+    let answer = Message::from_vec(&query.give_up()).unwrap();
     assert_eq!(answer.response_code, ResponseCode::ServFail);
-    f.end(&question);
+    f.end(&query);
     attempts
 }
 
@@ -187,12 +187,12 @@ fn where_nobody_can_be_reached_it_is_said_at_once() {
     assert_eq!(fail(&mut f, ms(20)), 0, "nobody is tried");
     let mut stranger = f.begin(ms(20), 2, message()).unwrap();
     assert_eq!(asked(&mut f, ms(20), &mut stranger), Some(1), "for who has not failed");
-    let later = ms(20) + REST;
+    let later = ms(20) + UPSTREAM_BACKOFF;
     let mut probe = f.begin(later, 1, message()).unwrap();
     assert_eq!(asked(&mut f, later, &mut probe), Some(1), "one question tries again");
     let mut other = f.begin(later, 1, message()).unwrap();
     assert_eq!(asked(&mut f, later, &mut other), Some(2), "another not the same");
-    assert!(matches!(f.heard(&mut probe, reply(|_| {})), Heard::Answer(_)));
+    assert!(matches!(f.heard(&mut probe, reply(|_| {})), UpstreamOutcome::Answer(_)));
     let mut third = f.begin(later, 1, message()).unwrap();
     assert_eq!(asked(&mut f, later, &mut third), Some(1), "it is back");
 }
@@ -200,13 +200,13 @@ fn where_nobody_can_be_reached_it_is_said_at_once() {
 #[test]
 fn failures_of_past_clients_are_forgotten() {
     let mut f = forwarder(1);
-    for client in 0..3 * MOST_REMEMBERED as u32 {
+    for client in 0..3 * MAX_CLIENT_BACKOFFS as u32 {
         let now = ms(10) * client;
-        let mut question = f.begin(now, client, message()).unwrap();
-        assert_eq!(asked(&mut f, now, &mut question), Some(1));
-        f.failed(now, &question);
-        f.end(&question);
-        assert!(f.remembered() <= MOST_REMEMBERED, "{}", f.remembered());
+        let mut query = f.begin(now, client, message()).unwrap();
+        assert_eq!(asked(&mut f, now, &mut query), Some(1));
+        f.failed(now, &query);
+        f.end(&query);
+        assert!(f.remembered() <= MAX_CLIENT_BACKOFFS, "{}", f.remembered());
     }
 }
 
@@ -214,15 +214,15 @@ fn failures_of_past_clients_are_forgotten() {
 fn a_dead_first_one_is_passed_over() {
     let mut f = forwarder(2);
     for _ in 0..3 {
-        let mut question = f.begin(ms(0), 1, message()).unwrap();
-        assert_eq!(asked(&mut f, ms(0), &mut question), Some(1));
-        f.failed(ms(1500), &question);
-        assert_eq!(asked(&mut f, ms(1500), &mut question), Some(2));
-        assert!(matches!(f.heard(&mut question, reply(|_| {})), Heard::Answer(_)));
-        f.end(&question);
+        let mut query = f.begin(ms(0), 1, message()).unwrap();
+        assert_eq!(asked(&mut f, ms(0), &mut query), Some(1));
+        f.failed(ms(1500), &query);
+        assert_eq!(asked(&mut f, ms(1500), &mut query), Some(2));
+        assert!(matches!(f.heard(&mut query, reply(|_| {})), UpstreamOutcome::Answer(_)));
+        f.end(&query);
     }
-    let mut question = f.begin(ms(1600), 1, message()).unwrap();
-    assert_eq!(asked(&mut f, ms(1600), &mut question), Some(2));
+    let mut query = f.begin(ms(1600), 1, message()).unwrap();
+    assert_eq!(asked(&mut f, ms(1600), &mut query), Some(2));
     let mut stranger = f.begin(ms(1600), 2, message()).unwrap();
     assert_eq!(asked(&mut f, ms(1600), &mut stranger), Some(2), "others learn of it");
 }
@@ -233,8 +233,8 @@ fn new_resolvers_keep_what_is_known_of_the_old() {
     fail(&mut f, ms(0));
     fail(&mut f, ms(0));
     f.set_upstreams([1, 1, 2].map(|n| at(IpAddr::from([192, 0, 2, n]))));
-    let mut question = f.begin(ms(1), 1, message()).unwrap();
-    assert_eq!(asked(&mut f, ms(1), &mut question), Some(2), "the first one rests");
+    let mut query = f.begin(ms(1), 1, message()).unwrap();
+    assert_eq!(asked(&mut f, ms(1), &mut query), Some(2), "the first one rests");
     f.set_upstreams([]);
     assert_eq!(fail(&mut f, ms(2)), 0);
 }
@@ -242,16 +242,16 @@ fn new_resolvers_keep_what_is_known_of_the_old() {
 #[test]
 fn quotas_hold() {
     let mut f = forwarder(1);
-    let begin = |f: &mut Forwarder<u32>, client| f.begin(ms(0), client, message());
-    let mut open: Vec<_> = (0..MOST_OF_ONE).map(|_| begin(&mut f, 0).unwrap()).collect();
+    let begin = |f: &mut DnsForwarder<u32>, client| f.begin(ms(0), client, message());
+    let mut open: Vec<_> = (0..MAX_PENDING_QUERIES_PER_CLIENT).map(|_| begin(&mut f, 0).unwrap()).collect();
     let refused = Message::from_vec(&begin(&mut f, 0).unwrap_err()).unwrap();
     assert_eq!((refused.id, refused.response_code), (0x1234, ResponseCode::ServFail));
     for client in 100.. {
-        let Ok(question) = begin(&mut f, client / 100) else { break };
-        open.push(question);
+        let Ok(query) = begin(&mut f, client / 100) else { break };
+        open.push(query);
     }
-    assert_eq!((open.len(), f.in_flight()), (MOST_IN_FLIGHT, MOST_IN_FLIGHT));
-    open.iter().for_each(|question| f.end(question));
+    assert_eq!((open.len(), f.in_flight()), (MAX_PENDING_QUERIES, MAX_PENDING_QUERIES));
+    open.iter().for_each(|query| f.end(query));
     assert_eq!(f.in_flight(), 0);
     assert!(begin(&mut f, 0).is_ok());
 }
@@ -261,12 +261,12 @@ proptest! {
     #[test]
     fn any_answer(bytes in proptest::collection::vec(0u8..=255, 0..200), at in 0usize..33, value: u8) {
         let mut f = forwarder(1);
-        let mut question = f.begin(ms(0), 1, message()).unwrap();
-        f.next(ms(0), &mut question, ID).unwrap();
-        let _ = f.heard(&mut question, bytes);
+        let mut query = f.begin(ms(0), 1, message()).unwrap();
+        f.next(ms(0), &mut query, ID).unwrap();
+        let _ = f.heard(&mut query, bytes);
         let mut near = reply(|_| {});
         near[at] = value;
-        if let Heard::Answer(answer) = f.heard(&mut question, near) {
+        if let UpstreamOutcome::Answer(answer) = f.heard(&mut query, near) {
             prop_assert_eq!(&answer[..2], &message()[..2]);
         }
     }
@@ -281,14 +281,14 @@ fn only_a_refusal_of_aaaa_becomes_an_empty_answer() {
     ] {
         let mut f = forwarder(1);
         let message = question("Www.Example.com.", kind).to_vec().unwrap();
-        let mut question = f.begin(ms(0), 1, message).unwrap();
-        assert_eq!(asked(&mut f, ms(0), &mut question), Some(1));
+        let mut query = f.begin(ms(0), 1, message).unwrap();
+        assert_eq!(asked(&mut f, ms(0), &mut query), Some(1));
         let error = reply(|r| {
             r.queries[0].query_type = kind;
             r.metadata.response_code = upstream;
         });
-        assert!(matches!(f.heard(&mut question, error), Heard::Next));
-        let answer = Message::from_vec(&question.give_up()).unwrap();
+        assert!(matches!(f.heard(&mut query, error), UpstreamOutcome::Next));
+        let answer = Message::from_vec(&query.give_up()).unwrap();
         assert_eq!((answer.response_code, answer.answers.len()), (expected, 0));
     }
 }

@@ -11,7 +11,7 @@ use crate::wire::protocol::Protocol;
 
 /// An endpoint with its names and addresses.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
+pub struct ZoneEndpoint<'a> {
     /// The endpoint's own name, for reverse lookups of its addresses.
     pub name: &'a str,
     /// Other names of the endpoint.
@@ -23,7 +23,7 @@ pub struct Entry<'a> {
 /// A service. A service's names have either its virtual IPs or the addresses of its tasks. Names
 /// with `tasks.` before them always have the tasks' addresses.
 #[derive(Clone, Debug)]
-pub struct Service<'a> {
+pub struct ZoneService<'a> {
     /// The service's own name, for reverse lookups of its virtual IPs. No endpoint or other
     /// service can have this name.
     pub name: &'a str,
@@ -32,13 +32,13 @@ pub struct Service<'a> {
     /// The service's virtual IPs. `None` if its names have the tasks' addresses.
     pub vips: Option<Vec<IpAddr>>,
     /// The endpoints that take new flows.
-    pub tasks: Vec<Task<'a>>,
+    pub tasks: Vec<ZoneTask<'a>>,
     pub ports: Vec<(u16, Protocol)>,
 }
 
 /// An endpoint behind a service.
 #[derive(Clone, Copy, Debug)]
-pub struct Task<'a> {
+pub struct ZoneTask<'a> {
     /// The endpoint's own name.
     pub name: &'a str,
     /// The endpoint's addresses, of both families.
@@ -49,56 +49,56 @@ pub struct Task<'a> {
 
 /// All names of one network. Immutable.
 #[derive(Debug)]
-pub struct Zone {
+pub struct DnsZone {
     name: String,
     internal: bool,
     /// By name in lower case. Several entries may share a name.
-    names: BTreeMap<String, Named>,
+    names: BTreeMap<String, NameRecords>,
     /// `name.network` by address.
     pointers: BTreeMap<IpAddr, String>,
 }
 
 /// The names that each network of the cluster has or had, paired with the network's name. All are in lower case.
-pub type Known = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
+pub type KnownNames = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
 
 /// The addresses and ports of a name.
 #[derive(Debug, Default)]
-pub(super) struct Named {
+pub(super) struct NameRecords {
     /// Addresses of both families.
     pub(super) addresses: Vec<IpAddr>,
     /// Ports and targets of services with this name.
-    pub(super) offers: Vec<Arc<Offer>>,
+    pub(super) offers: Vec<Arc<SrvSet>>,
     /// Whether nothing else may have this name.
     exclusive: bool,
 }
 
 /// The SRV data of a service: its ports, and their targets.
 #[derive(Debug)]
-pub(super) struct Offer {
+pub(super) struct SrvSet {
     pub(super) ports: Vec<(u16, Protocol)>,
-    pub(super) targets: Vec<Target>,
+    pub(super) targets: Vec<SrvTarget>,
 }
 
 /// The target of an SRV record.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct SrvTarget {
     /// `name.network`.
     pub(super) name: String,
     pub(super) weight: u16,
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl Zone {
+impl DnsZone {
     /// Collects the names of the network called `network`. If the network is `internal`, its endpoints' queries are
     /// not forwarded. If two services have one name, the first one gets it.
     pub fn new<'a>(
         network: &str,
         internal: bool,
-        entries: impl IntoIterator<Item = Entry<'a>>,
-        services: impl IntoIterator<Item = Service<'a>>,
-    ) -> Zone {
+        entries: impl IntoIterator<Item = ZoneEndpoint<'a>>,
+        services: impl IntoIterator<Item = ZoneService<'a>>,
+    ) -> DnsZone {
         let name = network.to_ascii_lowercase();
-        let mut zone = Zone { name, internal, names: BTreeMap::new(), pointers: BTreeMap::new() };
+        let mut zone = DnsZone { name, internal, names: BTreeMap::new(), pointers: BTreeMap::new() };
         let with_offers = |service| (offers(network, &service), service);
         let services: Vec<_> = services.into_iter().map(with_offers).collect();
         for (offers, service) in &services {
@@ -128,7 +128,7 @@ impl Zone {
     }
 
     /// Adds a service under a name, and its tasks under `tasks.` and the name.
-    fn add_service(&mut self, name: &str, offers: &[Arc<Offer>; 2], exclusive: bool) {
+    fn add_service(&mut self, name: &str, offers: &[Arc<SrvSet>; 2], exclusive: bool) {
         let name = name.to_ascii_lowercase();
         for (name, offer) in [name.clone(), format!("tasks.{name}")].into_iter().zip(offers) {
             let named = self.names.entry(name).or_default();
@@ -149,62 +149,62 @@ fn inside<'a>(name: &'a str, network: &str) -> Option<&'a str> {
 
 /// The names that a sandbox may see. Contains the zones of all its networks.
 #[derive(Clone, Debug, Default)]
-pub struct View {
-    zones: Vec<Arc<Zone>>,
+pub struct DnsView {
+    zones: Vec<Arc<DnsZone>>,
     subnets: Arc<[IpNet]>,
-    known: Known,
-    place: Place,
+    known: KnownNames,
+    place: DnsClientKind,
     /// The search domain that is tried first for names without a dot.
     domain: Option<String>,
 }
 
 /// Where the query comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
+enum DnsClientKind {
     /// In a container, which has no other resolver.
     #[default]
     Container,
     /// In a container whose engine has a resolver, too.
     Engine,
     /// A VM that asks its gateway. It may have more resolvers, on its other networks.
-    Machine,
+    Vm,
     /// A process of this host.
     Host,
 }
 
-impl View {
+impl DnsView {
     /// Makes a view of these networks' names. `subnets` are the subnets of all networks of the
     /// cluster. Queries about their addresses are never forwarded.
-    pub fn new(mut zones: Vec<Arc<Zone>>, subnets: Arc<[IpNet]>) -> View {
+    pub fn new(mut zones: Vec<Arc<DnsZone>>, subnets: Arc<[IpNet]>) -> DnsView {
         zones.sort_by(|a, b| a.name.cmp(&b.name));
-        View { zones, subnets, known: Known::default(), place: Place::Container, domain: None }
+        DnsView { zones, subnets, known: KnownNames::default(), place: DnsClientKind::Container, domain: None }
     }
 
     /// Adds the names that are never forwarded upstream, where somebody else may own them.
-    pub fn knowing(self, known: Known) -> View {
-        View { known, ..self }
+    pub fn knowing(self, known: KnownNames) -> DnsView {
+        DnsView { known, ..self }
     }
 
     /// The view of a container that finds `name.domain` as `name`.
-    pub fn in_domain(self, domain: Option<&str>) -> View {
-        View { domain: domain.map(str::to_ascii_lowercase), ..self }
+    pub fn in_domain(self, domain: Option<&str>) -> DnsView {
+        DnsView { domain: domain.map(str::to_ascii_lowercase), ..self }
     }
 
     /// The view of a container whose engine has a resolver. After REFUSED, the caller asks that one.
-    pub fn of_engine(self) -> View {
-        View { place: Place::Engine, ..self }
+    pub fn of_engine(self) -> DnsView {
+        DnsView { place: DnsClientKind::Engine, ..self }
     }
 
     /// The view of a VM, which asks its network's gateway.
-    pub fn of_machine(self) -> View {
-        View { place: Place::Machine, ..self }
+    pub fn of_machine(self) -> DnsView {
+        DnsView { place: DnsClientKind::Vm, ..self }
     }
 
     /// Changes the view for a process of this host. It asks the gateway of network `own`.
     /// If several networks have a name, `own` comes first.
-    pub fn of_host(mut self, own: &Arc<Zone>) -> View {
+    pub fn of_host(mut self, own: &Arc<DnsZone>) -> DnsView {
         self.zones.sort_by_key(|zone| !Arc::ptr_eq(zone, own));
-        self.place = Place::Host;
+        self.place = DnsClientKind::Host;
         self
     }
 
@@ -214,9 +214,9 @@ impl View {
         let internal = self.zones.iter().all(|zone| zone.internal);
         match self.place {
             // After REFUSED, musl would wait five seconds for another resolver.
-            Place::Container if internal => Some(ResponseCode::NXDomain),
-            Place::Machine if internal => Some(ResponseCode::Refused),
-            Place::Engine | Place::Host => Some(ResponseCode::Refused),
+            DnsClientKind::Container if internal => Some(ResponseCode::NXDomain),
+            DnsClientKind::Vm if internal => Some(ResponseCode::Refused),
+            DnsClientKind::Engine | DnsClientKind::Host => Some(ResponseCode::Refused),
             _ => None,
         }
     }
@@ -224,7 +224,7 @@ impl View {
     /// Finds `name` or `name.network`. If several networks have the name, only the first one's
     /// addresses are returned, in the order of the networks' names. The same name on two networks
     /// may belong to different things.
-    pub(super) fn find(&self, name: &str) -> Option<&Named> {
+    pub(super) fn find(&self, name: &str) -> Option<&NameRecords> {
         let first = |name: &str| self.zones.iter().find_map(|zone| zone.names.get(name));
         let plain = first(name);
         if plain.is_none_or(|named| !named.exclusive)
@@ -242,7 +242,7 @@ impl View {
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         // An alias such as `www.example.com` shadows an external name, which other clients still need. An engine
         // may have a name on another of the container's networks.
-        let alone = !name.contains('.') && self.place != Place::Engine;
+        let alone = !name.contains('.') && self.place != DnsClientKind::Engine;
         self.known.iter().any(|(network, names)| {
             let inside = inside(name, network).is_some_and(|name| names.contains(name));
             inside || alone && names.contains(name)
@@ -255,7 +255,7 @@ impl View {
     }
 
     /// Whether reverse queries about these addresses are never forwarded.
-    pub(super) fn keeps(&self, net: &IpNet) -> bool {
+    pub(super) fn owns_reverse_zone(&self, net: &IpNet) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(net))
     }
 }
@@ -266,11 +266,11 @@ fn lowered<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
 }
 
 /// The targets of a service's names, without and with `tasks.` before them.
-fn offers(network: &str, service: &Service<'_>) -> [Arc<Offer>; 2] {
+fn offers(network: &str, service: &ZoneService<'_>) -> [Arc<SrvSet>; 2] {
     let ports = || service.ports.clone();
-    let target = |name: &str, weight, addresses| Target { name: format!("{name}.{network}"), weight, addresses };
+    let target = |name: &str, weight, addresses| SrvTarget { name: format!("{name}.{network}"), weight, addresses };
     let tasks = service.tasks.iter().map(|t| target(t.name, t.weight, t.addresses.to_vec()));
-    let tasks = Arc::new(Offer { ports: ports(), targets: tasks.collect() });
+    let tasks = Arc::new(SrvSet { ports: ports(), targets: tasks.collect() });
     let Some(vips) = &service.vips else { return [tasks.clone(), tasks] };
     // A virtual IP without a backend of its family is left out. Clients would only wait for an
     // answer.
@@ -280,5 +280,5 @@ fn offers(network: &str, service: &Service<'_>) -> [Arc<Offer>; 2] {
     };
     let vips: Vec<IpAddr> = vips.iter().filter(served).copied().collect();
     let targets = if vips.is_empty() { Vec::new() } else { vec![target(service.name, 0, vips)] };
-    [Arc::new(Offer { ports: ports(), targets }), tasks]
+    [Arc::new(SrvSet { ports: ports(), targets }), tasks]
 }

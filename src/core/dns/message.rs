@@ -5,18 +5,18 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 /// The longest query that is read, in bytes. Real queries are below 512.
-pub const LARGEST_QUESTION: usize = 4096;
+pub const MAX_DNS_QUERY_LEN: usize = 4096;
 
 /// The longest answer over UDP inside a container, where no path MTU limits it.
-pub const LARGEST_DATAGRAM: u16 = 4096;
+pub const MAX_DNS_UDP_LEN: u16 = 4096;
 
 /// The TTL of answers about the cluster, in seconds. With Docker's 600, clients would use addresses of containers
 /// that are long gone. Five seconds are still enough to absorb repeated queries.
-pub const TTL: u32 = 5;
+pub const DNS_TTL: u32 = 5;
 
 /// The transport of a query and its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
+pub enum DnsTransport {
     /// UDP. The answer has at most this many bytes. A longer answer is truncated (TC), and the
     /// client asks again over TCP.
     Datagram(u16),
@@ -28,22 +28,22 @@ pub enum Transport {
 
 /// The most additional records in a query: an OPT record, and perhaps a signature. More could cost much CPU time,
 /// since each record's name may be a long chain of compression pointers.
-const MOST_EXTRAS: u16 = 2;
+const MAX_ADDITIONAL_RECORDS: u16 = 2;
 /// Every client accepts answers of this length over UDP (RFC 1035).
-const SMALLEST_LIMIT: u16 = 512;
+const MIN_DNS_UDP_LEN: u16 = 512;
 /// The longest answer that upstream resolvers may send over UDP, so that it is not fragmented (RFC
 /// 9715).
-const UPSTREAM_LIMIT: u16 = 1232;
+const UPSTREAM_EDNS_PAYLOAD: u16 = 1232;
 /// Bytes of a header, an OPT record without options, and QTYPE and QCLASS.
-const FIXED: usize = 12 + 11 + 4;
+const DNS_FIXED_OVERHEAD: usize = 12 + 11 + 4;
 /// Bytes of a record besides name and data: type, class, TTL and length.
-const RECORD: usize = 10;
+const DNS_RECORD_OVERHEAD: usize = 10;
 /// For this many records, the name is a two-byte compression pointer. hickory-proto writes names in full after the
 /// 120th.
-const POINTERS: usize = 100;
+const MAX_COMPRESSED_NAMES: usize = 100;
 
 /// A client's message, as far as it could be parsed.
-pub(super) struct Request {
+pub(super) struct DnsRequest {
     metadata: Metadata,
     query: Option<Query>,
     edns: Option<Edns>,
@@ -51,18 +51,18 @@ pub(super) struct Request {
     fault: Option<ResponseCode>,
 }
 
-impl Request {
+impl DnsRequest {
     /// Reads a message. `None` if it must get no answer, because it is a response or shorter than a
     /// header.
-    pub(super) fn read(message: &[u8]) -> Option<Request> {
+    pub(super) fn read(message: &[u8]) -> Option<DnsRequest> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } = Header::read(&mut decoder).ok()?;
         if metadata.message_type == MessageType::Response {
             return None;
         }
-        let mut request = Request { metadata, query: None, edns: None, fault: None };
+        let mut request = DnsRequest { metadata, query: None, edns: None, fault: None };
         request.fault = match message.len() {
-            0..=LARGEST_QUESTION => request.read_on(&mut decoder, &counts).err(),
+            0..=MAX_DNS_QUERY_LEN => request.read_on(&mut decoder, &counts).err(),
             _ => Some(ResponseCode::FormErr),
         };
         Some(request)
@@ -83,7 +83,7 @@ impl Request {
         if transfer {
             return Err(ResponseCode::Refused);
         }
-        if counts.answers != 0 || counts.authorities != 0 || counts.additionals > MOST_EXTRAS {
+        if counts.answers != 0 || counts.authorities != 0 || counts.additionals > MAX_ADDITIONAL_RECORDS {
             return Err(ResponseCode::FormErr);
         }
         let extras = usize::from(counts.additionals);
@@ -109,31 +109,31 @@ impl Request {
     }
 
     /// The most records in an answer, if each has `data` bytes of data.
-    pub(super) fn room(&self, transport: Transport, data: usize) -> usize {
+    pub(super) fn max_records(&self, transport: DnsTransport, data: usize) -> usize {
         let name = self.query.as_ref().map_or(0, |query| query.name().len() + 1);
-        let space = self.limit(transport).saturating_sub(FIXED + name);
-        let short = space / (2 + RECORD + data);
-        if short <= POINTERS {
+        let space = self.limit(transport).saturating_sub(DNS_FIXED_OVERHEAD + name);
+        let short = space / (2 + DNS_RECORD_OVERHEAD + data);
+        if short <= MAX_COMPRESSED_NAMES {
             return short;
         }
-        let rest = space - POINTERS * (2 + RECORD + data);
-        POINTERS + rest / (name + RECORD + data)
+        let rest = space - MAX_COMPRESSED_NAMES * (2 + DNS_RECORD_OVERHEAD + data);
+        MAX_COMPRESSED_NAMES + rest / (name + DNS_RECORD_OVERHEAD + data)
     }
 
     /// Builds a response with these records for QNAME. `whole` says whether these are all. If so, `extras` go into
     /// the additional section if they fit: the client would ask for them next.
-    pub(super) fn reply(&self, transport: Transport, data: Vec<RData>, extras: Vec<Record>, whole: bool) -> Vec<u8> {
+    pub(super) fn reply(&self, transport: DnsTransport, data: Vec<RData>, extras: Vec<Record>, whole: bool) -> Vec<u8> {
         let mut reply = self.head(ResponseCode::NoError);
         // The client then asks again over TCP. Clients without TCP, such as musl before 1.2.4, use the
         // records that they get.
-        reply.metadata.truncation = !whole && matches!(transport, Transport::Datagram(_));
+        reply.metadata.truncation = !whole && matches!(transport, DnsTransport::Datagram(_));
         if let Some(query) = &self.query {
-            let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
+            let record = |data| Record::from_rdata(query.name().clone(), DNS_TTL, data);
             reply.answers = data.into_iter().map(record).collect();
         }
         let bytes = encode(&reply);
         // An upper limit: the full name and an IPv6 address.
-        let size = |extra: &Record| extra.name.len() + 1 + RECORD + 16;
+        let size = |extra: &Record| extra.name.len() + 1 + DNS_RECORD_OVERHEAD + 16;
         let length = bytes.len() + extras.iter().map(size).sum::<usize>();
         if !whole || extras.is_empty() || length > self.limit(transport) {
             return bytes;
@@ -157,7 +157,7 @@ impl Request {
         message.queries.extend(self.query.clone());
         message.edns = self.edns.as_ref().map(|theirs| {
             let mut edns = Edns::new();
-            edns.set_max_payload(theirs.max_payload().min(UPSTREAM_LIMIT));
+            edns.set_max_payload(theirs.max_payload().min(UPSTREAM_EDNS_PAYLOAD));
             edns.set_dnssec_ok(theirs.flags().dnssec_ok);
             edns
         });
@@ -166,7 +166,7 @@ impl Request {
 
     /// Truncates a resolver's answer that is too long for the client. Some resolvers compress no names, or ignore
     /// the limit, and musl would read the first 512 bytes only.
-    pub(super) fn fit(&self, transport: Transport, answer: Vec<u8>) -> Vec<u8> {
+    pub(super) fn truncate_to_limit(&self, transport: DnsTransport, answer: Vec<u8>) -> Vec<u8> {
         let limit = self.limit(transport);
         if answer.len() <= limit {
             return answer;
@@ -186,7 +186,7 @@ impl Request {
             // Drop the authority section first: clients do not need it beside answers.
             if std::mem::take(&mut reply.authorities).is_empty() {
                 reply.answers.truncate(reply.answers.len() * limit / bytes.len());
-                reply.metadata.truncation = matches!(transport, Transport::Datagram(_));
+                reply.metadata.truncation = matches!(transport, DnsTransport::Datagram(_));
             }
         }
     }
@@ -201,7 +201,7 @@ impl Request {
         reply.queries.extend(self.query.clone());
         reply.edns = self.edns.as_ref().map(|theirs| {
             let mut edns = Edns::new();
-            edns.set_max_payload(LARGEST_DATAGRAM);
+            edns.set_max_payload(MAX_DNS_UDP_LEN);
             // RFC 3225: the DO bit is copied, though nothing is signed here.
             edns.set_dnssec_ok(theirs.flags().dnssec_ok);
             edns
@@ -210,11 +210,13 @@ impl Request {
     }
 
     /// The longest answer in bytes.
-    fn limit(&self, transport: Transport) -> usize {
-        let theirs = self.edns.as_ref().map_or(SMALLEST_LIMIT, Edns::max_payload);
+    fn limit(&self, transport: DnsTransport) -> usize {
+        let theirs = self.edns.as_ref().map_or(MIN_DNS_UDP_LEN, Edns::max_payload);
         match transport {
-            Transport::Datagram(most) | Transport::DatagramOnly(most) => theirs.max(SMALLEST_LIMIT).min(most).into(),
-            Transport::Tcp => u16::MAX.into(),
+            DnsTransport::Datagram(max) | DnsTransport::DatagramOnly(max) => {
+                theirs.max(MIN_DNS_UDP_LEN).min(max).into()
+            }
+            DnsTransport::Tcp => u16::MAX.into(),
         }
     }
 }

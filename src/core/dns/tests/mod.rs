@@ -18,9 +18,9 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// An endpoint's name, aliases and addresses.
-type Spec<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
+type TestZoneSpec<'a> = (&'a str, &'a [&'a str], &'a [&'a str]);
 
-fn zone(network: &str, internal: bool, endpoints: &[Spec<'_>]) -> std::sync::Arc<Zone> {
+fn zone(network: &str, internal: bool, endpoints: &[TestZoneSpec<'_>]) -> std::sync::Arc<DnsZone> {
     let owned: Vec<(String, Vec<String>, Vec<IpAddr>)> = endpoints
         .iter()
         .map(|(name, aliases, ips)| {
@@ -28,12 +28,12 @@ fn zone(network: &str, internal: bool, endpoints: &[Spec<'_>]) -> std::sync::Arc
             ((*name).to_owned(), aliases, ips.iter().map(|i| ip(i)).collect())
         })
         .collect();
-    let entries = owned.iter().map(|(name, aliases, addresses)| Entry { name, aliases, addresses });
-    Zone::new(network, internal, entries, []).into()
+    let entries = owned.iter().map(|(name, aliases, addresses)| ZoneEndpoint { name, aliases, addresses });
+    DnsZone::new(network, internal, entries, []).into()
 }
 
 /// An asker on `web` and on `db`; there is a third network in the cluster.
-fn view() -> View {
+fn view() -> DnsView {
     let web = zone(
         "web",
         false,
@@ -46,7 +46,7 @@ fn view() -> View {
     );
     let db = zone("db", true, &[("store", &[], &["198.18.0.2"]), ("shared", &[], &["198.18.0.9"])]);
     let subnets = ["10.1.0.0/24", "198.18.0.0/24", "198.19.0.0/24", "fd01::/64"];
-    View::new(vec![web, db], subnets.iter().map(|s| s.parse().unwrap()).collect())
+    DnsView::new(vec![web, db], subnets.iter().map(|s| s.parse().unwrap()).collect())
 }
 
 fn question(name: &str, kind: RecordType) -> Message {
@@ -56,13 +56,13 @@ fn question(name: &str, kind: RecordType) -> Message {
     message
 }
 
-fn verdict(view: &View, message: &Message) -> Verdict {
-    answer(view, Transport::Datagram(4096), &message.to_vec().unwrap(), 7)
+fn verdict(view: &DnsView, message: &Message) -> DnsVerdict {
+    answer(view, DnsTransport::Datagram(4096), &message.to_vec().unwrap(), 7)
 }
 
-fn answered(view: &View, message: &Message) -> Message {
+fn answered(view: &DnsView, message: &Message) -> Message {
     match verdict(view, message) {
-        Verdict::Answer(bytes) => Message::from_vec(&bytes).unwrap(),
+        DnsVerdict::Answer(bytes) => Message::from_vec(&bytes).unwrap(),
         other => panic!("{other:?}"),
     }
 }
@@ -72,7 +72,7 @@ fn ask(name: &str, kind: RecordType) -> (ResponseCode, BTreeSet<String>) {
     let message = answered(&view(), &question(name, kind));
     assert_eq!((message.id, message.message_type), (0x1234, MessageType::Response));
     assert!(message.recursion_desired && message.recursion_available && message.authoritative);
-    assert!(message.answers.iter().all(|r| r.ttl == TTL));
+    assert!(message.answers.iter().all(|r| r.ttl == DNS_TTL));
     (message.response_code, message.answers.iter().map(|r| r.data.to_string()).collect())
 }
 
@@ -106,20 +106,20 @@ fn a_name_is_looked_up_in_the_askers_domain_first() {
     let alias = ["db-0.shop".to_owned()];
     let ips = [2, 3, 4, 5].map(|n| [IpAddr::from([10, 1, 0, n])]);
     let pods = [
-        Entry { name: "db-0", aliases: &alias, addresses: &ips[0] },
-        Entry { name: "db-0.test", aliases: &[], addresses: &ips[1] },
-        Entry { name: "web.test", aliases: &[], addresses: &ips[2] },
-        Entry { name: "other", aliases: &[], addresses: &ips[3] },
+        ZoneEndpoint { name: "db-0", aliases: &alias, addresses: &ips[0] },
+        ZoneEndpoint { name: "db-0.test", aliases: &[], addresses: &ips[1] },
+        ZoneEndpoint { name: "web.test", aliases: &[], addresses: &ips[2] },
+        ZoneEndpoint { name: "other", aliases: &[], addresses: &ips[3] },
     ];
-    let service = Service {
+    let service = ZoneService {
         name: "web",
         aliases: &[],
         vips: Some(vec![ip("10.1.0.100")]),
-        tasks: vec![Task { name: "other", addresses: &ips[3], weight: 1 }],
+        tasks: vec![ZoneTask { name: "other", addresses: &ips[3], weight: 1 }],
         ports: Vec::new(),
     };
-    let zone = Arc::new(Zone::new("net", false, pods, [service]));
-    let view = |domain| View::new(vec![zone.clone()], [].into()).in_domain(domain);
+    let zone = Arc::new(DnsZone::new("net", false, pods, [service]));
+    let view = |domain| DnsView::new(vec![zone.clone()], [].into()).in_domain(domain);
     for (domain, name, expected) in [
         (Some("shop"), "db-0.", "10.1.0.2"),
         (Some("Test"), "db-0.", "10.1.0.3"),
@@ -191,7 +191,7 @@ fn the_rest_is_forwarded_as_it_was_asked_and_without_what_is_between_neighbours(
         edns.set_max_payload(4096).set_dnssec_ok(true);
         edns.options_mut().insert(hickory_proto::rr::rdata::opt::EdnsOption::Unknown(10, vec![1; 8]));
         asked.set_edns(edns);
-        let Verdict::Forward(bytes) = verdict(&view(), &asked) else { panic!("{name}") };
+        let DnsVerdict::Forward(bytes) = verdict(&view(), &asked) else { panic!("{name}") };
         let sent = Message::from_vec(&bytes).unwrap();
         assert!(sent.queries[0].name.eq_case(&asked.queries[0].name), "{name}");
         assert_eq!((sent.queries.len(), sent.recursion_desired), (1, true));
@@ -203,17 +203,17 @@ fn the_rest_is_forwarded_as_it_was_asked_and_without_what_is_between_neighbours(
 
 #[test]
 fn who_is_on_internal_networks_only_asks_nobody_outside() {
-    let inside = View::new(vec![zone("db", true, &[("store", &[], &["10.2.0.2"])])], [].into());
+    let inside = DnsView::new(vec![zone("db", true, &[("store", &[], &["10.2.0.2"])])], [].into());
     let outside = question("www.example.com.", RecordType::A);
     assert_eq!(answered(&inside, &outside).response_code, ResponseCode::NXDomain);
     let own = question("store.", RecordType::A);
     assert_eq!(answered(&inside, &own).answers.len(), 1);
-    assert_eq!(answered(&View::default(), &outside).response_code, ResponseCode::NXDomain);
+    assert_eq!(answered(&DnsView::default(), &outside).response_code, ResponseCode::NXDomain);
     let machine = inside.of_machine();
     assert_eq!(answered(&machine, &outside).response_code, ResponseCode::Refused);
-    let second = |question: &Message| {
-        let Verdict::Answer(first) = verdict(&machine, question) else { panic!("{question}") };
-        let second = nxdomain_after_refusal(&question.to_vec().unwrap(), &first)?;
+    let second = |query: &Message| {
+        let DnsVerdict::Answer(first) = verdict(&machine, query) else { panic!("{query}") };
+        let second = nxdomain_after_refusal(&query.to_vec().unwrap(), &first)?;
         Some(Message::from_vec(&second).unwrap().response_code)
     };
     assert_eq!(second(&outside), Some(ResponseCode::NXDomain));
@@ -223,11 +223,11 @@ fn who_is_on_internal_networks_only_asks_nobody_outside() {
 
 #[test]
 fn nobody_outside_is_asked_for_a_name_that_a_network_had() {
-    let entry = Entry { name: "api", aliases: &[], addresses: &[ip("10.1.0.2")] };
-    let zone = Zone::new("web", false, [entry], []);
+    let entry = ZoneEndpoint { name: "api", aliases: &[], addresses: &[ip("10.1.0.2")] };
+    let zone = DnsZone::new("web", false, [entry], []);
     let known = [("web", "api"), ("web", "gone"), ("other", "theirs"), ("other", "www.example.com")];
     let known = known.map(|(network, name)| (network.into(), Arc::new([name.into()].into())));
-    let view = View::new(vec![zone.into()], [].into()).knowing(known.into());
+    let view = DnsView::new(vec![zone.into()], [].into()).knowing(known.into());
     for name in ["gone.", "Gone.WEB.", "tasks.gone.", "_80._tcp.gone.", "gone.web.vxmesh.internal.", "theirs.other."] {
         let code = answered(&view, &question(name, RecordType::A)).response_code;
         assert_eq!(code, ResponseCode::NXDomain, "{name}");
@@ -235,7 +235,7 @@ fn nobody_outside_is_asked_for_a_name_that_a_network_had() {
     assert_eq!(answered(&view, &question("api.", RecordType::A)).answers.len(), 1);
     for name in ["gone.example.", "gone.db.", "www.example.com."] {
         let verdict = verdict(&view, &question(name, RecordType::A));
-        assert!(matches!(verdict, Verdict::Forward(_)), "{name}");
+        assert!(matches!(verdict, DnsVerdict::Forward(_)), "{name}");
     }
     // A container engine is asked after REFUSED, and would ask outside.
     let view = view.of_engine();
@@ -256,7 +256,7 @@ fn all_names_are_in_the_domain_of_the_cluster_too() {
     assert_eq!(found("Shared.Web.VXmesh.Internal.", RecordType::A), ["10.1.0.9"]);
     assert_eq!(found("vxmesh.internal.", RecordType::A), [""; 0]);
     let other = question("box1.notvxmesh.internal.", RecordType::A);
-    assert!(matches!(verdict(&view(), &other), Verdict::Forward(_)));
+    assert!(matches!(verdict(&view(), &other), DnsVerdict::Forward(_)));
 }
 
 #[test]
@@ -264,8 +264,8 @@ fn programs_of_the_host_see_all_networks_and_ask_nobody_outside() {
     let web = zone("web", false, &[("shared", &[], &["10.1.0.9"]), ("box", &[], &["10.1.0.2"])]);
     let db = zone("db", false, &[("shared", &[], &["10.2.0.9"])]);
     let subnets = ["10.1.0.0/24".parse().unwrap(), "10.2.0.0/24".parse().unwrap()];
-    let all = View::new(vec![web.clone(), db.clone()], subnets.into());
-    let addresses = |view: &View, name| {
+    let all = DnsView::new(vec![web.clone(), db.clone()], subnets.into());
+    let addresses = |view: &DnsView, name| {
         let answers = answered(view, &question(name, RecordType::A)).answers;
         answers.iter().map(|record| record.data.to_string()).collect::<Vec<_>>()
     };
@@ -329,31 +329,31 @@ fn questions_that_are_none_are_refused() {
 fn what_deserves_no_answer_gets_none() {
     let mut response = question("box1.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
-    assert_eq!(verdict(&view(), &response), Verdict::Drop);
-    assert_eq!(answer(&view(), Transport::Datagram(4096), &[0; 11], 1), Verdict::Drop);
-    assert_eq!(answer(&view(), Transport::Datagram(4096), &[], 1), Verdict::Drop);
+    assert_eq!(verdict(&view(), &response), DnsVerdict::Drop);
+    assert_eq!(answer(&view(), DnsTransport::Datagram(4096), &[0; 11], 1), DnsVerdict::Drop);
+    assert_eq!(answer(&view(), DnsTransport::Datagram(4096), &[], 1), DnsVerdict::Drop);
 }
 
 /// Hostile messages: a name that points at itself, 65535 questions, a truncated message.
 #[test]
 fn hostile_messages_are_form_errors() {
-    let head = |questions: u16| [&[0, 7, 1, 0][..], &questions.to_be_bytes(), &[0; 6]].concat();
+    let head = |queries: u16| [&[0, 7, 1, 0][..], &queries.to_be_bytes(), &[0; 6]].concat();
     let looped = [&head(1)[..], &[0xc0, 12, 0, 1, 0, 1]].concat();
     let many = [&head(0xffff)[..], &[0, 0, 1, 0, 1]].concat();
     let long = [&head(1)[..], &[63; 300], &[0, 0, 1, 0, 1]].concat();
     let large = question("box1.", RecordType::A).to_vec().unwrap();
-    let large = [&large[..], &[0; LARGEST_QUESTION]].concat();
+    let large = [&large[..], &[0; MAX_DNS_QUERY_LEN]].concat();
     for message in [looped, many, long, head(1), large] {
-        let Verdict::Answer(reply) = answer(&view(), Transport::Tcp, &message, 1) else { panic!() };
+        let DnsVerdict::Answer(reply) = answer(&view(), DnsTransport::Tcp, &message, 1) else { panic!() };
         assert_eq!((&reply[..2], reply[3] & 0xf), (&message[..2], 1), "{message:?}");
     }
 }
 
 /// Many endpoints behind one alias.
-fn crowd(count: u32) -> View {
+fn crowd(count: u32) -> DnsView {
     let ips: Vec<String> = (0..count).map(|n| std::net::Ipv4Addr::from(0x0a01_0002 + n).to_string()).collect();
     let ips: Vec<&str> = ips.iter().map(String::as_str).collect();
-    View::new(vec![zone("web", false, &[("all", &[], &ips)])], [].into())
+    DnsView::new(vec![zone("web", false, &[("all", &[], &ips)])], [].into())
 }
 
 #[test]
@@ -363,13 +363,13 @@ fn what_does_not_fit_a_datagram_is_asked_for_again_over_tcp() {
     let short = answered(&view, &asked);
     assert!(short.truncation, "glibc asks again");
     assert_eq!(short.answers.len(), 30, "older musl uses these");
-    let alone = answer(&view, Transport::DatagramOnly(4096), &asked.to_vec().unwrap(), 1);
-    let Verdict::Answer(alone) = alone else { panic!() };
+    let alone = answer(&view, DnsTransport::DatagramOnly(4096), &asked.to_vec().unwrap(), 1);
+    let DnsVerdict::Answer(alone) = alone else { panic!() };
     let alone = Message::from_vec(&alone).unwrap();
     assert!(!alone.truncation, "nobody answers over TCP");
     assert_eq!(alone.answers.len(), 30);
     let bytes = asked.to_vec().unwrap();
-    let Verdict::Answer(whole) = answer(&view, Transport::Tcp, &bytes, 1) else { panic!() };
+    let DnsVerdict::Answer(whole) = answer(&view, DnsTransport::Tcp, &bytes, 1) else { panic!() };
     let whole = Message::from_vec(&whole).unwrap();
     assert!(!whole.truncation);
     assert_eq!(whole.answers.len(), 100);
@@ -388,7 +388,7 @@ fn limits_are_exact() {
         assert_eq!(!reply.truncation, fits, "{count}");
     }
     let bytes = question("all.", RecordType::A).to_vec().unwrap();
-    let Verdict::Answer(most) = answer(&crowd(10_000), Transport::Tcp, &bytes, 1) else { panic!() };
+    let DnsVerdict::Answer(most) = answer(&crowd(10_000), DnsTransport::Tcp, &bytes, 1) else { panic!() };
     assert!((65_000..=65_535).contains(&most.len()), "{}", most.len());
     assert!(!Message::from_vec(&most).unwrap().truncation, "there is nowhere else to ask");
 }
@@ -398,7 +398,7 @@ fn the_order_is_shuffled_and_nothing_is_lost() {
     let (view, bytes) = (crowd(6), question("all.", RecordType::A).to_vec().unwrap());
     let mut firsts = BTreeSet::new();
     for seed in 0..200 {
-        let Verdict::Answer(reply) = answer(&view, Transport::Datagram(4096), &bytes, seed) else { panic!() };
+        let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Datagram(4096), &bytes, seed) else { panic!() };
         let reply = Message::from_vec(&reply).unwrap();
         let data: Vec<String> = reply.answers.iter().map(|r| r.data.to_string()).collect();
         assert_eq!(data.iter().collect::<BTreeSet<_>>().len(), 6);
@@ -431,20 +431,20 @@ proptest! {
 }
 
 fn check(bytes: &[u8], tcp: bool) -> Result<(), TestCaseError> {
-    let transport = if tcp { Transport::Tcp } else { Transport::Datagram(4096) };
+    let transport = if tcp { DnsTransport::Tcp } else { DnsTransport::Datagram(4096) };
     match answer(&view(), transport, bytes, 3) {
-        Verdict::Answer(reply) => {
+        DnsVerdict::Answer(reply) => {
             let read = Message::from_vec(&reply).unwrap();
             prop_assert_eq!(read.message_type, MessageType::Response);
             prop_assert_eq!(&reply[..2], &bytes[..2]);
             prop_assert!(tcp || reply.len() <= 4096);
         }
-        Verdict::Forward(sent) => {
+        DnsVerdict::Forward(sent) => {
             let read = Message::from_vec(&sent).unwrap();
             prop_assert_eq!((read.message_type, read.queries.len()), (MessageType::Query, 1));
             prop_assert_eq!(&sent[..2], &bytes[..2]);
         }
-        Verdict::Drop => prop_assert!(bytes.len() < 12 || bytes[2] & 0x80 != 0),
+        DnsVerdict::Drop => prop_assert!(bytes.len() < 12 || bytes[2] & 0x80 != 0),
     }
     Ok(())
 }

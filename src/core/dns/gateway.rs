@@ -4,12 +4,12 @@
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::wire::frame::{View, protocol};
 
-const PORT: u16 = 53;
-const UDP_HEADER: usize = 8;
+const GATEWAY_DNS_PORT: u16 = 53;
+const DNS_UDP_HEADER_LEN: usize = 8;
 
 /// Whether a frame to the gateway looks like a query. Only checks the headers.
 pub fn is_question(view: &View) -> bool {
-    view.protocol == protocol::UDP && !view.fragment && view.ports.1 == PORT
+    view.protocol == protocol::UDP && !view.fragment && view.ports.1 == GATEWAY_DNS_PORT
 }
 
 /// The UDP datagram in a query's frame, with its header.
@@ -22,13 +22,13 @@ pub fn datagram<'a>(frame: &'a [u8], view: &View) -> &'a [u8] {
 
 /// The DNS message in a query's frame.
 pub fn message<'a>(frame: &'a [u8], view: &View) -> &'a [u8] {
-    &datagram(frame, view)[UDP_HEADER..]
+    &datagram(frame, view)[DNS_UDP_HEADER_LEN..]
 }
 
 /// The longest answer in bytes, for IP packets of up to `mtu` bytes.
 pub fn room(view: &View, mtu: u16) -> u16 {
     let header = if view.source.is_ipv4() { 20 } else { 40 };
-    mtu.saturating_sub(header + UDP_HEADER as u16)
+    mtu.saturating_sub(header + DNS_UDP_HEADER_LEN as u16)
 }
 
 /// Writes the frame with an answer to the query in `view`. `None` if the message is longer than

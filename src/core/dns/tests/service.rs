@@ -5,19 +5,19 @@ use crate::core::tables::Protocol;
 
 /// Four services: with a virtual IP, with the tasks' addresses, without tasks, and with an IPv6
 /// address whose only task has IPv4.
-fn services() -> View {
+fn services() -> DnsView {
     let all: Vec<IpAddr> = ["10.1.0.2", "fd01::2", "10.1.0.3", "10.1.0.4"].map(ip).into();
     let aliases = ["front".to_owned(), "all".to_owned()];
     let entries = [
-        Entry { name: "box1", aliases: &aliases[1..], addresses: &all[..2] },
-        Entry { name: "Box2", aliases: &[], addresses: &all[2..3] },
-        Entry { name: "box3", aliases: &[], addresses: &all[3..] },
+        ZoneEndpoint { name: "box1", aliases: &aliases[1..], addresses: &all[..2] },
+        ZoneEndpoint { name: "Box2", aliases: &[], addresses: &all[2..3] },
+        ZoneEndpoint { name: "box3", aliases: &[], addresses: &all[3..] },
         // The name belongs to a service only.
-        Entry { name: "shop", aliases: &[], addresses: &all[3..] },
+        ZoneEndpoint { name: "shop", aliases: &[], addresses: &all[3..] },
     ];
-    let task = |name, addresses, weight| Task { name, addresses, weight };
+    let task = |name, addresses, weight| ZoneTask { name, addresses, weight };
     let both = vec![task("box1", &all[..2], 1), task("Box2", &all[2..3], 3)];
-    let service = |name, aliases, vips: Option<&[&str]>, tasks| Service {
+    let service = |name, aliases, vips: Option<&[&str]>, tasks| ZoneService {
         name,
         aliases,
         vips: vips.map(|vips| vips.iter().map(|v| ip(v)).collect()),
@@ -31,8 +31,8 @@ fn services() -> View {
         service("six", &[], Some(&["10.1.0.102", "fd01::102"]), vec![task("box3", &all[3..], 1)]),
         service("shop", &[], Some(&["10.1.0.103"]), vec![]),
     ];
-    let zone = Zone::new("web", false, entries, services);
-    View::new(vec![zone.into()], ["10.1.0.0/16".parse().unwrap()].into())
+    let zone = DnsZone::new("web", false, entries, services);
+    DnsView::new(vec![zone.into()], ["10.1.0.0/16".parse().unwrap()].into())
 }
 
 fn reply(name: &str, kind: RecordType) -> Message {
@@ -43,7 +43,7 @@ fn reply(name: &str, kind: RecordType) -> Message {
 fn data(name: &str, kind: RecordType) -> Vec<String> {
     let reply = reply(name, kind);
     assert_eq!(reply.response_code, ResponseCode::NoError, "{name}");
-    assert!(reply.answers.iter().all(|r| r.ttl == TTL && r.name.to_ascii() == name));
+    assert!(reply.answers.iter().all(|r| r.ttl == DNS_TTL && r.name.to_ascii() == name));
     let mut data: Vec<String> = reply.answers.iter().map(|r| r.data.to_string()).collect();
     data.sort();
     data
@@ -74,7 +74,9 @@ fn tasks_stand_for_endpoints_and_so_do_names_without_virtual_ips() {
     let mut firsts = BTreeSet::new();
     let bytes = question("peers.", RecordType::A).to_vec().unwrap();
     for seed in 0..50 {
-        let Verdict::Answer(reply) = answer(&services(), Transport::Datagram(4096), &bytes, seed) else { panic!() };
+        let DnsVerdict::Answer(reply) = answer(&services(), DnsTransport::Datagram(4096), &bytes, seed) else {
+            panic!()
+        };
         firsts.insert(Message::from_vec(&reply).unwrap().answers[0].data.to_string());
     }
     assert_eq!(firsts.len(), 2, "in random order");
@@ -134,7 +136,7 @@ fn ports_that_are_not_served_do_not_exist_and_nothing_of_it_leaves() {
     }
     for outside in ["_ldap._tcp.example.com.", "_80._tcp.nobody."] {
         let outside = question(outside, RecordType::SRV);
-        assert!(matches!(verdict(&services(), &outside), Verdict::Forward(_)));
+        assert!(matches!(verdict(&services(), &outside), DnsVerdict::Forward(_)));
     }
 }
 
@@ -153,21 +155,21 @@ fn long_answers_fit_their_transport() {
     let names: Vec<String> = (0..3000).map(|n| format!("task-{n}-{}", "x".repeat(40))).collect();
     let address = [ip("10.1.0.2")];
     let crowd = |count: usize| {
-        let task = |name| Task { name, addresses: &address, weight: 1 };
-        let service = Service {
+        let task = |name| ZoneTask { name, addresses: &address, weight: 1 };
+        let service = ZoneService {
             name: "many",
             aliases: &[],
             vips: None,
             tasks: names[..count].iter().map(String::as_str).map(task).collect(),
             ports: vec![(80, Protocol::Tcp)],
         };
-        View::new(vec![Zone::new("web", false, [], [service]).into()], [].into())
+        DnsView::new(vec![DnsZone::new("web", false, [], [service]).into()], [].into())
     };
     let asked = question("_80._tcp.many.", RecordType::SRV);
     let tcp = |count| {
         let view = crowd(count);
-        match answer(&view, Transport::Tcp, &asked.to_vec().unwrap(), 1) {
-            Verdict::Answer(reply) => Message::from_vec(&reply).unwrap(),
+        match answer(&view, DnsTransport::Tcp, &asked.to_vec().unwrap(), 1) {
+            DnsVerdict::Answer(reply) => Message::from_vec(&reply).unwrap(),
             other => panic!("{other:?}"),
         }
     };
