@@ -8,40 +8,40 @@ use crate::core::map::{self, Map};
 use crate::wire::vxlan::Vni;
 
 /// The maximum number of pairs of client and service that are remembered.
-const LIMIT: usize = 65_536;
+const MAX_AFFINITY_ENTRIES: usize = 65_536;
 /// The minimum time between two searches of a full table for expired entries.
-const SWEEP: Duration = Duration::from_secs(1);
+const AFFINITY_PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Network, virtual IP and client.
-pub(super) type Key = (Vni, IpAddr, IpAddr);
+pub(super) type AffinityKey = (Vni, IpAddr, IpAddr);
 
 /// A bounded table. Clients are containers of this host, so an attacker cannot choose their number.
 /// Beyond the limit, a client's flows go to any backend.
-pub(super) struct Affinity {
-    backends: Map<Key, (IpAddr, Now)>,
+pub(super) struct AffinityTable {
+    backends: Map<AffinityKey, (IpAddr, Now)>,
     swept: Now,
 }
 
-impl Affinity {
-    pub(super) fn new(seed: u64) -> Affinity {
-        Affinity { backends: map::map(seed), swept: Now::ZERO }
+impl AffinityTable {
+    pub(super) fn new(seed: u64) -> AffinityTable {
+        AffinityTable { backends: map::map(seed), swept: Now::ZERO }
     }
 
-    pub(super) fn find(&self, key: &Key, now: Now) -> Option<IpAddr> {
+    pub(super) fn find(&self, key: &AffinityKey, now: Now) -> Option<IpAddr> {
         self.backends.get(key).filter(|(_, until)| *until > now).map(|(backend, _)| *backend)
     }
 
-    pub(super) fn note(&mut self, key: Key, backend: IpAddr, now: Now, patience: Duration) {
-        if self.backends.len() >= LIMIT && !self.backends.contains_key(&key) {
-            if now.saturating_sub(self.swept) >= SWEEP {
+    pub(super) fn note(&mut self, key: AffinityKey, backend: IpAddr, now: Now, timeout: Duration) {
+        if self.backends.len() >= MAX_AFFINITY_ENTRIES && !self.backends.contains_key(&key) {
+            if now.saturating_sub(self.swept) >= AFFINITY_PURGE_INTERVAL {
                 self.swept = now;
                 self.backends.retain(|_, (_, until)| *until > now);
             }
-            if self.backends.len() >= LIMIT {
+            if self.backends.len() >= MAX_AFFINITY_ENTRIES {
                 return;
             }
         }
-        self.backends.insert(key, (backend, now.saturating_add(patience)));
+        self.backends.insert(key, (backend, now.saturating_add(timeout)));
     }
 }
 
@@ -51,17 +51,17 @@ mod tests {
 
     #[test]
     fn it_is_bounded_and_expires() {
-        let mut affinity = Affinity::new(1);
+        let mut affinity = AffinityTable::new(1);
         let key = |n: u32| (Vni::new(7).unwrap(), [10, 0, 0, 9].into(), IpAddr::from((n + 1).to_be_bytes()));
         let (backend, second) = ([10, 0, 0, 1].into(), Duration::from_secs(1));
-        for n in 0..LIMIT as u32 + 10 {
+        for n in 0..MAX_AFFINITY_ENTRIES as u32 + 10 {
             affinity.note(key(n), backend, second, second);
         }
-        assert_eq!(affinity.backends.len(), LIMIT);
+        assert_eq!(affinity.backends.len(), MAX_AFFINITY_ENTRIES);
         assert_eq!(affinity.find(&key(0), second), Some(backend));
-        assert_eq!(affinity.find(&key(LIMIT as u32), second), None);
+        assert_eq!(affinity.find(&key(MAX_AFFINITY_ENTRIES as u32), second), None);
         assert_eq!(affinity.find(&key(0), 2 * second), None);
-        affinity.note(key(LIMIT as u32), backend, 2 * second, second);
+        affinity.note(key(MAX_AFFINITY_ENTRIES as u32), backend, 2 * second, second);
         assert_eq!(affinity.backends.len(), 1);
     }
 }

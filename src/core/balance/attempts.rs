@@ -6,35 +6,35 @@ use std::time::Duration;
 
 use foldhash::fast::FixedState;
 
-use super::flow::Flow;
+use super::flow::ConntrackEntry;
 use crate::core::Now;
 use crate::core::conntrack::Tuple;
 use crate::core::map::{self, Map};
 use crate::wire::vxlan::Vni;
 
 /// Flows whose first packet is remembered. At the highest rate of one container, they last for 50 ms.
-const MOST: usize = 1024;
-const HEADER: usize = 60;
+const MAX_FLOW_ATTEMPTS: usize = 1024;
+const MAX_TCP_HEADER_LEN: usize = 60;
 const UDP_HEADER: usize = 8;
 /// How long new flows avoid a backend that has refused one. Kernels send a client no more than one ICMP error a second,
 /// so further datagrams would be lost silently.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of backend ports in backoff.
-const AVOIDED: usize = 4096;
+const MAX_BACKOFF_PORTS: usize = 4096;
 
 /// A new flow, until a backend accepts the flow.
-pub(super) struct Attempt {
+pub(super) struct FlowAttempt {
     flow: Tuple,
     at: Now,
-    first: First,
+    first: FirstPacket,
     /// Backends that have refused it.
     pub(super) refused: Vec<IpAddr>,
 }
 
 #[derive(Clone, Copy)]
-enum First {
+enum FirstPacket {
     /// A TCP header, and its length.
-    Syn([u8; HEADER], u8),
+    Syn([u8; MAX_TCP_HEADER_LEN], u8),
     /// The hash of a datagram. A backend's ICMP error quotes the datagram itself, but another backend
     /// must get nothing that the client has not sent.
     Datagram(u64),
@@ -42,75 +42,77 @@ enum First {
 }
 
 /// A ring of the latest attempts.
-pub(super) struct Attempts {
+pub(super) struct FlowAttempts {
     hasher: FixedState,
-    ring: Vec<Attempt>,
+    ring: Vec<FlowAttempt>,
     next: usize,
 }
 
-impl Attempts {
-    pub(super) fn new(seed: u64) -> Attempts {
-        Attempts { hasher: FixedState::with_seed(seed), ring: Vec::new(), next: 0 }
+impl FlowAttempts {
+    pub(super) fn new(seed: u64) -> FlowAttempts {
+        FlowAttempts { hasher: FixedState::with_seed(seed), ring: Vec::new(), next: 0 }
     }
 
     /// Records a flow's first packet. `message` begins with the transport header.
     pub(super) fn begin(&mut self, flow: Tuple, at: Now, message: &[u8], tcp: bool) {
         let first = match tcp {
             true => {
-                let (mut header, len) = ([0; HEADER], message.len().min(HEADER));
+                let (mut header, len) = ([0; MAX_TCP_HEADER_LEN], message.len().min(MAX_TCP_HEADER_LEN));
                 header[..len].copy_from_slice(&message[..len]);
-                First::Syn(header, len as u8)
+                FirstPacket::Syn(header, len as u8)
             }
-            false => First::Datagram(self.hasher.hash_one(message.get(UDP_HEADER..))),
+            false => FirstPacket::Datagram(self.hasher.hash_one(message.get(UDP_HEADER..))),
         };
-        self.keep(Attempt { flow, at, first, refused: Vec::new() });
+        self.keep(FlowAttempt { flow, at, first, refused: Vec::new() });
     }
 
-    pub(super) fn keep(&mut self, attempt: Attempt) {
+    pub(super) fn keep(&mut self, attempt: FlowAttempt) {
         match self.ring.get_mut(self.next) {
             Some(oldest) => *oldest = attempt,
             None => self.ring.push(attempt),
         }
-        self.next = (self.next + 1) % MOST;
+        self.next = (self.next + 1) % MAX_FLOW_ATTEMPTS;
     }
 
     /// The latest attempt of a flow. It may be kept again for the next backend.
-    pub(super) fn take(&mut self, flow: &Flow, now: Now) -> Attempt {
-        let (tuple, syn) = (flow.forward(), flow.syn().map(|syn| syn.sequence.to_be_bytes()));
+    pub(super) fn take(&mut self, flow: &ConntrackEntry, now: Now) -> FlowAttempt {
+        let (tuple, syn) = (flow.original_tuple(), flow.syn().map(|syn| syn.sequence.to_be_bytes()));
         let (new, old) = self.ring.split_at_mut(self.next);
-        let same = |attempt: &&mut Attempt| {
+        let same = |attempt: &&mut FlowAttempt| {
             let sequence = match &attempt.first {
-                First::Syn(header, _) => Some(&header[4..8]),
+                FirstPacket::Syn(header, _) => Some(&header[4..8]),
                 _ => None,
             };
-            attempt.flow == tuple && now < attempt.at + PATIENCE && sequence == syn.as_ref().map(|syn| &syn[..])
+            attempt.flow == tuple && now < attempt.at + REFUSAL_BACKOFF && sequence == syn.as_ref().map(|syn| &syn[..])
         };
         let found = new.iter_mut().rev().chain(old.iter_mut().rev()).find(same);
-        let unknown = Attempt { flow: tuple, at: now, first: First::Unknown, refused: Vec::new() };
-        found.map_or(unknown, |a| Attempt { at: now, refused: std::mem::take(&mut a.refused), ..*a })
+        let unknown = FlowAttempt { flow: tuple, at: now, first: FirstPacket::Unknown, refused: Vec::new() };
+        found.map_or(unknown, |a| FlowAttempt { at: now, refused: std::mem::take(&mut a.refused), ..*a })
     }
 
     /// The flow's first packet from its transport header on. `quoted`: the datagram in a backend's ICMP error.
-    pub(super) fn first<'a>(&self, attempt: &'a Attempt, quoted: Option<&'a [u8]>) -> Option<&'a [u8]> {
+    pub(super) fn first<'a>(&self, attempt: &'a FlowAttempt, quoted: Option<&'a [u8]>) -> Option<&'a [u8]> {
         match &attempt.first {
-            First::Syn(header, len) => Some(&header[..usize::from(*len)]),
-            First::Datagram(hash) => quoted.filter(|quoted| self.hasher.hash_one(quoted.get(UDP_HEADER..)) == *hash),
-            First::Unknown => None,
+            FirstPacket::Syn(header, len) => Some(&header[..usize::from(*len)]),
+            FirstPacket::Datagram(hash) => {
+                quoted.filter(|quoted| self.hasher.hash_one(quoted.get(UDP_HEADER..)) == *hash)
+            }
+            FirstPacket::Unknown => None,
         }
     }
 }
 
 /// The end of the backoff for each backend port that has refused a flow.
-pub(super) struct Refusers(Map<(Vni, u8, SocketAddr), Now>);
+pub(super) struct BackendBackoff(Map<(Vni, u8, SocketAddr), Now>);
 
-impl Refusers {
-    pub(super) fn new(seed: u64) -> Refusers {
-        Refusers(map::map(seed))
+impl BackendBackoff {
+    pub(super) fn new(seed: u64) -> BackendBackoff {
+        BackendBackoff(map::map(seed))
     }
 
     pub(super) fn note(&mut self, port: (Vni, u8, SocketAddr), now: Now) {
-        if self.0.len() < AVOIDED {
-            self.0.insert(port, now + PATIENCE);
+        if self.0.len() < MAX_BACKOFF_PORTS {
+            self.0.insert(port, now + REFUSAL_BACKOFF);
         }
     }
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::affinity::Affinity;
-use super::attempts::{Attempts, Refusers};
-use super::conntrack::{Conntrack, FlowCount, Stats};
-use super::context::{Ends, Notice, Route};
-use super::flow::Flow;
-use super::fragments::Fragments;
-use super::slab::FlowId;
+use super::affinity::AffinityTable;
+use super::attempts::{BackendBackoff, FlowAttempts};
+use super::conntrack::{BalancerStats, Conntrack, SharedFlowState};
+use super::context::{DnatRoute, GeneratedFrame, SocketPair};
+use super::flow::ConntrackEntry;
+use super::fragments::FragmentTracker;
+use super::slab::FlowIndex;
 use crate::core::Now;
 use crate::core::bounds;
 use crate::core::conntrack::{Sender, Tuple};
@@ -19,28 +19,28 @@ use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Network, PortId};
 use crate::wire::vxlan::Vni;
 
-const FLOWS: usize = bounds::MAX_FLOWS;
+const CONNTRACK_LIMIT: usize = bounds::MAX_FLOWS;
 
 /// The rate limit for a container's new flows. A busy proxy opens some thousand flows a second. A SYN flood would keep
 /// the workers of both hosts from other packets.
-const OPENINGS: Rate = Rate::per_second(bounds::NEW_FLOW_RATE, 10_000);
+const NEW_FLOW_LIMIT: Rate = Rate::per_second(bounds::NEW_FLOW_RATE, 10_000);
 
 /// The rate limit for a container's connections that are picked up in mid-stream. The others wait for their next
 /// segment.
-const PICKUPS: Rate = Rate::per_second(1000, 10_000);
+const FLOW_PICKUP_LIMIT: Rate = Rate::per_second(1000, 10_000);
 
 /// The rate limit for a container's flows that are retried at another backend. Beyond it, the client gets the refusal.
-const RETRIES: Rate = Rate::per_second(5000, 1000);
+const BACKEND_RETRY_LIMIT: Rate = Rate::per_second(5000, 1000);
 
 /// The translation of a first fragment, which the later ones get too.
 #[derive(Clone, Copy)]
-pub(super) enum Treatment {
-    Out(Route),
-    In(Ends),
+pub(super) enum FragmentTranslation {
+    Out(DnatRoute),
+    In(SocketPair),
 }
 
 /// State of a virtual IP that has had flows.
-pub(super) struct Service {
+pub(super) struct SchedulerState {
     pub(super) version: u64,
     /// Position of the next backend in the scheduler's table.
     pub(super) turn: u64,
@@ -48,19 +48,19 @@ pub(super) struct Service {
 
 /// The progress of the sweep and of the review.
 #[derive(Default)]
-pub(super) struct Sweep {
-    pub(super) hand: FlowId,
+pub(super) struct ConntrackSweep {
+    pub(super) hand: FlowIndex,
     pub(super) next: Now,
-    pub(super) review: Option<Review>,
+    pub(super) review: Option<FlowReview>,
     /// Backends whose flows must be reset.
     pub(super) resetting: BTreeSet<(Vni, IpAddr)>,
     /// Backends that will soon be detached.
     pub(super) draining: BTreeSet<(Vni, IpAddr)>,
-    pub(super) out: Vec<Notice>,
+    pub(super) out: Vec<GeneratedFrame>,
 }
 
-pub(super) struct Review {
-    pub(super) at: FlowId,
+pub(super) struct FlowReview {
+    pub(super) at: FlowIndex,
     pub(super) next: Now,
     /// The plan has changed since the review began: another review must follow.
     pub(super) again: bool,
@@ -69,45 +69,45 @@ pub(super) struct Review {
 /// The flows of a shard's clients, and the state of the schedulers.
 pub struct Balancer {
     pub(super) flows: Conntrack,
-    pub(super) fragments: Fragments<Treatment>,
-    pub(super) affinity: Affinity,
+    pub(super) fragments: FragmentTracker<FragmentTranslation>,
+    pub(super) affinity: AffinityTable,
     pub(super) openings: Limiter<PortId>,
     pub(super) pickups: Limiter<PortId>,
-    pub(super) attempts: Attempts,
-    pub(super) refusers: Refusers,
+    pub(super) attempts: FlowAttempts,
+    pub(super) backoff: BackendBackoff,
     pub(super) retries: Limiter<Option<PortId>>,
-    pub(super) services: Map<(Vni, IpAddr), Service>,
+    pub(super) services: Map<(Vni, IpAddr), SchedulerState>,
     pub(super) seed: u64,
     /// After a restart, the time until which the plan may be incomplete.
     pub(super) grace: Option<Now>,
     /// Saved flows of external clients. The edge process reports those that are still open, and the rest is then
     /// dropped.
-    pub(super) outside: Map<Tuple, Flow>,
-    pub(super) sweep: Sweep,
+    pub(super) unadopted: Map<Tuple, ConntrackEntry>,
+    pub(super) sweep: ConntrackSweep,
 }
 
 impl Balancer {
     /// `seed` keys the hash tables.
     pub fn new(seed: u64) -> Balancer {
         Balancer {
-            flows: Conntrack::new(seed, FLOWS),
-            fragments: Fragments::new(seed),
-            affinity: Affinity::new(seed),
-            openings: Limiter::new(seed, OPENINGS),
-            pickups: Limiter::new(seed, PICKUPS),
-            attempts: Attempts::new(seed),
-            refusers: Refusers::new(seed),
-            retries: Limiter::new(seed, RETRIES),
+            flows: Conntrack::new(seed, CONNTRACK_LIMIT),
+            fragments: FragmentTracker::new(seed),
+            affinity: AffinityTable::new(seed),
+            openings: Limiter::new(seed, NEW_FLOW_LIMIT),
+            pickups: Limiter::new(seed, FLOW_PICKUP_LIMIT),
+            attempts: FlowAttempts::new(seed),
+            backoff: BackendBackoff::new(seed),
+            retries: Limiter::new(seed, BACKEND_RETRY_LIMIT),
             services: map::map(seed),
             seed,
             grace: None,
-            outside: map::map(seed),
-            sweep: Sweep::default(),
+            unadopted: map::map(seed),
+            sweep: ConntrackSweep::default(),
         }
     }
 
     /// Shares the limit of flows, and the backends' loads, with other shards. Call this before the first flow.
-    pub fn share_limit(&mut self, of_host: FlowCount) {
+    pub fn share_limit(&mut self, of_host: SharedFlowState) {
         self.flows.loads.shared = Some(of_host.by_backend.clone());
         self.flows.of_host = of_host;
     }
@@ -118,7 +118,7 @@ impl Balancer {
         self.flows.len() > 0 && (network.has_servers() || self.grace.is_some())
     }
 
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> BalancerStats {
         self.flows.stats
     }
 
@@ -129,7 +129,7 @@ impl Balancer {
 
     /// Looks up a packet's flow and sender, and removes the flow if it has expired. `opens`: the packet begins a
     /// connection, and so does not belong to a closed one.
-    pub(super) fn live_flow(&mut self, tuple: &Tuple, opens: bool, now: Now) -> Option<(FlowId, Sender)> {
+    pub(super) fn live_flow(&mut self, tuple: &Tuple, opens: bool, now: Now) -> Option<(FlowIndex, Sender)> {
         let (id, sender) = self.flows.find(tuple)?;
         let flow = self.flows.get(id)?;
         if flow.is_expired(now) {
@@ -147,33 +147,33 @@ impl Balancer {
     }
 
     /// Whether this 5-tuple belongs to a TCP connection that is not closed.
-    pub fn is_taken(&self, vni: Vni, protocol: u8, ends: Ends, now: Now) -> bool {
+    pub fn is_taken(&self, vni: Vni, protocol: u8, ends: SocketPair, now: Now) -> bool {
         let found = self.flows.find(&Tuple::between(vni, protocol, ends));
         let flow = found.and_then(|(id, _)| self.flows.get(id));
         flow.is_some_and(|flow| !flow.state.is_closed() && !flow.is_expired(now) && flow.is_tcp())
     }
 
     /// Removes the flow that has this 5-tuple in either direction.
-    pub fn make_room(&mut self, vni: Vni, protocol: u8, ends: Ends) {
+    pub fn make_room(&mut self, vni: Vni, protocol: u8, ends: SocketPair) {
         if let Some((id, _)) = self.flows.find(&Tuple::between(vni, protocol, ends)) {
             self.expire(id);
         }
     }
 
     /// The backend of a client's flow to a virtual IP, or to a host's published port.
-    pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): Ends) -> Option<IpAddr> {
+    pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): SocketPair) -> Option<IpAddr> {
         let (id, sender) = self.flows.find(&Tuple::between(vni, protocol, (client, called)))?;
         let flow = self.flows.get(id).filter(|_| sender == Sender::Client)?;
         Some(flow.backend()).filter(|backend| *backend != called.ip())
     }
 
     /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.
-    pub(super) fn heed(&mut self, key: (Vni, IpAddr), version: u64) -> &mut Service {
+    pub(super) fn scheduler_state(&mut self, key: (Vni, IpAddr), version: u64) -> &mut SchedulerState {
         let seed = mix(self.seed ^ u64::from(key.0.get()));
-        self.services.entry(key).or_insert(Service { version, turn: stir(seed, key.1) })
+        self.services.entry(key).or_insert(SchedulerState { version, turn: stir(seed, key.1) })
     }
 
-    pub(super) fn expire(&mut self, id: FlowId) {
+    pub(super) fn expire(&mut self, id: FlowIndex) {
         if let Some(flow) = self.flows.remove(id) {
             self.flows.stats.expired += u64::from(flow.has_service());
         }

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::balancer::Balancer;
-use super::conntrack::Full;
-use super::context::{Called, Context, Route};
-use super::flow::{Flow, Opening};
+use super::conntrack::ConntrackFull;
+use super::context::{DnatRoute, OriginalDestination, PacketContext};
+use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
 use crate::core::conntrack::{Segment, Sender};
 use crate::core::drops::Reason;
@@ -13,14 +13,14 @@ use crate::core::plan::schedule::{mix, stir};
 use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};
 
 /// The maximum number of backends that are tried for a new flow.
-const TRIES: usize = 256;
+const MAX_SCHEDULING_TRIES: usize = 256;
 
 /// A flow that needs a backend.
 pub(super) struct NewFlow<'a> {
     pub(super) network: &'a Network,
     pub(super) now: Now,
-    pub(super) called: Called<'a>,
-    pub(super) opening: &'a Opening,
+    pub(super) called: OriginalDestination<'a>,
+    pub(super) opening: &'a FlowOrigin,
     /// Backends that have refused the flow.
     pub(super) refused: &'a [IpAddr],
 }
@@ -29,13 +29,13 @@ impl Balancer {
     /// Creates a flow for a packet that has none. A TCP flow needs a SYN.
     pub(super) fn open(
         &mut self,
-        context: Context,
-        called: Called,
+        context: PacketContext,
+        called: OriginalDestination,
         port: PortId,
         ports: (u16, u16),
         segment: Option<&Segment>,
-    ) -> Result<Route, Reason> {
-        let Context { network, now, .. } = context;
+    ) -> Result<DnatRoute, Reason> {
+        let PacketContext { network, now, .. } = context;
         if segment.is_some_and(|segment| !segment.opens()) {
             return Err(Reason::NoFlow);
         }
@@ -50,36 +50,36 @@ impl Balancer {
     }
 
     /// Begins a flow to a backend that has not refused it.
-    pub(super) fn begin(&mut self, new: &NewFlow, segment: Option<&Segment>) -> Result<Route, Reason> {
+    pub(super) fn begin(&mut self, new: &NewFlow, segment: Option<&Segment>) -> Result<DnatRoute, Reason> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let (flow, neighbor) = self.choose(new)?;
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
-        let id = self.flows.insert(flow, now).map_err(|Full| Reason::FlowTableFull)?;
+        let id = self.flows.insert(flow, now).map_err(|ConntrackFull| Reason::FlowTableFull)?;
         self.flows.see(id, Sender::Client, segment, now);
         let service = called.service.map(|(_, vip)| vip);
-        if let Some((vip, patience)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
-            self.affinity.note((network.vni, vip.ip, opening.client), ends.1.ip(), now, patience);
+        if let Some((vip, timeout)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
+            self.affinity.note((network.vni, vip.ip, opening.client), ends.1.ip(), now, timeout);
         }
-        Ok(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) })
+        Ok(if hairpin { DnatRoute::Back(ends) } else { DnatRoute::Backend(neighbor, ends) })
     }
 
     /// Chooses a backend, and the source port that it sees.
-    fn choose(&mut self, new: &NewFlow) -> Result<(Flow, Neighbor), Reason> {
+    fn choose(&mut self, new: &NewFlow) -> Result<(ConntrackEntry, Neighbor), Reason> {
         let NewFlow { network, now, called, opening, refused } = *new;
         let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
         let service = called.service.map(|(_, vip)| vip);
         let (first, place) = match service {
-            Some(vip) => self.place(vip, opening, now),
+            Some(vip) => self.search_start(vip, opening, now),
             None => (Some(to.ip()), 0),
         };
-        let others = service.into_iter().flat_map(|vip| vip.around(place).take(TRIES));
+        let others = service.into_iter().flat_map(|vip| vip.around(place).take(MAX_SCHEDULING_TRIES));
         let (mut clash, mut last, mut avoided) = (false, None, Vec::new());
         for ip in first.into_iter().chain(others.map(|b| b.ip)) {
             if last.replace(ip) == Some(ip) || refused.contains(&ip) {
                 continue;
             }
             let backend = SocketAddr::new(ip, to.port());
-            let avoid = self.refusers.until((network.vni, opening.protocol, backend), now);
+            let avoid = self.backoff.until((network.vni, opening.protocol, backend), now);
             if let Some(until) = avoid {
                 avoided.push((until, backend));
             } else if let Some(chosen) = self.flow_to(new, backend, &mut clash) {
@@ -95,25 +95,25 @@ impl Balancer {
 
     /// A flow to this backend. `None` if the backend is gone, or no source port is free. `clash` says that an earlier
     /// backend had no free port, and is updated.
-    fn flow_to(&mut self, new: &NewFlow, backend: SocketAddr, clash: &mut bool) -> Option<(Flow, Neighbor)> {
+    fn flow_to(&mut self, new: &NewFlow, backend: SocketAddr, clash: &mut bool) -> Option<(ConntrackEntry, Neighbor)> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let neighbor = network.neighbor(backend.ip()).copied()?;
         let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
         let version = called.service.map_or(0, |(version, _)| version);
-        let flow = Flow::new(opening, backend, version, now);
+        let flow = ConntrackEntry::new(opening, backend, version, now);
         let mut flow = flow.of_kind(hairpin, called.service.map(|(_, vip)| vip.ip));
         flow.neighbor = Some(neighbor);
         // The first backend nearly always has a free port. At the others, only the client's own is tried.
-        let room = self.find_room(&mut flow, !*clash, now);
+        let room = self.allocate_source_port(&mut flow, !*clash, now);
         *clash = !room;
         room.then_some((flow, neighbor))
     }
 
     /// The start of the search: a preferred backend, if there is one, and the position in the
     /// scheduler's table for the others.
-    fn place(&mut self, vip: &Vip, opening: &Opening, now: Now) -> (Option<IpAddr>, u64) {
-        let Opening { vni, client, ports, protocol, .. } = *opening;
-        let service = self.heed((vni, vip.ip), vip.version);
+    fn search_start(&mut self, vip: &Vip, opening: &FlowOrigin, now: Now) -> (Option<IpAddr>, u64) {
+        let FlowOrigin { vni, client, ports, protocol, .. } = *opening;
+        let service = self.scheduler_state((vni, vip.ip), vip.version);
         if vip.scheduler == Scheduler::Maglev {
             // The position depends on the flow, or with affinity on the client, and is the same on
             // all hosts.

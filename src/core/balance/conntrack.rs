@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
-use super::flow::Flow;
-use super::load::{HostLoads, Loads};
-use super::slab::{FlowId, Slab};
+use super::flow::ConntrackEntry;
+use super::load::{BackendLoads, HostBackendLoads};
+use super::slab::{FlowIndex, FlowSlab};
 use crate::core::Now;
 use crate::core::conntrack::{Phase, Segment, Sender, SharedFlowKeys, Tuple};
 use crate::core::group::Group;
@@ -23,18 +23,18 @@ use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
 use crate::wire::vxlan::Vni;
 
-const SHARDS: usize = 256;
+const CONNTRACK_INDEX_TABLES: usize = 256;
 
 /// The maximum number of half-open flows of a container. New ones evict the oldest, so a SYN flood evicts only its own
 /// flows.
-const HALF_OPEN: usize = 16_384;
+const MAX_HALF_OPEN_FLOWS: usize = 16_384;
 
 /// The size of the random sample from which a flow is evicted.
-const SAMPLE: usize = 48;
+const EVICTION_SAMPLE_SIZE: usize = 48;
 
 /// Counters of flows through services since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct BalancerStats {
     pub active: u64,
     /// Flows that were created.
     pub made: u64,
@@ -49,56 +49,56 @@ pub struct Stats {
 
 /// The table is full, and the client may not evict any of the sampled flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Full;
+pub(super) struct ConntrackFull;
 
 /// The flows that are charged to one TAP.
 #[derive(Default)]
-struct Holder {
+struct TapFlows {
     flows: usize,
     /// The latest flows that began half-open, with their serial numbers, oldest first.
-    fresh: VecDeque<(FlowId, u32)>,
+    fresh: VecDeque<(FlowIndex, u32)>,
 }
 
 /// What the shards of a host share about their flows.
 #[derive(Clone, Debug, Default)]
-pub struct FlowCount {
+pub struct SharedFlowState {
     /// The limit is the host's, but each shard can always have a sixteenth of it.
     total: Arc<AtomicUsize>,
-    pub(super) by_backend: HostLoads,
+    pub(super) by_backend: HostBackendLoads,
     /// The live UDP flows of egress NAT. Only the common shard writes them.
     pub(crate) udp_egress: SharedFlowKeys,
 }
 
 pub(super) struct Conntrack {
     limit: usize,
-    pub(super) of_host: FlowCount,
+    pub(super) of_host: SharedFlowState,
     hasher: FixedState,
-    flows: Slab,
+    flows: FlowSlab,
     /// Entries are twice the flow's id, plus 1 for the backend's packets.
     index: Vec<HashTable<u32>>,
     /// Indexed by `PortId`.
-    holders: Vec<Holder>,
+    holders: Vec<TapFlows>,
     sharers: usize,
     /// Flows that are not closed, by backend.
-    pub(super) loads: Loads,
+    pub(super) loads: BackendLoads,
     /// Serial number of the last flow. Also the seed for random samples.
     count: u32,
-    pub(super) stats: Stats,
+    pub(super) stats: BalancerStats,
 }
 
 impl Conntrack {
     pub(super) fn new(seed: u64, limit: usize) -> Conntrack {
         Conntrack {
             limit,
-            of_host: FlowCount::default(),
+            of_host: SharedFlowState::default(),
             hasher: FixedState::with_seed(seed),
-            flows: Slab::default(),
-            index: (0..SHARDS).map(|_| HashTable::new()).collect(),
+            flows: FlowSlab::default(),
+            index: (0..CONNTRACK_INDEX_TABLES).map(|_| HashTable::new()).collect(),
             holders: Vec::new(),
             sharers: 0,
-            loads: Loads::new(seed),
+            loads: BackendLoads::new(seed),
             count: 0,
-            stats: Stats::default(),
+            stats: BalancerStats::default(),
         }
     }
 
@@ -112,24 +112,24 @@ impl Conntrack {
     }
 
     /// The flow that a packet belongs to, and who sent the packet.
-    pub(super) fn find(&self, tuple: &Tuple) -> Option<(FlowId, Sender)> {
+    pub(super) fn find(&self, tuple: &Tuple) -> Option<(FlowIndex, Sender)> {
         let hash = self.hasher.hash_one(tuple);
         let shard = &self.index[shard_of(hash)];
         let entry = *shard.find(hash, |entry| tuple_of(&self.flows, *entry) == Some(*tuple))?;
         Some((entry >> 1, if entry & 1 == 0 { Sender::Client } else { Sender::Server }))
     }
 
-    pub(super) fn get(&self, id: FlowId) -> Option<&Flow> {
+    pub(super) fn get(&self, id: FlowIndex) -> Option<&ConntrackEntry> {
         self.flows.get(id)
     }
 
     /// How many flows to a backend are not closed.
     pub(super) fn live(&self, vni: Vni, backend: IpAddr) -> u32 {
-        self.loads.of_group((vni, backend))
+        self.loads.of_shard((vni, backend))
     }
 
     /// All ids are below this.
-    pub(super) fn end(&self) -> FlowId {
+    pub(super) fn end(&self) -> FlowIndex {
         self.flows.end()
     }
 
@@ -138,7 +138,7 @@ impl Conntrack {
     }
 
     /// Updates a flow's state and timer with a packet.
-    pub(super) fn see(&mut self, id: FlowId, sender: Sender, segment: Option<&Segment>, now: Now) {
+    pub(super) fn see(&mut self, id: FlowIndex, sender: Sender, segment: Option<&Segment>, now: Now) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         let closed = flow.state.is_closed();
         match sender {
@@ -147,22 +147,22 @@ impl Conntrack {
         }
         if !closed && flow.state.is_closed() {
             let load = flow.load();
-            self.leave(load);
+            self.release_load(load);
         }
     }
 
-    pub(super) fn close(&mut self, id: FlowId) {
+    pub(super) fn close(&mut self, id: FlowIndex) {
         let Some(flow) = self.flows.get_mut(id).filter(|flow| !flow.state.is_closed()) else {
             return;
         };
         flow.state.close();
         let load = flow.load();
-        self.leave(load);
+        self.release_load(load);
     }
 
     /// Records that the flow's backend is valid in this version of its virtual IP. A restored flow also learns its
     /// client's TAP.
-    pub(super) fn confirm(&mut self, id: FlowId, version: u64, neighbor: Option<Neighbor>, port: Option<PortId>) {
+    pub(super) fn confirm(&mut self, id: FlowIndex, version: u64, neighbor: Option<Neighbor>, port: Option<PortId>) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         flow.version = version;
         flow.neighbor = neighbor;
@@ -170,20 +170,20 @@ impl Conntrack {
             && let Some(port) = port
         {
             flow.set_port(port);
-            self.hold(port);
+            self.charge_tap(port);
         }
     }
 
     /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is evicted.
-    pub(super) fn insert(&mut self, mut flow: Flow, now: Now) -> Result<FlowId, Full> {
+    pub(super) fn insert(&mut self, mut flow: ConntrackEntry, now: Now) -> Result<FlowIndex, ConntrackFull> {
         self.count = self.count.wrapping_add(1);
         if self.len() >= self.limit / Group::COUNT && self.of_host.total.load(Relaxed) >= self.limit {
-            let victim = self.victim(flow.port(), now).ok_or(Full)?;
+            let victim = self.victim(flow.port(), now).ok_or(ConntrackFull)?;
             self.evict(victim, now);
         }
         flow.number = self.count;
         let (number, port) = (flow.number, flow.port());
-        let (forward, reply) = (flow.forward(), flow.reply());
+        let (forward, reply) = (flow.original_tuple(), flow.reply_tuple());
         self.stats.made += u64::from(flow.has_service());
         self.stats.active += u64::from(flow.has_service());
         if let Some(key) = flow.load().filter(|_| !flow.state.is_closed()) {
@@ -192,18 +192,18 @@ impl Conntrack {
         let half_open = flow.state.is_half_open();
         let id = self.flows.insert(flow);
         self.of_host.total.fetch_add(1, Relaxed);
-        self.enter(&forward, id << 1);
-        self.enter(&reply, id << 1 | 1);
+        self.add_to_index(&forward, id << 1);
+        self.add_to_index(&reply, id << 1 | 1);
         if let Some(port) = port {
-            self.hold(port);
+            self.charge_tap(port);
             if half_open {
-                self.note_fresh(port, (id, number), now);
+                self.track_half_open(port, (id, number), now);
             }
         }
         Ok(id)
     }
 
-    fn enter(&mut self, tuple: &Tuple, entry: u32) {
+    fn add_to_index(&mut self, tuple: &Tuple, entry: u32) {
         let (flows, hasher) = (&self.flows, &self.hasher);
         let hash = hasher.hash_one(tuple);
         // Every entry has a flow, so the 0 is never used.
@@ -211,21 +211,21 @@ impl Conntrack {
         self.index[shard_of(hash)].insert_unique(hash, entry, rehash);
     }
 
-    pub(super) fn remove(&mut self, id: FlowId) -> Option<Flow> {
+    pub(super) fn remove(&mut self, id: FlowIndex) -> Option<ConntrackEntry> {
         let flow = self.flows.get(id)?;
-        let (forward, reply) = (flow.forward(), flow.reply());
-        self.strike(&forward, id << 1);
-        self.strike(&reply, id << 1 | 1);
+        let (forward, reply) = (flow.original_tuple(), flow.reply_tuple());
+        self.remove_from_index(&forward, id << 1);
+        self.remove_from_index(&reply, id << 1 | 1);
         let flow = self.flows.remove(id)?;
         self.of_host.total.fetch_sub(1, Relaxed);
         if !flow.state.is_closed() {
-            self.leave(flow.load());
+            self.release_load(flow.load());
         }
         self.stats.active -= u64::from(flow.has_service());
         if let Some(holder) = flow.port().and_then(|port| self.holders.get_mut(port.0 as usize)) {
             holder.flows -= 1;
             if holder.flows == 0 {
-                *holder = Holder::default();
+                *holder = TapFlows::default();
                 self.sharers -= 1;
             }
         }
@@ -233,14 +233,14 @@ impl Conntrack {
     }
 
     /// Frees the client's tuple for a new connection. The reply tuple stays, because the backend may be in TIME-WAIT.
-    pub(super) fn retire(&mut self, id: FlowId) {
-        if let Some(forward) = self.flows.get(id).map(Flow::forward) {
-            self.strike(&forward, id << 1);
+    pub(super) fn retire(&mut self, id: FlowIndex) {
+        if let Some(forward) = self.flows.get(id).map(ConntrackEntry::original_tuple) {
+            self.remove_from_index(&forward, id << 1);
         }
     }
 
     /// Removes an entry from the index, if it is there.
-    fn strike(&mut self, tuple: &Tuple, entry: u32) {
+    fn remove_from_index(&mut self, tuple: &Tuple, entry: u32) {
         let hash = self.hasher.hash_one(tuple);
         let shard = &mut self.index[shard_of(hash)];
         if let Ok(found) = shard.find_entry(hash, |e| *e == entry) {
@@ -255,37 +255,37 @@ impl Conntrack {
     }
 
     /// Subtracts a flow from its backend's load.
-    fn leave(&mut self, load: Option<(Vni, IpAddr)>) {
+    fn release_load(&mut self, load: Option<(Vni, IpAddr)>) {
         if let Some(key) = load {
             self.loads.remove(key);
         }
     }
 
-    fn hold(&mut self, port: PortId) {
+    fn charge_tap(&mut self, port: PortId) {
         let at = port.0 as usize;
         if self.holders.len() <= at {
-            self.holders.resize_with(at + 1, Holder::default);
+            self.holders.resize_with(at + 1, TapFlows::default);
         }
         let holder = &mut self.holders[at];
         self.sharers += usize::from(holder.flows == 0);
         holder.flows += 1;
     }
 
-    fn note_fresh(&mut self, port: PortId, fresh: (FlowId, u32), now: Now) {
+    fn track_half_open(&mut self, port: PortId, fresh: (FlowIndex, u32), now: Now) {
         let Some(holder) = self.holders.get_mut(port.0 as usize) else { return };
         holder.fresh.push_back(fresh);
-        let bound = HALF_OPEN.min(self.limit / 2);
+        let bound = MAX_HALF_OPEN_FLOWS.min(self.limit / 2);
         if holder.fresh.len() <= bound {
             return;
         }
         let Some((id, number)) = holder.fresh.pop_front() else { return };
-        let same = |flow: &Flow| flow.number == number && flow.state.is_half_open();
+        let same = |flow: &ConntrackEntry| flow.number == number && flow.state.is_half_open();
         if self.flows.get(id).is_some_and(same) {
             self.evict(id, now);
         }
     }
 
-    fn evict(&mut self, id: FlowId, now: Now) {
+    fn evict(&mut self, id: FlowIndex, now: Now) {
         let Some(flow) = self.remove(id) else { return };
         let over = flow.state.is_closed() || flow.is_expired(now);
         let count = if over { &mut self.stats.expired } else { &mut self.stats.evicted };
@@ -295,14 +295,14 @@ impl Conntrack {
     /// The least valuable of some random flows. Closed flows come first, then half-open ones, then
     /// those of containers with more than their share, and among equals the oldest. A container
     /// with more than its share cannot replace flows of containers within their share.
-    fn victim(&self, port: Option<PortId>, now: Now) -> Option<FlowId> {
+    fn victim(&self, port: Option<PortId>, now: Now) -> Option<FlowIndex> {
         let end = u64::from(self.flows.end());
         let share = self.len() / self.sharers.max(1);
         let greedy = |port: Option<PortId>| {
             let holder = port.and_then(|port| self.holders.get(port.0 as usize));
             holder.is_some_and(|holder| holder.flows > share)
         };
-        let rank = |flow: &Flow| match flow.state.phase() {
+        let rank = |flow: &ConntrackEntry| match flow.state.phase() {
             _ if flow.is_expired(now) => 0,
             Phase::Closed => 0,
             _ if greedy(flow.port()) && flow.state.is_half_open() => 1,
@@ -312,8 +312,8 @@ impl Conntrack {
         };
         let worst = if greedy(port) { 3 } else { 4 };
         let start = mix(self.count.into());
-        (0..SAMPLE as u64)
-            .map(|n| (mix(start ^ n) % end.max(1)) as FlowId)
+        (0..EVICTION_SAMPLE_SIZE as u64)
+            .map(|n| (mix(start ^ n) % end.max(1)) as FlowIndex)
             .filter_map(|id| Some((id, self.flows.get(id)?)))
             .map(|(id, flow)| ((rank(flow), u32::MAX - flow.age(now)), id))
             .min()
@@ -331,10 +331,10 @@ impl Conntrack {
 
 fn shard_of(hash: u64) -> usize {
     // hashbrown uses the lowest and the highest bits.
-    (hash >> 48) as usize % SHARDS
+    (hash >> 48) as usize % CONNTRACK_INDEX_TABLES
 }
 
-fn tuple_of(flows: &Slab, entry: u32) -> Option<Tuple> {
+fn tuple_of(flows: &FlowSlab, entry: u32) -> Option<Tuple> {
     let flow = flows.get(entry >> 1)?;
-    Some(if entry & 1 == 0 { flow.forward() } else { flow.reply() })
+    Some(if entry & 1 == 0 { flow.original_tuple() } else { flow.reply_tuple() })
 }

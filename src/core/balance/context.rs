@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::flow::Opening;
-use super::fragments::Key;
+use super::flow::FlowOrigin;
+use super::fragments::FragmentKey;
 use crate::core::Now;
 use crate::core::conntrack::Tuple;
 use crate::core::plan::{Neighbor, Network, PortId, Target, Vip};
@@ -12,7 +12,7 @@ use crate::wire::vxlan::Vni;
 
 /// The destination of a client's packet before DNAT.
 #[derive(Clone, Copy)]
-pub struct Called<'a> {
+pub struct OriginalDestination<'a> {
     /// The version of the service's virtual IP, and the service. `None` if the destination is a single endpoint.
     pub service: Option<(u64, &'a Vip)>,
     /// For a host's published port: the virtual IP or endpoint behind it.
@@ -20,19 +20,19 @@ pub struct Called<'a> {
 }
 
 /// The source and destination of a packet. For later fragments, only the addresses apply.
-pub type Ends = (SocketAddr, SocketAddr);
+pub type SocketPair = (SocketAddr, SocketAddr);
 
 /// The next hop of a client's packet, and its source and destination after NAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    Backend(Neighbor, Ends),
+pub enum DnatRoute {
+    Backend(Neighbor, SocketPair),
     /// Hairpin: back to the container that sent the packet, which is its own backend.
-    Back(Ends),
+    Back(SocketPair),
 }
 
 /// The packet's network, addresses and time.
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub struct PacketContext<'a> {
     pub network: &'a Network,
     pub now: Now,
     /// Source and destination address.
@@ -40,27 +40,27 @@ pub struct Context<'a> {
     pub protocol: u8,
 }
 
-impl Context<'_> {
+impl PacketContext<'_> {
     #[inline]
     pub(super) fn tuple(&self, ports: (u16, u16)) -> Tuple {
         Tuple::new(self.network.vni, self.protocol, self.addresses, ports)
     }
 
     /// The client's side of a flow that the container at `port` begins with the packet.
-    pub(super) fn opening(&self, port: PortId, ports: (u16, u16)) -> Opening {
-        let Context { network, addresses: (client, called), protocol, .. } = *self;
-        Opening { vni: network.vni, port: Some(port), protocol, client, called, ports }
+    pub(super) fn opening(&self, port: PortId, ports: (u16, u16)) -> FlowOrigin {
+        let PacketContext { network, addresses: (client, called), protocol, .. } = *self;
+        FlowOrigin { vni: network.vni, port: Some(port), protocol, client, called, ports }
     }
 
-    pub fn key(&self, piece: Piece) -> Key {
-        let Context { network, addresses: (source, destination), protocol, .. } = *self;
-        Key { vni: network.vni, source, destination, protocol, id: piece.id }
+    pub fn key(&self, piece: Piece) -> FragmentKey {
+        let PacketContext { network, addresses: (source, destination), protocol, .. } = *self;
+        FragmentKey { vni: network.vni, source, destination, protocol, id: piece.id }
     }
 }
 
 /// A frame that the switch sends on its own, not as the answer to a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
+pub struct GeneratedFrame {
     pub vni: Vni,
     pub target: Target,
     /// With complete checksums.

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::balancer::{Balancer, Treatment};
-use super::context::{Called, Context, Ends, Route};
-use super::packet::Packet;
+use super::balancer::{Balancer, FragmentTranslation};
+use super::context::{DnatRoute, OriginalDestination, PacketContext, SocketPair};
+use super::packet::TransportPacket;
 use super::sweep::FlowFate;
 use crate::core::conntrack::{Segment, Sender, Tuple};
 use crate::core::drops::Reason;
@@ -21,56 +21,56 @@ impl Balancer {
     /// Why the packet is dropped.
     pub fn outbound(
         &mut self,
-        context: Context,
-        called: Called,
+        context: PacketContext,
+        called: OriginalDestination,
         port: PortId,
-        packet: &Packet,
-    ) -> Result<Route, Reason> {
+        packet: &TransportPacket,
+    ) -> Result<DnatRoute, Reason> {
         let (ports, segment, piece) = match packet {
-            Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
-            Packet::Later(piece) => return self.later_out(context, *piece),
-            Packet::Short => return Err(Reason::Malformed),
-            Packet::Other => return Err(Reason::VipTransport),
+            TransportPacket::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
+            TransportPacket::Later(piece) => return self.route_later_fragment(context, *piece),
+            TransportPacket::Short => return Err(Reason::Malformed),
+            TransportPacket::Other => return Err(Reason::VipTransport),
         };
         if ports.0 == 0 || ports.1 == 0 {
             return Err(Reason::PortZero);
         }
         let tuple = context.tuple(ports);
         let version = called.service.map_or(0, |(version, _)| version);
-        let mut route = self.known(context, version, port, &tuple, segment)?;
+        let mut route = self.route_known_flow(context, version, port, &tuple, segment)?;
         let opens = segment.is_some_and(Segment::opens);
         let behind = called.behind.filter(|_| route.is_none() && !opens);
-        if behind.is_some_and(|to| self.recall(context, to, ports)) {
-            route = self.known(context, version, port, &tuple, segment)?;
+        if behind.is_some_and(|to| self.upgrade_saved_flow(context, to, ports)) {
+            route = self.route_known_flow(context, version, port, &tuple, segment)?;
         }
         let route = match route {
             Some(route) => route,
             None => self.open(context, called, port, ports, segment)?,
         };
         if let Some(piece) = piece {
-            let treatment = Treatment::Out(route);
+            let treatment = FragmentTranslation::Out(route);
             self.fragments.note(context.addresses.0, context.key(piece), treatment, context.now);
         }
         Ok(route)
     }
 
     /// The next hop of a packet of a known flow. `None` if the packet must start a new flow.
-    fn known(
+    fn route_known_flow(
         &mut self,
-        context: Context,
+        context: PacketContext,
         version: u64,
         port: PortId,
         tuple: &Tuple,
         segment: Option<&Segment>,
-    ) -> Result<Option<Route>, Reason> {
-        let Context { network, now, .. } = context;
+    ) -> Result<Option<DnatRoute>, Reason> {
+        let PacketContext { network, now, .. } = context;
         let opens = segment.is_some_and(Segment::opens);
         let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
         let Some(flow) = self.flows.get(id) else { return Ok(None) };
         if sender == Sender::Server {
             let ends = flow.to_client();
             self.flows.see(id, sender, segment, now);
-            return Ok(Some(Route::Back(ends)));
+            return Ok(Some(DnatRoute::Back(ends)));
         }
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
         let mut neighbor = flow.neighbor;
@@ -94,22 +94,22 @@ impl Balancer {
         }
         let Some(neighbor) = neighbor else { return Err(Reason::BackendGone) };
         self.flows.see(id, sender, segment, now);
-        Ok(Some(if hairpin { Route::Back(ends) } else { Route::Backend(neighbor, ends) }))
+        Ok(Some(if hairpin { DnatRoute::Back(ends) } else { DnatRoute::Backend(neighbor, ends) }))
     }
 
     /// Reverse NAT. If the packet is a backend's reply to a container of this host, or to an external client that
     /// entered at this host, returns the source and destination that the client expects.
-    pub fn inbound(&mut self, context: Context, packet: &Packet) -> Option<Ends> {
-        let Context { now, addresses, .. } = context;
+    pub fn inbound(&mut self, context: PacketContext, packet: &TransportPacket) -> Option<SocketPair> {
+        let PacketContext { now, addresses, .. } = context;
         let (ports, segment, piece) = match packet {
-            Packet::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
-            Packet::Later(piece) => {
+            TransportPacket::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
+            TransportPacket::Later(piece) => {
                 return match self.fragments.find(addresses.1, &context.key(*piece), now)? {
-                    Treatment::In(ends) => Some(ends),
-                    Treatment::Out(..) => None,
+                    FragmentTranslation::In(ends) => Some(ends),
+                    FragmentTranslation::Out(..) => None,
                 };
             }
-            Packet::Short | Packet::Other => return None,
+            TransportPacket::Short | TransportPacket::Other => return None,
         };
         let (id, sender) = self.live_flow(&context.tuple(ports), false, now)?;
         let ends = self.flows.get(id).filter(|_| sender == Sender::Server)?.to_client();
@@ -118,23 +118,23 @@ impl Balancer {
         }
         self.flows.see(id, Sender::Server, segment, now);
         if let Some(piece) = piece {
-            self.fragments.note(addresses.1, context.key(piece), Treatment::In(ends), now);
+            self.fragments.note(addresses.1, context.key(piece), FragmentTranslation::In(ends), now);
         }
         Some(ends)
     }
 
-    fn later_out(&mut self, context: Context, piece: Piece) -> Result<Route, Reason> {
+    fn route_later_fragment(&mut self, context: PacketContext, piece: Piece) -> Result<DnatRoute, Reason> {
         let client = context.addresses.0;
         match self.fragments.find(client, &context.key(piece), context.now) {
-            Some(Treatment::Out(route)) => Ok(route),
-            Some(Treatment::In(_)) | None => Err(Reason::LostFragment),
+            Some(FragmentTranslation::Out(route)) => Ok(route),
+            Some(FragmentTranslation::In(_)) | None => Err(Reason::LostFragment),
         }
     }
 
     /// Corrects a flow that version 0.1 has saved: the client has connected to a host's published port, but the saved
     /// flow has the virtual IP behind it. Returns whether there was one.
-    fn recall(&mut self, context: Context, to: SocketAddr, ports: (u16, u16)) -> bool {
-        let Context { network, now, addresses: (client, called), protocol } = context;
+    fn upgrade_saved_flow(&mut self, context: PacketContext, to: SocketAddr, ports: (u16, u16)) -> bool {
+        let PacketContext { network, now, addresses: (client, called), protocol } = context;
         let tuple = Tuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
         let saved = self.flows.find(&tuple).and_then(|(id, _)| Some((id, self.flows.get(id)?)));
         let unheard = saved.filter(|(_, flow)| flow.port().is_none() && flow.called() == to.ip());
@@ -144,7 +144,7 @@ impl Balancer {
 
     /// A container's ICMP error quotes a packet after NAT. Returns that packet's source and destination before NAT, or
     /// `None` if it belongs to no flow.
-    pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<Ends> {
+    pub fn as_sent(&self, vni: Vni, quote: &Quote) -> Option<SocketPair> {
         let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
         let flow = self.flows.get(id)?;
         let (source, destination) = match sender {

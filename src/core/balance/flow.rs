@@ -16,14 +16,14 @@ use crate::wire::vxlan::Vni;
 
 /// A UDP flow counts as unanswered again after this many seconds without a reply. QUIC connections usually time out
 /// after 30 s of silence too.
-const CONVERSATION: u32 = 30;
+const UDP_REPLY_TIMEOUT_SECS: u32 = 30;
 
 /// Acknowledgement numbers this close to a SYN may belong to its connection.
-const NEAR_SYN: u32 = 1 << 20;
+const SYN_ACK_WINDOW: u32 = 1 << 20;
 
 /// There may be a million flows, so every byte counts.
 #[derive(Clone)]
-pub(super) struct Flow {
+pub(super) struct ConntrackEntry {
     client: Address,
     /// The destination before DNAT: a virtual IP, a host, or the backend itself.
     called: Address,
@@ -60,17 +60,17 @@ pub(super) struct Flow {
 
 // The bits of `marks`. Saved flows contain them, with the state's FINs in the two lowest bits.
 /// The client is its own backend.
-const HAIRPIN: u8 = 4;
+const MARK_HAIRPIN: u8 = 4;
 /// The client is external, and entered at this host. The edge process knows whether it is still connected.
-const OUTSIDE: u8 = 8;
+const MARK_EXTERNAL_CLIENT: u8 = 8;
 /// The client has connected to the backend's own address.
-const DIRECT: u8 = 16;
+const MARK_DIRECT: u8 = 16;
 /// The client has connected to a host's published port.
-const BY_HOST: u8 = 32;
+const MARK_PUBLISHED_PORT: u8 = 32;
 
 /// A flow as it is saved for the next daemon. The age is in seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(super) struct SavedFlow {
     pub(super) vni: Vni,
     pub(super) client: IpAddr,
     pub(super) vip: IpAddr,
@@ -85,26 +85,26 @@ pub(super) struct Saved {
 
 /// A saved flow, and its ports after NAT. Version 0.1 has no such flows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SavedWithPorts {
-    pub(super) saved: Saved,
+pub(super) struct SavedFlowWithPorts {
+    pub(super) saved: SavedFlow,
     pub(super) inner: (u16, u16),
 }
 
-impl SavedWithPorts {
+impl SavedFlowWithPorts {
     /// Whether version 0.1 knows flows of this kind.
     pub(super) fn is_plain(&self) -> bool {
-        self.saved.marks & (DIRECT | BY_HOST) == 0 && self.inner == self.saved.ports
+        self.saved.marks & (MARK_DIRECT | MARK_PUBLISHED_PORT) == 0 && self.inner == self.saved.ports
     }
 
     /// The network and the address of the client, unless the client is external.
     pub(super) fn client(&self) -> Option<(Vni, IpAddr)> {
-        (self.saved.marks & OUTSIDE == 0).then_some((self.saved.vni, self.saved.client))
+        (self.saved.marks & MARK_EXTERNAL_CLIENT == 0).then_some((self.saved.vni, self.saved.client))
     }
 }
 
 /// The client's side of a new flow.
 #[derive(Clone, Copy)]
-pub(super) struct Opening {
+pub(super) struct FlowOrigin {
     pub(super) vni: Vni,
     pub(super) port: Option<PortId>,
     pub(super) protocol: u8,
@@ -113,9 +113,9 @@ pub(super) struct Opening {
     pub(super) ports: (u16, u16),
 }
 
-impl Flow {
-    pub(super) fn new(opening: &Opening, backend: SocketAddr, version: u64, now: Now) -> Flow {
-        Flow {
+impl ConntrackEntry {
+    pub(super) fn new(opening: &FlowOrigin, backend: SocketAddr, version: u64, now: Now) -> ConntrackEntry {
+        ConntrackEntry {
             client: opening.client.into(),
             called: opening.called.into(),
             backend: backend.ip().into(),
@@ -140,11 +140,11 @@ impl Flow {
     /// Sets the flow's kind. `hairpin`: client and backend are the same container. Its kernel accepts no packet from
     /// its own address, so the source is translated too (SNAT), to the original destination. `service`: the virtual IP,
     /// if the flow goes through a service.
-    pub(super) fn of_kind(mut self, hairpin: bool, service: Option<IpAddr>) -> Flow {
-        self.marks |= if hairpin { HAIRPIN } else { 0 };
-        self.marks |= if service.is_none() { DIRECT } else { 0 };
+    pub(super) fn of_kind(mut self, hairpin: bool, service: Option<IpAddr>) -> ConntrackEntry {
+        self.marks |= if hairpin { MARK_HAIRPIN } else { 0 };
+        self.marks |= if service.is_none() { MARK_DIRECT } else { 0 };
         let itself = service.unwrap_or(self.backend()) == self.called();
-        self.marks |= if itself { 0 } else { BY_HOST };
+        self.marks |= if itself { 0 } else { MARK_PUBLISHED_PORT };
         self
     }
 
@@ -153,9 +153,9 @@ impl Flow {
     }
 
     /// The same flow with a host's published port as its original destination.
-    pub(super) fn by_host(mut self, called: IpAddr, port: u16) -> Flow {
+    pub(super) fn by_host(mut self, called: IpAddr, port: u16) -> ConntrackEntry {
         (self.called, self.ports.1) = (called.into(), port);
-        self.marks |= BY_HOST;
+        self.marks |= MARK_PUBLISHED_PORT;
         self
     }
 
@@ -181,14 +181,14 @@ impl Flow {
     }
 
     /// Sets the source port after NAT.
-    pub(super) fn show_as(&mut self, port: u16) {
+    pub(super) fn set_nat_source_port(&mut self, port: u16) {
         self.inner.0 = port;
     }
 
-    pub(super) fn opening(&self) -> Opening {
+    pub(super) fn opening(&self) -> FlowOrigin {
         let (vni, port, protocol) = (self.vni, self.port(), self.protocol);
         let (client, called) = (self.client(), self.called());
-        Opening { vni, port, protocol, client, called, ports: self.ports }
+        FlowOrigin { vni, port, protocol, client, called, ports: self.ports }
     }
 
     /// The client's SYN, if the backend has not answered it.
@@ -204,7 +204,7 @@ impl Flow {
         // A flow that was saved during its handshake stays in SYN_SENT, but its client sends ACKs.
         let only_syns = self.state.is_opening() && self.client_ack == 0;
         let distance = segment.acknowledged.wrapping_sub(self.client_next) as i32;
-        only_syns && segment.ack() && !segment.rst() && distance.unsigned_abs() > NEAR_SYN
+        only_syns && segment.ack() && !segment.rst() && distance.unsigned_abs() > SYN_ACK_WINDOW
     }
 
     /// Source and destination of the client's packets, as the backend gets them.
@@ -222,7 +222,7 @@ impl Flow {
 
     /// Whether the flow goes through a service, and not to an endpoint that the client has chosen.
     pub(super) fn has_service(&self) -> bool {
-        self.marks & DIRECT == 0
+        self.marks & MARK_DIRECT == 0
     }
 
     /// The backend whose load the flow is part of. `None` if no service has chosen the backend.
@@ -231,23 +231,23 @@ impl Flow {
     }
 
     pub(super) fn is_hairpin(&self) -> bool {
-        self.marks & HAIRPIN != 0
+        self.marks & MARK_HAIRPIN != 0
     }
 
     /// Whether the client is external. Only set for flows of the previous daemon.
     pub(super) fn is_outside(&self) -> bool {
         // A container of another network that connects to a published port is saved as external too, but the edge
         // process does not know it.
-        self.marks & (OUTSIDE | BY_HOST) == OUTSIDE
+        self.marks & (MARK_EXTERNAL_CLIENT | MARK_PUBLISHED_PORT) == MARK_EXTERNAL_CLIENT
     }
 
     /// The tuple of the original direction, before DNAT.
-    pub(super) fn forward(&self) -> Tuple {
+    pub(super) fn original_tuple(&self) -> Tuple {
         Tuple::of(self.vni, self.protocol, (self.client, self.called), self.ports)
     }
 
     /// The tuple of the reply direction, before reverse NAT.
-    pub(super) fn reply(&self) -> Tuple {
+    pub(super) fn reply_tuple(&self) -> Tuple {
         let to = if self.is_hairpin() { self.called } else { self.client };
         Tuple::of(self.vni, self.protocol, (self.backend, to), (self.inner.1, self.inner.0))
     }
@@ -263,7 +263,7 @@ impl Flow {
 
     /// Whether the backend has replied. For UDP, only recent replies count.
     pub(super) fn is_answered(&self, now: Now) -> bool {
-        let recent = seconds(now).saturating_sub(self.heard) <= CONVERSATION;
+        let recent = seconds(now).saturating_sub(self.heard) <= UDP_REPLY_TIMEOUT_SECS;
         !self.state.is_opening() && (recent || self.has_connection())
     }
 
@@ -318,9 +318,9 @@ impl Flow {
     }
 
     /// The flow for the next daemon. `edge` is the TAP by which external clients enter.
-    pub(super) fn save(&self, edge: Option<PortId>, now: Now) -> SavedWithPorts {
+    pub(super) fn save(&self, edge: Option<PortId>, now: Now) -> SavedFlowWithPorts {
         let outside = self.port().is_some() && self.port() == edge;
-        let saved = Saved {
+        let saved = SavedFlow {
             vni: self.vni,
             client: self.client(),
             vip: self.called(),
@@ -328,27 +328,27 @@ impl Flow {
             protocol: self.protocol,
             ports: self.ports,
             phase: self.state.phase(),
-            marks: self.marks | self.state.fins() | if outside { OUTSIDE } else { 0 },
+            marks: self.marks | self.state.fins() | if outside { MARK_EXTERNAL_CLIENT } else { 0 },
             sequence: (self.client_next, self.client_ack, self.backend_ack),
             age: self.age(now),
         };
-        SavedWithPorts { saved, inner: self.inner }
+        SavedFlowWithPorts { saved, inner: self.inner }
     }
 
     /// The flow of an external client, with the backend that the edge process has reported.
-    pub(super) fn of_edge(opening: &Opening, backend: IpAddr, now: Now) -> Flow {
-        let flow = Flow::new(opening, SocketAddr::new(backend, opening.ports.1), 0, now);
-        Flow { state: TcpState::SYN_RECV, marks: OUTSIDE, ..flow }
+    pub(super) fn of_edge(opening: &FlowOrigin, backend: IpAddr, now: Now) -> ConntrackEntry {
+        let flow = ConntrackEntry::new(opening, SocketAddr::new(backend, opening.ports.1), 0, now);
+        ConntrackEntry { state: TcpState::SYN_RECV, marks: MARK_EXTERNAL_CLIENT, ..flow }
     }
 
     /// Restores a flow, `elapsed` after it was saved. `None` if the flow has expired. `now` starts
     /// at zero with the daemon, so a last packet before that counts as seen at zero.
     pub(super) fn restore(
-        SavedWithPorts { saved, inner }: &SavedWithPorts,
+        SavedFlowWithPorts { saved, inner }: &SavedFlowWithPorts,
         elapsed: Duration,
         now: Now,
-    ) -> Option<Flow> {
-        let opening = Opening {
+    ) -> Option<ConntrackEntry> {
+        let opening = FlowOrigin {
             vni: saved.vni,
             port: None,
             protocol: saved.protocol,
@@ -359,8 +359,8 @@ impl Flow {
         let (client_next, client_ack, backend_ack) = saved.sequence;
         let state = TcpState::restore(saved.phase, saved.marks);
         let (marks, inner) = (saved.marks & !TcpState::FIN_MASK, *inner);
-        let flow = Flow::new(&opening, SocketAddr::new(saved.backend, inner.1), 0, Now::ZERO);
-        let mut flow = Flow { state, marks, inner, client_next, client_ack, backend_ack, ..flow };
+        let flow = ConntrackEntry::new(&opening, SocketAddr::new(saved.backend, inner.1), 0, Now::ZERO);
+        let mut flow = ConntrackEntry { state, marks, inner, client_next, client_ack, backend_ack, ..flow };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
         if flow.is_expired(age) {
             return None;

@@ -9,15 +9,15 @@ use crate::core::plan::schedule::stir;
 use crate::wire::vxlan::Vni;
 
 /// How long later fragments may arrive: the default of Linux's `net.ipv4.ipfrag_time`.
-const LIFE: Duration = Duration::from_secs(30);
+const FRAGMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of packets in a bucket.
-const GROUP: usize = 64;
+const FRAGMENT_BUCKET_SIZE: usize = 64;
 /// Containers are hashed into buckets, so a flood of fragments evicts only entries of its own bucket.
-const GROUPS: usize = 64;
+const FRAGMENT_BUCKETS: usize = 64;
 
 /// Identifies the fragments of one packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct FragmentKey {
     pub vni: Vni,
     pub source: IpAddr,
     pub destination: IpAddr,
@@ -26,43 +26,43 @@ pub struct Key {
     pub id: u32,
 }
 
-struct Known<T> {
-    key: Key,
+struct FirstFragment<T> {
+    key: FragmentKey,
     treatment: T,
     until: Now,
 }
 
 /// A bounded table of first fragments.
-pub struct Fragments<T> {
+pub struct FragmentTracker<T> {
     seed: u64,
-    groups: Vec<VecDeque<Known<T>>>,
+    buckets: Vec<VecDeque<FirstFragment<T>>>,
 }
 
-impl<T: Copy> Fragments<T> {
-    pub fn new(seed: u64) -> Fragments<T> {
-        Fragments { seed, groups: (0..GROUPS).map(|_| VecDeque::new()).collect() }
+impl<T: Copy> FragmentTracker<T> {
+    pub fn new(seed: u64) -> FragmentTracker<T> {
+        FragmentTracker { seed, buckets: (0..FRAGMENT_BUCKETS).map(|_| VecDeque::new()).collect() }
     }
 
     /// Remembers the decision for a packet's first fragment. `client` is the container of this
     /// host.
-    pub fn note(&mut self, client: IpAddr, key: Key, treatment: T, now: Now) {
-        let group = self.group(client);
-        if group.len() == GROUP {
+    pub fn note(&mut self, client: IpAddr, key: FragmentKey, treatment: T, now: Now) {
+        let group = self.bucket(client);
+        if group.len() == FRAGMENT_BUCKET_SIZE {
             group.pop_front();
         }
-        group.push_back(Known { key, treatment, until: now + LIFE });
+        group.push_back(FirstFragment { key, treatment, until: now + FRAGMENT_DECISION_TIMEOUT });
     }
 
     /// The decision for the first fragment of this packet.
-    pub fn find(&mut self, client: IpAddr, key: &Key, now: Now) -> Option<T> {
-        let group = self.group(client);
+    pub fn find(&mut self, client: IpAddr, key: &FragmentKey, now: Now) -> Option<T> {
+        let group = self.bucket(client);
         let known = group.iter().rev().find(|known| known.key == *key && known.until > now)?;
         Some(known.treatment)
     }
 
-    fn group(&mut self, client: IpAddr) -> &mut VecDeque<Known<T>> {
-        let at = stir(self.seed, client) as usize % GROUPS;
-        &mut self.groups[at]
+    fn bucket(&mut self, client: IpAddr) -> &mut VecDeque<FirstFragment<T>> {
+        let at = stir(self.seed, client) as usize % FRAGMENT_BUCKETS;
+        &mut self.buckets[at]
     }
 }
 
@@ -70,32 +70,32 @@ impl<T: Copy> Fragments<T> {
 mod tests {
     use super::*;
 
-    fn key(id: u32) -> Key {
+    fn key(id: u32) -> FragmentKey {
         let (source, destination) = ([10, 0, 0, 1].into(), [10, 0, 0, 9].into());
-        Key { vni: Vni::new(7).unwrap(), source, destination, protocol: 17, id }
+        FragmentKey { vni: Vni::new(7).unwrap(), source, destination, protocol: 17, id }
     }
 
     #[test]
     fn what_was_noted_is_found_for_a_while() {
-        let mut fragments = Fragments::new(1);
+        let mut fragments = FragmentTracker::new(1);
         let client = [10, 0, 0, 1].into();
         fragments.note(client, key(1), 'a', Duration::ZERO);
         fragments.note(client, key(1), 'b', Duration::ZERO);
-        let almost = LIFE - Duration::from_secs(1);
+        let almost = FRAGMENT_DECISION_TIMEOUT - Duration::from_secs(1);
         assert_eq!(fragments.find(client, &key(1), almost), Some('b'), "the id was used again");
         assert_eq!(fragments.find(client, &key(2), almost), None);
-        assert_eq!(fragments.find(client, &Key { protocol: 6, ..key(1) }, almost), None);
-        assert_eq!(fragments.find(client, &key(1), LIFE), None);
+        assert_eq!(fragments.find(client, &FragmentKey { protocol: 6, ..key(1) }, almost), None);
+        assert_eq!(fragments.find(client, &key(1), FRAGMENT_DECISION_TIMEOUT), None);
     }
 
     #[test]
     fn a_flood_pushes_out_its_own() {
-        let mut fragments = Fragments::new(1);
+        let mut fragments = FragmentTracker::new(1);
         fragments.note([10, 0, 0, 2].into(), key(0), (), Duration::ZERO);
         for id in 0..100_000 {
             fragments.note([10, 0, 0, 1].into(), key(id), (), Duration::ZERO);
         }
         assert!(fragments.find([10, 0, 0, 2].into(), &key(0), Duration::ZERO).is_some());
-        assert!(fragments.groups.iter().map(VecDeque::len).sum::<usize>() <= GROUP + 1);
+        assert!(fragments.buckets.iter().map(VecDeque::len).sum::<usize>() <= FRAGMENT_BUCKET_SIZE + 1);
     }
 }

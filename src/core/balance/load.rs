@@ -15,9 +15,9 @@ type BackendKey = (Vni, IpAddr);
 /// three of 65,536 counters, and is overcounted only if other backends share all three: one in 10,000 is while 1,000
 /// have flows.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HostLoads(Arc<OnceLock<Box<[AtomicU32]>>>);
+pub(super) struct HostBackendLoads(Arc<OnceLock<Box<[AtomicU32]>>>);
 
-impl HostLoads {
+impl HostBackendLoads {
     fn counters(&self, (vni, ip): BackendKey) -> [&AtomicU32; 3] {
         // A host with one worker never needs the memory.
         let all = self.0.get_or_init(|| (0..=u16::MAX).map(|_| AtomicU32::new(0)).collect());
@@ -28,23 +28,23 @@ impl HostLoads {
 }
 
 /// One shard's view of the backends' loads.
-pub(super) struct Loads {
+pub(super) struct BackendLoads {
     own: Map<BackendKey, u32>,
     /// `None` if this is the only shard.
-    pub(super) shared: Option<HostLoads>,
+    pub(super) shared: Option<HostBackendLoads>,
 }
 
-impl Loads {
-    pub(super) fn new(seed: u64) -> Loads {
-        Loads { own: map::map(seed), shared: None }
+impl BackendLoads {
+    pub(super) fn new(seed: u64) -> BackendLoads {
+        BackendLoads { own: map::map(seed), shared: None }
     }
 
-    pub(super) fn of_group(&self, backend: BackendKey) -> u32 {
+    pub(super) fn of_shard(&self, backend: BackendKey) -> u32 {
         self.own.get(&backend).copied().unwrap_or(0)
     }
 
     pub(super) fn of_host(&self, backend: BackendKey) -> u32 {
-        let Some(shared) = &self.shared else { return self.of_group(backend) };
+        let Some(shared) = &self.shared else { return self.of_shard(backend) };
         let [a, b, c] = shared.counters(backend).map(|counter| counter.load(Relaxed));
         a.min(b).min(c)
     }
@@ -77,11 +77,12 @@ mod tests {
     #[test]
     fn each_group_sees_the_flows_of_all_to_a_thousand_backends() {
         let backend = |n: u32| (Vni::new(7).unwrap(), Ipv4Addr::from_bits(0x0a00_0000 + n).into());
-        let shared = HostLoads::default();
-        let [mut first, mut second] = [1, 2].map(|seed| Loads { shared: Some(shared.clone()), ..Loads::new(seed) });
+        let shared = HostBackendLoads::default();
+        let [mut first, mut second] =
+            [1, 2].map(|seed| BackendLoads { shared: Some(shared.clone()), ..BackendLoads::new(seed) });
         (0..1000).for_each(|n| first.add(backend(n)));
         second.add(backend(0));
-        assert_eq!((second.of_host(backend(0)), second.of_group(backend(0))), (2, 1));
+        assert_eq!((second.of_host(backend(0)), second.of_shard(backend(0))), (2, 1));
         assert!((1..1000).all(|n| second.of_host(backend(n)) == 1));
         (0..1000).for_each(|n| first.remove(backend(n)));
         assert!((0..1000).all(|n| first.of_host(backend(n)) == u32::from(n == 0)));

@@ -54,11 +54,11 @@ pub mod testing;
 mod tests;
 
 pub use balancer::Balancer;
-pub use conntrack::{FlowCount, Stats};
-pub use context::{Called, Context, Ends, Notice, Route};
-pub use fragments::{Fragments, Key};
-pub use packet::Packet;
-pub use refused::{Moved, Refused};
+pub use conntrack::{BalancerStats, SharedFlowState};
+pub use context::{DnatRoute, GeneratedFrame, OriginalDestination, PacketContext, SocketPair};
+pub use fragments::{FragmentKey, FragmentTracker};
+pub use packet::TransportPacket;
+pub use refused::{BackendRefusal, RetriedFlow};
 pub use saved::{SaveScope, deal_saved, join_saved};
 
 pub use super::conntrack::Segment;

@@ -5,7 +5,7 @@ use crate::wire::frame::{Net, Piece, View, protocol};
 
 /// A packet as balancing needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packet {
+pub enum TransportPacket {
     /// A whole packet or a first fragment, with ports.
     Headed {
         /// Source and destination port.
@@ -23,28 +23,28 @@ pub enum Packet {
     Other,
 }
 
-impl Packet {
+impl TransportPacket {
     /// `view` must be of this `frame`.
-    pub fn read(frame: &[u8], view: &View) -> Packet {
+    pub fn read(frame: &[u8], view: &View) -> TransportPacket {
         let header = match view.protocol {
-            _ if !matches!(view.net, Net::V4 | Net::V6) => return Packet::Other,
+            _ if !matches!(view.net, Net::V4 | Net::V6) => return TransportPacket::Other,
             protocol::TCP => 20,
             protocol::UDP => 8,
             protocol::SCTP => 12,
-            _ => return Packet::Other,
+            _ => return TransportPacket::Other,
         };
         let piece = view.piece(frame);
         if let Some(piece) = piece.filter(|piece| !piece.is_first()) {
-            return Packet::Later(piece);
+            return TransportPacket::Later(piece);
         }
         let Some(transport) = frame.get(view.l4..view.end).filter(|t| t.len() >= header) else {
-            return Packet::Short;
+            return TransportPacket::Short;
         };
         let port = |at: usize| u16::from_be_bytes([transport[at], transport[at + 1]]);
         let segment = match view.protocol {
             protocol::TCP => Segment::read(transport, view.end.saturating_sub(view.payload)),
             _ => None,
         };
-        Packet::Headed { ports: (port(0), port(2)), segment, piece }
+        TransportPacket::Headed { ports: (port(0), port(2)), segment, piece }
     }
 }

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use super::balancer::Balancer;
-use super::context::{Context, Ends};
-use super::flow::{Flow, Opening};
-use super::packet::Packet;
-use super::slab::FlowId;
+use super::context::{PacketContext, SocketPair};
+use super::flow::{ConntrackEntry, FlowOrigin};
+use super::packet::TransportPacket;
+use super::slab::FlowIndex;
 use crate::core::Now;
 use crate::core::conntrack::{Segment, Sender};
 use crate::core::plan::schedule::mix;
@@ -14,19 +14,19 @@ use crate::core::plan::{PortId, Target};
 use crate::wire::frame::protocol;
 
 /// The maximum number of ports that are tried if the client's own is taken.
-const PORTS: u64 = 64;
+const MAX_SOURCE_PORT_TRIES: u64 = 64;
 /// Ports below this need CAP_NET_BIND_SERVICE. Some servers trust them, so translation keeps a port on its side of this
 /// line.
-const PRIVILEGED: u16 = 1024;
+const PRIVILEGED_PORTS_END: u16 = 1024;
 /// The start of Linux's default `ip_local_port_range`. Ports below clash less often.
-const EPHEMERAL: u16 = 32_768;
+const EPHEMERAL_PORTS_START: u16 = 32_768;
 
 impl Balancer {
     /// Tracks a container's packet to another endpoint, which clients also reach by a virtual IP or by a host's
     /// published port. Returns the packet's source and destination after NAT if it belongs to a flow.
-    pub fn direct(&mut self, context: Context, port: PortId, packet: &Packet) -> Option<Ends> {
-        let Context { network, now, addresses, .. } = context;
-        let Packet::Headed { ports, segment, .. } = packet else { return None };
+    pub fn direct(&mut self, context: PacketContext, port: PortId, packet: &TransportPacket) -> Option<SocketPair> {
+        let PacketContext { network, now, addresses, .. } = context;
+        let TransportPacket::Headed { ports, segment, .. } = packet else { return None };
         let opens = segment.as_ref().is_none_or(Segment::opens);
         if let Some((id, sender)) = self.live_flow(&context.tuple(*ports), opens, now) {
             let ends = self.flows.get(id).filter(|_| sender == Sender::Client)?.to_backend();
@@ -40,7 +40,8 @@ impl Balancer {
             return self.open_direct(context, port, *ports, segment.as_ref());
         }
         // A server's replies to another server pass here too, and would take an entry for each client.
-        let is_reply = ports.0 < EPHEMERAL && ports.1 >= EPHEMERAL && network.is_server(addresses.0);
+        let is_reply =
+            ports.0 < EPHEMERAL_PORTS_START && ports.1 >= EPHEMERAL_PORTS_START && network.is_server(addresses.0);
         if let Some(segment) = segment.filter(|segment| !segment.rst() && !is_reply)
             && let Some(id) = self.pick_up(&context.opening(port, *ports), now)
         {
@@ -51,21 +52,21 @@ impl Balancer {
 
     /// Tracks a direct TCP connection whose SYN this table has not seen, so that no other flow takes
     /// its port. It began before `kill -9`, under version 0.1, or before its server joined a service.
-    fn pick_up(&mut self, opening: &Opening, now: Now) -> Option<FlowId> {
+    fn pick_up(&mut self, opening: &FlowOrigin, now: Now) -> Option<FlowIndex> {
         let server = SocketAddr::new(opening.called, opening.ports.1);
-        let mut flow = Flow::new(opening, server, 0, now).of_kind(false, None);
+        let mut flow = ConntrackEntry::new(opening, server, 0, now).of_kind(false, None);
         flow.state.establish();
         if !self.is_free(&flow, now) || !self.pickups.take(opening.port?, now, 1) {
             return None;
         }
-        self.make_way(&flow);
+        self.remove_colliding(&flow);
         self.flows.insert(flow, now).ok()
     }
 
     /// Handles a challenge ACK, which shows that an untracked connection has the source port of a container's new flow.
     /// The flow is removed, and the retransmitted SYN gets another port. Returns whether the segment was such an ACK.
-    pub(super) fn yield_port(&mut self, context: Context, id: FlowId, segment: &Segment) -> bool {
-        let challenged = |flow: &&Flow| flow.is_challenged_by(segment) && !flow.is_hairpin();
+    pub(super) fn yield_port(&mut self, context: PacketContext, id: FlowIndex, segment: &Segment) -> bool {
+        let challenged = |flow: &&ConntrackEntry| flow.is_challenged_by(segment) && !flow.is_hairpin();
         let Some(flow) = self.flows.get(id).filter(challenged) else { return false };
         // External clients get another port from `edge::handshakes`.
         let client = context.network.neighbor(flow.client()).map(|client| client.target);
@@ -77,7 +78,7 @@ impl Balancer {
         if flow.to_client() == (server, client) {
             return false;
         }
-        let direct = Context { addresses: (client.ip(), server.ip()), ..context };
+        let direct = PacketContext { addresses: (client.ip(), server.ip()), ..context };
         self.flows.remove(id);
         self.pick_up(&direct.opening(port, (client.port(), server.port())), context.now);
         true
@@ -85,18 +86,18 @@ impl Balancer {
 
     fn open_direct(
         &mut self,
-        context: Context,
+        context: PacketContext,
         port: PortId,
         ports: (u16, u16),
         segment: Option<&Segment>,
-    ) -> Option<Ends> {
-        let Context { now, addresses: (_, called), protocol, .. } = context;
+    ) -> Option<SocketPair> {
+        let PacketContext { now, addresses: (_, called), protocol, .. } = context;
         let opening = context.opening(port, ports);
-        let flow = Flow::new(&opening, SocketAddr::new(called, ports.1), 0, now);
+        let flow = ConntrackEntry::new(&opening, SocketAddr::new(called, ports.1), 0, now);
         let mut flow = flow.of_kind(false, None);
         // UDP has no TIME-WAIT, so a direct flow needs an entry only if it collides with a live one.
         let matters = protocol == protocol::TCP || !self.is_free(&flow, now);
-        if !matters || !self.openings.take(port, now, 1) || !self.find_room(&mut flow, true, now) {
+        if !matters || !self.openings.take(port, now, 1) || !self.allocate_source_port(&mut flow, true, now) {
             return None;
         }
         let ends = flow.to_backend();
@@ -107,16 +108,16 @@ impl Balancer {
 
     /// Finds a source port that makes the flow's tuples unique: the client's own, or with `others` another one. `false`
     /// if there is none.
-    pub(super) fn find_room(&mut self, flow: &mut Flow, others: bool, now: Now) -> bool {
+    pub(super) fn allocate_source_port(&mut self, flow: &mut ConntrackEntry, others: bool, now: Now) -> bool {
         let own = flow.ports().0;
         let start = mix(self.seed ^ u64::from(own));
         // SCTP's checksum covers the ports and all data, and is not computed here.
-        let others = if others && flow.protocol != protocol::SCTP { PORTS } else { 0 };
+        let others = if others && flow.protocol != protocol::SCTP { MAX_SOURCE_PORT_TRIES } else { 0 };
         let others = (0..others).map(|n| other_port(own, mix(start ^ n)));
         for port in std::iter::once(own).chain(others) {
-            flow.show_as(port);
+            flow.set_nat_source_port(port);
             if self.is_free(flow, now) {
-                self.make_way(flow);
+                self.remove_colliding(flow);
                 return true;
             }
         }
@@ -124,24 +125,24 @@ impl Balancer {
     }
 
     /// Whether no other flow holds either of this flow's tuples.
-    pub(super) fn is_free(&self, flow: &Flow, now: Now) -> bool {
+    pub(super) fn is_free(&self, flow: &ConntrackEntry, now: Now) -> bool {
         // A client may reuse a port in TIME-WAIT for the same destination, because its sequence numbers and timestamps
         // continue. For another destination, both start elsewhere.
-        let yields = |other: &Flow| {
+        let yields = |other: &ConntrackEntry| {
             let ended = other.state.is_closed();
-            let again = other.forward() == flow.forward();
+            let again = other.original_tuple() == flow.original_tuple();
             other.is_expired(now) || ended && (again || !other.state.is_time_wait())
         };
         let free = |tuple| {
             let other = self.flows.find(&tuple).and_then(|(id, _)| self.flows.get(id));
             other.is_none_or(yields)
         };
-        flow.forward() != flow.reply() && free(flow.forward()) && free(flow.reply())
+        flow.original_tuple() != flow.reply_tuple() && free(flow.original_tuple()) && free(flow.reply_tuple())
     }
 
     /// Removes the flows that hold this flow's tuples. [`Balancer::is_free`] must have allowed it.
-    pub(super) fn make_way(&mut self, flow: &Flow) {
-        for tuple in [flow.forward(), flow.reply()] {
+    pub(super) fn remove_colliding(&mut self, flow: &ConntrackEntry) {
+        for tuple in [flow.original_tuple(), flow.reply_tuple()] {
             if let Some((id, _)) = self.flows.find(&tuple) {
                 self.expire(id);
             }
@@ -151,6 +152,10 @@ impl Balancer {
 
 /// A translated source port for a client that uses `own`.
 fn other_port(own: u16, random: u64) -> u16 {
-    let range = if own < PRIVILEGED { PRIVILEGED / 2..PRIVILEGED } else { PRIVILEGED..EPHEMERAL };
+    let range = if own < PRIVILEGED_PORTS_END {
+        PRIVILEGED_PORTS_END / 2..PRIVILEGED_PORTS_END
+    } else {
+        PRIVILEGED_PORTS_END..EPHEMERAL_PORTS_START
+    };
     range.start + (random % range.len() as u64) as u16
 }

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::balancer::Balancer;
 use super::choose::NewFlow;
-use super::context::{Called, Context, Ends, Notice, Route};
-use super::flow::Flow;
-use super::packet::Packet;
+use super::context::{DnatRoute, GeneratedFrame, OriginalDestination, PacketContext, SocketPair};
+use super::flow::ConntrackEntry;
+use super::packet::TransportPacket;
 use super::sweep::service;
 use crate::core::Now;
 use crate::core::conntrack::{Sender, Tuple};
@@ -22,15 +22,15 @@ use crate::wire::quote::Quote;
 use crate::wire::vnet::Kind;
 
 /// The maximum number of backends that are tried for one SYN or datagram.
-const TRIES: usize = 64;
+const MAX_BACKEND_RETRIES: usize = 64;
 
 /// A backend's "connection refused": a TCP RST, or an ICMP port unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refused<'a> {
+pub struct BackendRefusal<'a> {
     /// The protocol of the refused packet.
     pub protocol: u8,
     /// Source and destination of the backend's packets.
-    pub ends: Ends,
+    pub ends: SocketPair,
     /// The sequence number of the SYN that a reset answers.
     syn: Option<u32>,
     /// The refused datagram, if the ICMP error quotes all of it.
@@ -39,30 +39,30 @@ pub struct Refused<'a> {
 
 /// A flow that was retried at another backend.
 #[derive(Debug)]
-pub struct Moved {
+pub struct RetriedFlow {
     /// Source and destination of the backend's packets, as the client knows them.
-    pub ends: Ends,
+    pub ends: SocketPair,
     /// The client's SYN or datagram for the new backend. `None` if it is not known any more, so that the client has to
     /// retransmit it.
-    pub notice: Option<Notice>,
+    pub notice: Option<GeneratedFrame>,
 }
 
-impl<'a> Refused<'a> {
+impl<'a> BackendRefusal<'a> {
     /// Reads a refusal. `None` for any other packet.
-    pub fn read(frame: &'a [u8], view: &View) -> Option<Refused<'a>> {
+    pub fn read(frame: &'a [u8], view: &View) -> Option<BackendRefusal<'a>> {
         if view.protocol != protocol::TCP {
-            return Refused::in_icmp(frame, view);
+            return BackendRefusal::in_icmp(frame, view);
         }
-        let Packet::Headed { ports, segment: Some(segment), .. } = Packet::read(frame, view) else {
+        let TransportPacket::Headed { ports, segment: Some(segment), .. } = TransportPacket::read(frame, view) else {
             return None;
         };
         let ends = (SocketAddr::new(view.source, ports.0), SocketAddr::new(view.destination, ports.1));
         let syn = Some(segment.acknowledged.wrapping_sub(1));
         let refuses = segment.rst() && segment.ack();
-        refuses.then_some(Refused { protocol: protocol::TCP, ends, syn, datagram: None })
+        refuses.then_some(BackendRefusal { protocol: protocol::TCP, ends, syn, datagram: None })
     }
 
-    fn in_icmp(frame: &'a [u8], view: &View) -> Option<Refused<'a>> {
+    fn in_icmp(frame: &'a [u8], view: &View) -> Option<BackendRefusal<'a>> {
         let port_unreachable = if view.net == Net::V4 { [3, 3] } else { [1, 4] };
         let quote = Quote::read(frame, view).filter(|quote| quote.destination == view.source)?;
         if !frame[view.l4..].starts_with(&port_unreachable) {
@@ -73,11 +73,11 @@ impl<'a> Refused<'a> {
         let rest = &frame[quote.l4..view.end];
         let len = rest.get(4..6).map(|len| usize::from(u16::from_be_bytes([len[0], len[1]])));
         let datagram = len.filter(|len| *len >= 8).and_then(|len| rest.get(..len));
-        Some(Refused { protocol: quote.protocol, ends, syn: None, datagram })
+        Some(BackendRefusal { protocol: quote.protocol, ends, syn: None, datagram })
     }
 
     /// Whether this is about the beginning of a flow, or about any datagram.
-    fn concerns(&self, flow: &Flow) -> bool {
+    fn concerns(&self, flow: &ConntrackEntry) -> bool {
         let syn = flow.syn().map(|syn| syn.sequence);
         let begins = syn.is_some_and(|syn| self.syn.is_none_or(|refused| refused == syn));
         flow.has_service() && (begins || self.protocol == protocol::UDP)
@@ -87,13 +87,13 @@ impl<'a> Refused<'a> {
 impl Balancer {
     /// Remembers a client's SYN or first datagram to a service, in case that the backend refuses it.
     /// `message` begins with the transport's header.
-    pub fn remember(&mut self, context: Context, ports: (u16, u16), message: &[u8]) {
+    pub fn remember(&mut self, context: PacketContext, ports: (u16, u16), message: &[u8]) {
         let is_tcp = context.protocol == protocol::TCP;
         self.attempts.begin(context.tuple(ports), context.now, message, is_tcp);
     }
 
     /// Retries a refused flow at another backend. `None` if the client must get the refusal.
-    pub fn move_on(&mut self, network: &Network, refused: &Refused, now: Now) -> Option<Moved> {
+    pub fn move_on(&mut self, network: &Network, refused: &BackendRefusal, now: Now) -> Option<RetriedFlow> {
         let tuple = Tuple::between(network.vni, refused.protocol, refused.ends);
         let (id, sender) = self.live_flow(&tuple, false, now)?;
         let flow = self.flows.get(id).filter(|flow| refused.concerns(flow))?;
@@ -105,7 +105,7 @@ impl Balancer {
         let flow = self.flows.remove(id)?;
         let mut attempt = self.attempts.take(&flow, now);
         attempt.refused.push(flow.backend());
-        self.refusers.note((network.vni, refused.protocol, refused.ends.0), now);
+        self.backoff.note((network.vni, refused.protocol, refused.ends.0), now);
         let route = self.try_another(network, vip, &flow, &attempt.refused, now);
         if route.is_none() {
             // The refusal still needs reverse NAT.
@@ -117,33 +117,33 @@ impl Balancer {
         let message = self.attempts.first(&attempt, refused.datagram);
         let notice = message.and_then(|message| write(network, &flow, route, message));
         self.attempts.keep(attempt);
-        Some(Moved { ends: flow.to_client(), notice })
+        Some(RetriedFlow { ends: flow.to_client(), notice })
     }
 
     fn try_another(
         &mut self,
         network: &Network,
         vip: (u64, &Vip),
-        flow: &Flow,
+        flow: &ConntrackEntry,
         refused: &[IpAddr],
         now: Now,
-    ) -> Option<Route> {
-        if refused.len() > TRIES {
+    ) -> Option<DnatRoute> {
+        if refused.len() > MAX_BACKEND_RETRIES {
             return None;
         }
         let behind = SocketAddr::new(vip.1.ip, flow.to_backend().1.port());
-        let called = Called { service: Some(vip), behind: Some(behind) };
+        let called = OriginalDestination { service: Some(vip), behind: Some(behind) };
         let new = NewFlow { network, now, called, opening: &flow.opening(), refused };
         self.begin(&new, flow.syn().as_ref()).ok()
     }
 }
 
 /// Writes the client's SYN or datagram for another backend. `message` has the transport's header.
-fn write(network: &Network, flow: &Flow, route: Route, message: &[u8]) -> Option<Notice> {
+fn write(network: &Network, flow: &ConntrackEntry, route: DnatRoute, message: &[u8]) -> Option<GeneratedFrame> {
     let client = network.client(flow.client(), flow.port())?;
     let (mac, to, (source, destination)) = match route {
-        Route::Backend(backend, ends) => (client.mac, backend, ends),
-        Route::Back(ends) => (network.router_mac, client, ends),
+        DnatRoute::Backend(backend, ends) => (client.mac, backend, ends),
+        DnatRoute::Back(ends) => (network.router_mac, client, ends),
     };
     let kind = if flow.is_tcp() { Kind::Tcp } else { Kind::Udp };
     let sum_at = kind.checksum_offset();
@@ -161,5 +161,5 @@ fn write(network: &Network, flow: &Flow, route: Route, message: &[u8]) -> Option
     {
         mss::clamp(&mut frame, &view, network.mtu_to(vtep), false);
     }
-    Some(Notice { vni: network.vni, target: to.target, frame })
+    Some(GeneratedFrame { vni: network.vni, target: to.target, frame })
 }

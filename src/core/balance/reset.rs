@@ -1,16 +1,16 @@
 //! Writes TCP resets and bare ACKs on behalf of a connection's other end.
 
-use super::context::Ends;
+use super::context::SocketPair;
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
 /// Sequence number, acknowledgement number and flags of a segment.
-pub type Numbers = (u32, u32, u8);
+pub type SeqAckFlags = (u32, u32, u8);
 
 /// Writes a frame with a TCP segment without payload into `out`. `macs` are the sender's and the
 /// receiver's. If the two addresses are of different families, the frame is empty.
-pub fn write(out: &mut Vec<u8>, macs: (Mac, Mac), (from, to): Ends, numbers: Numbers) {
+pub fn write(out: &mut Vec<u8>, macs: (Mac, Mac), (from, to): SocketPair, numbers: SeqAckFlags) {
     let (sequence, acknowledged, flags) = numbers;
     let mut tcp = [0; 20];
     tcp[0..2].copy_from_slice(&from.port().to_be_bytes());

@@ -1,7 +1,7 @@
 //! Saves the conntrack table, and restores it in the next daemon.
 //!
-//! The saved bytes are a format number, and then a record for each flow. After [`LATER`] come the
-//! flows that version 0.1 does not know, with their ports for the backend. After a second [`LATER`] come
+//! The saved bytes are a format number, and then a record for each flow. After [`SECTION_SEPARATOR`] come the
+//! flows that version 0.1 does not know, with their ports for the backend. After a second [`SECTION_SEPARATOR`] come
 //! the switch's return paths, which version 0.2 does not know. Records have ages instead of times,
 //! because the next daemon has another clock. Reading stops at a record that cannot be read, and so
 //! each version takes all that it knows.
@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::balancer::Balancer;
-use super::context::Ends;
-use super::flow::{Flow, Opening, Saved, SavedWithPorts};
+use super::context::SocketPair;
+use super::flow::{ConntrackEntry, FlowOrigin, SavedFlow, SavedFlowWithPorts};
 use crate::core::Now;
 use crate::core::conntrack::{Sender, Tuple};
 use crate::core::group::{ByGroup, Group};
@@ -22,14 +22,14 @@ use crate::wire::vxlan::Vni;
 
 /// The number of the format that is written. [`read`] reads earlier formats too, so that connections
 /// survive an upgrade.
-const FORMAT: u8 = 1;
+const SAVED_FLOWS_FORMAT: u8 = 1;
 
 /// The separator of sections. No record begins with these bytes: they are not a valid 32-bit varint.
-const LATER: [u8; 5] = [0xff; 5];
+const SECTION_SEPARATOR: [u8; 5] = [0xff; 5];
 
 /// How long after a restart the plan may be incomplete. During this time, restored flows keep
 /// backends that the plan does not have yet.
-const GRACE: Duration = Duration::from_secs(60);
+const RESTORED_FLOW_GRACE: Duration = Duration::from_secs(60);
 
 /// What a save includes. A worker stands still while it saves, so a running daemon leaves out large
 /// tables.
@@ -50,52 +50,52 @@ impl SaveScope {
 
 /// The parts of saved bytes.
 #[derive(Default)]
-struct Sections<'a> {
+struct SavedSections<'a> {
     /// All flows up to the first unreadable one.
-    flows: Vec<SavedWithPorts>,
+    flows: Vec<SavedFlowWithPorts>,
     return_paths: &'a [u8],
     is_damaged: bool,
 }
 
-fn read(bytes: &[u8]) -> Sections<'_> {
+fn read(bytes: &[u8]) -> SavedSections<'_> {
     match bytes.split_first() {
-        None => Sections::default(),
+        None => SavedSections::default(),
         // Version 0.1 writes these records. A later format gets a number and a line of its own.
         Some((1, records)) => read_records(records),
-        Some(_) => Sections { is_damaged: true, ..Sections::default() },
+        Some(_) => SavedSections { is_damaged: true, ..SavedSections::default() },
     }
 }
 
-fn read_records(mut rest: &[u8]) -> Sections<'_> {
+fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
     let mut flows = Vec::new();
     let mut later = false;
     while !rest.is_empty() {
-        if let Some(records) = rest.strip_prefix(&LATER) {
+        if let Some(records) = rest.strip_prefix(&SECTION_SEPARATOR) {
             if later {
-                return Sections { flows, return_paths: records, is_damaged: false };
+                return SavedSections { flows, return_paths: records, is_damaged: false };
             }
             (rest, later) = (records, true);
             continue;
         }
-        let plain = |(saved, after): (Saved, _)| {
+        let plain = |(saved, after): (SavedFlow, _)| {
             let inner = saved.ports;
-            (SavedWithPorts { saved, inner }, after)
+            (SavedFlowWithPorts { saved, inner }, after)
         };
         let record = match later {
             true => postcard::take_from_bytes(rest),
             false => postcard::take_from_bytes(rest).map(plain),
         };
         let Ok((flow, after)) = record else {
-            return Sections { flows, return_paths: &[], is_damaged: true };
+            return SavedSections { flows, return_paths: &[], is_damaged: true };
         };
         flows.push(flow);
         rest = after;
     }
-    Sections { flows, ..Sections::default() }
+    SavedSections { flows, ..SavedSections::default() }
 }
 
-fn write(flows: &mut dyn Iterator<Item = SavedWithPorts>, return_paths: &[u8]) -> Vec<u8> {
-    let (mut out, mut later) = (vec![FORMAT], LATER.to_vec());
+fn write(flows: &mut dyn Iterator<Item = SavedFlowWithPorts>, return_paths: &[u8]) -> Vec<u8> {
+    let (mut out, mut later) = (vec![SAVED_FLOWS_FORMAT], SECTION_SEPARATOR.to_vec());
     for record in flows {
         // Writing numbers and addresses to memory cannot fail.
         let (out, bytes) = match record.is_plain() {
@@ -105,9 +105,9 @@ fn write(flows: &mut dyn Iterator<Item = SavedWithPorts>, return_paths: &[u8]) -
         out.extend(bytes.unwrap_or_default());
     }
     if !return_paths.is_empty() {
-        later.extend(LATER.iter().chain(return_paths));
+        later.extend(SECTION_SEPARATOR.iter().chain(return_paths));
     }
-    if later.len() > LATER.len() {
+    if later.len() > SECTION_SEPARATOR.len() {
         out.append(&mut later);
     }
     // Without flows, there is nothing to write.
@@ -120,7 +120,7 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
     if parts.len() == 1 {
         return parts.remove(0);
     }
-    let parts: Vec<Sections> = parts.iter().map(|part| read(part)).collect();
+    let parts: Vec<SavedSections> = parts.iter().map(|part| read(part)).collect();
     let return_paths: Vec<u8> = parts.iter().flat_map(|part| part.return_paths).copied().collect();
     write(&mut parts.into_iter().flat_map(|part| part.flows), &return_paths)
 }
@@ -128,11 +128,11 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
 /// Splits saved flows by the shards of their clients; the common shard gets the return paths. Also returns whether all
 /// flows could be read.
 pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (ByGroup<Vec<u8>>, bool) {
-    let Sections { flows, return_paths, is_damaged } = read(bytes);
-    let mut dealt: ByGroup<Vec<SavedWithPorts>> = Default::default();
+    let SavedSections { flows, return_paths, is_damaged } = read(bytes);
+    let mut dealt: ByGroup<Vec<SavedFlowWithPorts>> = Default::default();
     for flow in flows {
-        let group = flow.client().map_or(Group::COMMON, |(vni, client)| group_of(vni, client));
-        dealt[group.index()].push(flow);
+        let shard = flow.client().map_or(Group::COMMON, |(vni, client)| group_of(vni, client));
+        dealt[shard.index()].push(flow);
     }
     let part = |at: usize| {
         let return_paths = if at == Group::COMMON.index() { return_paths } else { &[] };
@@ -149,17 +149,18 @@ impl Balancer {
 
     /// Saves the flows in `scope`, and after them the switch's return paths.
     pub(crate) fn save_with(&self, return_paths: &[u8], scope: SaveScope, edge: Option<PortId>, now: Now) -> Vec<u8> {
-        let is_wanted =
-            |flow: &&Flow| (if flow.has_service() { scope.services } else { scope.direct }) && !flow.is_expired(now);
+        let is_wanted = |flow: &&ConntrackEntry| {
+            (if flow.has_service() { scope.services } else { scope.direct }) && !flow.is_expired(now)
+        };
         let end = if scope.direct || scope.services && self.stats().active > 0 { self.flows.end() } else { 0 };
         let tracked = (0..end).filter_map(|id| {
             let flow = self.flows.get(id).filter(is_wanted)?;
             // The client may have another flow by now, with the ports of one that has ended.
-            let (latest, _) = self.flows.find(&flow.forward())?;
+            let (latest, _) = self.flows.find(&flow.original_tuple())?;
             (latest == id).then(|| flow.save(edge, now))
         });
         // This daemon may exit before the edge process has reported these.
-        let unadopted = self.outside.values().filter(is_wanted).map(|flow| flow.save(edge, now));
+        let unadopted = self.unadopted.values().filter(is_wanted).map(|flow| flow.save(edge, now));
         write(&mut tracked.chain(unadopted), return_paths)
     }
 
@@ -184,34 +185,34 @@ impl Balancer {
         elapsed: Duration,
         now: Now,
     ) -> ((usize, bool), &'a [u8]) {
-        let Sections { flows, return_paths, is_damaged } = read(bytes);
-        for flow in flows.iter().filter_map(|saved| Flow::restore(saved, elapsed, now)) {
+        let SavedSections { flows, return_paths, is_damaged } = read(bytes);
+        for flow in flows.iter().filter_map(|saved| ConntrackEntry::restore(saved, elapsed, now)) {
             match flow.is_outside() {
-                true => drop(self.outside.insert(flow.forward(), flow)),
+                true => drop(self.unadopted.insert(flow.original_tuple(), flow)),
                 false => self.take_over(flow, now),
             }
         }
-        let restored = self.flows.len() + self.outside.len();
+        let restored = self.flows.len() + self.unadopted.len();
         if restored > 0 {
-            self.grace = Some(now + GRACE);
+            self.grace = Some(now + RESTORED_FLOW_GRACE);
         }
         ((restored, !is_damaged), return_paths)
     }
 
     /// Takes over the flow of an external client. The edge process knows its backend.
-    pub fn adopt(&mut self, vni: Vni, protocol: u8, ends: Ends, backend: IpAddr, now: Now) {
+    pub fn adopt(&mut self, vni: Vni, protocol: u8, ends: SocketPair, backend: IpAddr, now: Now) {
         let (client, called) = (ends.0.ip(), ends.1.ip());
         let ports = (ends.0.port(), ends.1.port());
-        let opening = Opening { vni, port: None, protocol, client, called, ports };
-        let flow = Flow::of_edge(&opening, backend, now);
-        let saved = self.outside.remove(&flow.forward()).filter(|saved| saved.backend() == backend);
+        let opening = FlowOrigin { vni, port: None, protocol, client, called, ports };
+        let flow = ConntrackEntry::of_edge(&opening, backend, now);
+        let saved = self.unadopted.remove(&flow.original_tuple()).filter(|saved| saved.backend() == backend);
         self.take_over(saved.unwrap_or(flow), now);
-        self.grace = Some(now + GRACE);
+        self.grace = Some(now + RESTORED_FLOW_GRACE);
     }
 
     /// Closes an external client's connection when the edge process reports its end. After a restart, the packets alone
     /// do not show the end, because one side's FIN may have passed before.
-    pub fn close(&mut self, vni: Vni, ends: Ends) {
+    pub fn close(&mut self, vni: Vni, ends: SocketPair) {
         let tuple = Tuple::between(vni, protocol::TCP, ends);
         if let Some((id, Sender::Client)) = self.flows.find(&tuple) {
             self.flows.close(id);
@@ -220,16 +221,16 @@ impl Balancer {
 
     /// Drops the saved flows that the edge process has not reported.
     pub fn all_adopted(&mut self) {
-        self.outside = map::map(self.seed);
+        self.unadopted = map::map(self.seed);
     }
 
-    fn take_over(&mut self, flow: Flow, now: Now) {
+    fn take_over(&mut self, flow: ConntrackEntry, now: Now) {
         // If two flows claim the same packets, the first stays.
         if !self.is_free(&flow, now) {
             return;
         }
-        self.make_way(&flow);
-        self.heed((flow.vni, flow.called()), 0);
+        self.remove_colliding(&flow);
+        self.scheduler_state((flow.vni, flow.called()), 0);
         let _ = self.flows.insert(flow, now); // fails if the table is full
     }
 }

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::balancer::{Balancer, Review};
-use super::context::{Ends, Notice};
-use super::flow::Flow;
+use super::balancer::{Balancer, FlowReview};
+use super::context::{GeneratedFrame, SocketPair};
+use super::flow::ConntrackEntry;
 use super::reset;
-use super::slab::FlowId;
+use super::slab::FlowIndex;
 use crate::core::Now;
 use crate::core::plan::{Backend, Network, Plan, Standing, Target, Vip};
 use crate::wire::frame::tcp::{ACK, RST};
@@ -17,17 +17,17 @@ use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 /// How long the sweep takes for all flows.
-const ROUND: Duration = Duration::from_secs(10);
+const CONNTRACK_SWEEP_PERIOD: Duration = Duration::from_secs(10);
 /// Flows in one step of the sweep.
-const STEP: FlowId = 1024;
+const FLOWS_PER_SWEEP_STEP: FlowIndex = 1024;
 /// Flows in one step of a review.
-const REVIEW: FlowId = 4096;
+const FLOWS_PER_REVIEW_STEP: FlowIndex = 4096;
 /// The maximum number of resets in one step of a review.
-const RESETS: usize = 256;
+const MAX_RESETS_PER_STEP: usize = 256;
 /// A draining backend does not wait for UDP flows that have been idle for this many seconds: UDP has no FIN.
-const QUIET: u32 = 3;
+const DRAIN_IDLE_SECS: u32 = 3;
 /// Time between two steps of a review.
-const PAUSE: Duration = Duration::from_millis(1);
+const REVIEW_STEP_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The fate of a flow after a review.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Balancer {
     }
 
     /// Decides the fate of a flow with the current plan. `again`: the client has retransmitted its SYN.
-    pub(super) fn fate(&self, network: Option<&Network>, flow: &Flow, now: Now, again: bool) -> FlowFate {
+    pub(super) fn fate(&self, network: Option<&Network>, flow: &ConntrackEntry, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
             return FlowFate::Keep(0);
@@ -92,15 +92,15 @@ impl Balancer {
             self.review();
         }
         if self.sweep.next <= now {
-            self.advance(now);
+            self.sweep_step(now);
         }
         if self.sweep.review.as_ref().is_some_and(|review| review.next <= now) {
-            self.go_on(plan, now);
+            self.review_step(plan, now);
         }
     }
 
     /// Takes the frames to send since the last call.
-    pub fn notices(&mut self) -> Vec<Notice> {
+    pub fn notices(&mut self) -> Vec<GeneratedFrame> {
         std::mem::take(&mut self.sweep.out)
     }
 
@@ -125,47 +125,47 @@ impl Balancer {
     pub(super) fn review(&mut self) {
         match &mut self.sweep.review {
             Some(review) => review.again = true,
-            None => self.sweep.review = Some(Review { at: 0, next: Now::ZERO, again: false }),
+            None => self.sweep.review = Some(FlowReview { at: 0, next: Now::ZERO, again: false }),
         }
     }
 
     /// Does the next step of the sweep.
-    fn advance(&mut self, now: Now) {
+    fn sweep_step(&mut self, now: Now) {
         let end = self.flows.end();
         let from = if self.sweep.hand < end { self.sweep.hand } else { 0 };
-        let to = from.saturating_add(STEP).min(end);
+        let to = from.saturating_add(FLOWS_PER_SWEEP_STEP).min(end);
         for id in from..to {
             if self.flows.get(id).is_some_and(|flow| flow.is_expired(now)) {
                 self.expire(id);
             }
         }
-        self.refusers.purge(now);
+        self.backoff.purge(now);
         self.sweep.hand = to;
-        self.sweep.next = now + ROUND / end.div_ceil(STEP).max(1);
+        self.sweep.next = now + CONNTRACK_SWEEP_PERIOD / end.div_ceil(FLOWS_PER_SWEEP_STEP).max(1);
     }
 
     /// Does the next step of the review.
-    fn go_on(&mut self, plan: &Plan, now: Now) {
+    fn review_step(&mut self, plan: &Plan, now: Now) {
         let Some(mut review) = self.sweep.review.take() else { return };
         let end = self.flows.end();
-        let to = review.at.saturating_add(REVIEW).min(end);
+        let to = review.at.saturating_add(FLOWS_PER_REVIEW_STEP).min(end);
         let before = self.sweep.out.len();
-        while review.at < to && self.sweep.out.len() < before + RESETS {
-            self.look_at(plan, review.at, now);
+        while review.at < to && self.sweep.out.len() < before + MAX_RESETS_PER_STEP {
+            self.review_flow(plan, review.at, now);
             review.at += 1;
         }
-        review.next = now + PAUSE;
+        review.next = now + REVIEW_STEP_INTERVAL;
         if review.at < end {
             self.sweep.review = Some(review);
         } else if review.again {
-            self.sweep.review = Some(Review { at: 0, next: now + PAUSE, again: false });
+            self.sweep.review = Some(FlowReview { at: 0, next: now + REVIEW_STEP_INTERVAL, again: false });
         } else {
             self.sweep.resetting.clear();
             self.sweep.draining.clear();
         }
     }
 
-    fn look_at(&mut self, plan: &Plan, id: FlowId, now: Now) {
+    fn review_flow(&mut self, plan: &Plan, id: FlowIndex, now: Now) {
         let Some(flow) = self.flows.get(id) else { return };
         if flow.is_expired(now) {
             return self.expire(id);
@@ -187,7 +187,7 @@ impl Balancer {
             return;
         }
         if !flow.has_connection()
-            && flow.age(now) >= QUIET
+            && flow.age(now) >= DRAIN_IDLE_SECS
             && flow.load().is_some_and(|backend| self.sweep.draining.contains(&backend))
         {
             self.flows.remove(id);
@@ -197,7 +197,7 @@ impl Balancer {
             (FlowFate::Keep(version), _) => {
                 let neighbor = network.and_then(|network| network.neighbor(flow.backend()));
                 if let Some(vip) = network.and_then(|network| service(network, flow)) {
-                    self.heed((flow.vni, vip.ip), version);
+                    self.scheduler_state((flow.vni, vip.ip), version);
                 }
                 self.flows.confirm(id, version, neighbor.copied(), None);
             }
@@ -208,7 +208,7 @@ impl Balancer {
     }
 
     /// Removes a flow, and sends each end an RST on behalf of the other.
-    pub(super) fn reset_flow(&mut self, network: &Network, id: FlowId) {
+    pub(super) fn reset_flow(&mut self, network: &Network, id: FlowIndex) {
         let Some(flow) = self.flows.remove(id) else { return };
         self.flows.stats.reset += 1;
         let client = network.client(flow.client(), flow.port());
@@ -226,29 +226,29 @@ impl Balancer {
 
     fn notify(
         &mut self,
-        flow: &Flow,
+        flow: &ConntrackEntry,
         target: Target,
         macs: (Mac, Mac),
-        ends: Ends,
+        ends: SocketPair,
         (sequence, acknowledged): (u32, u32),
     ) {
         let mut frame = Vec::new();
         reset::write(&mut frame, macs, ends, (sequence, acknowledged, RST | ACK));
-        self.sweep.out.push(Notice { vni: flow.vni, target, frame });
+        self.sweep.out.push(GeneratedFrame { vni: flow.vni, target, frame });
     }
 }
 
 /// The service behind the flow's original destination: a virtual IP, or a host's published port.
-pub(super) fn service<'a>(network: &'a Network, flow: &Flow) -> Option<&'a Arc<Vip>> {
+pub(super) fn service<'a>(network: &'a Network, flow: &ConntrackEntry) -> Option<&'a Arc<Vip>> {
     network.vip(flow.called()).or_else(|| {
         let called = SocketAddr::new(flow.called(), flow.ports().1);
-        let entrance = network.exit.as_ref()?.binding(called, flow.protocol)?;
-        network.vip(entrance.to.ip()).filter(|_| entrance.vni == network.vni)
+        let ingress = network.exit.as_ref()?.binding(called, flow.protocol)?;
+        network.vip(ingress.to.ip()).filter(|_| ingress.vni == network.vni)
     })
 }
 
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.
-fn fate_with_backend(flow: &Flow, vip: &Vip, backend: &Backend, now: Now, again: bool) -> FlowFate {
+fn fate_with_backend(flow: &ConntrackEntry, vip: &Vip, backend: &Backend, now: Now, again: bool) -> FlowFate {
     let connected = flow.has_connection();
     let unanswered = flow.state.is_opening() && !backend.is_usable();
     match backend.standing {

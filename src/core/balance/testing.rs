@@ -17,12 +17,12 @@ use crate::wire::vnet::{Kind, Offload};
 use crate::wire::vxlan::Vni;
 
 /// Endpoints: two on this host, and one on each of two other hosts.
-const HOSTS: u8 = 4;
-const LOCAL: u8 = 2;
-const PORTS: [u16; 4] = [0, 80, 1000, 1001];
-const SECONDS: [u64; 6] = [0, 1, 100, 241, 301, 7441];
-const FLAGS: [u8; 8] = [0x02, 0x02, 0x10, 0x12, 0x11, 0x04, 0x14, 0x00];
-const GRACE: Duration = Duration::from_secs(60);
+const MODEL_ENDPOINTS: u8 = 4;
+const MODEL_LOCAL_ENDPOINTS: u8 = 2;
+const MODEL_PORTS: [u16; 4] = [0, 80, 1000, 1001];
+const MODEL_TIME_STEPS: [u64; 6] = [0, 1, 100, 241, 301, 7441];
+const MODEL_TCP_FLAGS: [u8; 8] = [0x02, 0x02, 0x10, 0x12, 0x11, 0x04, 0x14, 0x00];
+const MODEL_RESTART_GRACE: Duration = Duration::from_secs(60);
 
 /// An address of an endpoint (below 100) or a virtual IP.
 fn ip(v6: bool, n: u8) -> IpAddr {
@@ -38,7 +38,7 @@ fn vtep(n: u8) -> IpAddr {
 }
 
 fn home(n: u8) -> Target {
-    if n < LOCAL { Target::Port(PortId(n.into())) } else { Target::Vtep(vtep(n)) }
+    if n < MODEL_LOCAL_ENDPOINTS { Target::Port(PortId(n.into())) } else { Target::Vtep(vtep(n)) }
 }
 
 fn vni() -> Vni {
@@ -101,7 +101,7 @@ impl TestPacket {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ModelPhase {
     Opening,
     Answered,
     Open,
@@ -109,7 +109,7 @@ enum Phase {
 }
 
 #[derive(Clone, Debug)]
-struct Flow {
+struct ModelFlow {
     v6: bool,
     tcp: bool,
     client: u8,
@@ -121,7 +121,7 @@ struct Flow {
     shown: u16,
     /// The client has used its port again.
     retired: bool,
-    phase: Phase,
+    phase: ModelPhase,
     fins: (bool, bool),
     seen: u64,
     heard: u64,
@@ -129,7 +129,7 @@ struct Flow {
     restored: bool,
 }
 
-impl Flow {
+impl ModelFlow {
     fn hairpin(&self) -> bool {
         self.client == self.backend
     }
@@ -149,7 +149,7 @@ impl Flow {
     }
 
     fn lingers(&self) -> bool {
-        self.phase == Phase::Closed && self.fins == (true, true)
+        self.phase == ModelPhase::Closed && self.fins == (true, true)
     }
 
     /// Whether the client has sent this packet.
@@ -158,10 +158,10 @@ impl Flow {
     }
 
     /// Whether two flows could be taken for each other.
-    fn clashes(&self, new: &Flow, now: Now) -> bool {
+    fn clashes(&self, new: &ModelFlow, now: Now) -> bool {
         let ways = [new.forward(), new.reply()];
-        let again = self.phase == Phase::Closed && self.forward() == new.forward();
-        let over = self.phase == Phase::Closed && !self.lingers() || again || self.expired(now);
+        let again = self.phase == ModelPhase::Closed && self.forward() == new.forward();
+        let over = self.phase == ModelPhase::Closed && !self.lingers() || again || self.expired(now);
         let same = !self.retired && ways.contains(&self.forward()) || ways.contains(&self.reply());
         (self.v6, self.tcp) == (new.v6, new.tcp) && same && !over
     }
@@ -172,8 +172,8 @@ impl Flow {
 
     fn expired(&self, now: Now) -> bool {
         let patience = match (self.tcp, self.phase) {
-            (true, Phase::Open) => 7440,
-            (true, Phase::Closed) => 120,
+            (true, ModelPhase::Open) => 7440,
+            (true, ModelPhase::Closed) => 120,
             (true, _) => 240,
             (false, _) => 300,
         };
@@ -185,23 +185,23 @@ impl Flow {
         self.heard = if client { self.heard } else { self.seen };
         let [fin, syn, rst, ack] = [1, 2, 4, 16].map(|bit| packet.flags & bit != 0);
         self.phase = match (self.phase, client) {
-            (Phase::Opening, false) if !self.tcp => Phase::Open,
+            (ModelPhase::Opening, false) if !self.tcp => ModelPhase::Open,
             (phase, _) if !self.tcp => phase,
-            (Phase::Opening, false) if syn && ack => Phase::Answered,
-            (Phase::Answered, true) if ack && !syn => Phase::Open,
+            (ModelPhase::Opening, false) if syn && ack => ModelPhase::Answered,
+            (ModelPhase::Answered, true) if ack && !syn => ModelPhase::Open,
             (phase, _) => phase,
         };
         if self.tcp {
             self.fins = (self.fins.0 || client && fin, self.fins.1 || !client && fin);
             if rst || self.fins == (true, true) {
-                self.phase = Phase::Closed;
+                self.phase = ModelPhase::Closed;
             }
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum ModelFate {
     Keep,
     Wait,
     Forget,
@@ -209,14 +209,14 @@ enum Fate {
 }
 
 /// The switch, and what should be in it.
-struct World {
+struct BalancerModel {
     switch: Switch,
     plan: Plan,
     now: Now,
     version: u64,
     /// For each of two services, the weight and state of each endpoint.
-    services: [[Option<(u16, Standing)>; HOSTS as usize]; 2],
-    flows: Vec<Flow>,
+    services: [[Option<(u16, Standing)>; MODEL_ENDPOINTS as usize]; 2],
+    flows: Vec<ModelFlow>,
     grace: Now,
     /// Whether the switch is about to look at all flows.
     changed: bool,
@@ -227,12 +227,12 @@ pub fn run(input: &[u8]) {
     let mut bytes = input.iter().copied();
     let Some(scheduler) = bytes.next() else { return };
     let scheduler = [Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn][usize::from(scheduler % 3)];
-    let mut world = World {
+    let mut world = BalancerModel {
         switch: Switch::new(5),
         plan: Plan::new(1, vtep(1), []),
         now: Duration::from_secs(10_000),
         version: 0,
-        services: [[Some((1, Standing::Ready)); HOSTS as usize]; 2],
+        services: [[Some((1, Standing::Ready)); MODEL_ENDPOINTS as usize]; 2],
         flows: Vec::new(),
         grace: Now::ZERO,
         changed: false,
@@ -244,16 +244,18 @@ pub fn run(input: &[u8]) {
             tcp: a & 2 != 0,
             from: a >> 2 & 3,
             to: a >> 4 & 3,
-            ports: (PORTS[usize::from(b & 3)], PORTS[usize::from(b >> 2 & 3)]),
-            flags: FLAGS[usize::from(b >> 4 & 7)],
+            ports: (MODEL_PORTS[usize::from(b & 3)], MODEL_PORTS[usize::from(b >> 2 & 3)]),
+            flags: MODEL_TCP_FLAGS[usize::from(b >> 4 & 7)],
             partial: b & 128 != 0,
         };
         match what % 8 {
-            0..=2 => world.call(TestPacket { from: packet.from % LOCAL, to: 100 + packet.to % 2, ..packet }),
-            3 | 4 if packet.from != packet.to % LOCAL => {
-                world.send(TestPacket { to: packet.to % LOCAL, ..packet });
+            0..=2 => {
+                world.call(TestPacket { from: packet.from % MODEL_LOCAL_ENDPOINTS, to: 100 + packet.to % 2, ..packet })
             }
-            5 => world.now += Duration::from_secs(SECONDS[usize::from(a) % SECONDS.len()]),
+            3 | 4 if packet.from != packet.to % MODEL_LOCAL_ENDPOINTS => {
+                world.send(TestPacket { to: packet.to % MODEL_LOCAL_ENDPOINTS, ..packet });
+            }
+            5 => world.now += Duration::from_secs(MODEL_TIME_STEPS[usize::from(a) % MODEL_TIME_STEPS.len()]),
             6 => {
                 let standing = match b % 8 {
                     0..=2 => Some((u16::from(b >> 4), Standing::Ready)),
@@ -275,7 +277,7 @@ pub fn run(input: &[u8]) {
     world.settle(&[]);
 }
 
-impl World {
+impl BalancerModel {
     fn vip(&self, v6: bool, service: u8, scheduler: Scheduler) -> Arc<Vip> {
         let standing = self.services[usize::from(service)].iter().zip(0..);
         let backend = |(standing, n): (&Option<(u16, Standing)>, u8)| {
@@ -295,8 +297,8 @@ impl World {
         let spec = Spec {
             mtu: 1450,
             subnets: vec![subnet("10.0.0.0/24", false), subnet("fd00::/64", true)],
-            ports: (0..LOCAL).map(port).collect(),
-            remotes: (LOCAL..HOSTS).map(remote).collect(),
+            ports: (0..MODEL_LOCAL_ENDPOINTS).map(port).collect(),
+            remotes: (MODEL_LOCAL_ENDPOINTS..MODEL_ENDPOINTS).map(remote).collect(),
             vips: vips.map(|(v6, service)| self.vip(v6, service, scheduler)).into(),
             ..Spec::default()
         };
@@ -314,36 +316,36 @@ impl World {
         matches!(standing, Some((1.., Standing::Ready)))
     }
 
-    fn fate(&self, flow: &Flow, again: bool) -> Fate {
+    fn fate(&self, flow: &ModelFlow, again: bool) -> ModelFate {
         if flow.is_direct() {
-            return Fate::Keep;
+            return ModelFate::Keep;
         }
         let standing = self.services[usize::from(flow.vip - 100)][usize::from(flow.backend)];
-        let down = !(0..HOSTS).any(|n| self.usable(flow.vip, n));
-        let opening = flow.phase == Phase::Opening;
+        let down = !(0..MODEL_ENDPOINTS).any(|n| self.usable(flow.vip, n));
+        let opening = flow.phase == ModelPhase::Opening;
         match standing {
-            None if flow.restored && self.now < self.grace => Fate::Wait,
-            None if opening && !down => Fate::Forget,
-            None if flow.tcp && flow.phase != Phase::Closed => Fate::Reset,
-            None => Fate::Forget,
-            Some((_, Standing::Unhealthy)) if !flow.tcp => Fate::Forget,
+            None if flow.restored && self.now < self.grace => ModelFate::Wait,
+            None if opening && !down => ModelFate::Forget,
+            None if flow.tcp && flow.phase != ModelPhase::Closed => ModelFate::Reset,
+            None => ModelFate::Forget,
+            Some((_, Standing::Unhealthy)) if !flow.tcp => ModelFate::Forget,
             Some((_, Standing::Silent)) if !flow.tcp => {
                 let recent = self.now.as_secs() - flow.heard <= 30;
-                if recent && !opening { Fate::Keep } else { Fate::Forget }
+                if recent && !opening { ModelFate::Keep } else { ModelFate::Forget }
             }
-            Some(_) if again && opening && !self.usable(flow.vip, flow.backend) => Fate::Forget,
-            Some(_) => Fate::Keep,
+            Some(_) if again && opening && !self.usable(flow.vip, flow.backend) => ModelFate::Forget,
+            Some(_) => ModelFate::Keep,
         }
     }
 
     /// Whether the next packet of a kept flow decides again.
-    fn is_provisional(&self, flow: &Flow) -> bool {
+    fn is_provisional(&self, flow: &ModelFlow) -> bool {
         if flow.is_direct() {
             return false;
         }
         let standing = self.services[usize::from(flow.vip - 100)][usize::from(flow.backend)];
         let silent = matches!(standing, Some((_, Standing::Silent)));
-        let opening = flow.phase == Phase::Opening;
+        let opening = flow.phase == ModelPhase::Opening;
         (silent && !flow.tcp) || (opening && !self.usable(flow.vip, flow.backend))
     }
 
@@ -386,20 +388,20 @@ impl World {
         if let Some(at) = self.flows.iter().position(|f| f.called(&packet)) {
             let fate = self.fate(&self.flows[at], opens);
             match fate {
-                Fate::Keep => {
+                ModelFate::Keep => {
                     let provisional = self.is_provisional(&self.flows[at]);
                     let flow = &mut self.flows[at];
                     flow.restored &= provisional;
                     flow.hear(true, &packet, now);
                     return self.assert_called(&packet, &self.flows[at], verdict, &frame);
                 }
-                Fate::Wait => return assert_eq!(verdict, Verdict::Drop(Reason::BackendGone)),
-                Fate::Reset => {
+                ModelFate::Wait => return assert_eq!(verdict, Verdict::Drop(Reason::BackendGone)),
+                ModelFate::Reset => {
                     self.flows.remove(at);
                     assert_eq!(self.switch.notices(&self.plan).len(), 2);
                     return assert_eq!(verdict, Verdict::Drop(Reason::BackendGone));
                 }
-                Fate::Forget => drop(self.flows.remove(at)),
+                ModelFate::Forget => drop(self.flows.remove(at)),
             }
         }
         self.open(&packet, verdict, &frame);
@@ -407,7 +409,7 @@ impl World {
 
     /// A new connection uses the ports of an ended connection again.
     fn retire(&mut self, packet: &TestPacket) {
-        let ended = |f: &Flow| f.phase == Phase::Closed && f.called(packet);
+        let ended = |f: &ModelFlow| f.phase == ModelPhase::Closed && f.called(packet);
         if packet.tcp && packet.flags & 0x17 == 2 {
             self.flows.retain(|f| !ended(f) || f.lingers());
             self.flows.iter_mut().filter(|f| ended(f)).for_each(|f| f.retired = true);
@@ -415,8 +417,8 @@ impl World {
     }
 
     /// A flow that this packet opens.
-    fn opened(&self, packet: &TestPacket, backend: u8) -> Flow {
-        Flow {
+    fn opened(&self, packet: &TestPacket, backend: u8) -> ModelFlow {
+        ModelFlow {
             v6: packet.v6,
             tcp: packet.tcp,
             client: packet.from,
@@ -425,7 +427,7 @@ impl World {
             ports: packet.ports,
             shown: packet.ports.0,
             retired: false,
-            phase: Phase::Opening,
+            phase: ModelPhase::Opening,
             fins: (false, false),
             seen: self.now.as_secs(),
             heard: self.now.as_secs(),
@@ -434,9 +436,9 @@ impl World {
     }
 
     /// Enters a new flow. The client keeps its port if the backend can tell the flow from others.
-    fn enter(&mut self, mut flow: Flow, packet: &TestPacket, frame: &[u8]) -> Flow {
+    fn enter(&mut self, mut flow: ModelFlow, packet: &TestPacket, frame: &[u8]) -> ModelFlow {
         let now = self.now;
-        let clash = |flow: &Flow| self.flows.iter().any(|f| f.clashes(flow, now));
+        let clash = |flow: &ModelFlow| self.flows.iter().any(|f| f.clashes(flow, now));
         let taken = flow.forward() == flow.reply() || clash(&flow);
         flow.shown = View::parse(frame).expect("it is whole").ports.0;
         assert_eq!(taken, flow.shown != packet.ports.0);
@@ -459,12 +461,12 @@ impl World {
             return assert_eq!(verdict, want);
         }
         let now = self.now;
-        let usable = (0..HOSTS).filter(|n| self.usable(packet.to, *n));
-        let all: Vec<Flow> = usable.map(|n| self.opened(packet, n)).collect();
+        let usable = (0..MODEL_ENDPOINTS).filter(|n| self.usable(packet.to, *n));
+        let all: Vec<ModelFlow> = usable.map(|n| self.opened(packet, n)).collect();
         // No flow has this port, so only the client's side can clash.
-        let elsewhere = |flow: &Flow| Flow { shown: 9, ..flow.clone() };
-        let clashes = |flow: &&Flow| self.flows.iter().any(|f| f.clashes(&elsewhere(flow), now));
-        let good: Vec<&Flow> = all.iter().filter(|flow| !clashes(flow)).collect();
+        let elsewhere = |flow: &ModelFlow| ModelFlow { shown: 9, ..flow.clone() };
+        let clashes = |flow: &&ModelFlow| self.flows.iter().any(|f| f.clashes(&elsewhere(flow), now));
+        let good: Vec<&ModelFlow> = all.iter().filter(|flow| !clashes(flow)).collect();
         if good.is_empty() {
             match (all.is_empty(), verdict) {
                 (false, Verdict::Drop(Reason::FlowClash)) => {}
@@ -482,7 +484,7 @@ impl World {
         self.assert_called(packet, &flow, verdict, frame);
     }
 
-    fn assert_called(&self, packet: &TestPacket, flow: &Flow, verdict: Verdict, frame: &[u8]) {
+    fn assert_called(&self, packet: &TestPacket, flow: &ModelFlow, verdict: Verdict, frame: &[u8]) {
         assert_eq!(verdict, Verdict::To(home(flow.backend)));
         let packet = &TestPacket { ports: (flow.shown, flow.ports.1), ..*packet };
         let want = match flow.hairpin() {
@@ -497,7 +499,7 @@ impl World {
         let (verdict, frame) = self.hand_in(&packet, mac(packet.to));
         assert_eq!(verdict, Verdict::To(home(packet.to)));
         let now = self.now;
-        let own = |f: &Flow| f.called(&packet) || f.is(&packet, f.reply());
+        let own = |f: &ModelFlow| f.called(&packet) || f.is(&packet, f.reply());
         self.flows.retain(|f| !(f.expired(now) && own(f)));
         let mut want = packet;
         let mut router = mac(packet.from);
@@ -505,7 +507,7 @@ impl World {
             flow.hear(false, &packet, now);
             want = TestPacket { from: flow.vip, ports: (flow.ports.1, flow.ports.0), ..packet };
             router = if flow.is_direct() { router } else { self.router() };
-        } else if packet.from < LOCAL {
+        } else if packet.from < MODEL_LOCAL_ENDPOINTS {
             want.ports.0 = self.send_directly(&packet, &frame);
         }
         assert_eq!(frame, want.write(router, mac(packet.to)));
@@ -528,7 +530,7 @@ impl World {
         }
         let is_free = !self.flows.iter().any(|f| f.clashes(&flow, now));
         if !opens && server && packet.flags & 4 == 0 && is_free {
-            self.enter(Flow { phase: Phase::Open, ..flow }, packet, frame);
+            self.enter(ModelFlow { phase: ModelPhase::Open, ..flow }, packet, frame);
         }
         packet.ports.0
     }
@@ -557,16 +559,16 @@ impl World {
         let flows = std::mem::take(&mut self.flows);
         for mut flow in flows.into_iter().filter(|flow| !flow.expired(self.now)) {
             let fate = match reset.contains(&(flow.v6, flow.backend)) {
-                _ if flow.is_direct() => Fate::Keep,
-                true if flow.tcp && flow.phase != Phase::Closed => Fate::Reset,
-                true => Fate::Forget,
+                _ if flow.is_direct() => ModelFate::Keep,
+                true if flow.tcp && flow.phase != ModelPhase::Closed => ModelFate::Reset,
+                true => ModelFate::Forget,
                 false => self.fate(&flow, false),
             };
-            resets += usize::from(fate == Fate::Reset);
-            if fate == Fate::Keep {
+            resets += usize::from(fate == ModelFate::Reset);
+            if fate == ModelFate::Keep {
                 flow.restored &= self.is_provisional(&flow);
             }
-            if matches!(fate, Fate::Keep | Fate::Wait) {
+            if matches!(fate, ModelFate::Keep | ModelFate::Wait) {
                 self.flows.push(flow);
             }
         }
@@ -575,7 +577,8 @@ impl World {
 
     fn reset_backend(&mut self, v6: bool, backend: u8) {
         self.settle(&[]);
-        let live = |f: &&Flow| (f.v6, f.backend) == (v6, backend) && f.phase != Phase::Closed && !f.is_direct();
+        let live =
+            |f: &&ModelFlow| (f.v6, f.backend) == (v6, backend) && f.phase != ModelPhase::Closed && !f.is_direct();
         let live = self.flows.iter().filter(live).count() as u64;
         assert!(self.switch.flows(vni(), &[ip(v6, backend)]) >= live, "expired ones count too");
         self.switch.reset_flows(vni(), &[ip(v6, backend)]);
@@ -592,7 +595,7 @@ impl World {
         let restored = self.switch.restore_flows(&saved, Duration::ZERO, self.now);
         assert_eq!(restored, (self.flows.len(), true));
         // Without flows, there is nothing to wait for.
-        self.grace = if self.flows.is_empty() { Now::ZERO } else { self.now + GRACE };
+        self.grace = if self.flows.is_empty() { Now::ZERO } else { self.now + MODEL_RESTART_GRACE };
         for flow in &mut self.flows {
             (flow.restored, flow.heard) = (true, flow.seen);
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::conntrack::{Conntrack, Full};
-use super::flow::{Flow, Opening};
+use super::conntrack::{Conntrack, ConntrackFull};
+use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
 use crate::core::conntrack::{Segment, Sender};
 use crate::core::plan::PortId;
@@ -19,14 +19,14 @@ fn vni() -> Vni {
 }
 
 /// Flow `n` of a container.
-fn flow(port: u32, protocol: u8, n: u32) -> Flow {
+fn flow(port: u32, protocol: u8, n: u32) -> ConntrackEntry {
     let client = IpAddr::from([10, 1, (port >> 8) as u8, port as u8]);
     let vip = IpAddr::from([10, 2, (n >> 24) as u8, (n >> 16) as u8]);
     let ports = (n as u16, 80);
-    let opening = Opening { vni: vni(), port: Some(PortId(port)), protocol, client, called: vip, ports };
+    let opening = FlowOrigin { vni: vni(), port: Some(PortId(port)), protocol, client, called: vip, ports };
     // As many backends as virtual IPs, so that no two flows have the same replies.
     let backend = IpAddr::from([10, 3, (n >> 24) as u8, (n >> 16) as u8]);
-    Flow::new(&opening, SocketAddr::new(backend, 80), 1, NOW).of_kind(false, Some(vip))
+    ConntrackEntry::new(&opening, SocketAddr::new(backend, 80), 1, NOW).of_kind(false, Some(vip))
 }
 
 fn opened(flows: &mut Conntrack, port: u32, n: u32) -> Option<u32> {
@@ -39,7 +39,7 @@ fn opened(flows: &mut Conntrack, port: u32, n: u32) -> Option<u32> {
 fn held(flows: &Conntrack, port: u32, range: std::ops::Range<u32>) -> usize {
     let known = |n: &u32| {
         let flow = flow(port, 17, *n);
-        let found = [flow.forward(), flow.reply()].map(|tuple| flows.find(&tuple));
+        let found = [flow.original_tuple(), flow.reply_tuple()].map(|tuple| flows.find(&tuple));
         assert_eq!(found[0].is_some(), found[1].is_some());
         found[0].is_some()
     };
@@ -57,7 +57,7 @@ fn a_million_idle_flows_fit_into_200_mb() {
     println!("{bytes} bytes");
     assert!((100_000_000..170_000_000).contains(&bytes), "{bytes}");
     for n in 0..1 << 20 {
-        let (id, sender) = flows.find(&flow(n >> 14, 17, n).reply()).unwrap();
+        let (id, sender) = flows.find(&flow(n >> 14, 17, n).reply_tuple()).unwrap();
         assert_eq!(sender, Sender::Server);
         flows.remove(id).unwrap();
     }
@@ -130,7 +130,7 @@ fn the_oldest_of_equals_goes() {
 #[test]
 fn nothing_is_taken_when_there_is_nothing_to_give() {
     let mut flows = Conntrack::new(1, 0);
-    assert_eq!(flows.insert(flow(1, 17, 1), NOW), Err(Full));
+    assert_eq!(flows.insert(flow(1, 17, 1), NOW), Err(ConntrackFull));
     assert_eq!(flows.len(), 0);
 }
 

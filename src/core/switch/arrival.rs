@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::core::Now;
-use crate::core::balance::Context;
+use crate::core::balance::PacketContext;
 use crate::core::dns::gateway;
 use crate::core::drops::Reason;
 use crate::core::envelope::{Envelope, HOP_LIMIT};
@@ -86,10 +86,10 @@ impl<'a> Arrival<'a> {
     }
 
     #[inline]
-    pub(super) fn context(&self) -> Context<'a> {
+    pub(super) fn context(&self) -> PacketContext<'a> {
         let Arrival { network, now, view, .. } = *self;
         let addresses = (view.source, view.destination);
-        Context { network, now, addresses, protocol: view.protocol }
+        PacketContext { network, now, addresses, protocol: view.protocol }
     }
 
     /// The drop reason for malformed contents.

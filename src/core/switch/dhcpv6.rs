@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use super::advertise;
 use super::arrival::{Arrival, Verdict};
 use super::inside::Inside;
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::protocol;
@@ -61,7 +61,7 @@ impl Inside {
         // advertisement.
         let mut advertisement = Vec::new();
         advertise::write(&mut advertisement, network, view);
-        self.notices.push(Notice { vni: network.vni, target: from, frame: advertisement });
+        self.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: advertisement });
         Some(Verdict::Reply(None))
     }
 }

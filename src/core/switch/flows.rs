@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Switch;
 use crate::core::Now;
-use crate::core::balance::{SaveScope, Stats};
+use crate::core::balance::{BalancerStats, SaveScope};
 use crate::core::connections::{Key, Owner};
 use crate::core::plan::Plan;
 use crate::wire::vxlan::Vni;
@@ -39,7 +39,7 @@ impl Switch {
     }
 
     /// Counters of flows through virtual IPs.
-    pub fn flow_stats(&self) -> Stats {
+    pub fn flow_stats(&self) -> BalancerStats {
         self.inside.balancer.stats()
     }
 

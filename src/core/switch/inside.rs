@@ -12,7 +12,7 @@ use super::refusals::Refusals;
 use super::replies::Replies;
 use super::waiting::Waiting;
 use crate::core::Now;
-use crate::core::balance::{Balancer, Notice};
+use crate::core::balance::{Balancer, GeneratedFrame};
 use crate::core::bounds;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
@@ -40,7 +40,7 @@ pub(super) struct Inside {
     pub(super) pings: Pings,
     pub(super) refusals: Refusals,
     /// Frames that the switch sends on its own, or as late answers.
-    pub(super) notices: Vec<Notice>,
+    pub(super) notices: Vec<GeneratedFrame>,
 }
 
 impl Inside {

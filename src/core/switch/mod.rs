@@ -85,7 +85,7 @@ mod waiting;
 use std::net::IpAddr;
 
 use super::Now;
-use super::balance::{FlowCount, Moved, Notice, Refused};
+use super::balance::{BackendRefusal, GeneratedFrame, RetriedFlow, SharedFlowState};
 use super::conntrack::Ends;
 use super::drops::Reason;
 use super::edge::message::Report;
@@ -122,7 +122,7 @@ impl Switch {
     }
 
     /// The switch of one among several shards. All of them count their flows in `flows`.
-    pub fn of_group(seed: u64, group: Group, flows: FlowCount) -> Switch {
+    pub fn of_group(seed: u64, group: Group, flows: SharedFlowState) -> Switch {
         // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ group.index() as u64);
         switch.inside.group = group;
@@ -148,7 +148,7 @@ impl Switch {
     }
 
     /// Takes the frames that the switch sends on its own, or as late answers.
-    pub fn notices(&mut self, plan: &Plan) -> Vec<Notice> {
+    pub fn notices(&mut self, plan: &Plan) -> Vec<GeneratedFrame> {
         let mut notices = self.inside.balancer.notices();
         self.outside.translate_notices(plan, &mut notices);
         notices.append(&mut self.inside.notices);
@@ -346,14 +346,14 @@ impl Switch {
     #[inline(never)]
     fn try_another(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
         let Arrival { plan, network, now, view, .. } = arrival;
-        let refused = Refused::read(frame, view)?;
+        let refused = BackendRefusal::read(frame, view)?;
         let (vni, protocol) = (network.vni, refused.protocol);
         let between = |(inside, outside)| Ends { vni, protocol, inside, outside };
         let Some(moved) = self.inside.balancer.move_on(network, &refused, now) else {
             let ends = between(refused.ends);
             return self.translator(plan, now).tell_other_host(arrival, frame, &ends);
         };
-        if let Moved { ends, notice: Some(notice) } = moved {
+        if let RetriedFlow { ends, notice: Some(notice) } = moved {
             self.translator(plan, now).note_move(&between(ends), &notice.frame);
             self.inside.notices.push(notice);
         }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use super::guard;
 use super::neighbor::{self, owner};
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, Target};
 use crate::wire::mac::Mac;
@@ -33,7 +33,7 @@ impl Heard {
     }
 
     /// Announces each address whose MAC differs in this plan.
-    pub(super) fn correct(&mut self, plan: &Plan, group: Group, notices: &mut Vec<Notice>) {
+    pub(super) fn correct(&mut self, plan: &Plan, group: Group, notices: &mut Vec<GeneratedFrame>) {
         let roomy = self.macs.len() < MOST / 2;
         self.macs.retain(|(vni, ip), mac| {
             let Some(network) = plan.network(*vni) else { return false };
@@ -48,13 +48,20 @@ impl Heard {
 
 /// Announces an address's MAC to the shard's containers in the network; from the common shard, to all containers.
 /// Foreign VTEPs get the announcement from the endpoint's host.
-pub(super) fn tell(notices: &mut Vec<Notice>, network: &Network, group: Group, ip: IpAddr, mac: Mac, router: bool) {
+pub(super) fn tell(
+    notices: &mut Vec<GeneratedFrame>,
+    network: &Network,
+    group: Group,
+    ip: IpAddr,
+    mac: Mac,
+    router: bool,
+) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
     let others = others.filter(|port| group == Group::COMMON || Group::of(port.mac) == group);
     let others = others.map(|port| Target::Port(port.id));
     let is_here = matches!(network.lookup(mac), Some(Target::Port(_)));
     let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| Target::Vtep(*vtep));
-    let notice = |target| Notice { vni: network.vni, target, frame: frame.clone() };
+    let notice = |target| GeneratedFrame { vni: network.vni, target, frame: frame.clone() };
     notices.extend(others.chain(foreign).map(notice));
 }

@@ -1,13 +1,13 @@
 //! IP reassembly, for echo requests only. The router answers them, and the edge process sends its own instead.
 
 use super::arrival::{Arrival, Verdict};
-use crate::core::balance::Key;
+use crate::core::balance::FragmentKey;
 use crate::core::drops::Reason;
 use crate::core::map::{self, Map};
 use crate::core::plan::Target;
 
 /// At most one incomplete echo request for each container.
-pub(super) struct Pings(Map<Target, (Key, Vec<u8>)>);
+pub(super) struct Pings(Map<Target, (FragmentKey, Vec<u8>)>);
 
 impl Pings {
     pub(super) fn new(seed: u64) -> Pings {
@@ -25,7 +25,7 @@ impl Pings {
             self.0.insert(from, (key, Vec::new()));
         }
         let bytes = &frame[view.l4..view.end];
-        let follows = |(begun, message): &(Key, Vec<u8>)| {
+        let follows = |(begun, message): &(FragmentKey, Vec<u8>)| {
             *begun == key && message.len() == piece.offset && piece.offset + bytes.len() <= longest
         };
         let Some((_, mut message)) = self.0.remove(&from).filter(follows) else {

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError, is_link_local};
-use crate::core::balance::Packet;
-use crate::core::balance::reset::{self, Numbers};
+use crate::core::balance::TransportPacket;
+use crate::core::balance::reset::{self, SeqAckFlags};
 use crate::core::drops::Reason;
 use crate::core::limit::{Limiter, Rate};
 use crate::core::plan::{Network, Target};
@@ -79,8 +79,8 @@ impl Replies {
 
     /// As [`Replies::reset`], without a limit.
     pub(super) fn reset_always(&mut self, arrival: Arrival, frame: &[u8], why: Reason) -> Verdict {
-        match Packet::read(frame, arrival.view) {
-            Packet::Headed { ports, segment: Some(segment), .. } if !segment.rst() => {
+        match TransportPacket::read(frame, arrival.view) {
+            TransportPacket::Headed { ports, segment: Some(segment), .. } if !segment.rst() => {
                 self.write_segment(arrival, ports, segment.refusal());
                 Verdict::Reply(Some(why))
             }
@@ -89,7 +89,7 @@ impl Replies {
     }
 
     /// Answers a TCP segment with these ports, in the name of its destination.
-    pub(super) fn write_segment(&mut self, arrival: Arrival, ports: (u16, u16), numbers: Numbers) {
+    pub(super) fn write_segment(&mut self, arrival: Arrival, ports: (u16, u16), numbers: SeqAckFlags) {
         let Arrival { network, view, .. } = arrival;
         let called = SocketAddr::new(view.destination, ports.1);
         let client = SocketAddr::new(view.source, ports.0);

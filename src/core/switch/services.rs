@@ -4,7 +4,7 @@
 use super::arrival::{Arrival, Verdict};
 use super::icmp::{self, IcmpError};
 use super::inside::Inside;
-use crate::core::balance::{Called, Ends, Packet, Route, Vip};
+use crate::core::balance::{DnatRoute, OriginalDestination, SocketPair, TransportPacket, Vip};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
 use crate::wire::frame::{Net, View, protocol};
@@ -20,19 +20,19 @@ impl Inside {
         if is_icmp(arrival.view) {
             return self.icmp_to_vip(arrival, frame);
         }
-        self.call(arrival, frame, Called { service: Some(versioned), behind: None })
+        self.call(arrival, frame, OriginalDestination { service: Some(versioned), behind: None })
     }
 
     /// Forwards a client's packet to the endpoint that it is addressed to, or to a backend of the service.
-    pub(super) fn call(&mut self, arrival: Arrival, frame: &mut [u8], called: Called) -> Verdict {
+    pub(super) fn call(&mut self, arrival: Arrival, frame: &mut [u8], called: OriginalDestination) -> Verdict {
         let Target::Port(port) = arrival.from else {
             // Only the client's host can translate the replies, and a foreign VTEP does not.
             return self.replies.error(arrival, frame, IcmpError::HostUnreachable);
         };
-        let packet = Packet::read(frame, arrival.view);
+        let packet = TransportPacket::read(frame, arrival.view);
         let made = self.balancer.stats().made;
         let route = self.balancer.outbound(arrival.context(), called, port, &packet);
-        if let Packet::Headed { ports, segment, .. } = packet
+        if let TransportPacket::Headed { ports, segment, .. } = packet
             && (self.balancer.stats().made > made || segment.is_some_and(|segment| segment.opens()))
         {
             let View { l4, payload, end, .. } = *arrival.view;
@@ -40,7 +40,7 @@ impl Inside {
             self.balancer.remember(arrival.context(), ports, &frame[message]);
         }
         match route {
-            Ok(Route::Backend(neighbor, ends)) => {
+            Ok(DnatRoute::Backend(neighbor, ends)) => {
                 let verdict = self.forward(arrival, frame, neighbor.target);
                 if matches!(verdict, Verdict::To(_)) {
                     frame[..6].copy_from_slice(&neighbor.mac.0);
@@ -48,7 +48,7 @@ impl Inside {
                 }
                 verdict
             }
-            Ok(Route::Back(ends)) => turn_back(arrival, frame, ends),
+            Ok(DnatRoute::Back(ends)) => turn_back(arrival, frame, ends),
             Err(reason) => self.refuse(arrival, frame, reason),
         }
     }
@@ -110,7 +110,7 @@ impl Inside {
     pub(super) fn translate(&mut self, arrival: Arrival, frame: &mut [u8], target: Target) {
         if let Target::Port(port) = arrival.from
             && !is_icmp(arrival.view)
-            && let packet = Packet::read(frame, arrival.view)
+            && let packet = TransportPacket::read(frame, arrival.view)
             && let Some(ends) = self.balancer.direct(arrival.context(), port, &packet)
         {
             readdress_both(arrival, frame, ends);
@@ -128,7 +128,7 @@ impl Inside {
             return;
         }
         if !is_icmp(view) {
-            let packet = Packet::read(frame, view);
+            let packet = TransportPacket::read(frame, view);
             if let Some(ends) = self.balancer.inbound(arrival.context(), &packet) {
                 readdress_both(arrival, frame, ends);
                 if ends.0.ip() != view.source {
@@ -153,7 +153,7 @@ impl Inside {
     /// Restores a frame as the container had sent it to a virtual IP. `None` if the frame was not
     /// translated.
     pub(super) fn as_sent(&self, vni: Vni, frame: &[u8], view: &View) -> Option<Vec<u8>> {
-        let Packet::Headed { ports, .. } = Packet::read(frame, view) else { return None };
+        let TransportPacket::Headed { ports, .. } = TransportPacket::read(frame, view) else { return None };
         let (source, destination) = (view.source, view.destination);
         let (l3, l4, protocol) = (View::L3, view.l4, view.protocol);
         let quote = Quote { l3, l4, source, destination, protocol, ports };
@@ -174,7 +174,7 @@ fn is_icmp(view: &View) -> bool {
 }
 
 /// Gives a packet a new source and destination.
-pub(super) fn readdress_both(arrival: Arrival, frame: &mut [u8], (source, destination): Ends) {
+pub(super) fn readdress_both(arrival: Arrival, frame: &mut [u8], (source, destination): SocketPair) {
     let (view, partial) = (arrival.view, arrival.is_partial(frame));
     let sides = [
         (Side::Source, view.source, view.ports.0, source),
@@ -191,14 +191,14 @@ pub(super) fn readdress_both(arrival: Arrival, frame: &mut [u8], (source, destin
 }
 
 /// Rewrites an ICMP error and its quoted packet to the addresses and ports that the packet's sender knows.
-fn readdress_error(frame: &mut [u8], view: &View, quote: &Quote, sent: Ends) {
+fn readdress_error(frame: &mut [u8], view: &View, quote: &Quote, sent: SocketPair) {
     translate_quoted(frame, view, quote, sent);
     readdress(frame, view, false, Side::Source, sent.1.ip());
     readdress(frame, view, false, Side::Destination, sent.0.ip());
 }
 
 /// Hairpin NAT: sends a packet back to its container, which is both client and backend.
-pub(super) fn turn_back(arrival: Arrival, frame: &mut [u8], ends: Ends) -> Verdict {
+pub(super) fn turn_back(arrival: Arrival, frame: &mut [u8], ends: SocketPair) -> Verdict {
     readdress_both(arrival, frame, ends);
     frame[..6].copy_from_slice(&arrival.view.src.0);
     frame[6..12].copy_from_slice(&arrival.network.router_mac.0);

@@ -7,7 +7,7 @@ use super::arrival::{Arrival, Verdict};
 use super::bridge::deliver;
 use super::inside::Inside;
 use super::neighbor::{self, Kind, Message};
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 use crate::core::plan::{Neighbor, Port, Target};
 use crate::wire::frame::View;
 
@@ -74,7 +74,7 @@ impl Inside {
             return !places.is_empty();
         }
         if let Some(frame) = neighbor::question(network, ip) {
-            let ask = |target| Notice { vni: network.vni, target, frame: frame.clone() };
+            let ask = |target| GeneratedFrame { vni: network.vni, target, frame: frame.clone() };
             self.notices.extend(places.into_iter().map(ask));
         }
         true

@@ -12,7 +12,7 @@ use super::arrival::Arrival;
 use super::moved::Heard;
 use super::neighbor::{self, Message, owner};
 use crate::core::Now;
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 use crate::core::map::{self, Map};
 use crate::core::plan::{Plan, Port, PortId, Target};
 use crate::wire::frame::View;
@@ -55,7 +55,7 @@ impl Waiting {
 
     /// Answers the requests that this plan can answer. Forgets those, requests that are too old, and
     /// requests of containers that are gone.
-    pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut Heard) -> Vec<Notice> {
+    pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut Heard) -> Vec<GeneratedFrame> {
         let mut answers = Vec::new();
         self.questions.retain(|id, questions| {
             questions.retain(|Question { vni, view, message, asked }| {
@@ -67,7 +67,7 @@ impl Waiting {
                 heard.note(*vni, message.target, owner.0);
                 let mut frame = Vec::new();
                 neighbor::write_answer(&mut frame, view, message, owner);
-                answers.push(Notice { vni: *vni, target: Target::Port(*id), frame });
+                answers.push(GeneratedFrame { vni: *vni, target: Target::Port(*id), frame });
                 false
             });
             !questions.is_empty()

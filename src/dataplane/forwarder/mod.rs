@@ -30,7 +30,7 @@ use super::shared::Shared;
 use super::stalls::Stopwatch;
 use super::tap::Tap;
 use crate::core::Now;
-use crate::core::balance::Stats;
+use crate::core::balance::BalancerStats;
 use crate::core::connections::{Connection, Connections, Cursor};
 use crate::core::edge::message::Report;
 use crate::core::fair::FairShare;
@@ -308,7 +308,7 @@ impl Forwarder {
     }
 
     fn count_flows(&self) {
-        let Stats { active, made, expired, evicted, reset, moved } = self.switch.flow_stats();
+        let BalancerStats { active, made, expired, evicted, reset, moved } = self.switch.flow_stats();
         self.counters.flows_active.set(active);
         self.counters.flows_made.set(made);
         self.counters.flows_expired.set(expired);

@@ -39,7 +39,7 @@ use super::source_ports::SourcePorts;
 use super::udp::{Underlay, gso_unsupported};
 use super::worker;
 use crate::core::Now;
-use crate::core::balance::FlowCount;
+use crate::core::balance::SharedFlowState;
 use crate::core::group::{Group, MOST_WORKERS};
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{self, Seal, ShardSeal};
@@ -131,7 +131,7 @@ impl Dataplane {
             pending_peers: ArcSwap::default(),
             last_sessions: ArcSwap::default(),
         };
-        let (flows, (events, heard)) = (FlowCount::default(), mpsc::channel(EVENTS));
+        let (flows, (events, heard)) = (SharedFlowState::default(), mpsc::channel(EVENTS));
         let shard = |poll| plane.add_group(poll, &config, &underlay, &flows, &events);
         let mut shards = polls.into_iter().map(shard).collect::<io::Result<Vec<_>>>()?;
         plane.threads.push(worker::start_common(shards.remove(0))?);
@@ -147,7 +147,7 @@ impl Dataplane {
         poll: Poll,
         config: &Config,
         underlay: &Underlay,
-        flows: &FlowCount,
+        flows: &SharedFlowState,
         events: &mpsc::Sender<Event>,
     ) -> io::Result<Shard> {
         let group = Group::numbered(self.doors.len());

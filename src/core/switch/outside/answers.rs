@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::packet::{Echo, Outgoing, completed, ends_from, to_edge};
 use super::state::{Outside, Translator};
-use crate::core::balance::{self, Notice, Packet};
+use crate::core::balance::{self, GeneratedFrame, TransportPacket};
 use crate::core::conntrack::Ends;
 use crate::core::edge::message::Order;
 use crate::core::edge::{Flow, HOST_MAC};
@@ -94,7 +94,7 @@ impl Translator<'_> {
         let mut frame = completed(frame, arrival.view, arrival.offload);
         to_edge(Arrival { offload: &Offload::NONE, ..arrival }, &mut frame, exit, flow);
         let target = Target::Port(exit.port);
-        self.inside.notices.push(Notice { vni: arrival.network.vni, target, frame });
+        self.inside.notices.push(GeneratedFrame { vni: arrival.network.vni, target, frame });
     }
 
     /// Forwards a reply to the host at which its client entered.
@@ -144,11 +144,11 @@ impl Translator<'_> {
     }
 
     /// The source and destination of a backend's reply after the balancer's reverse NAT.
-    fn known_ends(&mut self, arrival: Arrival, frame: &[u8]) -> Option<balance::Ends> {
+    fn known_ends(&mut self, arrival: Arrival, frame: &[u8]) -> Option<balance::SocketPair> {
         if !self.inside.balancer.is_busy(arrival.network) {
             return None;
         }
-        self.inside.balancer.inbound(arrival.context(), &Packet::read(frame, arrival.view))
+        self.inside.balancer.inbound(arrival.context(), &TransportPacket::read(frame, arrival.view))
     }
 
     /// Finds the ingress flow of a backend's reply, if the flow goes through a virtual IP.

@@ -2,7 +2,7 @@
 
 use super::packet::{container, ends_to, for_edge};
 use super::state::Translator;
-use crate::core::balance::Packet;
+use crate::core::balance::TransportPacket;
 use crate::core::conntrack::{Ends, Segment};
 use crate::core::drops::Reason;
 use crate::core::edge::Flow;
@@ -33,8 +33,8 @@ impl Translator<'_> {
         translate(frame, view, partial, Side::Destination, ends.inside);
         let view = &View { source: ends.outside.ip(), destination: ends.inside.ip(), ..*view };
         let arrival = Arrival { plan, network, now, from: Target::Port(port), view, offload };
-        let packet = Packet::read(frame, view);
-        let opens = matches!(packet, Packet::Headed { segment: Some(tcp), .. } if tcp.opens());
+        let packet = TransportPacket::read(frame, view);
+        let opens = matches!(packet, TransportPacket::Headed { segment: Some(tcp), .. } if tcp.opens());
         let verdict = self.enter(arrival, frame);
         if matches!(verdict, Verdict::To(_) | Verdict::Tunnel(..)) && self.outside.flows.placed(flow, opens) {
             self.note_place(flow, &ends, frame);
@@ -55,7 +55,7 @@ impl Translator<'_> {
     /// Tells the edge process which backend a client has got. The edge process reports that to the next daemon.
     fn note_place(&mut self, flow: Flow, ends: &Ends, frame: &[u8]) {
         let Ok(view) = View::parse(frame) else { return };
-        let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };
+        let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, &view) else { return };
         let backend = view.destination;
         let seen = Ends { protocol: ends.protocol, ..ends_to(ends.vni, &view, ports) };
         self.outside.visitors.forget(&seen);

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::packet::{Echo, ends_from, ends_to};
 use super::state::{Outside, Translator};
 use crate::core::Now;
-use crate::core::balance::Packet;
+use crate::core::balance::TransportPacket;
 use crate::core::conntrack::Ends;
 use crate::core::drops::Reason;
 use crate::core::edge::{HOST_MAC, HOST_NEXT_HOP_MAC, HOST_TTL};
@@ -70,7 +70,7 @@ impl Outside {
     /// Undoes the SNAT in a frame that the switch has written to the gateway's address. Its checksum must be complete.
     pub(super) fn notify_program(&mut self, frame: &mut [u8], vni: Vni) {
         let Ok(view) = View::parse(frame) else { return };
-        let Packet::Headed { ports, segment, .. } = Packet::read(frame, &view) else { return };
+        let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, &view) else { return };
         let ends = ends_from(vni, &view, ports);
         if let Some(program) = self.programs.back(&ends, segment.as_ref(), Now::ZERO) {
             translate(frame, &view, false, Side::Destination, program);

@@ -3,7 +3,7 @@
 
 use super::packet::{Echo, Outgoing, completed, container, ends_from};
 use super::state::{GRACE, Translator};
-use crate::core::balance::{Called, Packet};
+use crate::core::balance::{OriginalDestination, TransportPacket};
 use crate::core::conntrack::Ends;
 use crate::core::drops::Reason;
 use crate::core::edge::flows::Phase;
@@ -48,7 +48,7 @@ impl Translator<'_> {
     /// Handles a TCP segment or a UDP datagram to the outside, or a fragment of one.
     fn leave_by_port(&mut self, arrival: Arrival, frame: &mut [u8], exit: &Exit) -> Verdict {
         let Arrival { network, view, .. } = arrival;
-        if Packet::read(frame, view) == Packet::Short {
+        if TransportPacket::read(frame, view) == TransportPacket::Short {
             return Verdict::Drop(arrival.malformed());
         }
         let Some((ports, segment)) = self.outside.ports(arrival, frame, Echo::Request) else {
@@ -136,7 +136,7 @@ impl Translator<'_> {
         if arrival.packet_len() > usize::from(there.mtu) {
             return self.inside.replies.error(arrival, frame, IcmpError::TooBig(there.mtu));
         }
-        let called = Called { service: there.versioned_vip(to.ip()), behind: Some(to) };
+        let called = OriginalDestination { service: there.versioned_vip(to.ip()), behind: Some(to) };
         if vni == network.vni {
             return self.inside.call(arrival, frame, called);
         }

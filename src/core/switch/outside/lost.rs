@@ -5,7 +5,7 @@
 //! and then gets the RST.
 
 use super::state::Translator;
-use crate::core::balance::{Notice, reset};
+use crate::core::balance::{GeneratedFrame, reset};
 use crate::core::drops::Reason;
 use crate::core::edge::Flow;
 use crate::core::plan::Target;
@@ -43,7 +43,7 @@ impl Translator<'_> {
             Verdict::Tunnel(vtep) => Target::Vtep(vtep),
             _ => return,
         };
-        self.inside.notices.push(Notice { vni: ends.vni, target, frame });
+        self.inside.notices.push(GeneratedFrame { vni: ends.vni, target, frame });
     }
 
     /// Tells the balancer that a TCP connection is over.

@@ -30,7 +30,7 @@ mod visitors;
 use std::net::IpAddr;
 
 use super::arrival::Verdict;
-use crate::core::balance::{Notice, Packet};
+use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::drops::Reason;
 use crate::core::plan::{Plan, PortId, Target};
 use crate::wire::frame::View;
@@ -62,7 +62,7 @@ impl Translator<'_> {
 impl Outside {
     /// Applies NAT to the balancer's own frames for external clients, for other networks' containers, and for host
     /// processes.
-    pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [Notice]) {
+    pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [GeneratedFrame]) {
         for notice in notices.iter_mut() {
             if self.host.is_some_and(|host| notice.target == Target::Port(host)) {
                 self.notify_program(&mut notice.frame, notice.vni);
@@ -71,7 +71,7 @@ impl Outside {
         let Some(port) = self.port else { return };
         for notice in notices.iter_mut().filter(|notice| notice.target == Target::Port(port)) {
             let Ok(view) = View::parse(&notice.frame) else { continue };
-            let Packet::Headed { ports, .. } = Packet::read(&notice.frame, &view) else { continue };
+            let TransportPacket::Headed { ports, .. } = TransportPacket::read(&notice.frame, &view) else { continue };
             let ends = ends_from(notice.vni, &view, ports);
             match self.flows.find(&ends) {
                 Some(flow) => for_edge(&mut notice.frame, &ends, flow),
@@ -82,7 +82,7 @@ impl Outside {
 }
 
 /// Redirects a notice to a container of another network, which is the client of a published port.
-fn lead_home(plan: &Plan, caller: IpAddr, notice: &mut Notice) {
+fn lead_home(plan: &Plan, caller: IpAddr, notice: &mut GeneratedFrame) {
     let home = plan.network_at(caller).and_then(|home| Some((home.vni, home.neighbor(caller)?)));
     if let Some((vni, caller)) = home {
         notice.frame[..6].copy_from_slice(&caller.mac.0);

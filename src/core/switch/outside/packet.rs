@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::state::Outside;
-use crate::core::balance::Packet;
+use crate::core::balance::TransportPacket;
 use crate::core::conntrack::{Ends, Segment};
 use crate::core::edge::message::Container;
 use crate::core::edge::{self, Flow};
@@ -54,7 +54,7 @@ impl Outside {
 
 /// The ports of a packet or first fragment.
 fn headed(frame: &[u8], view: &View, echo: Echo) -> Option<Head> {
-    if let Packet::Headed { ports, segment, .. } = Packet::read(frame, view) {
+    if let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, view) {
         return Some((ports, segment));
     }
     let (request, reply) = icmp::echo_types(view.source);

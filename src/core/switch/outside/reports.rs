@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::packet::to_edge;
 use super::state::{Outside, Translator};
-use crate::core::balance::{Notice, Packet};
+use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::conntrack::Ends;
 use crate::core::drops::Reason;
 use crate::core::edge::flows::Phase;
@@ -106,7 +106,7 @@ impl Translator<'_> {
         let from = Target::Port(exit.port);
         let arrival = Arrival { plan, network, now, from, view: &view, offload: &Offload::NONE };
         to_edge(arrival, &mut syn, exit, flow);
-        self.inside.notices.push(Notice { vni: network.vni, target: from, frame: syn });
+        self.inside.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: syn });
     }
 
     /// The edge process could not connect: answers the held SYN with an RST or an ICMP error.
@@ -158,16 +158,16 @@ impl Translator<'_> {
         let (Some(network), Ok(view)) = (plan.network(vni), View::parse(frame)) else { return };
         let Some(target) = network.lookup(view.src) else { return };
         let arrival = Arrival { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
-        let verdict = match (failure, Packet::read(frame, &view)) {
+        let verdict = match (failure, TransportPacket::read(frame, &view)) {
             (Failure::Silence, _) => return,
-            (Failure::Refused, Packet::Headed { segment: Some(_), .. }) => {
+            (Failure::Refused, TransportPacket::Headed { segment: Some(_), .. }) => {
                 self.inside.replies.reset(arrival, frame, Reason::NoBackend)
             }
             _ => self.inside.replies.error_from(arrival, frame, icmp_error(failure), from),
         };
         if matches!(verdict, Verdict::Reply(_)) {
             let frame = self.inside.replies.frame.clone();
-            self.inside.notices.push(Notice { vni, target, frame });
+            self.inside.notices.push(GeneratedFrame { vni, target, frame });
         }
     }
 
@@ -186,7 +186,7 @@ impl Translator<'_> {
         let [c, d] = sequence.to_be_bytes();
         let mut frame = Vec::new();
         icmp::write(&mut frame, &envelope, (kind, 0), [a, b, c, d], payload);
-        self.inside.notices.push(Notice { vni: ends.vni, target: neighbor.target, frame });
+        self.inside.notices.push(GeneratedFrame { vni: ends.vni, target: neighbor.target, frame });
     }
 }
 

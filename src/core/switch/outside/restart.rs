@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::packet::{Echo, Outgoing, ends_from};
 use super::state::{GRACE, Outside, Translator};
 use crate::core::Now;
-use crate::core::balance::{Notice, reset};
+use crate::core::balance::{GeneratedFrame, reset};
 use crate::core::drops::Reason;
 use crate::core::edge::return_paths::SavedPath;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
@@ -114,7 +114,7 @@ impl Translator<'_> {
             let probe = (ends.inside, SocketAddr::new(host, ends.outside.port()));
             let mut frame = Vec::new();
             reset::write(&mut frame, (network.router_mac, HOST_MAC), probe, (0, 0, tcp::ACK));
-            self.inside.notices.push(Notice { vni: network.vni, target: Target::Port(port), frame });
+            self.inside.notices.push(GeneratedFrame { vni: network.vni, target: Target::Port(port), frame });
         }
         // Processes of all hosts appear as the gateway.
         let is_local = matches!(arrival.from, Target::Port(_));

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::Now;
-use crate::core::balance::Fragments;
+use crate::core::balance::FragmentTracker;
 use crate::core::conntrack::SharedFlowKeys;
 use crate::core::edge::Flow;
 use crate::core::edge::flows::{Flows, Stats};
@@ -28,7 +28,7 @@ pub struct Outside {
     /// The real addresses of this host's processes, which containers see as the gateway.
     pub(super) programs: ReturnPaths<SocketAddr>,
     /// Ports of first fragments. Later fragments have none, and follow the first.
-    pub(super) fragments: Fragments<(u16, u16)>,
+    pub(super) fragments: FragmentTracker<(u16, u16)>,
     /// Limits of the edge process that were reached.
     pub(super) full: Vec<Full>,
     pub(super) orders: Vec<Order>,
@@ -62,7 +62,7 @@ impl Outside {
             visitors: ReturnPaths::new(seed),
             handshakes: Handshakes::new(seed),
             programs: ReturnPaths::new(seed),
-            fragments: Fragments::new(seed),
+            fragments: FragmentTracker::new(seed),
             full: Vec::new(),
             orders: Vec::new(),
             complete: false,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::core::balance::FlowCount;
+use crate::core::balance::SharedFlowState;
 use crate::core::edge::message::{Container, Failure, Order, Origin, Report};
 use crate::core::edge::{EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
 use crate::core::group::Group;
@@ -189,14 +189,14 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
     assert_eq!(lab.port(A, &mut later), Verdict::To(Target::Port(B)));
 
     // With several workers, only the common group knows the flow.
-    lab.switch = Switch::of_group(3, Group::of(a().mac), FlowCount::default());
+    lab.switch = Switch::of_group(3, Group::of(a().mac), SharedFlowState::default());
     let mut frame = lab.sent(false, data, Sum::Complete);
     assert_eq!(lab.port(A, &mut frame), Verdict::Common);
 }
 
 #[test]
 fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
-    let shared = FlowCount::default();
+    let shared = SharedFlowState::default();
     let shard = |group| Lab { switch: Switch::of_group(3, group, shared.clone()), ..lab() };
     let (mut common, mut own) = (shard(Group::COMMON), shard(Group::of(a().mac)));
     let send = |lab: &mut Lab, port| {
@@ -234,7 +234,7 @@ fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_
     assert_eq!(ends(&reply), (to, client));
 
     // The next daemon knows the flow only from the edge process.
-    let shared = FlowCount::default();
+    let shared = SharedFlowState::default();
     let restarted = |group| Lab { switch: Switch::of_group(4, group, shared.clone()), plan: published(), ..lab() };
     let (mut common, mut own) = (restarted(Group::COMMON), restarted(Group::of(a().mac)));
     common.hear(Report::Known { flow, origin: Origin::Container { from, to, udp: true } });

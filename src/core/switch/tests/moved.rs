@@ -1,7 +1,7 @@
 //! Addresses that go to another MAC.
 
 use super::*;
-use crate::core::balance::{Notice, Scheduler, Vip, VipSpec};
+use crate::core::balance::{GeneratedFrame, Scheduler, Vip, VipSpec};
 
 /// A has asked for the addresses of B and of the remote endpoint.
 fn asked() -> Lab {
@@ -15,15 +15,15 @@ fn asked() -> Lab {
 }
 
 /// Gives the switch another plan, and returns what it says.
-fn replanned(lab: &mut Lab, spec: Spec) -> Vec<Notice> {
+fn replanned(lab: &mut Lab, spec: Spec) -> Vec<GeneratedFrame> {
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);
     lab.switch.notices(&lab.plan)
 }
 
 /// The MACs that containers hear for an address, by container.
-fn heard(notices: &[Notice], ip: IpAddr) -> Vec<(Target, Mac)> {
-    let of = |notice: &Notice| {
+fn heard(notices: &[GeneratedFrame], ip: IpAddr) -> Vec<(Target, Mac)> {
+    let of = |notice: &GeneratedFrame| {
         let view = View::parse(&notice.frame).unwrap();
         let message = crate::core::switch::neighbor::read(&notice.frame, &view).unwrap().unwrap();
         assert!(view.dst.is_multicast() && message.sender == message.target);

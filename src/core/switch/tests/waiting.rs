@@ -1,7 +1,7 @@
 //! Requests for endpoints that the plan does not have yet.
 
 use super::*;
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 
 /// The cluster before this host knows the remote endpoint.
 fn without_remote() -> Spec {
@@ -14,14 +14,14 @@ fn questions() -> [Vec<u8>; 2] {
 }
 
 /// The answer of a switch that knows the endpoint.
-fn prompt_answer(question: &[u8]) -> Notice {
+fn prompt_answer(question: &[u8]) -> GeneratedFrame {
     let mut lab = Lab::closed();
     assert_eq!(lab.port(A, &mut question.to_vec()), Verdict::Reply(None));
-    Notice { vni: vni(VNI), target: Target::Port(A), frame: lab.switch.reply().to_vec() }
+    GeneratedFrame { vni: vni(VNI), target: Target::Port(A), frame: lab.switch.reply().to_vec() }
 }
 
 /// The switch's notices when this plan comes after a delay.
-fn said_after(lab: &mut Lab, later: Duration, spec: Spec) -> Vec<Notice> {
+fn said_after(lab: &mut Lab, later: Duration, spec: Spec) -> Vec<GeneratedFrame> {
     lab.now += later;
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);

@@ -237,7 +237,7 @@ fn what_was_saved_may_be_anything() {
 fn least_conn_counts_the_flows_of_all_groups() {
     let backends = [b(), c(), remote(), remote2()];
     let service = Service { scheduler: Scheduler::LeastConn, ..Service::of(&backends) };
-    let shared = crate::core::balance::FlowCount::default();
+    let shared = crate::core::balance::SharedFlowState::default();
     let mut chosen = Vec::new();
     // Each group has one flow, so its own table says nothing about the backends.
     for group in (1..=12).map(crate::core::group::Group::numbered) {

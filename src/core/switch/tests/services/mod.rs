@@ -87,7 +87,7 @@ impl Lab {
     }
 
     /// Runs all timers that are due now, and returns the notices.
-    fn settle(&mut self) -> Vec<crate::core::balance::Notice> {
+    fn settle(&mut self) -> Vec<crate::core::balance::GeneratedFrame> {
         let mut said = self.switch.notices(&self.plan);
         for _ in 0..10_000 {
             if self.switch.due().is_none_or(|due| due > self.now + Duration::from_millis(2)) {

@@ -1,7 +1,7 @@
 //! Backends that refuse a client, because their server does not listen yet.
 
 use super::*;
-use crate::core::balance::Notice;
+use crate::core::balance::GeneratedFrame;
 
 const PORT: u16 = 40_000;
 /// The answer of a kernel without a server to [`SYN`].
@@ -15,7 +15,7 @@ fn receiver(frame: &[u8]) -> Host {
 }
 
 /// What the switch has sent to another backend.
-fn sent_on(lab: &mut Lab) -> Option<Notice> {
+fn sent_on(lab: &mut Lab) -> Option<GeneratedFrame> {
     let mut notices = lab.switch.notices(&lab.plan);
     assert!(notices.len() < 2, "{notices:?}");
     notices.pop()
