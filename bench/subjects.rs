@@ -9,7 +9,7 @@ use std::time::Duration;
 use vxmesh::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
 use vxmesh::core::connections::{Connections, Passage, RecordCount, Way};
 use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
-use vxmesh::core::switch::{Encap, Switch, Verdict};
+use vxmesh::core::switch::{Encap, FrameVerdict, Switch};
 use vxmesh::core::traffic::Volume;
 use vxmesh::wire::checksum;
 use vxmesh::wire::coalesce::{Append, Checksum, GroFlow};
@@ -313,7 +313,7 @@ fn balance(of: u32, backends: u32) -> Work {
         let frame = black_box(&mut frame[..]);
         let view = View::parse(frame).expect("a whole frame");
         let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
-        assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
     };
     (0..1_000).for_each(|_| next());
     Box::new(next)
@@ -339,7 +339,7 @@ fn new_flow() -> Work {
         frame.copy_from_slice(request);
         let frame = black_box(&mut frame[..]);
         let verdict = switch.from_port(&plan, now, PortId(0), frame, view, &Offload::NONE);
-        assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
     };
     (0..20_000).for_each(|_| next());
     Box::new(next)
@@ -382,7 +382,7 @@ fn from_port() -> Work {
     Box::new(move || {
         let frame = black_box(&mut frame[..]);
         let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
-        assert!(matches!(verdict, Verdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
     })
 }
 
@@ -401,6 +401,6 @@ fn from_vtep() -> Work {
         let frame = black_box(&mut frame[..]);
         let admission = Switch::admit(&plan, vtep, vni, Encap::Plain).expect("a member");
         let verdict = switch.from_vtep(&plan, Duration::ZERO, admission, frame, &view);
-        assert_eq!(verdict, Verdict::To(Target::Port(PortId(0))));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(PortId(0))));
     })
 }

@@ -10,7 +10,7 @@ use crate::core::edge::message::{Order, Report, decode};
 use crate::core::edge::{EDGE_V4, Flow, HOST_NEXT_HOP_MAC, HOST_V4, INCOMING, PORT};
 use crate::core::plan::Rules;
 use crate::core::plan::{Entrance, Exit, Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
-use crate::core::switch::{Encap, Switch, Verdict};
+use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 use crate::wire::nat::{Side, translate};
@@ -160,9 +160,9 @@ fn send(switch: &mut Switch, plan: &Plan, now: Duration, sender: u8, mut frame: 
         }
     };
     match verdict {
-        Verdict::To(target) => check(&frame, target),
-        Verdict::Tunnel(to) => assert_eq!(to, MEMBER),
-        Verdict::Reply(_) => assert!(View::parse(switch.reply()).is_ok()),
+        FrameVerdict::To(target) => check(&frame, target),
+        FrameVerdict::Tunnel(to) => assert_eq!(to, MEMBER),
+        FrameVerdict::Reply(_) => assert!(View::parse(switch.reply()).is_ok()),
         _ => {}
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
 use crate::core::dns::gateway;
 use crate::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
-use crate::core::switch::{Encap, Switch, Verdict};
+use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::testing::ones_sum;
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
@@ -95,10 +95,10 @@ pub fn run(mut input: &[u8]) {
             }
         };
         match verdict {
-            Verdict::To(target) => check(&frame, target),
-            Verdict::Flood => switch.targets().iter().for_each(|target| check(&frame, *target)),
-            Verdict::Reply(_) => assert!(View::parse(switch.reply()).is_ok()),
-            Verdict::Question => {
+            FrameVerdict::To(target) => check(&frame, target),
+            FrameVerdict::Flood => switch.targets().iter().for_each(|target| check(&frame, *target)),
+            FrameVerdict::Reply(_) => assert!(View::parse(switch.reply()).is_ok()),
+            FrameVerdict::Question => {
                 let answer = gateway::answer(&view, gateway::message(&frame, &view));
                 assert!(answer.is_none_or(|answer| View::parse(&answer).is_ok()));
             }

@@ -18,7 +18,7 @@ use crate::core::connections::Key;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Plan, PortId};
-use crate::core::switch::Lesson;
+use crate::core::switch::FdbUpdate;
 use crate::wire::ecn::Ecn;
 use crate::wire::mac::Mac;
 use crate::wire::vnet::Offload;
@@ -72,7 +72,7 @@ pub(super) enum Label {
     /// Decrypt a datagram from this source, which has arrived at another shard's socket.
     Sealed(SocketAddr, Ecn),
     /// Add an entry to the FDB. There is no frame.
-    Lesson(Lesson),
+    Lesson(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.
     Dropped(Address, Key, Reason),
 }

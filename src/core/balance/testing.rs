@@ -9,7 +9,7 @@ use crate::core::Now;
 use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
-use crate::core::switch::{Encap, Switch, Verdict};
+use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::wire::checksum;
 use crate::wire::frame::View;
 use crate::wire::mac::Mac;
@@ -350,7 +350,7 @@ impl BalancerModel {
     }
 
     /// Hands a packet to the switch.
-    fn hand_in(&mut self, packet: &TestPacket, to: Mac) -> (Verdict, Vec<u8>) {
+    fn hand_in(&mut self, packet: &TestPacket, to: Mac) -> (FrameVerdict, Vec<u8>) {
         let mut frame = packet.write(mac(packet.from), to);
         let view = View::parse(&frame).expect("it is whole");
         let kind = if packet.tcp { Kind::Tcp } else { Kind::Udp };
@@ -372,14 +372,14 @@ impl BalancerModel {
         let (verdict, frame) = self.hand_in(&packet, router);
         let now = self.now;
         if packet.ports.0 == 0 || packet.ports.1 == 0 {
-            return assert_eq!(verdict, Verdict::Drop(Reason::PortZero));
+            return assert_eq!(verdict, FrameVerdict::Drop(Reason::PortZero));
         }
         self.flows.retain(|f| !(f.expired(now) && (f.called(&packet) || f.is(&packet, f.reply()))));
         let opens = packet.tcp && packet.flags & 0x17 == 2;
         if let Some(at) = self.flows.iter().position(|f| f.is(&packet, f.reply())) {
             let flow = &mut self.flows[at];
             flow.hear(false, &packet, now);
-            assert_eq!(verdict, Verdict::To(home(packet.from)));
+            assert_eq!(verdict, FrameVerdict::To(home(packet.from)));
             let ports = (flow.ports.1, flow.ports.0);
             let back = TestPacket { from: packet.to, to: flow.client, ports, ..packet };
             return assert_eq!(frame, back.write(router, mac(packet.from)));
@@ -395,11 +395,11 @@ impl BalancerModel {
                     flow.hear(true, &packet, now);
                     return self.assert_called(&packet, &self.flows[at], verdict, &frame);
                 }
-                ModelFate::Wait => return assert_eq!(verdict, Verdict::Drop(Reason::BackendGone)),
+                ModelFate::Wait => return assert_eq!(verdict, FrameVerdict::Drop(Reason::BackendGone)),
                 ModelFate::Reset => {
                     self.flows.remove(at);
                     assert_eq!(self.switch.notices(&self.plan).len(), 2);
-                    return assert_eq!(verdict, Verdict::Drop(Reason::BackendGone));
+                    return assert_eq!(verdict, FrameVerdict::Drop(Reason::BackendGone));
                 }
                 ModelFate::Forget => drop(self.flows.remove(at)),
             }
@@ -454,10 +454,10 @@ impl BalancerModel {
     }
 
     /// Checks a packet that belongs to no flow.
-    fn open(&mut self, packet: &TestPacket, verdict: Verdict, frame: &[u8]) {
+    fn open(&mut self, packet: &TestPacket, verdict: FrameVerdict, frame: &[u8]) {
         if packet.tcp && packet.flags & 0x17 != 2 {
             let answered = if packet.flags & 4 == 0 { Some(Reason::NoFlow) } else { None };
-            let want = answered.map_or(Verdict::Drop(Reason::NoFlow), |r| Verdict::Reply(Some(r)));
+            let want = answered.map_or(FrameVerdict::Drop(Reason::NoFlow), |r| FrameVerdict::Reply(Some(r)));
             return assert_eq!(verdict, want);
         }
         let now = self.now;
@@ -469,10 +469,10 @@ impl BalancerModel {
         let good: Vec<&ModelFlow> = all.iter().filter(|flow| !clashes(flow)).collect();
         if good.is_empty() {
             match (all.is_empty(), verdict) {
-                (false, Verdict::Drop(Reason::FlowClash)) => {}
-                (true, Verdict::Reply(Some(Reason::NoBackend))) => {}
+                (false, FrameVerdict::Drop(Reason::FlowClash)) => {}
+                (true, FrameVerdict::Reply(Some(Reason::NoBackend))) => {}
                 // The switch limits the rate of ICMP errors.
-                (true, Verdict::Drop(Reason::NoBackend)) if !packet.tcp => {}
+                (true, FrameVerdict::Drop(Reason::NoBackend)) if !packet.tcp => {}
                 _ => panic!("{verdict:?} where there is no backend: {all:?}"),
             }
             return;
@@ -484,8 +484,8 @@ impl BalancerModel {
         self.assert_called(packet, &flow, verdict, frame);
     }
 
-    fn assert_called(&self, packet: &TestPacket, flow: &ModelFlow, verdict: Verdict, frame: &[u8]) {
-        assert_eq!(verdict, Verdict::To(home(flow.backend)));
+    fn assert_called(&self, packet: &TestPacket, flow: &ModelFlow, verdict: FrameVerdict, frame: &[u8]) {
+        assert_eq!(verdict, FrameVerdict::To(home(flow.backend)));
         let packet = &TestPacket { ports: (flow.shown, flow.ports.1), ..*packet };
         let want = match flow.hairpin() {
             true => TestPacket { from: packet.to, to: packet.from, ..*packet }.write(self.router(), mac(packet.from)),
@@ -497,7 +497,7 @@ impl BalancerModel {
     /// Sends an endpoint's packet to a container: a reply, or a packet of no flow.
     fn send(&mut self, packet: TestPacket) {
         let (verdict, frame) = self.hand_in(&packet, mac(packet.to));
-        assert_eq!(verdict, Verdict::To(home(packet.to)));
+        assert_eq!(verdict, FrameVerdict::To(home(packet.to)));
         let now = self.now;
         let own = |f: &ModelFlow| f.called(&packet) || f.is(&packet, f.reply());
         self.flows.retain(|f| !(f.expired(now) && own(f)));

@@ -14,7 +14,7 @@
 //! | [`return_paths`] | where the replies to remote clients and host processes go |
 //! | [`handshakes`] | ingress SYNs, to detect source port collisions |
 //!
-//! The NAT itself is in `core::switch::outside`.
+//! The NAT itself is in `core::switch::nat`.
 
 pub mod flows;
 pub mod handover;

@@ -8,7 +8,7 @@ use crate::wire::vxlan::Vni;
 /// A VTEP that may send frames of a network. The admission holds for all datagrams of the VTEP on
 /// this network, as long as the plan is the same.
 #[derive(Clone, Copy, Debug)]
-pub struct Admission<'a> {
+pub struct VtepAdmission<'a> {
     pub(super) network: &'a Network,
     pub(super) vtep: IpAddr,
     /// The VTEP is no cluster member but was added by hand. The FDB learns from its frames.
@@ -25,7 +25,7 @@ pub enum Encap {
     Sealed,
 }
 
-impl<'a> Admission<'a> {
+impl<'a> VtepAdmission<'a> {
     pub fn network(&self) -> &'a Network {
         self.network
     }

@@ -15,14 +15,14 @@ use crate::wire::{checksum, partial};
 
 /// What to do with a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FrameVerdict {
     /// Drop the frame, and count the reason.
     Drop(Reason),
     /// Drop the frame without counting it: the router has handled it.
     Consumed,
     /// Send the frame to this target. The switch may have rewritten its headers in place.
     To(Target),
-    /// Send the frame to this VTEP, as a frame of the network [`Outside::entered`](super::Outside::entered).
+    /// Send the frame to this VTEP, as a frame of the network [`Outside::entered`](super::NatState::entered).
     /// Only frames of the edge process and of the host get this verdict.
     Tunnel(IpAddr),
     /// Send a copy to each of [`Switch::targets`](super::Switch::targets).
@@ -37,11 +37,11 @@ pub enum Verdict {
     Reply(Option<Reason>),
 }
 
-impl Verdict {
+impl FrameVerdict {
     /// Why the frame is dropped, if it counts as dropped.
     pub fn reason(self) -> Option<Reason> {
         match self {
-            Verdict::Drop(reason) | Verdict::Reply(Some(reason)) => Some(reason),
+            FrameVerdict::Drop(reason) | FrameVerdict::Reply(Some(reason)) => Some(reason),
             _ => None,
         }
     }
@@ -49,7 +49,7 @@ impl Verdict {
 
 /// A frame's headers, origin and network.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Arrival<'a> {
+pub(super) struct FrameContext<'a> {
     pub(super) plan: &'a Plan,
     pub(super) network: &'a Network,
     pub(super) now: Now,
@@ -58,7 +58,7 @@ pub(super) struct Arrival<'a> {
     pub(super) offload: &'a Offload,
 }
 
-impl<'a> Arrival<'a> {
+impl<'a> FrameContext<'a> {
     /// Length of the IP packet in bytes; for a super-frame, of its longest segment.
     #[inline]
     pub(super) fn packet_len(&self) -> usize {
@@ -87,7 +87,7 @@ impl<'a> Arrival<'a> {
 
     #[inline]
     pub(super) fn context(&self) -> PacketContext<'a> {
-        let Arrival { network, now, view, .. } = *self;
+        let FrameContext { network, now, view, .. } = *self;
         let addresses = (view.source, view.destination);
         PacketContext { network, now, addresses, protocol: view.protocol }
     }
@@ -101,7 +101,7 @@ impl<'a> Arrival<'a> {
     }
 
     /// Whether an unfragmented UDP datagram has a partial checksum, a correct one, or none.
-    pub(super) fn udp_is_sound(&self, frame: &[u8]) -> bool {
+    pub(super) fn udp_checksum_ok(&self, frame: &[u8]) -> bool {
         let view = self.view;
         let datagram = gateway::datagram(frame, view);
         if self.offload.checksum.is_some() || datagram[6..8] == [0, 0] {

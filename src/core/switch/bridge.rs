@@ -1,28 +1,28 @@
 //! L2 forwarding: looks up a unicast frame's destination MAC in the plan and the FDB.
 
-use super::arrival::{Arrival, Verdict};
-use super::inside::Inside;
+use super::arrival::{FrameContext, FrameVerdict};
+use super::overlay::OverlayState;
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
 use crate::wire::frame::View;
 
-impl Inside {
+impl OverlayState {
     /// Forwards a unicast frame from a container within its network.
     #[inline]
-    pub(super) fn bridge(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
-        match self.locate(arrival.network, arrival.view.dst, arrival.now) {
-            Some(target) if self.is_served(arrival.network) => self.forward_served(arrival, frame, target),
+    pub(super) fn bridge(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
+        match self.fdb_lookup(arrival.network, arrival.view.dst, arrival.now) {
+            Some(target) if self.is_served(arrival.network) => self.forward_with_nat(arrival, frame, target),
             Some(target) => self.forward(arrival, frame, target),
-            None if arrival.network.foreign.is_empty() => Verdict::Drop(Reason::UnknownUnicast),
+            None if arrival.network.foreign.is_empty() => FrameVerdict::Drop(Reason::UnknownUnicast),
             None => self.flood.foreign(arrival.network),
         }
     }
 
-    /// As [`Inside::forward`], on a network with services or published ports.
+    /// As [`OverlayState::forward`], on a network with services or published ports.
     #[inline(never)] // out of the way of other networks
-    fn forward_served(&mut self, arrival: Arrival, frame: &mut [u8], target: Target) -> Verdict {
+    fn forward_with_nat(&mut self, arrival: FrameContext, frame: &mut [u8], target: Target) -> FrameVerdict {
         let verdict = self.forward(arrival, frame, target);
-        if verdict == Verdict::To(target) {
+        if verdict == FrameVerdict::To(target) {
             self.translate(arrival, frame, target);
         }
         verdict
@@ -31,9 +31,9 @@ impl Inside {
 
 /// Delivers a unicast frame from another host, if its receiver is on this host.
 #[inline]
-pub(super) fn deliver(network: &Network, view: &View) -> Verdict {
+pub(super) fn deliver(network: &Network, view: &View) -> FrameVerdict {
     match network.lookup(view.dst) {
-        Some(target @ Target::Port(_)) => Verdict::To(target),
-        _ => Verdict::Drop(Reason::NotHere),
+        Some(target @ Target::Port(_)) => FrameVerdict::To(target),
+        _ => FrameVerdict::Drop(Reason::NotHere),
     }
 }

@@ -7,46 +7,46 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 
-use super::arrival::{Arrival, Verdict};
-use super::inside::Inside;
+use super::arrival::{FrameContext, FrameVerdict};
+use super::overlay::OverlayState;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::core::plan::{Network, Port};
 use crate::wire::frame::{View, protocol};
 
 /// The ports of client and server.
-const PORTS: (u16, u16) = (68, 67);
+const DHCP_PORTS: (u16, u16) = (68, 67);
 /// Lease time, in seconds.
-const LEASE: u32 = 3600;
+const DHCP_LEASE_SECS: u32 = 3600;
 /// The option with the client's domain (RFC 2132, section 3.17). systemd-resolved looks up single-label names only
 /// there.
-const DOMAIN_NAME: u8 = 15;
+const DHCP_OPT_DOMAIN_NAME: u8 = 15;
 /// RFC 2132, section 5.1.
-const MTU: u8 = 26;
+const DHCP_OPT_MTU: u8 = 26;
 /// RFC 3442.
-const CLASSLESS_ROUTES: u8 = 121;
+const DHCP_OPT_CLASSLESS_ROUTES: u8 = 121;
 
 /// Whether a frame goes from the DHCP client port to the server port.
-pub(super) fn is_question(view: &View) -> bool {
-    view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS
+pub(super) fn is_request(view: &View) -> bool {
+    view.protocol == protocol::UDP && !view.fragment && view.ports == DHCP_PORTS
 }
 
-impl Inside {
+impl OverlayState {
     /// Answers a DHCPDISCOVER or DHCPREQUEST. `None` for other frames, and if there is no address to offer.
-    pub(super) fn lease(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
-        let Arrival { network, view, offload, .. } = arrival;
-        if !is_question(view) || view.src != port.mac || offload.gso.is_some() {
+    pub(super) fn lease(&mut self, arrival: FrameContext, port: &Port, frame: &[u8]) -> Option<FrameVerdict> {
+        let FrameContext { network, view, offload, .. } = arrival;
+        if !is_request(view) || view.src != port.mac || offload.gso.is_some() {
             return None;
         }
-        if !arrival.udp_is_sound(frame) {
+        if !arrival.udp_checksum_ok(frame) {
             return None;
         }
         let (envelope, message) = answer(network, port, gateway::message(frame, view))?;
         if !self.replies.allow(arrival) {
             return None;
         }
-        envelope.write_datagram(&mut self.replies.frame, (PORTS.1, PORTS.0), &message);
-        Some(Verdict::Reply(None))
+        envelope.write_datagram(&mut self.replies.frame, (DHCP_PORTS.1, DHCP_PORTS.0), &message);
+        Some(FrameVerdict::Reply(None))
     }
 }
 
@@ -71,13 +71,15 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
         _ => return None,
     };
     let mtu = network.mtu.to_be_bytes();
-    let mut options =
-        vec![DhcpOption { kind: DOMAIN_NAME, data: CLUSTER_DOMAIN.as_bytes() }, DhcpOption { kind: MTU, data: &mtu }];
+    let mut options = vec![
+        DhcpOption { kind: DHCP_OPT_DOMAIN_NAME, data: CLUSTER_DOMAIN.as_bytes() },
+        DhcpOption { kind: DHCP_OPT_MTU, data: &mtu },
+    ];
     // Without a default route, the client needs one for each other subnet.
     let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
     // Clients concatenate the parts of a long option (RFC 3396).
     let parts = routes.chunks(u8::MAX.into());
-    options.extend(parts.map(|data| DhcpOption { kind: CLASSLESS_ROUTES, data }));
+    options.extend(parts.map(|data| DhcpOption { kind: DHCP_OPT_CLASSLESS_ROUTES, data }));
     let has_lease = message_type != DhcpMessageType::Nak;
     let reply = DhcpRepr {
         message_type,
@@ -97,7 +99,7 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
         parameter_request_list: None,
         dns_servers: has_lease.then(|| [gateway].into_iter().collect()),
         max_size: None,
-        lease_duration: has_lease.then_some(LEASE),
+        lease_duration: has_lease.then_some(DHCP_LEASE_SECS),
         renew_duration: None,
         rebind_duration: None,
         additional_options: if has_lease { &options } else { &[] },

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::advertise;
-use super::arrival::{Arrival, Verdict};
-use super::inside::Inside;
+use super::arrival::{FrameContext, FrameVerdict};
+use super::overlay::OverlayState;
+use super::router_advert;
 use crate::core::balance::GeneratedFrame;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
 use crate::core::plan::{Network, Port};
@@ -12,9 +12,9 @@ use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
 /// The ports of client and server.
-const PORTS: (u16, u16) = (546, 547);
+const DHCPV6_PORTS: (u16, u16) = (546, 547);
 /// The preferred and the valid lifetime of an address, in seconds.
-const LEASE: u32 = 3600;
+const DHCPV6_LEASE_SECS: u32 = 3600;
 
 /// Message types.
 mod message {
@@ -30,24 +30,24 @@ mod message {
 
 /// Option codes.
 mod option {
-    pub(super) const CLIENT: u16 = 1;
-    pub(super) const SERVER: u16 = 2;
-    pub(super) const ADDRESSES: u16 = 3;
-    pub(super) const ADDRESS: u16 = 5;
-    pub(super) const STATUS: u16 = 13;
+    pub(super) const CLIENT_DUID: u16 = 1;
+    pub(super) const SERVER_DUID: u16 = 2;
+    pub(super) const IA_NA: u16 = 3;
+    pub(super) const IA_ADDR: u16 = 5;
+    pub(super) const STATUS_CODE: u16 = 13;
     pub(super) const RAPID_COMMIT: u16 = 14;
-    pub(super) const RESOLVERS: u16 = 23;
-    pub(super) const DOMAINS: u16 = 24;
+    pub(super) const DNS_SERVERS: u16 = 23;
+    pub(super) const DOMAIN_LIST: u16 = 24;
 }
 
 /// The status code that makes a client ask for another address.
-const NOT_ON_LINK: [u8; 2] = [0, 4];
+const DHCPV6_NOT_ON_LINK: [u8; 2] = [0, 4];
 
-impl Inside {
+impl OverlayState {
     /// Answers a DHCPv6 client. `None` for other frames, and if there is no address to offer.
-    pub(super) fn lease_v6(&mut self, arrival: Arrival, port: &Port, frame: &[u8]) -> Option<Verdict> {
-        let Arrival { network, view, from, offload, .. } = arrival;
-        let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == PORTS;
+    pub(super) fn lease_v6(&mut self, arrival: FrameContext, port: &Port, frame: &[u8]) -> Option<FrameVerdict> {
+        let FrameContext { network, view, from, offload, .. } = arrival;
+        let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == DHCPV6_PORTS;
         if !is_question || offload.gso.is_some() {
             return None;
         }
@@ -56,21 +56,21 @@ impl Inside {
             return None;
         }
         let envelope = arrival.answer_from(network.router_mac.link_local().into());
-        envelope.write_datagram(&mut self.replies.frame, (PORTS.1, PORTS.0), &message);
+        envelope.write_datagram(&mut self.replies.frame, (DHCPV6_PORTS.1, DHCPV6_PORTS.0), &message);
         // The client's default route expires with the router lifetime, so each renewal also sends a router
         // advertisement.
         let mut advertisement = Vec::new();
-        advertise::write(&mut advertisement, network, view);
+        router_advert::write(&mut advertisement, network, view);
         self.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: advertisement });
-        Some(Verdict::Reply(None))
+        Some(FrameVerdict::Reply(None))
     }
 }
 
 fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
     let (&[kind, a, b, c], options) = asked.split_first_chunk()?;
-    let client = find(options, option::CLIENT).filter(|id| id.len() <= 130)?;
+    let client = find(options, option::CLIENT_DUID).filter(|id| id.len() <= 130)?;
     let server = server(network.router_mac);
-    if find(options, option::SERVER).is_some_and(|named| named != server) {
+    if find(options, option::SERVER_DUID).is_some_and(|named| named != server) {
         return None;
     }
     let answer = match kind {
@@ -85,24 +85,24 @@ fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
         IpAddr::V4(_) => None,
     })?;
     let mut out = vec![answer, a, b, c];
-    put(&mut out, option::CLIENT, client);
-    put(&mut out, option::SERVER, &server);
+    put(&mut out, option::CLIENT_DUID, client);
+    put(&mut out, option::SERVER_DUID, &server);
     if find(options, option::RAPID_COMMIT).is_some() {
         put(&mut out, option::RAPID_COMMIT, &[]);
     }
     // An IA_NA has 12 bytes of IAID, T1 and T2 before its own options.
-    let wanted = find(options, option::ADDRESSES).and_then(|wanted| wanted.split_at_checked(12));
+    let wanted = find(options, option::IA_NA).and_then(|wanted| wanted.split_at_checked(12));
     if let Some((interface, wanted)) = wanted {
-        let known = find(wanted, option::ADDRESS);
+        let known = find(wanted, option::IA_ADDR);
         if kind == message::CONFIRM && !known.is_some_and(|ip| ip.starts_with(&own.octets())) {
-            put(&mut out, option::STATUS, &NOT_ON_LINK);
+            put(&mut out, option::STATUS_CODE, &DHCPV6_NOT_ON_LINK);
             return Some(out);
         }
-        put(&mut out, option::ADDRESSES, &addresses(&interface[..4], own));
+        put(&mut out, option::IA_NA, &addresses(&interface[..4], own));
     }
     if let Some(IpAddr::V6(gateway)) = network.subnet_of(own.into()).map(|subnet| subnet.gateway) {
-        put(&mut out, option::RESOLVERS, &gateway.octets());
-        put(&mut out, option::DOMAINS, &search_list());
+        put(&mut out, option::DNS_SERVERS, &gateway.octets());
+        put(&mut out, option::DOMAIN_LIST, &search_list());
     }
     Some(out)
 }
@@ -111,8 +111,8 @@ fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
 fn addresses(id: &[u8], own: Ipv6Addr) -> Vec<u8> {
     // T1 and T2 are 0: the client chooses when it renews.
     let mut out = [id, &[0; 8]].concat();
-    let lease = LEASE.to_be_bytes();
-    put(&mut out, option::ADDRESS, &[&own.octets()[..], &lease, &lease].concat());
+    let lease = DHCPV6_LEASE_SECS.to_be_bytes();
+    put(&mut out, option::IA_ADDR, &[&own.octets()[..], &lease, &lease].concat());
     out
 }
 

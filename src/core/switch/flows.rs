@@ -30,12 +30,12 @@ impl Switch {
     /// Runs the timers of flows. [`Switch::notices`] may then have frames to send.
     pub fn tick(&mut self, plan: &Plan, now: Now) {
         self.inside.balancer.tick(plan, now);
-        self.translator(plan, now).ask_lost();
+        self.nat(plan, now).probe_lost_flows();
     }
 
     /// How often the FDB has refused an entry, because its VTEP had too many.
     pub fn fdb_refused(&self) -> u64 {
-        self.inside.learned.refused
+        self.inside.fdb.refused
     }
 
     /// Counters of flows through virtual IPs.

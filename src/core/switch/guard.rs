@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use super::Admission;
-use super::icmp::{Seen, seen, v6};
-use super::neighbor::{self, Kind, Message};
+use super::VtepAdmission;
+use super::icmp::{IcmpPeek, peek, v6};
+use super::neighbor::{self, NeighborMessage, NeighborMessageKind};
 use crate::core::drops::Reason;
 use crate::core::plan::{Neighbor, Network, Port, Target};
 use crate::wire::frame::{Net, View};
@@ -13,7 +13,12 @@ use crate::wire::mac::Mac;
 
 /// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
 #[inline(always)] // a call would copy the message, and cost more than the checks
-pub(super) fn port(network: &Network, port: &Port, frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
+pub(super) fn port(
+    network: &Network,
+    port: &Port,
+    frame: &[u8],
+    view: &View,
+) -> Result<Option<NeighborMessage>, Reason> {
     if view.src != port.mac {
         return Err(Reason::GuardMac);
     }
@@ -45,20 +50,20 @@ fn without_address(frame: &[u8], view: &View) -> bool {
         && view.source.is_unspecified()
         && view.destination.is_multicast()
         && !view.fragment
-        && kinds.iter().any(|kind| seen(frame, view) == Seen::Type(*kind))
+        && kinds.iter().any(|kind| peek(frame, view) == IcmpPeek::Type(*kind))
 }
 
 /// Whether an ARP or ND message only claims addresses that the endpoint may have.
-fn claims_own_address(network: &Network, port: &Port, message: &Message) -> bool {
-    let probe = message.kind == Kind::Request && message.sender.is_unspecified();
+fn claims_own_address(network: &Network, port: &Port, message: &NeighborMessage) -> bool {
+    let probe = message.kind == NeighborMessageKind::Request && message.sender.is_unspecified();
     let may_have = |ip| owns(port, ip) || network.may_have(ip, &port.neighbor());
     message.link.is_none_or(|mac| mac == port.mac) && (probe || may_have(message.sender))
 }
 
 /// Checks the source addresses of a frame from a VTEP. Returns the ARP or ND message in it.
 #[inline(always)]
-pub(super) fn vtep(admission: Admission, frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
-    let Admission { network, vtep, foreign, .. } = admission;
+pub(super) fn vtep(admission: VtepAdmission, frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
+    let VtepAdmission { network, vtep, foreign, .. } = admission;
     if !view.src.is_unicast() {
         return Err(Reason::InnerMalformed);
     }
@@ -66,7 +71,7 @@ pub(super) fn vtep(admission: Admission, frame: &[u8], view: &View) -> Result<Op
         foreign_source(network, vtep, view)?;
         foreign_claims_free_address
     } else {
-        if let Some(question) = question_of_router(network, frame, view) {
+        if let Some(question) = request_of_router(network, frame, view) {
             return Ok(Some(question));
         }
         member_source(network, vtep, frame, view)?;
@@ -80,12 +85,12 @@ pub(super) fn vtep(admission: Admission, frame: &[u8], view: &View) -> Result<Op
 }
 
 /// Another host's ARP request or neighbor solicitation for a shared address, sent by its router. Every member may ask.
-fn question_of_router(network: &Network, frame: &[u8], view: &View) -> Option<Message> {
+fn request_of_router(network: &Network, frame: &[u8], view: &View) -> Option<NeighborMessage> {
     if view.src != network.router_mac || !view.dst.is_multicast() {
         return None;
     }
     let message = neighbor::read(frame, view).ok()??;
-    let asks = message.kind == Kind::Request
+    let asks = message.kind == NeighborMessageKind::Request
         && message.link == Some(network.router_mac)
         && network.is_gateway(message.sender)
         && network.is_shared(message.target);
@@ -152,16 +157,16 @@ fn spoofed(network: &Network, vtep: IpAddr, src: Mac) -> bool {
 
 /// Whether a member's ARP or ND message only claims the sending endpoint's addresses. The member's
 /// router never sends such messages, since the plan has all neighbors.
-fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message: &Message) -> bool {
+fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
     let own = Neighbor { mac: src, target: Target::Vtep(vtep) };
-    let probe = message.kind != Kind::Reply && message.sender.is_unspecified();
+    let probe = message.kind != NeighborMessageKind::Reply && message.sender.is_unspecified();
     message.link.is_none_or(|mac| mac == src)
         && (probe || network.neighbor(message.sender) == Some(&own) || network.may_have(message.sender, &own))
 }
 
 /// Whether a foreign VTEP's ARP or ND message claims no address of the gateway, or of an endpoint
 /// elsewhere.
-fn foreign_claims_free_address(network: &Network, vtep: IpAddr, src: Mac, message: &Message) -> bool {
+fn foreign_claims_free_address(network: &Network, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
     let mac = message.link.unwrap_or(src);
     !network.is_gateway(message.sender)
         && !network.is_shared(message.sender)

@@ -18,10 +18,10 @@ pub(super) mod v4 {
     pub(in super::super) const TIME_EXCEEDED: u8 = 11;
     pub(in super::super) const PARAMETER_PROBLEM: u8 = 12;
     /// The types in use that are errors.
-    pub(in super::super) const ERRORS: [u8; 5] =
+    pub(in super::super) const ERROR_TYPES: [u8; 5] =
         [UNREACHABLE, SOURCE_QUENCH, REDIRECT, TIME_EXCEEDED, PARAMETER_PROBLEM];
     /// The highest type in use. Higher types count as errors, and get no ICMP error.
-    pub(in super::super) const HIGHEST: u8 = 18;
+    pub(in super::super) const HIGHEST_TYPE: u8 = 18;
 }
 
 /// ICMPv6 types.
@@ -30,7 +30,7 @@ pub(super) mod v6 {
     pub(in super::super) const TOO_BIG: u8 = 2;
     pub(in super::super) const TIME_EXCEEDED: u8 = 3;
     /// Types from here on are informational, and lower ones are errors.
-    pub(in super::super) const INFORMATIONAL: u8 = 128;
+    pub(in super::super) const FIRST_INFORMATIONAL: u8 = 128;
     pub(in super::super) const ECHO: u8 = 128;
     pub(in super::super) const ECHO_REPLY: u8 = 129;
     pub(in super::super) const MLD_QUERY: u8 = 130;
@@ -46,7 +46,7 @@ pub(super) mod v6 {
 
 /// The ICMP type of a packet, as far as it can be seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum IcmpPeek {
     /// Another protocol, or a fragment that is not the first.
     Nothing,
     /// A message of this type.
@@ -67,10 +67,10 @@ pub(super) fn is_absent(view: &View) -> bool {
 }
 
 /// The ICMP or ICMPv6 type of a packet, in first fragments too.
-pub(super) fn seen(frame: &[u8], view: &View) -> Seen {
+pub(super) fn peek(frame: &[u8], view: &View) -> IcmpPeek {
     match view.net {
-        _ if is_absent(view) => Seen::Nothing,
-        _ if view.is_later_fragment(frame) => Seen::Nothing,
+        _ if is_absent(view) => IcmpPeek::Nothing,
+        _ if view.is_later_fragment(frame) => IcmpPeek::Nothing,
         Net::V6 if view.fragment => behind_fragment_header(&frame[view.l4..view.end], view),
         _ => type_at(&frame[..view.end], view.l4),
     }
@@ -78,7 +78,7 @@ pub(super) fn seen(frame: &[u8], view: &View) -> Seen {
 
 /// Finds the ICMP type behind the extension headers that may follow a fragment header. RFC 6980
 /// warns that ND messages may hide there.
-fn behind_fragment_header(bytes: &[u8], view: &View) -> Seen {
+fn behind_fragment_header(bytes: &[u8], view: &View) -> IcmpPeek {
     let mut next = view.protocol;
     let mut at = 0;
     for _ in 0..8 {
@@ -86,21 +86,21 @@ fn behind_fragment_header(bytes: &[u8], view: &View) -> Seen {
         let unit = match next {
             0 | 43 | 60 => 8,
             51 => 4,
-            44 => return Seen::Hidden, // a second fragment header has no honest use
+            44 => return IcmpPeek::Hidden, // a second fragment header has no honest use
             protocol::ICMPV6 => return type_at(bytes, at),
-            _ => return Seen::Nothing,
+            _ => return IcmpPeek::Nothing,
         };
         let Some([following, len]) = bytes.get(at..).and_then(<[u8]>::first_chunk) else {
-            return Seen::Hidden;
+            return IcmpPeek::Hidden;
         };
         next = *following;
         at += 8 + unit * usize::from(*len);
     }
-    Seen::Hidden
+    IcmpPeek::Hidden
 }
 
-fn type_at(bytes: &[u8], at: usize) -> Seen {
-    bytes.get(at).map_or(Seen::Hidden, |kind| Seen::Type(*kind))
+fn type_at(bytes: &[u8], at: usize) -> IcmpPeek {
+    bytes.get(at).map_or(IcmpPeek::Hidden, |kind| IcmpPeek::Type(*kind))
 }
 
 /// Why the router answers a packet with an ICMP error.
@@ -171,15 +171,15 @@ pub(super) fn answerable(network: &Network, frame: &[u8], view: &View) -> bool {
         && one_host(network, view.source)
         && one_host(network, view.destination)
         && !is_error(frame, view)
-        && seen(frame, view) != Seen::Hidden
+        && peek(frame, view) != IcmpPeek::Hidden
 }
 
 /// Whether a packet is an ICMP error. Types above those in use count as errors.
 pub(super) fn is_error(frame: &[u8], view: &View) -> bool {
-    match (view.net, seen(frame, view)) {
-        (_, Seen::Nothing | Seen::Hidden) => false,
-        (Net::V4, Seen::Type(kind)) => kind > v4::HIGHEST || v4::ERRORS.contains(&kind),
-        (_, Seen::Type(kind)) => kind < v6::INFORMATIONAL,
+    match (view.net, peek(frame, view)) {
+        (_, IcmpPeek::Nothing | IcmpPeek::Hidden) => false,
+        (Net::V4, IcmpPeek::Type(kind)) => kind > v4::HIGHEST_TYPE || v4::ERROR_TYPES.contains(&kind),
+        (_, IcmpPeek::Type(kind)) => kind < v6::FIRST_INFORMATIONAL,
     }
 }
 

@@ -9,9 +9,9 @@
 //! * A `view` must be the result of [`View::parse`] for the same frame, and an `offload` must have
 //!   passed the checks of [`vnet`](crate::wire::vnet). Otherwise the switch may panic. No content of a
 //!   frame or of a report makes it panic.
-//! * [`Switch::reply`], [`Switch::targets`] and [`Outside::entered`] belong to the last [`Verdict`].
+//! * [`Switch::reply`], [`Switch::targets`] and [`NatState::entered`] belong to the last [`FrameVerdict`].
 //!   Read them before the next call that changes the switch.
-//! * Frames, reports, plans and ticks leave [`Switch::notices`] and [`Outside::take_orders`]. Both grow
+//! * Frames, reports, plans and ticks leave [`Switch::notices`] and [`NatState::take_orders`]. Both grow
 //!   until they are taken. Send the orders before the frames.
 //!
 //! # Shards
@@ -21,20 +21,20 @@
 //!
 //! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
 //!   see the frame too ([`Switch::from_group`]). Any switch can decide about a frame from a VTEP.
-//! * After [`Verdict::Common`], give the same frame to the common shard's switch.
+//! * After [`FrameVerdict::Common`], give the same frame to the common shard's switch.
 //! * Give [`Switch::take_lessons`] to all other switches.
 //!
 //! # Parts
 //!
-//! The switch has two halves. `Inside` forwards frames within networks, and knows nothing of the other half.
-//! [`Outside`] does NAT for egress and ingress. This file chooses between them.
+//! The switch has two halves. `OverlayState` forwards frames within networks, and knows nothing of the other half.
+//! [`NatState`] does NAT for egress and ingress. This file chooses between them.
 //!
 //! | file | what is in it |
 //! | --- | --- |
 //! | arrival | a frame's context, and the verdict |
 //! | admission | the proof that a VTEP may send frames of a VNI |
 //! | guard | anti-spoofing |
-//! | overlay, bridge | the state of `Inside`; L2 forwarding |
+//! | overlay, bridge | the state of `OverlayState`; L2 forwarding |
 //! | fdb | the FDB: MACs and addresses learned from foreign VTEPs |
 //! | flood | broadcast, unknown unicast and multicast, and their rate limits |
 //! | neighbor, arp_proxy | ARP and ND: the messages, and replies from the plan |
@@ -55,32 +55,32 @@
 //! to another host again (split horizon), and only a foreign VTEP gets answers.
 
 mod admission;
-mod advertise;
+mod arp_proxy;
 mod arrival;
 mod bridge;
 mod dhcp;
 mod dhcpv6;
+mod fdb;
 mod flood;
 mod flows;
 mod gateway;
+mod gratuitous_arp;
 mod guard;
 mod icmp;
-mod inside;
-mod learn;
-mod moved;
+mod nat;
 mod neighbor;
-mod outside;
-mod pieces;
+mod overlay;
+mod pending_neighbors;
+mod reassembly;
 mod refusals;
 mod replies;
-mod resolve;
 mod router;
+mod router_advert;
 mod services;
-mod shared;
+mod shared_addresses;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod waiting;
 
 use std::net::IpAddr;
 
@@ -96,49 +96,50 @@ use crate::wire::frame::{Net, View, protocol};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 use crate::wire::{mss, partial};
-pub use admission::{Admission, Encap};
-use arrival::Arrival;
-pub use arrival::Verdict;
+pub use admission::{Encap, VtepAdmission};
+use arrival::FrameContext;
+pub use arrival::FrameVerdict;
 use bridge::deliver;
+pub use fdb::FdbUpdate;
 pub use flows::FlowTally;
 use icmp::IcmpError;
-use inside::Inside;
-pub use learn::Lesson;
-pub use outside::Outside;
-use outside::Translator;
+use nat::Nat;
+pub use nat::NatState;
+use overlay::OverlayState;
 pub use refusals::RefusedPacket;
 
 /// The forwarding state of one shard.
 pub struct Switch {
-    inside: Inside,
+    inside: OverlayState,
     /// The NAT state of connections between containers and the outside.
-    pub outside: Outside,
+    pub outside: NatState,
 }
 
 impl Switch {
     /// A switch without state. `seed` keys the hash tables.
     pub fn new(seed: u64) -> Switch {
-        Switch { inside: Inside::new(seed), outside: Outside::new(seed) }
+        Switch { inside: OverlayState::new(seed), outside: NatState::new(seed) }
     }
 
     /// The switch of one among several shards. All of them count their flows in `flows`.
-    pub fn of_group(seed: u64, group: Group, flows: SharedFlowState) -> Switch {
+    pub fn of_group(seed: u64, shard: Group, flows: SharedFlowState) -> Switch {
         // With one seed, all shards would begin with the same backend.
-        let mut switch = Switch::new(seed ^ group.index() as u64);
-        switch.inside.group = group;
+        let mut switch = Switch::new(seed ^ shard.index() as u64);
+        switch.inside.shard = shard;
         switch.outside.share(&flows.udp_egress, seed);
         switch.inside.balancer.share_limit(flows);
-        switch.inside.learned.lessons = Some(Vec::new());
+        switch.inside.fdb.updates = Some(Vec::new());
         switch
     }
 
     /// Applies a new plan. [`Switch::notices`] may then have frames to send.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
-        let Inside { balancer, waiting, heard, notices, group, .. } = &mut self.inside;
+        let OverlayState { balancer, pending_neighbors: waiting, advertised_macs: heard, notices, shard, .. } =
+            &mut self.inside;
         balancer.replan(plan);
         self.outside.replan(plan, now);
         notices.extend(waiting.answer(plan, now, heard));
-        heard.correct(plan, *group, notices);
+        heard.correct(plan, *shard, notices);
     }
 
     /// Whether [`Switch::notices`] may have any.
@@ -167,21 +168,21 @@ impl Switch {
         frame: &mut [u8],
         view: &View,
         offload: &Offload,
-    ) -> Verdict {
+    ) -> FrameVerdict {
         let Some((network, port)) = plan.port(port) else {
-            return self.translator(plan, now).take(port, frame, view, offload);
+            return self.nat(plan, now).take(port, frame, view, offload);
         };
-        let arrival = Arrival { plan, network, now, from: Target::Port(port.id), view, offload };
+        let arrival = FrameContext { plan, network, now, from: Target::Port(port.id), view, offload };
         let message = match guard::port(network, port, frame, view) {
             Ok(message) => message,
             // A DHCP client has no address yet.
-            Err(Reason::GuardIp) if dhcp::is_question(view) => {
+            Err(Reason::GuardIp) if dhcp::is_request(view) => {
                 let leased = self.inside.lease(arrival, port, frame);
-                return leased.unwrap_or(Verdict::Drop(Reason::GuardIp));
+                return leased.unwrap_or(FrameVerdict::Drop(Reason::GuardIp));
             }
             Err(reason) => return self.inside.refusals.forged(arrival, frame, reason),
         };
-        if let Some(verdict) = self.heed_refusal(arrival, frame) {
+        if let Some(verdict) = self.handle_backend_refusal(arrival, frame) {
             return verdict;
         }
         match message {
@@ -191,7 +192,7 @@ impl Switch {
                 let leased = leased.or_else(|| self.inside.lease_v6(arrival, port, frame));
                 match leased.unwrap_or_else(|| self.inside.flood.multicast_from_port(arrival, frame)) {
                     // The common shard has the rate limit of the whole network.
-                    Verdict::Flood if self.inside.defers() => Verdict::Common,
+                    FrameVerdict::Flood if self.inside.defers_to_common() => FrameVerdict::Common,
                     verdict => verdict,
                 }
             }
@@ -212,29 +213,29 @@ impl Switch {
     ) -> bool {
         let Some((network, _)) = plan.port(port) else { return false };
         // The checksum's state is in `offload`, as for all frames from ports.
-        let arrival = Arrival { plan, network, now, from: Target::Port(port), view, offload };
-        let passes = self.heed_refusal(arrival, frame).is_none();
+        let arrival = FrameContext { plan, network, now, from: Target::Port(port), view, offload };
+        let passes = self.handle_backend_refusal(arrival, frame).is_none();
         if passes {
-            self.inside.restore(arrival, frame);
+            self.inside.reverse_nat(arrival, frame);
         }
         passes
     }
 
     /// Takes the FDB updates for the other shards since the last call.
-    pub fn take_lessons(&mut self) -> Vec<Lesson> {
-        self.inside.learned.lessons.as_mut().map(std::mem::take).unwrap_or_default()
+    pub fn take_lessons(&mut self) -> Vec<FdbUpdate> {
+        self.inside.fdb.updates.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Applies another shard's FDB update.
-    pub fn learn(&mut self, plan: &Plan, now: Now, lesson: Lesson) {
-        if let Some(network) = plan.network(lesson.vni) {
-            self.inside.learned.learn(plan, network, now, lesson);
+    pub fn learn(&mut self, plan: &Plan, now: Now, update: FdbUpdate) {
+        if let Some(network) = plan.network(update.vni) {
+            self.inside.fdb.learn(plan, network, now, update);
         }
     }
 
     /// Checks whether `vtep` may send frames of `vni` in this encapsulation, before the inner frame
     /// is parsed.
-    pub fn admit(plan: &Plan, vtep: IpAddr, vni: Vni, encap: Encap) -> Result<Admission<'_>, Reason> {
+    pub fn admit(plan: &Plan, vtep: IpAddr, vni: Vni, encap: Encap) -> Result<VtepAdmission<'_>, Reason> {
         if vtep == plan.vtep {
             return Err(Reason::OwnAddress);
         }
@@ -248,31 +249,38 @@ impl Switch {
         if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
             return Err(Reason::Stranger);
         }
-        Ok(Admission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
+        Ok(VtepAdmission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
     }
 
     /// Handles a frame from a VTEP that [`Switch::admit`] has admitted. `plan` must be the same in
     /// both calls.
-    pub fn from_vtep(&mut self, plan: &Plan, now: Now, admission: Admission, frame: &mut [u8], view: &View) -> Verdict {
-        let Admission { network, vtep, foreign, mtu } = admission;
+    pub fn from_vtep(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        admission: VtepAdmission,
+        frame: &mut [u8],
+        view: &View,
+    ) -> FrameVerdict {
+        let VtepAdmission { network, vtep, foreign, mtu } = admission;
         let from = Target::Vtep(vtep);
-        let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
-        if self.inside.defers() && network.group_for(view.dst) == Group::COMMON {
-            return Verdict::Common;
+        let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
+        if self.inside.defers_to_common() && network.group_for(view.dst) == Group::COMMON {
+            return FrameVerdict::Common;
         }
         if let Some(verdict) = self.inside.verify(arrival, frame) {
             return verdict;
         }
         let message = match guard::vtep(admission, frame, view) {
             Ok(message) => message,
-            Err(Reason::SpoofedIp) if self.inside.defers() => return Verdict::Common,
-            Err(Reason::SpoofedIp) => match self.translator(plan, now).visits(arrival, frame) {
+            Err(Reason::SpoofedIp) if self.inside.defers_to_common() => return FrameVerdict::Common,
+            Err(Reason::SpoofedIp) => match self.nat(plan, now).admit_remote_client(arrival, frame) {
                 Ok(()) => None,
                 Err(verdict) => return verdict,
             },
-            Err(reason) => return Verdict::Drop(reason),
+            Err(reason) => return FrameVerdict::Drop(reason),
         };
-        if let Some(verdict) = self.heed_refusal(arrival, frame) {
+        if let Some(verdict) = self.handle_backend_refusal(arrival, frame) {
             return verdict;
         }
         if mtu < network.mtu {
@@ -287,13 +295,13 @@ impl Switch {
             None if view.dst.is_multicast() => self.inside.flood.multicast_from_vtep(arrival),
             None if foreign && view.dst == network.router_mac => self.route(arrival, frame),
             None if view.dst == network.router_mac => {
-                let answer = self.translator(plan, now).answer(arrival, frame);
-                answer.unwrap_or(Verdict::Drop(Reason::NotHere))
+                let answer = self.nat(plan, now).answer(arrival, frame);
+                answer.unwrap_or(FrameVerdict::Drop(Reason::NotHere))
             }
             None => {
                 let verdict = deliver(network, view);
-                if matches!(verdict, Verdict::To(_)) && self.inside.balancer.is_busy(network) {
-                    self.inside.restore(arrival, frame);
+                if matches!(verdict, FrameVerdict::To(_)) && self.inside.balancer.is_busy(network) {
+                    self.inside.reverse_nat(arrival, frame);
                 }
                 verdict
             }
@@ -301,26 +309,26 @@ impl Switch {
     }
 
     /// Routes a frame that was sent to the router's MAC.
-    fn route(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
-        let Arrival { plan, network, now, view, .. } = arrival;
+    fn route(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
+        let FrameContext { plan, network, now, view, .. } = arrival;
         let destination = view.destination;
         if !matches!(view.net, Net::V4 | Net::V6) {
-            return Verdict::Drop(Reason::GatewayClosed);
+            return FrameVerdict::Drop(Reason::GatewayClosed);
         }
         if martian(view.source) {
-            return Verdict::Drop(arrival.malformed());
+            return FrameVerdict::Drop(arrival.malformed());
         }
         if network.is_gateway(destination) {
-            if self.inside.defers() {
-                return Verdict::Common;
+            if self.inside.defers_to_common() {
+                return FrameVerdict::Common;
             }
-            let answer = self.translator(plan, now).answer(arrival, frame);
+            let answer = self.nat(plan, now).answer(arrival, frame);
             return answer.unwrap_or_else(|| self.inside.at_router(arrival, frame));
         }
         let vip = network.versioned_vip(destination);
         let inside = network.subnet_of(destination).is_some() || network.is_shared(destination);
         if vip.is_none() && !inside {
-            return self.translator(plan, now).leave(arrival, frame);
+            return self.nat(plan, now).egress(arrival, frame);
         }
         self.inside.route(arrival, frame, vip)
     }
@@ -328,47 +336,49 @@ impl Switch {
     /// Handles a backend's refusal: a TCP RST or an ICMP error. `None` for other frames, and if the refusal must reach
     /// the client.
     #[inline]
-    fn heed_refusal(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
-        let Arrival { network, view, .. } = arrival;
+    fn handle_backend_refusal(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Option<FrameVerdict> {
+        let FrameContext { network, view, .. } = arrival;
         let known = match view.protocol {
             protocol::TCP => {
                 let reset = frame.get(view.l4 + FLAGS).is_some_and(|flags| flags & RST != 0);
                 reset && self.inside.balancer.is_busy(network)
             }
-            protocol::ICMP | protocol::ICMPV6 => self.inside.balancer.is_busy(network) || self.outside.has_visitors(),
+            protocol::ICMP | protocol::ICMPV6 => {
+                self.inside.balancer.is_busy(network) || self.outside.has_remote_clients()
+            }
             _ => false,
         };
-        if known { self.try_another(arrival, frame) } else { None }
+        if known { self.retry_other_backend(arrival, frame) } else { None }
     }
 
     /// Retries the refused packet at another backend. The client's host chooses it.
     #[cold]
     #[inline(never)]
-    fn try_another(&mut self, arrival: Arrival, frame: &mut [u8]) -> Option<Verdict> {
-        let Arrival { plan, network, now, view, .. } = arrival;
+    fn retry_other_backend(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Option<FrameVerdict> {
+        let FrameContext { plan, network, now, view, .. } = arrival;
         let refused = BackendRefusal::read(frame, view)?;
         let (vni, protocol) = (network.vni, refused.protocol);
         let between = |(inside, outside)| Ends { vni, protocol, inside, outside };
         let Some(moved) = self.inside.balancer.move_on(network, &refused, now) else {
-            let ends = between(refused.ends);
-            return self.translator(plan, now).tell_other_host(arrival, frame, &ends);
+            let flow_key = between(refused.ends);
+            return self.nat(plan, now).tell_other_host(arrival, frame, &flow_key);
         };
         if let RetriedFlow { ends, notice: Some(notice) } = moved {
-            self.translator(plan, now).note_move(&between(ends), &notice.frame);
+            self.nat(plan, now).note_move(&between(ends), &notice.frame);
             self.inside.notices.push(notice);
         }
-        Some(Verdict::Consumed)
+        Some(FrameVerdict::Consumed)
     }
 
     /// Borrows both halves for one call into NAT.
     #[inline]
-    fn translator<'a>(&'a mut self, plan: &'a Plan, now: Now) -> Translator<'a> {
-        Translator { outside: &mut self.outside, inside: &mut self.inside, plan, now }
+    fn nat<'a>(&'a mut self, plan: &'a Plan, now: Now) -> Nat<'a> {
+        Nat { outside: &mut self.outside, inside: &mut self.inside, plan, now }
     }
 
     /// Handles a report of the edge process. [`Switch::notices`] may then have frames to send.
     pub fn hear(&mut self, plan: &Plan, now: Now, report: Report) {
-        self.translator(plan, now).hear(report);
+        self.nat(plan, now).hear(report);
     }
 
     /// Takes the dropped packets to the outside since the last call. Each container and reason
@@ -377,7 +387,7 @@ impl Switch {
         self.inside.refusals.take()
     }
 
-    /// The reply to the last frame, after [`Verdict::Reply`].
+    /// The reply to the last frame, after [`FrameVerdict::Reply`].
     pub fn reply(&self) -> &[u8] {
         &self.inside.replies.frame
     }
@@ -392,12 +402,12 @@ impl Switch {
         // Routing has replaced the sender's MAC.
         let view = &View { src: port.mac, ..*view };
         let from = Target::Port(port.id);
-        let arrival = Arrival { plan, network, now, from, view, offload: &Offload::NONE };
+        let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
         let verdict = self.inside.replies.error(arrival, frame, IcmpError::TooBig(mtu));
-        matches!(verdict, Verdict::Reply(_))
+        matches!(verdict, FrameVerdict::Reply(_))
     }
 
-    /// The targets of the last frame, after [`Verdict::Flood`].
+    /// The targets of the last frame, after [`FrameVerdict::Flood`].
     pub fn targets(&self) -> &[Target] {
         &self.inside.flood.targets
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetProtocol};
 
-use super::icmp::{self, Seen, v6};
+use super::icmp::{self, IcmpPeek, v6};
 use crate::core::drops::Reason;
 use crate::core::envelope::{Envelope, ethernet};
 use crate::core::plan::Network;
@@ -12,7 +12,7 @@ use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum NeighborMessageKind {
     /// An ARP request or a neighbor solicitation.
     Request,
     /// An ARP reply or a neighbor advertisement.
@@ -22,8 +22,8 @@ pub(super) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Message {
-    pub(super) kind: Kind,
+pub(super) struct NeighborMessage {
+    pub(super) kind: NeighborMessageKind,
     /// The address whose MAC is requested or announced.
     pub(super) target: IpAddr,
     /// The sender's address, for which the message has a MAC. Unspecified in duplicate address
@@ -36,7 +36,7 @@ pub(super) struct Message {
 /// Reads the ARP or ND message in a frame. Some messages are errors from every sender: router
 /// advertisements, redirects, and ND that is malformed, routed or fragmented (RFC 6980).
 #[inline(always)]
-pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
+pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
     match view.net {
         Net::Arp => arp(frame).ok_or(Reason::GuardArp).map(Some),
         _ if icmp::is_absent(view) => Ok(None),
@@ -44,19 +44,19 @@ pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<Message>, Reason>
     }
 }
 
-fn read_icmp(frame: &[u8], view: &View) -> Result<Option<Message>, Reason> {
-    match (view.net, icmp::seen(frame, view)) {
-        (Net::V4, Seen::Type(icmp::v4::REDIRECT)) => Err(Reason::GuardRa),
-        (Net::V6, Seen::Type(v6::ROUTER_ADVERTISEMENT | v6::REDIRECT)) => Err(Reason::GuardRa),
-        (Net::V6, Seen::Type(v6::ROUTER_SOLICITATION | v6::NEIGHBOR_SOLICITATION | v6::NEIGHBOR_ADVERTISEMENT)) => {
+fn read_icmp(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
+    match (view.net, icmp::peek(frame, view)) {
+        (Net::V4, IcmpPeek::Type(icmp::v4::REDIRECT)) => Err(Reason::GuardRa),
+        (Net::V6, IcmpPeek::Type(v6::ROUTER_ADVERTISEMENT | v6::REDIRECT)) => Err(Reason::GuardRa),
+        (Net::V6, IcmpPeek::Type(v6::ROUTER_SOLICITATION | v6::NEIGHBOR_SOLICITATION | v6::NEIGHBOR_ADVERTISEMENT)) => {
             nd(frame, view).ok_or(Reason::GuardNd).map(Some)
         }
-        (Net::V6, Seen::Hidden) => Err(Reason::GuardNd),
+        (Net::V6, IcmpPeek::Hidden) => Err(Reason::GuardNd),
         _ => Ok(None),
     }
 }
 
-fn arp(frame: &[u8]) -> Option<Message> {
+fn arp(frame: &[u8]) -> Option<NeighborMessage> {
     let ArpRepr::EthernetIpv4 {
         operation,
         source_hardware_addr: EthernetAddress(link),
@@ -68,16 +68,16 @@ fn arp(frame: &[u8]) -> Option<Message> {
         return None;
     };
     let (kind, target) = match operation {
-        ArpOperation::Request => (Kind::Request, asked),
-        ArpOperation::Reply => (Kind::Reply, sender),
+        ArpOperation::Request => (NeighborMessageKind::Request, asked),
+        ArpOperation::Reply => (NeighborMessageKind::Reply, sender),
         ArpOperation::Unknown(_) => return None,
     };
-    Some(Message { kind, target: target.into(), sender: sender.into(), link: Some(Mac(link)) })
+    Some(NeighborMessage { kind, target: target.into(), sender: sender.into(), link: Some(Mac(link)) })
 }
 
 /// The checks are those of RFC 4861 sections 6.1.1, 7.1.1 and 7.1.2, except for
 /// the checksum, which may still be partial.
-fn nd(frame: &[u8], view: &View) -> Option<Message> {
+fn nd(frame: &[u8], view: &View) -> Option<NeighborMessage> {
     if view.fragment || view.ttl != 255 {
         return None;
     }
@@ -85,9 +85,9 @@ fn nd(frame: &[u8], view: &View) -> Option<Message> {
         return None;
     };
     if kind == v6::ROUTER_SOLICITATION {
-        let link = link_option(body, SOURCE_LINK)?;
+        let link = link_option(body, ND_OPT_SOURCE_LINKADDR)?;
         let (target, sender) = (view.destination, view.source);
-        return Some(Message { kind: Kind::RouterSolicitation, target, sender, link });
+        return Some(NeighborMessage { kind: NeighborMessageKind::RouterSolicitation, target, sender, link });
     }
     let (address, options) = body.split_first_chunk::<16>()?;
     let address = Ipv6Addr::from(*address);
@@ -96,19 +96,19 @@ fn nd(frame: &[u8], view: &View) -> Option<Message> {
     }
     let target = IpAddr::from(address);
     if kind == v6::NEIGHBOR_ADVERTISEMENT {
-        let link = link_option(options, TARGET_LINK)?;
-        return Some(Message { kind: Kind::Reply, target, sender: target, link });
+        let link = link_option(options, ND_OPT_TARGET_LINKADDR)?;
+        return Some(NeighborMessage { kind: NeighborMessageKind::Reply, target, sender: target, link });
     }
-    let link = link_option(options, SOURCE_LINK)?;
+    let link = link_option(options, ND_OPT_SOURCE_LINKADDR)?;
     let probe = view.source.is_unspecified();
     if probe && (link.is_some() || view.destination != solicited_node(address)) {
         return None;
     }
-    Some(Message { kind: Kind::Request, target, sender: view.source, link })
+    Some(NeighborMessage { kind: NeighborMessageKind::Request, target, sender: view.source, link })
 }
 
-const SOURCE_LINK: u8 = 1;
-const TARGET_LINK: u8 = 2;
+const ND_OPT_SOURCE_LINKADDR: u8 = 1;
+const ND_OPT_TARGET_LINKADDR: u8 = 2;
 
 /// The Ethernet address in the option of this kind. The outer `None` is for
 /// options that are malformed, or that contradict each other.
@@ -147,14 +147,14 @@ pub(super) fn owner(network: &Network, ip: IpAddr) -> Option<(Mac, bool)> {
     network.owner_of(ip).map(|mac| (mac, false))
 }
 
-const ROUTER: u8 = 0x80;
-const SOLICITED: u8 = 0x40;
-const OVERRIDE: u8 = 0x20;
+const NA_FLAG_ROUTER: u8 = 0x80;
+const NA_FLAG_SOLICITED: u8 = 0x40;
+const NA_FLAG_OVERRIDE: u8 = 0x20;
 const ALL_NODES: (Mac, IpAddr) =
     (Mac([0x33, 0x33, 0, 0, 0, 1]), IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1)));
 
 /// Writes the answer to a request, in the name of the address's [`owner`].
-pub(super) fn write_answer(out: &mut Vec<u8>, view: &View, message: &Message, owner: (Mac, bool)) {
+pub(super) fn write_answer(out: &mut Vec<u8>, view: &View, message: &NeighborMessage, owner: (Mac, bool)) {
     match (message.target, message.sender) {
         (IpAddr::V4(target), IpAddr::V4(sender)) => {
             let asker = (message.link.unwrap_or(view.src), sender);
@@ -181,7 +181,7 @@ pub(super) fn announcement(ip: IpAddr, mac: Mac, router: bool) -> Vec<u8> {
 }
 
 /// The router's ARP request or neighbor solicitation for an address.
-pub(super) fn question(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
+pub(super) fn router_request(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     let mac = network.router_mac;
     match ip {
@@ -196,7 +196,7 @@ pub(super) fn question(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
             let group = (Mac([0x33, 0x33, 0xff, a, b, c]), solicited_node(target));
             let from = (mac, mac.link_local().into());
             let envelope = Envelope { from, to: group, hop_limit: 255 };
-            let body = nd_body(target, SOURCE_LINK, mac);
+            let body = nd_body(target, ND_OPT_SOURCE_LINKADDR, mac);
             icmp::write(&mut frame, &envelope, (v6::NEIGHBOR_SOLICITATION, 0), [0; 4], &body);
         }
     }
@@ -223,9 +223,9 @@ fn write_arp(out: &mut Vec<u8>, operation: ArpOperation, sender: (Mac, Ipv4Addr)
 
 /// Writes a neighbor advertisement to `asker`, or an unsolicited one to all nodes.
 fn write_advertisement(out: &mut Vec<u8>, target: Ipv6Addr, (mac, router): (Mac, bool), asker: Option<(Mac, IpAddr)>) {
-    let (to, solicited) = asker.map_or((ALL_NODES, 0), |asker| (asker, SOLICITED));
-    let flags = OVERRIDE | solicited | if router { ROUTER } else { 0 };
-    let body = nd_body(target, TARGET_LINK, mac);
+    let (to, solicited) = asker.map_or((ALL_NODES, 0), |asker| (asker, NA_FLAG_SOLICITED));
+    let flags = NA_FLAG_OVERRIDE | solicited | if router { NA_FLAG_ROUTER } else { 0 };
+    let body = nd_body(target, ND_OPT_TARGET_LINKADDR, mac);
     let envelope = Envelope { from: (mac, target.into()), to, hop_limit: 255 };
     icmp::write(out, &envelope, (v6::NEIGHBOR_ADVERTISEMENT, 0), [flags, 0, 0, 0], &body);
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::neighbor;
 use crate::core::Now;
 use crate::core::drops::Reason;
@@ -11,7 +11,7 @@ use crate::core::map::{self, Map};
 use crate::core::plan::{PortId, Target};
 
 /// Shortest time between two reports about one container and reason.
-const PAUSE: Duration = Duration::from_secs(10);
+const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A container's dropped packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,33 +22,33 @@ pub struct RefusedPacket {
     pub reason: Reason,
 }
 
-/// At most one report for each container and reason in [`PAUSE`].
-pub(super) struct Refusals {
-    /// The time of the last report; entries older than [`PAUSE`] are removed.
+/// At most one report for each container and reason in [`REFUSAL_REPORT_INTERVAL`].
+pub(super) struct RefusalReports {
+    /// The time of the last report; entries older than [`REFUSAL_REPORT_INTERVAL`] are removed.
     reported: Map<(PortId, Reason), Now>,
     news: Vec<RefusedPacket>,
 }
 
-impl Refusals {
-    pub(super) fn new(seed: u64) -> Refusals {
-        Refusals { reported: map::map(seed), news: Vec::new() }
+impl RefusalReports {
+    pub(super) fn new(seed: u64) -> RefusalReports {
+        RefusalReports { reported: map::map(seed), news: Vec::new() }
     }
 
     /// Reports the sender of a frame, if it is a container.
-    pub(super) fn note(&mut self, arrival: Arrival, address: IpAddr, reason: Reason) {
-        let Arrival { from: Target::Port(port), now, .. } = arrival else { return };
+    pub(super) fn note(&mut self, arrival: FrameContext, address: IpAddr, reason: Reason) {
+        let FrameContext { from: Target::Port(port), now, .. } = arrival else { return };
         let key = (port, reason);
-        if self.reported.get(&key).is_some_and(|at| now < *at + PAUSE) {
+        if self.reported.get(&key).is_some_and(|at| now < *at + REFUSAL_REPORT_INTERVAL) {
             return;
         }
-        self.reported.retain(|_, at| now < *at + PAUSE);
+        self.reported.retain(|_, at| now < *at + REFUSAL_REPORT_INTERVAL);
         self.reported.insert(key, now);
         self.news.push(RefusedPacket { port, address, reason });
     }
 
     /// Drops a container's frame with a spoofed source address, and reports the container.
     #[cold]
-    pub(super) fn forged(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+    pub(super) fn forged(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
         let view = arrival.view;
         let claimed = match reason {
             Reason::GuardIp => Some(view.source),
@@ -61,7 +61,7 @@ impl Refusals {
         if let Some(address) = claimed.filter(|ip| !is_own(*ip)) {
             self.note(arrival, address, reason);
         }
-        Verdict::Drop(reason)
+        FrameVerdict::Drop(reason)
     }
 
     /// Takes the reports since the last call.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpError, is_link_local};
 use crate::core::balance::TransportPacket;
 use crate::core::balance::reset::{self, SeqAckFlags};
@@ -14,83 +14,83 @@ use crate::wire::vxlan::Vni;
 /// ICMP errors and answers to `network verify` for one sender. Path MTU discovery and traceroute
 /// need a burst now and then, and a few a second. Each sender has its own limit, so that none can
 /// use up another's (RFC 4443 section 2.4(f)).
-const REPLIES: Rate = Rate::per_second(100, 50);
+const ICMP_REPLY_RATE: Rate = Rate::per_second(100, 50);
 
 /// TCP resets to one sender. The rate is high, so that even a program that retries quickly is
 /// refused at once. A reset is smaller than the packet that it answers.
-const RESETS: Rate = Rate::per_second(5000, 1000);
+const TCP_RESET_RATE: Rate = Rate::per_second(5000, 1000);
 
 /// Writes replies within each sender's rate limits.
-pub(super) struct Replies {
+pub(super) struct ReplyWriter {
     /// The last reply.
     pub(super) frame: Vec<u8>,
     messages: Limiter<(Vni, Target)>,
     resets: Limiter<(Vni, Target)>,
 }
 
-impl Replies {
-    pub(super) fn new(seed: u64) -> Replies {
-        let (messages, resets) = (Limiter::new(seed, REPLIES), Limiter::new(seed, RESETS));
-        Replies { frame: Vec::new(), messages, resets }
+impl ReplyWriter {
+    pub(super) fn new(seed: u64) -> ReplyWriter {
+        let (messages, resets) = (Limiter::new(seed, ICMP_REPLY_RATE), Limiter::new(seed, TCP_RESET_RATE));
+        ReplyWriter { frame: Vec::new(), messages, resets }
     }
 
     /// Counts a message to the sender. Returns whether the rate allows it.
-    pub(super) fn allow(&mut self, arrival: Arrival) -> bool {
+    pub(super) fn allow(&mut self, arrival: FrameContext) -> bool {
         self.messages.take((arrival.network.vni, arrival.from), arrival.now, 1)
     }
 
-    /// As [`Replies::allow`], for a TCP segment.
-    pub(super) fn allow_segment(&mut self, arrival: Arrival) -> bool {
+    /// As [`ReplyWriter::allow`], for a TCP segment.
+    pub(super) fn allow_segment(&mut self, arrival: FrameContext) -> bool {
         self.resets.take((arrival.network.vni, arrival.from), arrival.now, 1)
     }
 
     /// Drops a packet, and answers with an ICMP error, if the RFCs and the rate limit allow it.
-    pub(super) fn error(&mut self, arrival: Arrival, frame: &[u8], error: IcmpError) -> Verdict {
+    pub(super) fn error(&mut self, arrival: FrameContext, frame: &[u8], error: IcmpError) -> FrameVerdict {
         self.error_from(arrival, frame, error, None)
     }
 
-    /// As [`Replies::error`], with another router as the source.
+    /// As [`ReplyWriter::error`], with another router as the source.
     pub(super) fn error_from(
         &mut self,
-        arrival: Arrival,
+        arrival: FrameContext,
         frame: &[u8],
         error: IcmpError,
         router: Option<IpAddr>,
-    ) -> Verdict {
-        let Arrival { network, view, .. } = arrival;
+    ) -> FrameVerdict {
+        let FrameContext { network, view, .. } = arrival;
         let reason = error.reason();
         let Some(source) = router.or_else(|| router_address(network, view.source)) else {
-            return Verdict::Drop(reason);
+            return FrameVerdict::Drop(reason);
         };
         if !icmp::answerable(network, frame, view) || !self.allow(arrival) {
-            return Verdict::Drop(reason);
+            return FrameVerdict::Drop(reason);
         }
         icmp::write_error(&mut self.frame, &arrival.answer_from(source), error, frame, view);
-        Verdict::Reply(Some(reason))
+        FrameVerdict::Reply(Some(reason))
     }
 
     /// Answers a TCP segment with a reset, unless the segment is a reset itself.
-    pub(super) fn reset(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+    pub(super) fn reset(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
         match self.allow_segment(arrival) {
             true => self.reset_always(arrival, frame, reason),
-            false => Verdict::Drop(reason),
+            false => FrameVerdict::Drop(reason),
         }
     }
 
-    /// As [`Replies::reset`], without a limit.
-    pub(super) fn reset_always(&mut self, arrival: Arrival, frame: &[u8], why: Reason) -> Verdict {
+    /// As [`ReplyWriter::reset`], without a limit.
+    pub(super) fn reset_always(&mut self, arrival: FrameContext, frame: &[u8], why: Reason) -> FrameVerdict {
         match TransportPacket::read(frame, arrival.view) {
             TransportPacket::Headed { ports, segment: Some(segment), .. } if !segment.rst() => {
                 self.write_segment(arrival, ports, segment.refusal());
-                Verdict::Reply(Some(why))
+                FrameVerdict::Reply(Some(why))
             }
-            _ => Verdict::Drop(why),
+            _ => FrameVerdict::Drop(why),
         }
     }
 
     /// Answers a TCP segment with these ports, in the name of its destination.
-    pub(super) fn write_segment(&mut self, arrival: Arrival, ports: (u16, u16), numbers: SeqAckFlags) {
-        let Arrival { network, view, .. } = arrival;
+    pub(super) fn write_segment(&mut self, arrival: FrameContext, ports: (u16, u16), numbers: SeqAckFlags) {
+        let FrameContext { network, view, .. } = arrival;
         let called = SocketAddr::new(view.destination, ports.1);
         let client = SocketAddr::new(view.source, ports.0);
         reset::write(&mut self.frame, (network.router_mac, view.src), (called, client), numbers);

@@ -1,8 +1,8 @@
 //! L3 forwarding between the subnets of a network.
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{IcmpError, is_link_local};
-use super::inside::Inside;
+use super::overlay::OverlayState;
 use crate::core::balance::Vip;
 use crate::core::drops::Reason;
 use crate::core::plan::Target;
@@ -10,10 +10,10 @@ use crate::wire::checksum;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
-impl Inside {
+impl OverlayState {
     /// Routes a packet to an address of its own network. `vip` is the service with that address, if any.
     #[inline]
-    pub(super) fn route(&mut self, arrival: Arrival, frame: &mut [u8], vip: Option<(u64, &Vip)>) -> Verdict {
+    pub(super) fn route(&mut self, arrival: FrameContext, frame: &mut [u8], vip: Option<(u64, &Vip)>) -> FrameVerdict {
         let (network, view) = (arrival.network, arrival.view);
         if is_link_local(view.source) {
             return self.replies.error(arrival, frame, IcmpError::BeyondScope);
@@ -26,12 +26,12 @@ impl Inside {
         }
         let Some((mac, target)) = self.next_hop(arrival) else {
             if self.ask_for_holder(arrival) {
-                return Verdict::Drop(Reason::HostUnreachable);
+                return FrameVerdict::Drop(Reason::HostUnreachable);
             }
             return self.replies.error(arrival, frame, IcmpError::HostUnreachable);
         };
         let verdict = self.forward(arrival, frame, target);
-        if matches!(verdict, Verdict::To(_)) {
+        if matches!(verdict, FrameVerdict::To(_)) {
             rewrite(frame, view, network.router_mac, mac);
             if self.is_served(network) {
                 self.translate(arrival, frame, target);
@@ -42,11 +42,11 @@ impl Inside {
 
     /// The destination's MAC, and its port or VTEP.
     #[inline]
-    fn next_hop(&self, arrival: Arrival) -> Option<(Mac, Target)> {
-        let Arrival { network, now, .. } = arrival;
+    fn next_hop(&self, arrival: FrameContext) -> Option<(Mac, Target)> {
+        let FrameContext { network, now, .. } = arrival;
         let ip = arrival.view.destination;
-        let mac = network.mac_of(ip).or_else(|| self.learned.mac_of(network, ip, now))?;
-        Some((mac, self.locate(network, mac, now)?))
+        let mac = network.mac_of(ip).or_else(|| self.fdb.mac_of(network, ip, now))?;
+        Some((mac, self.fdb_lookup(network, mac, now)?))
     }
 }
 

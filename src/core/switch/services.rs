@@ -1,9 +1,9 @@
 //! Load balancing on the data path: DNAT from a virtual IP to a backend, the reverse for replies, and both for ICMP
 //! errors.
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpError};
-use super::inside::Inside;
+use super::overlay::OverlayState;
 use crate::core::balance::{DnatRoute, OriginalDestination, SocketPair, TransportPacket, Vip};
 use crate::core::drops::Reason;
 use crate::core::plan::{Network, Target};
@@ -13,18 +13,23 @@ use crate::wire::partial::looks_partial;
 use crate::wire::quote::Quote;
 use crate::wire::vxlan::Vni;
 
-impl Inside {
+impl OverlayState {
     /// Forwards a packet for a virtual IP to its backend.
     #[inline]
-    pub(super) fn balance(&mut self, arrival: Arrival, frame: &mut [u8], versioned: (u64, &Vip)) -> Verdict {
+    pub(super) fn balance(&mut self, arrival: FrameContext, frame: &mut [u8], versioned: (u64, &Vip)) -> FrameVerdict {
         if is_icmp(arrival.view) {
             return self.icmp_to_vip(arrival, frame);
         }
-        self.call(arrival, frame, OriginalDestination { service: Some(versioned), behind: None })
+        self.dnat(arrival, frame, OriginalDestination { service: Some(versioned), behind: None })
     }
 
     /// Forwards a client's packet to the endpoint that it is addressed to, or to a backend of the service.
-    pub(super) fn call(&mut self, arrival: Arrival, frame: &mut [u8], called: OriginalDestination) -> Verdict {
+    pub(super) fn dnat(
+        &mut self,
+        arrival: FrameContext,
+        frame: &mut [u8],
+        called: OriginalDestination,
+    ) -> FrameVerdict {
         let Target::Port(port) = arrival.from else {
             // Only the client's host can translate the replies, and a foreign VTEP does not.
             return self.replies.error(arrival, frame, IcmpError::HostUnreachable);
@@ -42,37 +47,37 @@ impl Inside {
         match route {
             Ok(DnatRoute::Backend(neighbor, ends)) => {
                 let verdict = self.forward(arrival, frame, neighbor.target);
-                if matches!(verdict, Verdict::To(_)) {
+                if matches!(verdict, FrameVerdict::To(_)) {
                     frame[..6].copy_from_slice(&neighbor.mac.0);
-                    readdress_both(arrival, frame, ends);
+                    rewrite_tuple(arrival, frame, ends);
                 }
                 verdict
             }
-            Ok(DnatRoute::Back(ends)) => turn_back(arrival, frame, ends),
+            Ok(DnatRoute::Back(ends)) => hairpin(arrival, frame, ends),
             Err(reason) => self.refuse(arrival, frame, reason),
         }
     }
 
     /// Drops a packet. For some reasons, the client gets a reset or an ICMP error.
-    fn refuse(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+    fn refuse(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
         let is_tcp = arrival.view.protocol == protocol::TCP;
         match reason {
             Reason::NoFlow | Reason::NoBackend if is_tcp => self.replies.reset(arrival, frame, reason),
             Reason::NoBackend | Reason::VipTransport => self.unreachable(arrival, frame, reason),
-            _ => Verdict::Drop(reason),
+            _ => FrameVerdict::Drop(reason),
         }
     }
 
-    fn unreachable(&mut self, arrival: Arrival, frame: &[u8], reason: Reason) -> Verdict {
+    fn unreachable(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
         match self.replies.error(arrival, frame, IcmpError::PortUnreachable) {
-            Verdict::Reply(_) => Verdict::Reply(Some(reason)),
-            _ => Verdict::Drop(reason),
+            FrameVerdict::Reply(_) => FrameVerdict::Reply(Some(reason)),
+            _ => FrameVerdict::Drop(reason),
         }
     }
 
     /// Handles an ICMP message to a virtual IP. The router answers pings. Errors go to the backend
     /// whose packet they quote.
-    fn icmp_to_vip(&mut self, arrival: Arrival, frame: &mut [u8]) -> Verdict {
+    fn icmp_to_vip(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
         let view = arrival.view;
         if view.fragment || !icmp::is_error(frame, view) {
             return self.at_router(arrival, frame);
@@ -80,16 +85,16 @@ impl Inside {
         let about_reply = |quote: &Quote| (quote.source, quote.destination) == (view.destination, view.source);
         let quote = Quote::read(frame, view).filter(about_reply);
         let sent = quote.and_then(|q| Some((q, self.balancer.as_sent(arrival.network.vni, &q)?)));
-        let Some((quote, sent)) = sent else { return Verdict::Drop(Reason::StrayError) };
+        let Some((quote, sent)) = sent else { return FrameVerdict::Drop(Reason::StrayError) };
         let Some(neighbor) = arrival.network.neighbor(sent.0.ip()) else {
-            return Verdict::Drop(Reason::StrayError);
+            return FrameVerdict::Drop(Reason::StrayError);
         };
         let own = neighbor.target == arrival.from;
         let verdict = match own {
-            true => Verdict::To(arrival.from),
+            true => FrameVerdict::To(arrival.from),
             false => self.forward(arrival, frame, neighbor.target),
         };
-        if matches!(verdict, Verdict::To(_)) {
+        if matches!(verdict, FrameVerdict::To(_)) {
             frame[..6].copy_from_slice(&neighbor.mac.0);
             if own {
                 frame[6..12].copy_from_slice(&arrival.network.router_mac.0);
@@ -99,7 +104,7 @@ impl Inside {
         verdict
     }
 
-    /// Whether frames between endpoints of this network need [`Inside::translate`].
+    /// Whether frames between endpoints of this network need [`OverlayState::translate`].
     #[inline]
     pub(super) fn is_served(&self, network: &Network) -> bool {
         network.has_servers() || self.balancer.is_busy(network)
@@ -107,30 +112,30 @@ impl Inside {
 
     /// Translates a frame from one endpoint to another, if the frame belongs to a flow.
     #[inline(never)]
-    pub(super) fn translate(&mut self, arrival: Arrival, frame: &mut [u8], target: Target) {
+    pub(super) fn translate(&mut self, arrival: FrameContext, frame: &mut [u8], target: Target) {
         if let Target::Port(port) = arrival.from
             && !is_icmp(arrival.view)
             && let packet = TransportPacket::read(frame, arrival.view)
             && let Some(ends) = self.balancer.direct(arrival.context(), port, &packet)
         {
-            readdress_both(arrival, frame, ends);
+            rewrite_tuple(arrival, frame, ends);
         } else if matches!(target, Target::Port(_)) || is_icmp(arrival.view) {
-            self.restore(arrival, frame);
+            self.reverse_nat(arrival, frame);
         }
     }
 
     /// Reverse NAT: gives a backend's reply to a container of this host the addresses and ports that the container
     /// expects. ICMP errors get those of the quoted packet's sender.
     #[inline(never)]
-    pub(super) fn restore(&mut self, arrival: Arrival, frame: &mut [u8]) {
-        let Arrival { network, view, .. } = arrival;
+    pub(super) fn reverse_nat(&mut self, arrival: FrameContext, frame: &mut [u8]) {
+        let FrameContext { network, view, .. } = arrival;
         if !self.balancer.is_busy(network) {
             return;
         }
         if !is_icmp(view) {
             let packet = TransportPacket::read(frame, view);
             if let Some(ends) = self.balancer.inbound(arrival.context(), &packet) {
-                readdress_both(arrival, frame, ends);
+                rewrite_tuple(arrival, frame, ends);
                 if ends.0.ip() != view.source {
                     frame[6..12].copy_from_slice(&network.router_mac.0);
                 }
@@ -174,7 +179,7 @@ fn is_icmp(view: &View) -> bool {
 }
 
 /// Gives a packet a new source and destination.
-pub(super) fn readdress_both(arrival: Arrival, frame: &mut [u8], (source, destination): SocketPair) {
+pub(super) fn rewrite_tuple(arrival: FrameContext, frame: &mut [u8], (source, destination): SocketPair) {
     let (view, partial) = (arrival.view, arrival.is_partial(frame));
     let sides = [
         (Side::Source, view.source, view.ports.0, source),
@@ -198,9 +203,9 @@ fn readdress_error(frame: &mut [u8], view: &View, quote: &Quote, sent: SocketPai
 }
 
 /// Hairpin NAT: sends a packet back to its container, which is both client and backend.
-pub(super) fn turn_back(arrival: Arrival, frame: &mut [u8], ends: SocketPair) -> Verdict {
-    readdress_both(arrival, frame, ends);
+pub(super) fn hairpin(arrival: FrameContext, frame: &mut [u8], ends: SocketPair) -> FrameVerdict {
+    rewrite_tuple(arrival, frame, ends);
     frame[..6].copy_from_slice(&arrival.view.src.0);
     frame[6..12].copy_from_slice(&arrival.network.router_mac.0);
-    Verdict::To(arrival.from)
+    FrameVerdict::To(arrival.from)
 }

@@ -7,7 +7,7 @@ use super::{Forwarder, TURN_FRAMES};
 use crate::core::Now;
 use crate::core::drops::Reason;
 use crate::core::plan::Plan;
-use crate::core::switch::Admission;
+use crate::core::switch::VtepAdmission;
 use crate::dataplane::mailbox::Label;
 use crate::dataplane::mmsg::Arrival;
 use crate::wire::ecn::Ecn;
@@ -70,7 +70,7 @@ impl Forwarder {
         now: Now,
         (label, frame): (Label, &mut [u8]),
         at: usize,
-        admitted: &mut Option<Admission<'a>>,
+        admitted: &mut Option<VtepAdmission<'a>>,
     ) -> Result<(), Reason> {
         let range = at..at + frame.len();
         match label {

@@ -8,7 +8,7 @@ use crate::core::connections::{Key, Passage, Way};
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Plan, PortId, Target};
-use crate::core::switch::Verdict;
+use crate::core::switch::FrameVerdict;
 use crate::core::traffic::Volume;
 use crate::dataplane::mailbox::{Address, Label, Source};
 use crate::dataplane::outbox::OutFrame;
@@ -118,15 +118,15 @@ impl Forwarder {
             self.ports.captures.hold(plan, id, frame);
         }
         let verdict = self.switch.from_port(plan, now, id, frame, view, &offload);
-        if is_captured && verdict != Verdict::Common {
+        if is_captured && verdict != FrameVerdict::Common {
             self.ports.captures.sent(plan, id, verdict.reason());
         }
         match verdict {
-            Verdict::Drop(reason) => self.note_drop(plan, id, len, view, reason),
+            FrameVerdict::Drop(reason) => self.note_drop(plan, id, len, view, reason),
             // `Verified` is only for frames from other hosts.
-            Verdict::Consumed | Verdict::Verified => {}
-            Verdict::Question => self.questions.push((id, frame.to_vec())),
-            Verdict::To(Target::Port(to)) => {
+            FrameVerdict::Consumed | FrameVerdict::Verified => {}
+            FrameVerdict::Question => self.questions.push((id, frame.to_vec())),
+            FrameVerdict::To(Target::Port(to)) => {
                 self.tell_edge();
                 self.counters.local_frames.add(1);
                 self.counters.local_bytes.add(len);
@@ -138,12 +138,12 @@ impl Forwarder {
                     self.outbox.keep(len);
                 }
             }
-            Verdict::To(Target::Vtep(to)) => {
+            FrameVerdict::To(Target::Vtep(to)) => {
                 let Some((network, _)) = plan.port(id) else { return };
                 let out = OutFrame::new(network, Some(id), frame, view, &offload);
                 self.outbox.send(plan, now, &out, &[to]);
             }
-            Verdict::Tunnel(to) => {
+            FrameVerdict::Tunnel(to) => {
                 let network = self.switch.outside.entered().and_then(|vni| plan.network(vni));
                 let Some(network) = network else { return };
                 let out = OutFrame::new(network, None, frame, view, &offload);
@@ -151,12 +151,12 @@ impl Forwarder {
                 let out = OutFrame { group: Group::COMMON, ..out };
                 self.outbox.send(plan, now, &out, &[to]);
             }
-            Verdict::Common => {
+            FrameVerdict::Common => {
                 let Some(from) = Address::of(plan, id) else { return };
                 self.ports.post.put(Group::COMMON, Label::FromPort(from, offload), &[IoSlice::new(frame)]);
             }
-            Verdict::Flood => self.flood(plan, now, id, len, view, offload),
-            Verdict::Reply(reason) => {
+            FrameVerdict::Flood => self.flood(plan, now, id, len, view, offload),
+            FrameVerdict::Reply(reason) => {
                 reason.into_iter().for_each(|reason| self.note_drop(plan, id, len, view, reason));
                 self.ports.answer(now, id, self.switch.reply());
             }

@@ -13,7 +13,7 @@ use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Plan, Target};
 use crate::core::seal::{OpenedFrame, opener};
-use crate::core::switch::{Admission, Encap, Switch, Verdict};
+use crate::core::switch::{Encap, FrameVerdict, Switch, VtepAdmission};
 use crate::core::traffic::Volume;
 use crate::dataplane::datagrams::Tunnel;
 use crate::dataplane::gro::is_rewritten;
@@ -118,7 +118,7 @@ impl Forwarder {
         &mut self,
         now: Now,
         tunnel: Tunnel,
-        admitted: Option<Admission<'_>>,
+        admitted: Option<VtepAdmission<'_>>,
         rest: Range<usize>,
         size: usize,
     ) -> usize {
@@ -150,7 +150,7 @@ impl Forwarder {
         plan: &'a Plan,
         now: Now,
         Inner { tunnel, range, ecn, hint }: Inner,
-        admitted: &mut Option<Admission<'a>>,
+        admitted: &mut Option<VtepAdmission<'a>>,
     ) -> Result<(), Reason> {
         let Tunnel { vtep, vni, encap, .. } = tunnel;
         let admission = match admitted.filter(|before| before.covers(vtep, vni, encap)) {
@@ -176,11 +176,11 @@ impl Forwarder {
         let verdict = self.switch.from_vtep(plan, now, admission, frame, &view);
         let network = admission.network();
         match verdict {
-            Verdict::Drop(reason) => return Err(reason),
+            FrameVerdict::Drop(reason) => return Err(reason),
             // `Question` is only for frames from containers of this host.
-            Verdict::Consumed | Verdict::Question => {}
-            Verdict::Verified => self.verified.push(frame.to_vec()),
-            Verdict::To(Target::Port(id)) => {
+            FrameVerdict::Consumed | FrameVerdict::Question => {}
+            FrameVerdict::Verified => self.verified.push(frame.to_vec()),
+            FrameVerdict::To(Target::Port(id)) => {
                 count_delivery(network, tunnel, range.len())?;
                 let offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
                 let rewritten = is_rewritten(frame, &view);
@@ -190,13 +190,13 @@ impl Forwarder {
                     self.gro.forget_last();
                 }
             }
-            Verdict::Common => {
+            FrameVerdict::Common => {
                 let label = Label::FromVtep(Tunnel { group: Group::COMMON, ..tunnel }, hint);
                 self.ports.post.put(Group::COMMON, label, &[IoSlice::new(frame)]);
             }
             // Split horizon: no frame goes from one tunnel into another.
-            Verdict::To(Target::Vtep(_)) | Verdict::Tunnel(..) => return Err(Reason::NotHere),
-            Verdict::Flood => {
+            FrameVerdict::To(Target::Vtep(_)) | FrameVerdict::Tunnel(..) => return Err(Reason::NotHere),
+            FrameVerdict::Flood => {
                 count_delivery(network, tunnel, range.len())?;
                 let mut offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
                 for target in self.switch.targets() {
@@ -205,7 +205,7 @@ impl Forwarder {
                     }
                 }
             }
-            Verdict::Reply(reason) => {
+            FrameVerdict::Reply(reason) => {
                 send_own(&mut self.outbox, plan, now, vtep, network, self.switch.reply());
                 return reason.map_or(Ok(()), Err);
             }
@@ -247,7 +247,7 @@ impl Forwarder {
     }
 }
 
-fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<Admission<'_>, Reason> {
+fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<VtepAdmission<'_>, Reason> {
     Switch::admit(plan, vtep, vni, encap).inspect_err(|reason| {
         if *reason == Reason::ClearOnEncrypted {
             plan.ledger(vni).inspect(|ledger| ledger.count_clear_refused(group, 1));

@@ -11,7 +11,7 @@ fn unicast_goes_where_the_plan_says() {
         {
             let frame = udp(from, (to.mac, ip(to)), 100);
             let mut sent = frame.clone();
-            assert_eq!(Lab::closed().port(A, &mut sent), Verdict::To(target));
+            assert_eq!(Lab::closed().port(A, &mut sent), FrameVerdict::To(target));
             assert_eq!(sent, frame, "bridging changes nothing");
         }
     }
@@ -22,7 +22,7 @@ fn unicast_to_nobody_or_oneself_is_dropped() {
     let nobody = Mac([2, 0, 0, 0, 0, 9]);
     for ip in BOTH {
         let from = (a().mac, ip(a()));
-        let dropped = Verdict::Drop(Reason::UnknownUnicast);
+        let dropped = FrameVerdict::Drop(Reason::UnknownUnicast);
         for mut lab in [Lab::closed(), Lab::multicast()] {
             assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), dropped);
         }
@@ -30,7 +30,7 @@ fn unicast_to_nobody_or_oneself_is_dropped() {
             assert_eq!(lab.port(A, &mut udp(from, from, 20)), dropped, "to itself");
         }
         let mut lab = Lab::open();
-        assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), Verdict::Flood);
+        assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
     }
 }
@@ -47,26 +47,26 @@ fn group(ip: IpAddr) -> (Mac, IpAddr) {
 fn multicast_is_replicated_only_where_asked_for() {
     for ip in BOTH {
         let frame = udp((a().mac, ip(a())), group(ip(a())), 100);
-        let dropped = Verdict::Drop(Reason::Multicast);
+        let dropped = FrameVerdict::Drop(Reason::Multicast);
         assert_eq!(Lab::closed().port(A, &mut frame.clone()), dropped);
 
         let mut lab = Lab::open();
-        assert_eq!(lab.port(A, &mut frame.clone()), Verdict::Flood);
+        assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
 
         // A VTEP that is both a member and foreign gets one copy.
         let foreign = vec![member(), foreign()];
         let mut lab = Lab::new(Spec { multicast: true, foreign, ..spec() });
-        assert_eq!(lab.port(A, &mut frame.clone()), Verdict::Flood);
+        assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         let mut all = [Target::Port(B), Target::Port(C)].to_vec();
         all.extend([member(), member2(), self::foreign()].map(Target::Vtep));
         all.sort();
         assert_eq!(lab.targets(), all);
     }
     let mut broadcast = ethernet(a().mac, Mac::BROADCAST, 0x88cc, &[0; 50]);
-    let dropped = Verdict::Drop(Reason::Multicast);
+    let dropped = FrameVerdict::Drop(Reason::Multicast);
     assert_eq!(Lab::closed().port(A, &mut broadcast), dropped);
-    assert_eq!(Lab::multicast().port(A, &mut broadcast), Verdict::Flood);
+    assert_eq!(Lab::multicast().port(A, &mut broadcast), FrameVerdict::Flood);
 }
 
 #[test]
@@ -74,15 +74,15 @@ fn multicast_is_capped_for_each_container_then_for_the_network() {
     for mut lab in [Lab::multicast(), Lab::open()] {
         let mut flooded = |port, from: Host| {
             let mut frame = udp((from.mac, from.v4), group(from.v4), 100);
-            (0..2000).filter(|_| lab.port(port, &mut frame) == Verdict::Flood).count()
+            (0..2000).filter(|_| lab.port(port, &mut frame) == FrameVerdict::Flood).count()
         };
         assert_eq!(flooded(A, a()), 500, "half of the network's bucket");
         assert_eq!(flooded(B, b()), 500, "a neighbor has as much");
         assert_eq!(flooded(C, c()), 0, "the network's bucket is empty");
         lab.now += Duration::from_millis(1);
         let mut frame = udp((a().mac, a().v4), group(a().v4), 100);
-        assert_eq!(lab.port(A, &mut frame), Verdict::Flood);
-        assert_eq!(lab.port(A, &mut frame), Verdict::Drop(Reason::MulticastRate));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Flood);
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(Reason::MulticastRate));
     }
 }
 
@@ -91,7 +91,7 @@ fn the_cap_counts_the_frames_of_a_super_frame() {
     let mut lab = Lab::multicast();
     let mut frame = udp((a().mac, a().v4), group(a().v4), 8 + 10_000);
     let offload = gso(&frame, 100);
-    let flooded = (0..20).filter(|_| lab.offloaded(A, &mut frame, offload) == Verdict::Flood);
+    let flooded = (0..20).filter(|_| lab.offloaded(A, &mut frame, offload) == FrameVerdict::Flood);
     assert_eq!(flooded.count(), 5, "a hundred frames each");
 }
 
@@ -105,9 +105,9 @@ fn what_does_not_fit_the_path_is_answered() {
 
         let mut lab = Lab::closed();
         let fits = udp(from, to, mtu - overhead);
-        assert_eq!(lab.port(A, &mut fits.clone()), Verdict::To(Target::Vtep(member())));
+        assert_eq!(lab.port(A, &mut fits.clone()), FrameVerdict::To(Target::Vtep(member())));
         let long = udp(from, to, mtu - overhead + 1);
-        assert_eq!(lab.port(A, &mut long.clone()), Verdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(lab.port(A, &mut long.clone()), FrameVerdict::Reply(Some(Reason::TooBig)));
         let reply = lab.reply();
         assert_eq!(reply.kind, kind);
         assert_eq!(reply.rest, u32::from(MTU).to_be_bytes());
@@ -117,20 +117,20 @@ fn what_does_not_fit_the_path_is_answered() {
         assert_eq!(reply.body, long[View::L3..][..room], "as much as may be quoted");
 
         let near = udp(from, (b().mac, ip(b())), mtu);
-        assert_eq!(lab.port(A, &mut near.clone()), Verdict::To(Target::Port(B)), "local");
+        assert_eq!(lab.port(A, &mut near.clone()), FrameVerdict::To(Target::Port(B)), "local");
 
         let small = udp(from, to, 8 + 100);
         let verdict = lab.offloaded(A, &mut small.clone(), gso(&small, u16::MAX));
-        assert_eq!(verdict, Verdict::To(Target::Vtep(member())), "one short segment");
+        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(member())), "one short segment");
         let big = udp(from, to, 8 + 40_000);
         let segment = (mtu - overhead - 8) as u16;
         let verdict = lab.offloaded(A, &mut big.clone(), gso(&big, segment));
-        assert_eq!(verdict, Verdict::To(Target::Vtep(member())));
+        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(member())));
         let verdict = lab.offloaded(A, &mut big.clone(), gso(&big, segment + 1));
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::TooBig)));
     }
     let mut other = ethernet(a().mac, remote().mac, 0x88cc, &[0; MTU as usize + 1]);
-    assert_eq!(Lab::closed().port(A, &mut other), Verdict::Drop(Reason::TooBig), "no IP, no ICMP");
+    assert_eq!(Lab::closed().port(A, &mut other), FrameVerdict::Drop(Reason::TooBig), "no IP, no ICMP");
 }
 
 #[test]
@@ -199,10 +199,10 @@ fn frames_come_as_their_network_wants_them() {
 fn out_of_vxlan_only_to_containers_here() {
     for ip in BOTH {
         let from = (remote().mac, ip(remote()));
-        let not_here = Verdict::Drop(Reason::NotHere);
+        let not_here = FrameVerdict::Drop(Reason::NotHere);
         for (to, verdict) in [
-            (a(), Verdict::To(Target::Port(A))),
-            (b(), Verdict::To(Target::Port(B))),
+            (a(), FrameVerdict::To(Target::Port(A))),
+            (b(), FrameVerdict::To(Target::Port(B))),
             (remote2(), not_here),
             (stranger(), not_here),
         ] {
@@ -228,7 +228,7 @@ fn a_vtep_may_not_use_macs_of_this_host_or_of_nobody() {
         ] {
             for vtep in [member(), foreign()] {
                 let mut frame = udp((src, ip(b())), (a().mac, ip(a())), 100);
-                assert_eq!(Lab::open().vtep(vtep, &mut frame), Verdict::Drop(reason), "{src}");
+                assert_eq!(Lab::open().vtep(vtep, &mut frame), FrameVerdict::Drop(reason), "{src}");
             }
         }
     }
@@ -245,9 +245,9 @@ fn neighbors_and_redirects_from_members_end_here() {
         solicit(from6, a().v6),
         advertise(from6, all_nodes()),
     ] {
-        assert_eq!(lab.vtep(member(), &mut frame), Verdict::Consumed);
+        assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Consumed);
     }
-    let here = Verdict::To(Target::Port(A));
+    let here = FrameVerdict::To(Target::Port(A));
     assert_eq!(lab.vtep(member(), &mut arp(ANSWER, from4, a().mac, a().v4)), here);
     assert_eq!(lab.vtep(member(), &mut advertise(from6, (a().mac, a().v6))), here);
     for (vtep, host) in [(member(), remote()), (foreign(), stranger())] {
@@ -257,10 +257,10 @@ fn neighbors_and_redirects_from_members_end_here() {
             icmp((mac, host.v6), to, 255, (137, 0), [0; 4], &[0; 32]),
             icmp((mac, host.v4), (a().mac, a().v4), 64, (5, 1), [0; 4], &[0; 28]),
         ] {
-            assert_eq!(lab.vtep(vtep, &mut frame), Verdict::Drop(Reason::GuardRa));
+            assert_eq!(lab.vtep(vtep, &mut frame), FrameVerdict::Drop(Reason::GuardRa));
         }
         let mut fragment = fragment(&advertise((mac, host.v6), to), 0, true, 58);
-        assert_eq!(lab.vtep(vtep, &mut fragment), Verdict::Drop(Reason::GuardNd));
+        assert_eq!(lab.vtep(vtep, &mut fragment), FrameVerdict::Drop(Reason::GuardNd));
     }
 }
 
@@ -268,15 +268,15 @@ fn neighbors_and_redirects_from_members_end_here() {
 fn multicast_out_of_vxlan_goes_to_containers_only() {
     for ip in BOTH {
         let frame = udp((remote().mac, ip(remote())), group(ip(a())), 100);
-        let dropped = Verdict::Drop(Reason::Multicast);
+        let dropped = FrameVerdict::Drop(Reason::Multicast);
         assert_eq!(Lab::open().vtep(member(), &mut frame.clone()), dropped);
         let foreign = vec![foreign()];
         let mut lab = Lab::new(Spec { multicast: true, foreign, ..spec() });
         for _ in 0..1000 {
-            assert_eq!(lab.vtep(member(), &mut frame.clone()), Verdict::Flood);
+            assert_eq!(lab.vtep(member(), &mut frame.clone()), FrameVerdict::Flood);
             assert_eq!(lab.targets(), [A, B, C].map(Target::Port));
         }
-        let over = Verdict::Drop(Reason::MulticastRate);
+        let over = FrameVerdict::Drop(Reason::MulticastRate);
         assert_eq!(lab.vtep(member(), &mut frame.clone()), over);
     }
 }

@@ -50,7 +50,7 @@ fn message_from(client: Host, own: Ipv4Addr, kind: DhcpMessageType, requested: O
 
 /// The answer to a message of `client`.
 fn answer(lab: &mut Lab, client: Host, mut frame: Vec<u8>) -> (DhcpMessageType, Ipv4Addr, Vec<u8>) {
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(None));
     let reply = lab.switch.reply().to_vec();
     let view = View::parse(&reply).unwrap();
     assert_eq!((view.src, view.dst, view.ports), (lab.router_mac(), client.mac, (67, 68)));
@@ -99,7 +99,7 @@ fn a_renewed_lease_goes_to_the_clients_address() {
     let mut lab = Lab::closed();
     let own = Ipv4Addr::new(10, 0, 1, 10);
     let mut renewal = message_from(a(), own, DhcpMessageType::Request, None);
-    assert_eq!(lab.port(A, &mut renewal), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut renewal), FrameVerdict::Reply(None));
     assert_eq!(View::parse(lab.switch.reply()).unwrap().destination, own);
 }
 
@@ -107,7 +107,7 @@ fn a_renewed_lease_goes_to_the_clients_address() {
 fn questions_in_anothers_name_get_no_answer() {
     let mut lab = Lab::closed();
     let mut forged = message(b(), DhcpMessageType::Discover, None);
-    assert_eq!(lab.port(A, &mut forged), Verdict::Drop(Reason::GuardMac));
+    assert_eq!(lab.port(A, &mut forged), FrameVerdict::Drop(Reason::GuardMac));
     let mut release = message(a(), DhcpMessageType::Release, None);
-    assert_eq!(lab.port(A, &mut release), Verdict::Drop(Reason::GuardIp));
+    assert_eq!(lab.port(A, &mut release), FrameVerdict::Drop(Reason::GuardIp));
 }

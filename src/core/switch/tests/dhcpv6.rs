@@ -28,7 +28,7 @@ fn message(client: Host, kind: u8, more: &[u8]) -> Vec<u8> {
 
 /// The answer's kind, and its options after the client's own.
 fn answer(lab: &mut Lab, mut frame: Vec<u8>) -> (u8, Vec<u8>) {
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(None));
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();
     assert_eq!((view.dst, view.destination), (a().mac, a().mac.link_local().into()));
@@ -59,5 +59,5 @@ fn a_machine_gets_its_ipv6_address() {
     assert_eq!(answer(&mut lab, message(a(), 4, &[])), (7, status));
     // Another server was meant.
     let mut other = message(a(), 3, &option(2, &[1, 2, 3]));
-    assert_eq!(lab.port(A, &mut other), Verdict::Drop(Reason::Multicast));
+    assert_eq!(lab.port(A, &mut other), FrameVerdict::Drop(Reason::Multicast));
 }

@@ -71,7 +71,7 @@ impl Lab {
     /// Opens a connection of container A, and gives its number.
     fn connect(&mut self, v6: bool) -> Flow {
         let mut syn = self.sent(v6, syn(), Sum::Complete);
-        assert_eq!(self.port(A, &mut syn), Verdict::Consumed);
+        assert_eq!(self.port(A, &mut syn), FrameVerdict::Consumed);
         let [Order::Connect { flow, to, .. }] = self.orders()[..] else { panic!("no order") };
         assert_eq!(to, SocketAddr::new(server(v6), 80));
         flow
@@ -95,7 +95,7 @@ fn a_syn_waits_until_the_server_has_accepted() {
         let mut lab = lab();
         let flow = lab.connect(v6);
         let mut again = lab.sent(v6, syn(), Sum::Complete);
-        assert_eq!(lab.port(A, &mut again), Verdict::Consumed);
+        assert_eq!(lab.port(A, &mut again), FrameVerdict::Consumed);
         assert_eq!((lab.orders(), lab.noticed()), (vec![], vec![]));
 
         lab.hear(Report::Connected { flow });
@@ -113,7 +113,7 @@ fn a_syn_waits_until_the_server_has_accepted() {
         let back = View::parse(&answer).unwrap();
         translate(&mut answer, &back, false, Side::Source, SocketAddr::new(edge, PORT));
         translate(&mut answer, &back, false, Side::Destination, there);
-        assert_eq!(lab.port(EDGE, &mut answer), Verdict::To(Target::Port(A)));
+        assert_eq!(lab.port(EDGE, &mut answer), FrameVerdict::To(Target::Port(A)));
         let container = if v6 { a().v6 } else { a().v4 };
         let expected = (SocketAddr::new(server(v6), 80), SocketAddr::new(container, 40_000));
         assert_eq!(ends(&answer), expected);
@@ -136,7 +136,7 @@ fn what_follows_is_translated_whatever_its_checksum_holds() {
             Sum::Partial => Offload::partial(Kind::Tcp, &view),
             _ => Offload::NONE,
         };
-        assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::To(Target::Port(EDGE)));
         let view = View::parse(&frame).unwrap();
         assert!(if sum == Sum::Partial { looks_partial(&frame, &view) } else { is_complete(&frame, &view) });
         assert_eq!(view.ttl, 63);
@@ -178,67 +178,68 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
     let mut lab = lab();
     let flow = lab.connect(false);
     lab.hear(Report::Connected { flow });
-    let mut exit = Arc::into_inner(exit().unwrap()).unwrap();
-    let entrance = Entrance { vni: vni(VNI), to: SocketAddr::new(b().v4, 80), udp: false };
-    exit.bindings.insert((SocketAddr::new(server(false), 80), protocol::TCP), entrance);
-    lab.plan = plan(Spec { exit: Some(Arc::new(exit)), ..spec() });
+    let mut egress = Arc::into_inner(exit().unwrap()).unwrap();
+    let ingress = Entrance { vni: vni(VNI), to: SocketAddr::new(b().v4, 80), udp: false };
+    egress.bindings.insert((SocketAddr::new(server(false), 80), protocol::TCP), ingress);
+    lab.plan = plan(Spec { exit: Some(Arc::new(egress)), ..spec() });
     let data = Packet { flags: flag::ACK, ..syn() };
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
     let mut later = lab.sent(false, Packet { ports: (40_001, 80), ..syn() }, Sum::Complete);
-    assert_eq!(lab.port(A, &mut later), Verdict::To(Target::Port(B)));
+    assert_eq!(lab.port(A, &mut later), FrameVerdict::To(Target::Port(B)));
 
     // With several workers, only the common group knows the flow.
     lab.switch = Switch::of_group(3, Group::of(a().mac), SharedFlowState::default());
     let mut frame = lab.sent(false, data, Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Common);
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Common);
 }
 
 #[test]
 fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
     let shared = SharedFlowState::default();
-    let shard = |group| Lab { switch: Switch::of_group(3, group, shared.clone()), ..lab() };
+    let shard = |shard_id| Lab { switch: Switch::of_group(3, shard_id, shared.clone()), ..lab() };
     let (mut common, mut own) = (shard(Group::COMMON), shard(Group::of(a().mac)));
     let send = |lab: &mut Lab, port| {
         let mut frame = lab.sent(false, Packet { ports: (port, 53), ..Packet::udp(b"query") }, Sum::Complete);
         lab.port(A, &mut frame)
     };
-    assert_eq!(send(&mut own, 40_000), Verdict::Common);
-    assert_eq!(send(&mut common, 40_000), Verdict::To(Target::Port(EDGE)));
+    assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
+    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(Target::Port(EDGE)));
     let [Order::Relay { flow, from, to }] = common.orders()[..] else { panic!("no order") };
 
-    let mut exit = Arc::into_inner(exit().unwrap()).unwrap();
+    let mut egress = Arc::into_inner(exit().unwrap()).unwrap();
     let backend = SocketAddr::new(remote().v4, 5353);
-    exit.bindings.insert((to, protocol::UDP), Entrance { vni: vni(VNI), to: backend, udp: true });
-    let (exit, ports) = (Arc::new(exit), Arc::new([(protocol::UDP, backend.port())].into()));
+    egress.bindings.insert((to, protocol::UDP), Entrance { vni: vni(VNI), to: backend, udp: true });
+    let (egress, ports) = (Arc::new(egress), Arc::new([(protocol::UDP, backend.port())].into()));
     let published = || {
         plan(Spec {
-            exit: Some(exit.clone()),
+            exit: Some(egress.clone()),
             published: [(backend.ip(), Arc::clone(&ports))].into_iter().collect(),
             ..spec()
         })
     };
     (common.plan, own.plan) = (published(), published());
-    assert_eq!(send(&mut own, 40_000), Verdict::Common);
-    assert_eq!(send(&mut common, 40_000), Verdict::To(Target::Port(EDGE)));
+    assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
+    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(Target::Port(EDGE)));
 
     // A new flow goes directly, in the container's own shard, which also translates the replies.
-    let direct = Verdict::To(Target::Vtep(member()));
+    let direct = FrameVerdict::To(Target::Vtep(member()));
     assert_eq!([send(&mut own, 40_001), send(&mut own, 40_001)], [direct; 2]);
     let client = SocketAddr::new(a().v4, 40_001);
     let mut reply = udp((remote().mac, backend.ip()), (a().mac, client.ip()), 20);
     let view = View::parse(&reply).unwrap();
     translate(&mut reply, &view, false, Side::Source, backend);
     translate(&mut reply, &view, false, Side::Destination, client);
-    assert_eq!(own.vtep(member(), &mut reply), Verdict::To(Target::Port(A)));
+    assert_eq!(own.vtep(member(), &mut reply), FrameVerdict::To(Target::Port(A)));
     assert_eq!(ends(&reply), (to, client));
 
     // The next daemon knows the flow only from the edge process.
     let shared = SharedFlowState::default();
-    let restarted = |group| Lab { switch: Switch::of_group(4, group, shared.clone()), plan: published(), ..lab() };
+    let restarted =
+        |shard_id| Lab { switch: Switch::of_group(4, shard_id, shared.clone()), plan: published(), ..lab() };
     let (mut common, mut own) = (restarted(Group::COMMON), restarted(Group::of(a().mac)));
     common.hear(Report::Known { flow, origin: Origin::Container { from, to, udp: true } });
-    assert_eq!(send(&mut own, 40_000), Verdict::Common);
+    assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
     common.hear(Report::Ended { flow });
     assert_eq!(send(&mut own, 40_000), direct);
 }
@@ -248,7 +249,7 @@ fn a_container_that_gives_up_ends_the_attempt() {
     let mut lab = lab();
     let flow = lab.connect(false);
     let mut reset = lab.sent(false, Packet { flags: flag::RST, ..syn() }, Sum::Complete);
-    assert_eq!(lab.port(A, &mut reset), Verdict::Consumed);
+    assert_eq!(lab.port(A, &mut reset), FrameVerdict::Consumed);
     assert_eq!(lab.orders(), [Order::End { flow }]);
     lab.hear(Report::Connected { flow });
     assert_eq!(lab.noticed(), []);
@@ -260,7 +261,7 @@ fn datagrams_need_no_permission_of_the_server() {
         let mut lab = lab();
         let datagram = Packet { ports: (5353, 53), ..Packet::udp(b"question") };
         let mut frame = lab.sent(v6, datagram.clone(), Sum::Complete);
-        assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
         let orders = lab.orders();
         let [Order::Relay { flow, from, to }] = orders[..] else { panic!("{orders:?}") };
         let container = if v6 { a().v6 } else { a().v4 };
@@ -268,7 +269,7 @@ fn datagrams_need_no_permission_of_the_server() {
         assert_eq!(to, SocketAddr::new(server(v6), 53));
         assert_eq!(ends(&frame).0, SocketAddr::new(flow.address(v6), PORT));
         let mut next = lab.sent(v6, datagram, Sum::Complete);
-        assert_eq!(lab.port(A, &mut next), Verdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.port(A, &mut next), FrameVerdict::To(Target::Port(EDGE)));
         assert_eq!(lab.orders(), []);
 
         // A router on the path sends an ICMP error.
@@ -291,11 +292,11 @@ fn fragments_are_translated_as_the_first_one() {
         let mut lab = lab();
         let datagram = Packet { ports: (5353, 53), ..Packet::udp(&[7; 80]) };
         let whole = lab.sent(v6, datagram, Sum::Complete);
-        let lost = Verdict::Drop(Reason::LostFragment);
+        let lost = FrameVerdict::Drop(Reason::LostFragment);
         assert_eq!(lab.port(A, &mut pieces(&whole, 1)[1]), lost, "before the first");
         let mut sent = pieces(&whole, 2);
         for piece in &mut sent {
-            assert_eq!(lab.port(A, piece), Verdict::To(Target::Port(EDGE)));
+            assert_eq!(lab.port(A, piece), FrameVerdict::To(Target::Port(EDGE)));
         }
         let orders = lab.orders();
         let [Order::Relay { flow, .. }] = orders[..] else { panic!("{orders:?}") };
@@ -311,7 +312,7 @@ fn fragments_are_translated_as_the_first_one() {
         translate(&mut answer, &view, false, Side::Source, there.0);
         translate(&mut answer, &view, false, Side::Destination, there.1);
         for piece in &mut pieces(&answer, 3) {
-            assert_eq!(lab.port(EDGE, piece), Verdict::To(Target::Port(A)));
+            assert_eq!(lab.port(EDGE, piece), FrameVerdict::To(Target::Port(A)));
             let view = View::parse(piece).unwrap();
             let container = if v6 { a().v6 } else { a().v4 };
             assert_eq!((view.source, view.destination), (server(v6), container));
@@ -328,13 +329,13 @@ fn long_pings_are_put_together() {
         let kind = if v6 { 128 } else { 8 };
         let whole = icmp(ends.0, ends.1, 64, (kind, 0), [1, 2, 0, 3], &[9; 80]);
         let [first, last] = pieces(&whole, 5).try_into().unwrap();
-        let lost = Verdict::Drop(Reason::LostFragment);
+        let lost = FrameVerdict::Drop(Reason::LostFragment);
         assert_eq!(lab.port(A, &mut last.clone()), lost);
-        assert_eq!(lab.port(A, &mut first.clone()), Verdict::Consumed);
+        assert_eq!(lab.port(A, &mut first.clone()), FrameVerdict::Consumed);
         assert_eq!(lab.port(A, &mut pieces(&whole, 6)[1]), lost, "of another packet");
         assert_eq!(lab.orders(), []);
         for mut piece in [first, last] {
-            assert_eq!(lab.port(A, &mut piece), Verdict::Consumed);
+            assert_eq!(lab.port(A, &mut piece), FrameVerdict::Consumed);
         }
         let orders = lab.orders();
         let [Order::Ping { to, sequence: 3, payload, .. }] = &orders[..] else { panic!("{orders:?}") };
@@ -348,7 +349,7 @@ fn pings_are_sent_by_the_edge() {
         let mut lab = lab();
         let container = if v6 { a().v6 } else { a().v4 };
         let mut request = ping((a().mac, container), (lab.router_mac(), server(v6)));
-        assert_eq!(lab.port(A, &mut request), Verdict::Consumed);
+        assert_eq!(lab.port(A, &mut request), FrameVerdict::Consumed);
         let orders = lab.orders();
         let [Order::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else { panic!("{orders:?}") };
         assert_eq!((*to, *ttl, *sequence, &payload[..]), (server(v6), 63, 3, &b"payload"[..]));
@@ -370,8 +371,8 @@ fn each_network_has_the_rules_of_its_own_exit() {
         Some(Arc::new(Exit { rules, ..Exit::clone(&exit().unwrap()) }))
     };
     let (open, closed) = (with(&[server(false)]), with(&[]));
-    let refused = Verdict::Reply(Some(Reason::Egress));
-    for (own, other, verdict) in [(&open, &closed, Verdict::Consumed), (&closed, &open, refused)] {
+    let refused = FrameVerdict::Reply(Some(Reason::Egress));
+    for (own, other, verdict) in [(&open, &closed, FrameVerdict::Consumed), (&closed, &open, refused)] {
         let other = Network::new(1, vni(999), Spec { exit: other.clone(), ..Spec::default() });
         let own = Network::new(1, vni(VNI), Spec { exit: own.clone(), ..spec() });
         let mut lab = lab();
@@ -387,7 +388,7 @@ fn some_places_are_closed_and_networks_may_be() {
     for _ in 0..3 {
         let mut frame = lab.sent(false, syn(), Sum::Complete);
         frame[View::L3 + 16..View::L3 + 20].copy_from_slice(&[169, 254, 169, 254]);
-        assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::Egress)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::Egress)));
         assert_eq!((lab.reply().kind, lab.orders()), ((3, 13), vec![]));
     }
     assert_eq!(lab.switch.outside.stats().out_refused, 3);
@@ -397,12 +398,12 @@ fn some_places_are_closed_and_networks_may_be() {
     let mut frame = lab.sent(true, syn(), Sum::Complete);
     let view = View::parse(&frame).unwrap();
     readdress(&mut frame, &view, false, Side::Source, a().link_local());
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
     assert_eq!(lab.orders(), []);
 
     let mut internal = Lab::closed();
     let mut frame = internal.sent(false, syn(), Sum::Complete);
-    assert_eq!(internal.port(A, &mut frame), Verdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(internal.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
     assert_eq!(internal.orders(), []);
 }
 
@@ -411,19 +412,19 @@ fn connections_of_before_go_on_with_a_new_daemon() {
     let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
     let mut lab = Lab::new(Spec { exit: exit(), ..spec() });
     let mut early = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut early), Verdict::Drop(Reason::NoFlow), "not reset");
+    assert_eq!(lab.port(A, &mut early), FrameVerdict::Drop(Reason::NoFlow), "not reset");
     let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
     let to = SocketAddr::new(server(false), 80);
     let origin = Origin::Container { from, to, udp: false };
     lab.hear(Report::Known { flow: Flow(99), origin });
     lab.hear(Report::Complete);
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
     assert_eq!(ends(&frame).0.ip(), Flow(99).address(false));
 
     // Unknown connections are reset now.
     let mut stray = lab.sent(false, Packet { ports: (40_001, 80), ..data }, Sum::Complete);
-    assert_eq!(lab.port(A, &mut stray), Verdict::Reply(Some(Reason::NoFlow)));
+    assert_eq!(lab.port(A, &mut stray), FrameVerdict::Reply(Some(Reason::NoFlow)));
 }
 
 #[test]
@@ -446,7 +447,7 @@ fn connections_that_the_edge_process_has_lost_are_reset() {
         for ack in [77, 78] {
             let answer = Packet { flags: flag::ACK, ack: ack.into(), ..syn() };
             let mut answer = lab.sent(v6, answer, Sum::Complete);
-            assert_eq!(lab.port(A, &mut answer), Verdict::Reply(Some(Reason::NoFlow)));
+            assert_eq!(lab.port(A, &mut answer), FrameVerdict::Reply(Some(Reason::NoFlow)));
             let reset = lab.switch.reply();
             let tcp = &reset[View::parse(reset).unwrap().l4..];
             assert_eq!((&tcp[4..8], tcp[13] & flag::RST), (&[0, 0, 0, ack][..], flag::RST));
@@ -467,13 +468,13 @@ fn connections_go_on_with_another_line_to_the_edge_process() {
     lab.switch.tick(&lab.plan, lab.now);
     let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Drop(Reason::NoFlow), "not reset");
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(Reason::NoFlow), "not reset");
     assert_eq!(lab.noticed(), []);
     let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
     let origin = Origin::Container { from, to: SocketAddr::new(server(false), 80), udp: false };
     lab.hear(Report::Known { flow, origin });
     let mut frame = lab.sent(false, data, Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
 }
 
 #[test]
@@ -483,7 +484,7 @@ fn datagrams_after_a_pause_begin_a_new_flow() {
     for _ in 0..2 {
         let datagram = Packet { ports: (123, 123), ..Packet::udp(b"what time is it?") };
         let mut frame = lab.sent(false, datagram, Sum::Complete);
-        assert_eq!(lab.port(A, &mut frame), Verdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
         let [Order::Relay { flow, .. }] = lab.orders()[..] else { panic!("no order") };
         lab.hear(Report::Ended { flow });
         numbers.push(flow);

@@ -2,7 +2,7 @@ use super::*;
 
 fn refused(name: &str, mut frame: Vec<u8>, reason: Reason) {
     for mut lab in [Lab::closed(), Lab::multicast(), Lab::open()] {
-        assert_eq!(lab.port(A, &mut frame), Verdict::Drop(reason), "{name}");
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(reason), "{name}");
     }
 }
 
@@ -149,7 +149,7 @@ fn what_a_container_may_not_send() {
 #[test]
 fn what_a_container_may_send() {
     let (a, b) = (a(), b());
-    let to = Verdict::To(Target::Port(B));
+    let to = FrameVerdict::To(Target::Port(B));
     let own6 = (a.mac, a.v6);
     let truths: &[(&str, Vec<u8>)] = &[
         ("IPv4", udp((a.mac, a.v4), (b.mac, b.v4), 20)),
@@ -181,6 +181,6 @@ fn what_a_container_may_send() {
 fn a_port_that_is_gone_sends_nothing() {
     let mut frame = udp((a().mac, a().v4), (b().mac, b().v4), 20);
     for gone in [PortId(4), PortId(u32::MAX)] {
-        assert_eq!(Lab::closed().port(gone, &mut frame), Verdict::Drop(Reason::NoEndpoint));
+        assert_eq!(Lab::closed().port(gone, &mut frame), FrameVerdict::Drop(Reason::NoEndpoint));
     }
 }

@@ -11,17 +11,17 @@ fn ports_of(network: u32) -> &'static [PortId] {
 
 /// Checks the targets of a frame: ports of its network except the sender's, and VTEPs of its
 /// network.
-fn assert_contained(lab: &Lab, n: u32, from: Target, verdict: Verdict) {
+fn assert_contained(lab: &Lab, n: u32, from: Target, verdict: FrameVerdict) {
     let targets = match verdict {
-        Verdict::To(target) => vec![target],
-        Verdict::Tunnel(..) => panic!("no frame here is the edge's"),
-        Verdict::Flood => lab.switch.targets().to_vec(),
-        Verdict::Reply(_) => {
+        FrameVerdict::To(target) => vec![target],
+        FrameVerdict::Tunnel(..) => panic!("no frame here is the edge's"),
+        FrameVerdict::Flood => lab.switch.targets().to_vec(),
+        FrameVerdict::Reply(_) => {
             View::parse(lab.switch.reply()).expect("a reply is a frame");
             return;
         }
-        Verdict::Drop(_) | Verdict::Consumed | Verdict::Verified | Verdict::Question => return,
-        Verdict::Common => panic!("this switch has all groups"),
+        FrameVerdict::Drop(_) | FrameVerdict::Consumed | FrameVerdict::Verified | FrameVerdict::Question => return,
+        FrameVerdict::Common => panic!("this switch has all groups"),
     };
     let mut once = targets.clone();
     once.sort();

@@ -39,16 +39,16 @@ fn what_a_member_may_send() {
         ("an advertisement", advertise((mac, v6), here6())),
         ("an advertisement without a MAC", nd((mac, v6), here6(), 136, [0x40, 0, 0, 0], v6, None)),
     ] {
-        assert_eq!(lab().vtep(member(), &mut frame), Verdict::To(Target::Port(A)), "{name}");
+        assert_eq!(lab().vtep(member(), &mut frame), FrameVerdict::To(Target::Port(A)), "{name}");
     }
     let groups = (all_nodes().0, ip("ff02::16"));
     let mut report = icmp((mac, ip("::")), groups, 1, (143, 0), [0; 4], &[]);
     let mut lab = Lab::multicast();
-    assert_eq!(lab.vtep(member(), &mut report), Verdict::Flood, "MLD without an address");
+    assert_eq!(lab.vtep(member(), &mut report), FrameVerdict::Flood, "MLD without an address");
     let mut probe = solicit((mac, ip("::")), v6);
-    assert_eq!(lab.vtep(member(), &mut probe), Verdict::Consumed, "a probe for a duplicate");
+    assert_eq!(lab.vtep(member(), &mut probe), FrameVerdict::Consumed, "a probe for a duplicate");
     let mut probe = arp(REQUEST, (mac, ip("0.0.0.0")), Mac::BROADCAST, v4);
-    assert_eq!(lab.vtep(member(), &mut probe), Verdict::Consumed, "and in ARP");
+    assert_eq!(lab.vtep(member(), &mut probe), FrameVerdict::Consumed, "and in ARP");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn what_a_member_may_not_send() {
             Reason::GuardNd,
         ),
     ] {
-        assert_eq!(lab().vtep(member(), &mut frame), Verdict::Drop(reason), "{name}");
+        assert_eq!(lab().vtep(member(), &mut frame), FrameVerdict::Drop(reason), "{name}");
     }
 }
 
@@ -109,13 +109,13 @@ fn what_a_member_may_not_send() {
 fn an_endpoint_that_moves_is_heard_where_it_is() {
     let mut frame = udp((remote().mac, remote().v4), here(), 20);
     let mut lab = Lab::closed();
-    let spoofed = Verdict::Drop(Reason::SpoofedMac);
+    let spoofed = FrameVerdict::Drop(Reason::SpoofedMac);
     assert_eq!(lab.vtep(member2(), &mut frame), spoofed);
     let mut spec = spec();
     spec.remotes[0].vtep = member2();
     spec.remotes[1].vtep = member();
     lab.plan = plan(spec);
-    assert_eq!(lab.vtep(member2(), &mut frame), Verdict::To(Target::Port(A)));
+    assert_eq!(lab.vtep(member2(), &mut frame), FrameVerdict::To(Target::Port(A)));
     assert_eq!(lab.vtep(member(), &mut frame), spoofed);
 }
 
@@ -134,7 +134,7 @@ fn routed_frames_pass_between_hosts() {
         let mut frame = udp((sibling().mac, ip(sibling())), (lab.router_mac(), ip(a())), 100);
         let view = View::parse(&frame).unwrap();
         let verdict = Switch::new(9).from_port(&theirs, lab.now, A, &mut frame, &view, &Offload::NONE);
-        assert_eq!(verdict, Verdict::To(Target::Vtep(own_vtep())));
-        assert_eq!(lab.vtep(member(), &mut frame), Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(own_vtep())));
+        assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::To(Target::Port(A)));
     }
 }

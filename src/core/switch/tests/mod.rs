@@ -174,20 +174,20 @@ impl Lab {
         self.plan.network(vni(VNI)).unwrap().router_mac
     }
 
-    fn port(&mut self, port: PortId, frame: &mut [u8]) -> Verdict {
+    fn port(&mut self, port: PortId, frame: &mut [u8]) -> FrameVerdict {
         self.offloaded(port, frame, Offload::NONE)
     }
 
-    fn offloaded(&mut self, port: PortId, frame: &mut [u8], offload: Offload) -> Verdict {
+    fn offloaded(&mut self, port: PortId, frame: &mut [u8], offload: Offload) -> FrameVerdict {
         let view = View::parse(frame).unwrap();
         self.switch.from_port(&self.plan, self.now, port, frame, &view, &offload)
     }
 
-    fn vtep(&mut self, vtep: IpAddr, frame: &mut [u8]) -> Verdict {
+    fn vtep(&mut self, vtep: IpAddr, frame: &mut [u8]) -> FrameVerdict {
         let view = View::parse(frame).unwrap();
         match Switch::admit(&self.plan, vtep, vni(VNI), Encap::Plain) {
             Ok(admission) => self.switch.from_vtep(&self.plan, self.now, admission, frame, &view),
-            Err(reason) => Verdict::Drop(reason),
+            Err(reason) => FrameVerdict::Drop(reason),
         }
     }
 

@@ -8,8 +8,8 @@ fn asked() -> Lab {
     let mut lab = Lab::new(spec());
     for host in [b(), remote()] {
         let mut arp = arp(REQUEST, (a().mac, a().v4), Mac::BROADCAST, host.v4);
-        assert_eq!(lab.port(A, &mut arp), Verdict::Reply(None));
-        assert_eq!(lab.port(A, &mut solicit((a().mac, a().v6), host.v6)), Verdict::Reply(None));
+        assert_eq!(lab.port(A, &mut arp), FrameVerdict::Reply(None));
+        assert_eq!(lab.port(A, &mut solicit((a().mac, a().v6), host.v6)), FrameVerdict::Reply(None));
     }
     lab
 }

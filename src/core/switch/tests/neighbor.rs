@@ -50,13 +50,13 @@ fn the_table_answers_arp() {
         for dst in [Mac::BROADCAST, owner.0] {
             let mut lab = Lab::closed();
             let verdict = lab.port(A, &mut arp(REQUEST, asker, dst, owner.1));
-            assert_eq!(verdict, Verdict::Reply(None), "{name}");
+            assert_eq!(verdict, FrameVerdict::Reply(None), "{name}");
             assert_arp_answer(&lab, owner, asker, name);
         }
         let mut lab = Lab::open();
         let nobody = (asker.0, ip("0.0.0.0"));
         let verdict = lab.port(A, &mut arp(REQUEST, nobody, Mac::BROADCAST, owner.1));
-        assert_eq!(verdict, Verdict::Reply(None), "{name} to a probe");
+        assert_eq!(verdict, FrameVerdict::Reply(None), "{name} to a probe");
         assert_arp_answer(&lab, owner, nobody, name);
     }
 }
@@ -73,12 +73,12 @@ fn the_table_answers_solicitations() {
     for (name, owner, flags) in owners {
         for asker in [(a().mac, a().v6), (a().mac, a().link_local())] {
             let mut lab = Lab::closed();
-            assert_eq!(lab.port(A, &mut solicit(asker, owner.1)), Verdict::Reply(None), "{name}");
+            assert_eq!(lab.port(A, &mut solicit(asker, owner.1)), FrameVerdict::Reply(None), "{name}");
             assert_advertised(&lab, owner, asker, flags, name);
         }
         let mut lab = Lab::open();
         let probe = solicit((a().mac, ip("::")), owner.1);
-        assert_eq!(lab.port(A, &mut probe.clone()), Verdict::Reply(None), "{name} to a probe");
+        assert_eq!(lab.port(A, &mut probe.clone()), FrameVerdict::Reply(None), "{name} to a probe");
         assert_advertised(&lab, owner, all_nodes(), flags & !0x40, name);
     }
 }
@@ -94,10 +94,10 @@ fn what_the_table_does_not_know_only_foreign_vteps_may() {
     ] {
         for mut lab in [Lab::closed(), Lab::multicast()] {
             let verdict = lab.port(A, &mut frame.clone());
-            assert_eq!(verdict, Verdict::Drop(Reason::UnknownNeighbour));
+            assert_eq!(verdict, FrameVerdict::Drop(Reason::UnknownNeighbour));
         }
         let mut lab = Lab::open();
-        assert_eq!(lab.port(A, &mut frame.clone()), Verdict::Flood);
+        assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
     }
 }
@@ -117,10 +117,10 @@ fn what_a_container_says_of_itself_is_news_to_foreign_vteps_only() {
         ("advertisement to all", advertise(own6, all_nodes())),
     ] {
         for mut lab in [Lab::closed(), Lab::multicast()] {
-            assert_eq!(lab.port(A, &mut frame.clone()), Verdict::Consumed, "{name}");
+            assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Consumed, "{name}");
         }
         let mut lab = Lab::open();
-        assert_eq!(lab.port(A, &mut frame.clone()), Verdict::Flood, "{name}");
+        assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood, "{name}");
         assert_eq!(lab.targets(), FOREIGN_ONLY(), "{name}");
     }
 }
@@ -131,14 +131,14 @@ fn answers_go_where_their_destination_is() {
     let own6 = (a().mac, a().v6);
     let mut lab = Lab::closed();
     for (to, target) in [(b(), Target::Port(B)), (remote(), Target::Vtep(member()))] {
-        let verdict = Verdict::To(target);
+        let verdict = FrameVerdict::To(target);
         assert_eq!(lab.port(A, &mut arp(ANSWER, own4, to.mac, to.v4)), verdict);
         assert_eq!(lab.port(A, &mut advertise(own6, (to.mac, to.v6))), verdict);
     }
     let gateway = gateway();
-    assert_eq!(lab.port(A, &mut arp(ANSWER, own4, gateway.mac, gateway.v4)), Verdict::Consumed);
+    assert_eq!(lab.port(A, &mut arp(ANSWER, own4, gateway.mac, gateway.v4)), FrameVerdict::Consumed);
     let advertised = lab.port(A, &mut advertise(own6, (gateway.mac, gateway.v6)));
-    assert_eq!(advertised, Verdict::Consumed);
+    assert_eq!(advertised, FrameVerdict::Consumed);
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn the_router_advertises_itself_and_the_subnets() {
     let option = [&[1, 1], a().mac.0.as_slice()].concat();
     let mut solicitation = icmp(link_local, routers, 255, (133, 0), [0; 4], &option);
     let mut lab = Lab::new(Spec { awaits_exit: true, ..spec() });
-    assert_eq!(lab.port(A, &mut solicitation), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut solicitation), FrameVerdict::Reply(None));
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();
     assert_eq!((view.source, view.ttl), (lab.router_mac().link_local().into(), 255));
@@ -174,8 +174,8 @@ fn group_reports_end_here() {
     let groups = (Mac([0x33, 0x33, 0, 0, 0, 0x16]), ip("ff02::16"));
     for from in [link_local, (a().mac, ip("::"))] {
         let report = with_options(&icmp(from, groups, 1, (143, 0), [0, 0, 0, 0], &[]));
-        assert_eq!(Lab::closed().port(A, &mut report.clone()), Verdict::Consumed);
-        assert_eq!(Lab::open().port(A, &mut report.clone()), Verdict::Consumed);
-        assert_eq!(Lab::multicast().port(A, &mut report.clone()), Verdict::Flood);
+        assert_eq!(Lab::closed().port(A, &mut report.clone()), FrameVerdict::Consumed);
+        assert_eq!(Lab::open().port(A, &mut report.clone()), FrameVerdict::Consumed);
+        assert_eq!(Lab::multicast().port(A, &mut report.clone()), FrameVerdict::Flood);
     }
 }

@@ -48,7 +48,7 @@ fn routes_between_subnets() {
             let router = lab.router_mac();
             let before = udp(from, (router, (family.of)(to)), 100);
             let mut frame = before.clone();
-            assert_eq!(lab.port(A, &mut frame), Verdict::To(target));
+            assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(target));
             let view = View::parse(&frame).unwrap();
             assert_eq!((view.src, view.dst, view.ttl), (router, to.mac, 63));
             let ip = family.header;
@@ -70,14 +70,14 @@ fn routes_super_frames_whole() {
         let offload = gso(&frame, 1400);
         let len = frame.len();
         let verdict = lab.offloaded(A, &mut frame, offload);
-        assert_eq!((verdict, frame.len()), (Verdict::To(Target::Vtep(member2())), len));
+        assert_eq!((verdict, frame.len()), (FrameVerdict::To(Target::Vtep(member2())), len));
         let mut frame = udp(from, (router, (family.of)(remote2())), 8 + 60_000);
         let verdict = lab.offloaded(A, &mut frame.clone(), gso(&frame, 1450));
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::TooBig)));
         let kind = family.by((3, 4), (2, 0));
         assert_icmp_error(&lab, &family, kind, &frame, "a segment too long");
         let verdict = lab.offloaded(A, &mut frame, Offload::NONE);
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::TooBig)));
     }
 }
 
@@ -99,7 +99,7 @@ fn what_cannot_be_routed_is_answered() {
         ] {
             for mut lab in [Lab::closed(), Lab::multicast(), Lab::open()] {
                 let mut sent = frame.clone();
-                assert_eq!(lab.port(A, &mut sent), Verdict::Reply(Some(reason)), "{name}");
+                assert_eq!(lab.port(A, &mut sent), FrameVerdict::Reply(Some(reason)), "{name}");
                 assert_eq!(sent, frame, "{name}: left as it was");
                 assert_icmp_error(&lab, &family, kind, &frame, name);
             }
@@ -116,8 +116,8 @@ fn packets_to_the_outside_get_no_error_while_the_edge_starts() {
         lab.now = now;
         lab.port(A, &mut udp((a().mac, a().v4), (router, ip("198.51.100.1")), 100))
     };
-    assert_eq!(send(Now::from_secs(1)), Verdict::Drop(Reason::NoEdge));
-    assert_eq!(send(Now::from_secs(100)), Verdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(send(Now::from_secs(1)), FrameVerdict::Drop(Reason::NoEdge));
+    assert_eq!(send(Now::from_secs(100)), FrameVerdict::Reply(Some(Reason::NoRoute)));
 }
 
 #[test]
@@ -126,13 +126,13 @@ fn link_local_packets_do_not_leave_the_link() {
     let router = (lab.router_mac(), IpAddr::from(lab.router_mac().link_local()));
     let from = (a().mac, a().link_local());
     let mut frame = udp(from, (router.0, c().v6), 100);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
     let reply = lab.reply();
     assert_eq!((reply.kind, reply.view.source), ((1, 2), router.1));
     assert_eq!((reply.view.dst, reply.view.destination), from);
     let mut frame = udp(from, (router.0, ip("fe80::77")), 100);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::NoRoute)));
-    assert_eq!(lab.port(A, &mut ping(from, router)), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(lab.port(A, &mut ping(from, router)), FrameVerdict::Reply(None));
     assert_eq!(lab.reply().view.source, router.1);
 }
 
@@ -165,11 +165,11 @@ fn some_packets_get_no_answer() {
         }
         frames.push(("a later fragment", late, Reason::HostUnreachable));
         for (name, mut frame, reason) in frames {
-            assert_eq!(Lab::closed().port(A, &mut frame), Verdict::Drop(reason), "{name}");
+            assert_eq!(Lab::closed().port(A, &mut frame), FrameVerdict::Drop(reason), "{name}");
         }
         let mut query = icmp(from, nobody, 64, (family.by(8, 128), 0), [0; 4], &[]);
         let verdict = Lab::closed().port(A, &mut query);
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::HostUnreachable)), "ping is no error");
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::HostUnreachable)), "ping is no error");
     }
 }
 
@@ -178,7 +178,7 @@ fn first_fragments_are_answered() {
     let router = Lab::closed().router_mac();
     let mut first = udp((a().mac, a().v4), (router, ip("10.0.2.77")), 24);
     first[View::L3 + 6] = 0x20;
-    let answered = Verdict::Reply(Some(Reason::HostUnreachable));
+    let answered = FrameVerdict::Reply(Some(Reason::HostUnreachable));
     assert_eq!(Lab::closed().port(A, &mut first), answered);
     let whole = udp((a().mac, a().v6), (router, ip("fd00:2::77")), 24);
     assert_eq!(Lab::closed().port(A, &mut fragment(&whole, 0, true, 17)), answered);
@@ -198,7 +198,7 @@ fn the_gateway_answers_ping() {
             partial[usize::from(l4) + 2] ^= 0xff;
             let todo = Offload { checksum: Some(Partial { start: l4, offset: 2 }), gso: None };
             for (mut frame, offload) in [(whole, Offload::NONE), (partial, todo)] {
-                assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::Reply(None));
+                assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::Reply(None));
                 let reply = lab.reply();
                 assert_eq!(reply.kind, (family.by(0, 129), 0));
                 assert_eq!((reply.view.src, reply.view.source), to);
@@ -216,14 +216,14 @@ fn the_gateway_answers_no_strange_ping() {
         let from = (a().mac, (family.of)(a()));
         let to = (lab.router_mac(), (family.gateway)(1));
         let echo = family.by(8, 128);
-        let closed = Verdict::Drop(Reason::GatewayClosed);
+        let closed = FrameVerdict::Drop(Reason::GatewayClosed);
 
         let mut wrong = ping(from, to);
         wrong[View::L3 + family.header + 2] ^= 1;
-        assert_eq!(lab.port(A, &mut wrong), Verdict::Drop(Reason::Malformed), "checksum");
+        assert_eq!(lab.port(A, &mut wrong), FrameVerdict::Drop(Reason::Malformed), "checksum");
         let protocol = family.by(protocol::ICMP, protocol::ICMPV6);
         let mut short = finish(packet(from, to, protocol, 64, &[echo, 0, 0, 0]));
-        assert_eq!(lab.port(A, &mut short), Verdict::Drop(Reason::Malformed), "cut short");
+        assert_eq!(lab.port(A, &mut short), FrameVerdict::Drop(Reason::Malformed), "cut short");
         let mut long = icmp(from, to, 64, (echo, 0), [0; 4], &[0; 1500]);
         assert_eq!(lab.port(A, &mut long), closed, "longer than the MTU");
         let mut fragmented = ping(from, to);
@@ -232,7 +232,7 @@ fn the_gateway_answers_no_strange_ping() {
         } else {
             fragmented = fragment(&fragmented, 0, true, 58);
         }
-        assert_eq!(lab.port(A, &mut fragmented), Verdict::Consumed, "others may follow");
+        assert_eq!(lab.port(A, &mut fragmented), FrameVerdict::Consumed, "others may follow");
         let mut reply = icmp(from, to, 64, (family.by(0, 129), 0), [0; 4], &[]);
         assert_eq!(lab.port(A, &mut reply), closed, "a reply");
         let mut other = ethernet(a().mac, to.0, 0x88cc, &[0; 50]);
@@ -246,10 +246,10 @@ fn hairpins_are_routed_but_never_to_the_sender() {
         let mut lab = Lab::closed();
         let from = (a().mac, (family.of)(a()));
         let mut same_subnet = udp(from, (lab.router_mac(), (family.of)(b())), 20);
-        assert_eq!(lab.port(A, &mut same_subnet), Verdict::To(Target::Port(B)));
+        assert_eq!(lab.port(A, &mut same_subnet), FrameVerdict::To(Target::Port(B)));
         let mut itself = udp(from, (lab.router_mac(), from.1), 20);
         let before = itself.clone();
-        assert_eq!(lab.port(A, &mut itself), Verdict::Drop(Reason::UnknownUnicast));
+        assert_eq!(lab.port(A, &mut itself), FrameVerdict::Drop(Reason::UnknownUnicast));
         assert_eq!(itself, before);
     }
 }
@@ -261,15 +261,15 @@ fn errors_are_limited_for_each_port() {
         let outside = (lab.router_mac(), (family.pick)("192.0.2.77", "2001:db8::77"));
         let send =
             |lab: &mut Lab, port, host: Host| lab.port(port, &mut udp((host.mac, (family.of)(host)), outside, 20));
-        let answered = Verdict::Reply(Some(Reason::NoRoute));
+        let answered = FrameVerdict::Reply(Some(Reason::NoRoute));
         for _ in 0..50 {
             assert_eq!(send(&mut lab, A, a()), answered);
         }
-        assert_eq!(send(&mut lab, A, a()), Verdict::Drop(Reason::NoRoute));
+        assert_eq!(send(&mut lab, A, a()), FrameVerdict::Drop(Reason::NoRoute));
         assert_eq!(send(&mut lab, B, b()), answered);
         lab.now += Duration::from_millis(10);
         assert_eq!(send(&mut lab, A, a()), answered);
-        assert_eq!(send(&mut lab, A, a()), Verdict::Drop(Reason::NoRoute));
+        assert_eq!(send(&mut lab, A, a()), FrameVerdict::Drop(Reason::NoRoute));
     }
 }
 
@@ -279,7 +279,7 @@ fn a_source_outside_every_subnet_gets_no_answer() {
     spec.ports[0].addresses.push(ip("172.16.0.1"));
     let mut lab = Lab::new(spec);
     let mut frame = udp((a().mac, ip("172.16.0.1")), (lab.router_mac(), ip("10.0.2.77")), 20);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Drop(Reason::HostUnreachable));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(Reason::HostUnreachable));
 }
 
 #[test]
@@ -288,5 +288,5 @@ fn a_pair_of_addresses_has_no_broadcast_address() {
     spec.subnets[1] = Subnet { net: "10.0.2.0/31".parse().unwrap(), gateway: ip("10.0.2.0") };
     let mut lab = Lab::new(spec);
     let mut frame = udp((a().mac, a().v4), (lab.router_mac(), ip("10.0.2.1")), 20);
-    assert_eq!(lab.port(A, &mut frame), Verdict::Reply(Some(Reason::HostUnreachable)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::HostUnreachable)));
 }

@@ -40,7 +40,7 @@ fn announcements(mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// Sends from another subnet to an address, through the gateway. Returns the receiver.
-fn routed(lab: &mut Lab, from: (PortId, Host), to: IpAddr) -> Verdict {
+fn routed(lab: &mut Lab, from: (PortId, Host), to: IpAddr) -> FrameVerdict {
     let source = if to.is_ipv4() { from.1.v4 } else { from.1.v6 };
     let router = lab.router_mac();
     lab.port(from.0, &mut udp((from.1.mac, source), (router, to), 20))
@@ -52,18 +52,18 @@ fn a_container_uses_an_allowed_address_and_no_other() {
     let (a, b, c) = (a(), b(), c());
     for ip in floating() {
         let to = if ip.is_ipv4() { b.v4 } else { b.v6 };
-        assert_eq!(lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)), Verdict::To(Target::Port(B)));
+        assert_eq!(lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)), FrameVerdict::To(Target::Port(B)));
         let forged = lab.port(B, &mut udp((b.mac, ip), (a.mac, to), 20));
         // B may send packets of anybody in IPv4, except those of other containers.
-        assert_eq!(forged == Verdict::Drop(Reason::GuardIp), ip.is_ipv6());
+        assert_eq!(forged == FrameVerdict::Drop(Reason::GuardIp), ip.is_ipv6());
     }
     for own in [c.v4, ip("10.0.1.1"), ip("127.0.0.1"), ip("224.0.0.9"), ip("255.255.255.255")] {
         let verdict = lab.port(B, &mut udp((b.mac, own), (a.mac, a.v4), 20));
-        assert_eq!(verdict, Verdict::Drop(Reason::GuardIp), "{own}");
+        assert_eq!(verdict, FrameVerdict::Drop(Reason::GuardIp), "{own}");
     }
     // A router cannot claim the addresses that it may send from.
     let claim = lab.port(B, &mut arp(REQUEST, (b.mac, floating()[0]), Mac::BROADCAST, floating()[0]));
-    assert_eq!(claim, Verdict::Drop(Reason::GuardArp));
+    assert_eq!(claim, FrameVerdict::Drop(Reason::GuardArp));
 }
 
 #[test]
@@ -72,21 +72,21 @@ fn everybody_hears_who_has_an_address_now() {
         for (port, host) in [(A, a()), (C, c()), (A, a())] {
             for mut frame in announcements(host.mac, ip) {
                 let mut lab = lab();
-                assert_eq!(lab.port(port, &mut frame), Verdict::Flood, "{ip}");
+                assert_eq!(lab.port(port, &mut frame), FrameVerdict::Flood, "{ip}");
                 let mut all = vec![vtep(member()), vtep(member2()), vtep(foreign())];
                 all.extend([A, B, C].into_iter().filter(|p| *p != port).map(Target::Port));
                 all.sort();
                 assert_eq!(lab.targets(), all);
-                assert_eq!(routed(&mut lab, (B, b()), ip), Verdict::To(Target::Port(port)));
+                assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(Target::Port(port)));
             }
         }
         // The container on the other host takes the address over.
         for mut frame in announcements(remote().mac, ip) {
             let mut lab = lab();
             lab.port(A, &mut announcements(a().mac, ip)[0]);
-            assert_eq!(lab.vtep(member(), &mut frame), Verdict::Flood, "{ip}");
+            assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Flood, "{ip}");
             assert_eq!(lab.targets(), [A, B, C].map(Target::Port));
-            assert_eq!(routed(&mut lab, (B, b()), ip), Verdict::To(vtep(member())));
+            assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(vtep(member())));
         }
     }
 }
@@ -100,17 +100,17 @@ fn the_containers_themselves_answer_for_a_shared_address() {
         (solicit((b().mac, b().v6), v6), [A, C].map(Target::Port)),
     ];
     for (mut frame, here) in asks {
-        assert_eq!(lab.port(B, &mut frame), Verdict::Flood);
+        assert_eq!(lab.port(B, &mut frame), FrameVerdict::Flood);
         let mut all = here.to_vec();
         all.push(vtep(member()));
         assert_eq!(lab.targets(), all);
     }
     let mut from_there = arp(REQUEST, (remote().mac, remote().v4), Mac::BROADCAST, v4);
-    assert_eq!(lab.vtep(member(), &mut from_there), Verdict::Flood);
+    assert_eq!(lab.vtep(member(), &mut from_there), FrameVerdict::Flood);
     assert_eq!(lab.targets(), [A, C].map(Target::Port));
     // Before a container takes the address, its kernel looks for another holder.
     let mut probe = solicit((a().mac, ip("::")), v6);
-    assert_eq!(lab.port(A, &mut probe), Verdict::Flood);
+    assert_eq!(lab.port(A, &mut probe), FrameVerdict::Flood);
     assert_eq!(lab.targets(), [Target::Port(C), vtep(member())]);
 }
 
@@ -118,36 +118,36 @@ fn the_containers_themselves_answer_for_a_shared_address() {
 fn the_router_asks_who_has_an_address() {
     for ip in floating() {
         let mut lab = lab();
-        assert_eq!(routed(&mut lab, (B, b()), ip), Verdict::Drop(Reason::HostUnreachable));
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::Drop(Reason::HostUnreachable));
         let mut asked = lab.switch.notices(&lab.plan);
         let places: Vec<Target> = asked.iter().map(|notice| notice.target).collect();
         assert_eq!(places, [Target::Port(A), Target::Port(C), vtep(member())]);
         // The other host's switch passes the question on, and its container's answer comes back.
         let question = &mut asked[0].frame;
-        assert_eq!(lab.vtep(member2(), question), Verdict::Flood, "{ip}");
+        assert_eq!(lab.vtep(member2(), question), FrameVerdict::Flood, "{ip}");
         assert_eq!(lab.targets(), [A, C].map(Target::Port));
         let router = lab.router_mac();
         let mut answer = match ip {
             IpAddr::V4(_) => arp(ANSWER, (c().mac, ip), router, self::ip("10.0.1.1")),
             IpAddr::V6(_) => advertise((c().mac, ip), (router, router.link_local().into())),
         };
-        assert_eq!(lab.port(C, &mut answer.clone()), Verdict::Flood);
+        assert_eq!(lab.port(C, &mut answer.clone()), FrameVerdict::Flood);
         assert!(lab.targets().contains(&vtep(member())));
-        assert_eq!(routed(&mut lab, (B, b()), ip), Verdict::To(Target::Port(C)));
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(Target::Port(C)));
         answer[6..12].copy_from_slice(&remote().mac.0);
-        assert!(matches!(lab.vtep(member(), &mut answer), Verdict::Drop(_)), "another's MAC");
+        assert!(matches!(lab.vtep(member(), &mut answer), FrameVerdict::Drop(_)), "another's MAC");
     }
 }
 
 #[test]
 fn a_network_behind_one_container_is_routed_to_it() {
     let mut lab = lab();
-    assert_eq!(routed(&mut lab, (A, a()), behind_b()), Verdict::To(Target::Port(B)));
+    assert_eq!(routed(&mut lab, (A, a()), behind_b()), FrameVerdict::To(Target::Port(B)));
     // The router returns no packet of B to B, and sends B nothing for unknown addresses.
-    assert_eq!(routed(&mut lab, (B, b()), behind_b()), Verdict::Drop(Reason::UnknownUnicast));
-    assert_ne!(routed(&mut lab, (A, a()), ip("198.51.100.1")), Verdict::To(Target::Port(B)));
+    assert_eq!(routed(&mut lab, (B, b()), behind_b()), FrameVerdict::Drop(Reason::UnknownUnicast));
+    assert_ne!(routed(&mut lab, (A, a()), ip("198.51.100.1")), FrameVerdict::To(Target::Port(B)));
     let mut answer = udp((b().mac, behind_b()), (a().mac, a().v4), 20);
-    assert_eq!(lab.port(B, &mut answer), Verdict::To(Target::Port(A)));
+    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(Target::Port(A)));
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn other_hosts_use_shared_addresses_for_their_containers_only() {
     let [v4, _] = floating();
     let router = lab.router_mac();
     let (to, there) = ((a().mac, a().v4), remote().mac);
-    assert_eq!(lab.vtep(member(), &mut udp((there, v4), to, 20)), Verdict::To(Target::Port(A)));
-    assert_eq!(lab.vtep(member(), &mut udp((router, v4), to, 20)), Verdict::To(Target::Port(A)));
+    assert_eq!(lab.vtep(member(), &mut udp((there, v4), to, 20)), FrameVerdict::To(Target::Port(A)));
+    assert_eq!(lab.vtep(member(), &mut udp((router, v4), to, 20)), FrameVerdict::To(Target::Port(A)));
     for (name, from, frame, reason) in [
         ("no container there may", member2(), udp((remote2().mac, v4), to, 20), Reason::SpoofedIp),
         ("nor by its router", member2(), udp((router, v4), to, 20), Reason::SpoofedIp),
@@ -165,7 +165,7 @@ fn other_hosts_use_shared_addresses_for_their_containers_only() {
         ("a foreign VTEP", foreign(), udp((stranger().mac, v4), to, 20), Reason::SpoofedIp),
         ("a foreign claim", foreign(), arp(REQUEST, (stranger().mac, v4), Mac::BROADCAST, v4), Reason::GuardArp),
     ] {
-        assert_eq!(lab.vtep(from, &mut frame.clone()), Verdict::Drop(reason), "{name}");
+        assert_eq!(lab.vtep(from, &mut frame.clone()), FrameVerdict::Drop(reason), "{name}");
     }
 }
 

@@ -1,7 +1,7 @@
 use super::*;
 use crate::wire::verify::{Kind, frame, parse};
 
-fn hand_in(lab: &mut Lab, mut bytes: Vec<u8>) -> Verdict {
+fn hand_in(lab: &mut Lab, mut bytes: Vec<u8>) -> FrameVerdict {
     let view = View::parse(&bytes).unwrap();
     let encap = lab.plan.network(vni(VNI)).unwrap().encap();
     let admission = Switch::admit(&lab.plan, member(), vni(VNI), encap).unwrap();
@@ -12,14 +12,14 @@ fn hand_in(lab: &mut Lab, mut bytes: Vec<u8>) -> Verdict {
 fn a_question_over_an_encrypted_network_is_answered() {
     let mut lab = Lab::new(Spec { encrypted: Some(Arc::default()), ..spec() });
     let router = lab.plan.network(vni(VNI)).unwrap().router_mac;
-    assert_eq!(hand_in(&mut lab, frame(router, Kind::Request, b"mark")), Verdict::Reply(None));
+    assert_eq!(hand_in(&mut lab, frame(router, Kind::Request, b"mark")), FrameVerdict::Reply(None));
     let reply = lab.switch.reply().to_vec();
     let view = View::parse(&reply).unwrap();
     assert_eq!(parse(router, &view, &reply), Some((Kind::Reply, &b"mark"[..])));
-    assert_eq!(hand_in(&mut lab, reply), Verdict::Verified);
+    assert_eq!(hand_in(&mut lab, reply), FrameVerdict::Verified);
     // The answers have a rate limit.
-    let verdicts: Vec<Verdict> = (0..200).map(|_| hand_in(&mut lab, frame(router, Kind::Request, b""))).collect();
-    assert!(verdicts.contains(&Verdict::Drop(Reason::VerifyRate)));
+    let verdicts: Vec<FrameVerdict> = (0..200).map(|_| hand_in(&mut lab, frame(router, Kind::Request, b""))).collect();
+    assert!(verdicts.contains(&FrameVerdict::Drop(Reason::VerifyRate)));
 }
 
 #[test]
@@ -27,10 +27,10 @@ fn elsewhere_and_from_containers_it_is_a_frame_like_any_other() {
     let mut lab = Lab::closed();
     let router = lab.plan.network(vni(VNI)).unwrap().router_mac;
     let question = frame(router, Kind::Request, b"mark");
-    assert!(matches!(hand_in(&mut lab, question.clone()), Verdict::Drop(_)));
+    assert!(matches!(hand_in(&mut lab, question.clone()), FrameVerdict::Drop(_)));
     let mut lab = Lab::new(Spec { encrypted: Some(Arc::default()), ..spec() });
     let (mut bytes, view) = (question.clone(), View::parse(&question).unwrap());
     let Lab { plan, switch, now } = &mut lab;
     let verdict = switch.from_port(plan, *now, A, &mut bytes, &view, &Offload::NONE);
-    assert_eq!(verdict, Verdict::Drop(Reason::GuardMac));
+    assert_eq!(verdict, FrameVerdict::Drop(Reason::GuardMac));
 }

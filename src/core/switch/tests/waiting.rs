@@ -16,7 +16,7 @@ fn questions() -> [Vec<u8>; 2] {
 /// The answer of a switch that knows the endpoint.
 fn prompt_answer(question: &[u8]) -> GeneratedFrame {
     let mut lab = Lab::closed();
-    assert_eq!(lab.port(A, &mut question.to_vec()), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut question.to_vec()), FrameVerdict::Reply(None));
     GeneratedFrame { vni: vni(VNI), target: Target::Port(A), frame: lab.switch.reply().to_vec() }
 }
 
@@ -28,16 +28,16 @@ fn said_after(lab: &mut Lab, later: Duration, spec: Spec) -> Vec<GeneratedFrame>
     lab.switch.notices(&lab.plan)
 }
 
-const SOON: Duration = Duration::from_millis(900);
+const BEFORE_RETRANSMIT: Duration = Duration::from_millis(900);
 
 #[test]
 fn a_question_is_answered_once_by_the_first_plan_that_can() {
     for question in questions() {
         let mut lab = Lab::new(without_remote());
         let verdict = lab.port(A, &mut question.clone());
-        assert_eq!(verdict, Verdict::Drop(Reason::UnknownNeighbour));
-        assert_eq!(said_after(&mut lab, SOON / 2, without_remote()), []);
-        assert_eq!(said_after(&mut lab, SOON / 2, spec()), [prompt_answer(&question)]);
+        assert_eq!(verdict, FrameVerdict::Drop(Reason::UnknownNeighbour));
+        assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT / 2, without_remote()), []);
+        assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT / 2, spec()), [prompt_answer(&question)]);
         assert_eq!(said_after(&mut lab, Duration::ZERO, spec()), []);
     }
 }
@@ -47,8 +47,8 @@ fn a_question_to_foreign_vteps_is_answered_too() {
     let open = |spec| Spec { foreign: vec![foreign()], ..spec };
     for question in questions() {
         let mut lab = Lab::new(open(without_remote()));
-        assert_eq!(lab.port(A, &mut question.clone()), Verdict::Flood);
-        assert_eq!(said_after(&mut lab, SOON, open(spec())), [prompt_answer(&question)]);
+        assert_eq!(lab.port(A, &mut question.clone()), FrameVerdict::Flood);
+        assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT, open(spec())), [prompt_answer(&question)]);
     }
 }
 
@@ -71,7 +71,7 @@ fn the_answer_is_for_who_asked_and_nobody_else() {
     let mut later = spec();
     later.ports.retain(|port| port.id != A);
     later.ports[0].id = A;
-    assert_eq!(said_after(&mut lab, SOON, later), []);
+    assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT, later), []);
     assert_eq!(said_after(&mut lab, Duration::ZERO, spec()), [], "it is forgotten");
 
     // The container is now on another network, which has the address too.
@@ -96,7 +96,7 @@ fn a_container_that_asks_for_everybody_loses_only_its_own_questions() {
         Remote { mac, addresses: vec![v4], vtep: member() }
     };
     let all = Spec { remotes: (100..200).map(far).collect(), ..spec() };
-    let said = said_after(&mut lab, SOON, all);
+    let said = said_after(&mut lab, BEFORE_RETRANSMIT, all);
     let answered = |to| {
         let frames = said.iter().filter(|n| n.target == Target::Port(to)).map(|n| &n.frame);
         // The sender of an ARP answer.

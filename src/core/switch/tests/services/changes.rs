@@ -50,10 +50,10 @@ fn the_next_packet_is_answered_before_the_sweep_comes() {
         let mut lab = Service::of(&[remote()]).lab();
         connect(&mut lab, family, 40_000, remote());
         lab.plan = plan(Service { version: 2, ..Service::of(&[b()]) }.spec());
-        assert_eq!(send(&mut lab, family, 40_000, DATA).0, Verdict::Drop(Reason::BackendGone));
+        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::Drop(Reason::BackendGone));
         assert_reset(&mut lab, family, Some(remote()));
         let verdict = send(&mut lab, family, 40_000, DATA).0;
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::NoFlow)), "and whoever missed it hears again");
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoFlow)), "and whoever missed it hears again");
     }
 }
 
@@ -67,9 +67,9 @@ fn connections_outlive_the_health_of_their_backend() {
             connect(&mut lab, family, 40_000, remote());
             lab.replan(both.standing(remote(), standing).spec());
             assert!(lab.settle().is_empty());
-            assert_eq!(send(&mut lab, family, 40_000, DATA).0, Verdict::To(home(remote())));
+            assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::To(home(remote())));
             let verdict = send(&mut lab, family, 40_001, SYN).0;
-            assert_eq!(verdict, Verdict::Reply(Some(Reason::NoBackend)), "no new ones");
+            assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoBackend)), "no new ones");
         }
     }
 }
@@ -86,7 +86,7 @@ fn datagrams_go_to_another_backend_unless_theirs_drains() {
                 (None, false),
             ] {
                 let mut lab = Service::of(&[remote()]).lab();
-                assert_eq!(ask(&mut lab, family, 40_000).0, Verdict::To(home(remote())));
+                assert_eq!(ask(&mut lab, family, 40_000).0, FrameVerdict::To(home(remote())));
                 let after = match standing {
                     Some(standing) => Service::of(&[remote(), b()]).standing(remote(), standing),
                     None => Service { version: 2, ..Service::of(&[b()]) },
@@ -97,7 +97,7 @@ fn datagrams_go_to_another_backend_unless_theirs_drains() {
                 }
                 let want = if stays { remote() } else { b() };
                 let verdict = ask(&mut lab, family, 40_000).0;
-                assert_eq!(verdict, Verdict::To(home(want)), "{standing:?}");
+                assert_eq!(verdict, FrameVerdict::To(home(want)), "{standing:?}");
             }
         }
     }
@@ -119,7 +119,7 @@ fn datagrams_wait_half_a_minute_for_a_silent_backend_that_has_answered() {
             }
             for (seconds, backend) in [(0, remote()), (29, remote()), (3, b()), (0, b())] {
                 lab.now += Duration::from_secs(seconds);
-                assert_eq!(ask(&mut lab, family, 40_000).0, Verdict::To(home(backend)));
+                assert_eq!(ask(&mut lab, family, 40_000).0, FrameVerdict::To(home(backend)));
             }
         }
     }
@@ -135,11 +135,11 @@ fn an_unanswered_syn_is_tried_elsewhere() {
             Service { version: 2, ..Service::of(&[b()]) },
         ] {
             let mut lab = Service::of(&[remote()]).lab();
-            assert_eq!(send(&mut lab, family, 40_000, SYN).0, Verdict::To(home(remote())));
-            assert_eq!(send(&mut lab, family, 40_000, SYN).0, Verdict::To(home(remote())));
+            assert_eq!(send(&mut lab, family, 40_000, SYN).0, FrameVerdict::To(home(remote())));
+            assert_eq!(send(&mut lab, family, 40_000, SYN).0, FrameVerdict::To(home(remote())));
             lab.replan(after.spec());
             assert!(lab.settle().is_empty());
-            assert_eq!(send(&mut lab, family, 40_000, SYN).0, Verdict::To(home(b())));
+            assert_eq!(send(&mut lab, family, 40_000, SYN).0, FrameVerdict::To(home(b())));
         }
         // Without another backend, the client is refused.
         let mut lab = Service::of(&[remote()]).lab();
@@ -170,7 +170,7 @@ fn flows_to_a_backend_are_counted_and_reset() {
         lab.switch.reset_flows(vni(VNI), &[backend]);
         assert_reset(&mut lab, family, Some(remote()));
         assert_eq!(count(&mut lab), 0);
-        assert_eq!(ask(&mut lab, family, 40_000).0, Verdict::To(home(remote())), "only those");
+        assert_eq!(ask(&mut lab, family, 40_000).0, FrameVerdict::To(home(remote())), "only those");
         assert!(lab.settle().is_empty());
         assert_eq!(count(&mut lab), 1);
     }

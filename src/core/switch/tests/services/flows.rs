@@ -7,7 +7,7 @@ fn shares(lab: &mut Lab, family: Family, ports: std::ops::Range<u16>) -> BTreeMa
     let mut shares = BTreeMap::new();
     for port in ports {
         let (verdict, frame) = ask(lab, family, port);
-        assert!(matches!(verdict, Verdict::To(_)), "{verdict:?}");
+        assert!(matches!(verdict, FrameVerdict::To(_)), "{verdict:?}");
         *shares.entry(View::parse(&frame).unwrap().destination).or_default() += 1;
     }
     shares
@@ -31,7 +31,7 @@ fn a_container_opens_flows_at_a_limited_rate() {
     let mut lab = Service::of(&[b()]).lab();
     let refused = |lab: &mut Lab| {
         let verdicts = (1..=u16::MAX).map(|port| ask(lab, Family::V4, port).0);
-        verdicts.filter(|verdict| *verdict == Verdict::Drop(Reason::FlowRate)).count()
+        verdicts.filter(|verdict| *verdict == FrameVerdict::Drop(Reason::FlowRate)).count()
     };
     assert_eq!(refused(&mut lab), 55_535);
     // Packets of flows that are open pass.
@@ -150,7 +150,7 @@ fn timers_are_those_of_the_rfcs() {
         make(&mut lab);
         lab.now += Duration::from_secs(patience + 1);
         let verdict = send(&mut lab, Family::V4, 40_000, DATA).0;
-        assert_eq!(verdict, Verdict::Reply(Some(Reason::NoFlow)), "{name}");
+        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoFlow)), "{name}");
         assert_eq!(lab.switch.flow_stats().expired, 1);
     }
     let mut lab = Service::of(&[b(), remote()]).lab();
@@ -190,14 +190,14 @@ fn flows_outlive_the_daemon() {
         next.replan(super::super::spec());
         assert!(next.settle().is_empty());
         let (verdict, frame) = answer(&mut next, family, 40_000, remote(), ANSWER);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
         assert_eq!(addressed(&frame).0, vip(&next, family), "also without the service");
         next.replan(Service { version: 5, ..Service::of(&[b()]) }.spec());
         assert!(next.settle().is_empty());
-        assert_eq!(send(&mut next, family, 40_000, DATA).0, Verdict::Drop(Reason::BackendGone));
+        assert_eq!(send(&mut next, family, 40_000, DATA).0, FrameVerdict::Drop(Reason::BackendGone));
         next.replan(Service { version: 6, ..service }.spec());
-        assert_eq!(send(&mut next, family, 40_000, DATA).0, Verdict::To(home(remote())));
-        assert_eq!(ask(&mut next, family, 40_001).0, Verdict::To(home(remote())));
+        assert_eq!(send(&mut next, family, 40_000, DATA).0, FrameVerdict::To(home(remote())));
+        assert_eq!(ask(&mut next, family, 40_001).0, FrameVerdict::To(home(remote())));
         assert_eq!(next.switch.flows(vni(VNI), &[family.of(remote())]), 2);
 
         // After the grace period, flows of missing backends are reset.
@@ -240,8 +240,8 @@ fn least_conn_counts_the_flows_of_all_groups() {
     let shared = crate::core::balance::SharedFlowState::default();
     let mut chosen = Vec::new();
     // Each group has one flow, so its own table says nothing about the backends.
-    for group in (1..=12).map(crate::core::group::Group::numbered) {
-        let mut lab = Lab { switch: Switch::of_group(3, group, shared.clone()), ..service.lab() };
+    for shard in (1..=12).map(crate::core::group::Group::numbered) {
+        let mut lab = Lab { switch: Switch::of_group(3, shard, shared.clone()), ..service.lab() };
         let (_, frame) = send(&mut lab, Family::V4, 1000, SYN);
         chosen.push(addressed(&frame).1.1);
     }

@@ -202,21 +202,21 @@ fn addressed(frame: &[u8]) -> ((Mac, IpAddr), (Mac, IpAddr)) {
 }
 
 /// Sends a segment of A to the service. Returns the verdict and the frame.
-fn send(lab: &mut Lab, family: Family, port: u16, seg: Seg) -> (Verdict, Vec<u8>) {
+fn send(lab: &mut Lab, family: Family, port: u16, seg: Seg) -> (FrameVerdict, Vec<u8>) {
     let frame = tcp(client(family), vip(lab, family), (port, 80), seg);
     let (mut frame, offload) = summed(frame, Sum::Complete);
     (lab.offloaded(A, &mut frame, offload), frame)
 }
 
 /// Sends a datagram of A to the service.
-fn ask(lab: &mut Lab, family: Family, port: u16) -> (Verdict, Vec<u8>) {
+fn ask(lab: &mut Lab, family: Family, port: u16) -> (FrameVerdict, Vec<u8>) {
     let frame = datagram(client(family), vip(lab, family), (port, 53), b"question");
     let (mut frame, offload) = summed(frame, Sum::Complete);
     (lab.offloaded(A, &mut frame, offload), frame)
 }
 
 /// Sends a frame from an endpoint's host.
-fn from_home(lab: &mut Lab, of: Host, mut frame: Vec<u8>) -> (Verdict, Vec<u8>) {
+fn from_home(lab: &mut Lab, of: Host, mut frame: Vec<u8>) -> (FrameVerdict, Vec<u8>) {
     let verdict = match home(of) {
         Target::Port(port) => lab.port(port, &mut frame),
         Target::Vtep(vtep) => lab.vtep(vtep, &mut frame),
@@ -241,15 +241,15 @@ fn home(of: Host) -> Target {
 
 /// Opens a connection of A from this port to the only backend.
 fn connect(lab: &mut Lab, family: Family, port: u16, backend: Host) {
-    assert!(matches!(send(lab, family, port, SYN).0, Verdict::To(_)));
+    assert!(matches!(send(lab, family, port, SYN).0, FrameVerdict::To(_)));
     let (verdict, frame) = answer(lab, family, port, backend, SYN_ACK);
-    assert_eq!(verdict, Verdict::To(Target::Port(A)));
+    assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
     assert_eq!(addressed(&frame).0, vip(lab, family));
-    assert!(matches!(send(lab, family, port, DATA).0, Verdict::To(_)));
+    assert!(matches!(send(lab, family, port, DATA).0, FrameVerdict::To(_)));
 }
 
 /// A segment of a backend to A.
-fn answer(lab: &mut Lab, family: Family, port: u16, backend: Host, seg: Seg) -> (Verdict, Vec<u8>) {
+fn answer(lab: &mut Lab, family: Family, port: u16, backend: Host, seg: Seg) -> (FrameVerdict, Vec<u8>) {
     let from = (backend.mac, family.of(backend));
     let frame = tcp(from, client(family), (80, port), seg);
     from_home(lab, backend, summed(frame, Sum::Complete).0)

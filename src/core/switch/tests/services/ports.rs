@@ -35,7 +35,7 @@ impl Places {
     fn send(&mut self, to: (Mac, IpAddr), seg: Seg) -> u16 {
         let sent = tcp(client(self.family), to, (PORT, 80), seg);
         let mut frame = summed(sent, Sum::Complete).0;
-        assert_eq!(self.lab.port(A, &mut frame), Verdict::To(home(self.backend)));
+        assert_eq!(self.lab.port(A, &mut frame), FrameVerdict::To(home(self.backend)));
         assert_eq!(addressed(&frame).1, self.server());
         read(&frame).ports.0
     }
@@ -43,7 +43,7 @@ impl Places {
     /// The backend answers to a port. Returns who the client takes for the sender.
     fn answer(&mut self, port: u16, seg: Seg) -> (Mac, IpAddr) {
         let (verdict, frame) = answer(&mut self.lab, self.family, port, self.backend, seg);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
         assert_eq!(read(&frame).ports, (80, PORT));
         addressed(&frame).0
     }
@@ -110,7 +110,7 @@ fn datagrams_are_told_apart_too() {
 
         ask(&mut lab, family, PORT);
         let mut frame = direct.clone();
-        assert_eq!(lab.port(A, &mut frame), Verdict::To(home(remote())));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(home(remote())));
         let other = View::parse(&frame).unwrap().ports.0;
         assert_ne!(other, PORT);
         for (port, from) in [(PORT, vip(&lab, family)), (other, server)] {
@@ -194,7 +194,7 @@ fn errors_quote_the_ports_that_were_sent() {
             let reply = summed(reply, Sum::Complete).0;
             let (_, got) = from_home(&mut lab, remote(), reply.clone());
             let mut error = icmp(client(family), to, 64, kind, [0; 4], &got[View::L3..]);
-            assert_eq!(lab.port(A, &mut error), Verdict::To(home(remote())));
+            assert_eq!(lab.port(A, &mut error), FrameVerdict::To(home(remote())));
             assert_eq!(addressed(&error), (client(family), server));
             assert_eq!(Reply::read(&error).body, reply[View::L3..]);
         }

@@ -40,11 +40,11 @@ fn a_refused_connection_tries_all_backends() {
                 let mut lab = Service { scheduler, affinity, ..Service::of(&all) }.lab();
                 let mut frame = syn(&lab, family);
                 let options = frame[View::parse(&frame).unwrap().l4 + 20..].to_vec();
-                assert!(matches!(lab.port(A, &mut frame), Verdict::To(_)));
+                assert!(matches!(lab.port(A, &mut frame), FrameVerdict::To(_)));
                 let mut tried = vec![receiver(&frame).mac];
                 while tried.len() < all.len() {
                     let (verdict, _) = answer(&mut lab, family, PORT, receiver(&frame), REFUSAL);
-                    assert_eq!(verdict, Verdict::Consumed, "{scheduler:?}");
+                    assert_eq!(verdict, FrameVerdict::Consumed, "{scheduler:?}");
                     let next = sent_on(&mut lab).unwrap();
                     frame = next.frame;
                     let backend = receiver(&frame);
@@ -58,7 +58,7 @@ fn a_refused_connection_tries_all_backends() {
                 }
                 // The last refusal is the client's.
                 let (verdict, frame) = answer(&mut lab, family, PORT, receiver(&frame), REFUSAL);
-                assert_eq!(verdict, Verdict::To(Target::Port(A)));
+                assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
                 assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
                 assert_eq!((sent_on(&mut lab), lab.switch.flow_stats().made), (None, 1));
             }
@@ -74,13 +74,13 @@ fn the_next_backend_serves_the_client() {
         answer(&mut lab, family, PORT, receiver(&frame), REFUSAL);
         let backend = receiver(&sent_on(&mut lab).unwrap().frame);
         let (verdict, frame) = answer(&mut lab, family, PORT, backend, SYN_ACK);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
         assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
-        assert_eq!(send(&mut lab, family, PORT, DATA).0, Verdict::To(home(backend)));
+        assert_eq!(send(&mut lab, family, PORT, DATA).0, FrameVerdict::To(home(backend)));
         // A connection that has begun ends with its backend's reset.
         let reset = Seg { flags: RST_ACK, ..ANSWER };
         let (verdict, _) = answer(&mut lab, family, PORT, backend, reset);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
         let stats = lab.switch.flow_stats();
         assert_eq!((stats.made, stats.moved, stats.active, sent_on(&mut lab)), (1, 1, 1, None));
     }
@@ -93,7 +93,7 @@ fn resets_about_other_segments_do_not_count() {
     let (_, frame) = send(&mut lab, Family::V4, PORT, SYN);
     for reset in [Seg { ack: 998, ..REFUSAL }, Seg { flags: RST, ..REFUSAL }] {
         let (verdict, _) = answer(&mut lab, Family::V4, PORT, receiver(&frame), reset);
-        assert_eq!((verdict, sent_on(&mut lab)), (Verdict::To(Target::Port(A)), None));
+        assert_eq!((verdict, sent_on(&mut lab)), (FrameVerdict::To(Target::Port(A)), None));
     }
 }
 
@@ -110,7 +110,7 @@ fn a_container_whose_own_server_does_not_listen_reaches_another() {
             } else {
                 (answer(&mut lab, family, port, backend, REFUSAL).0, a())
             };
-            assert_eq!(verdict, Verdict::Consumed);
+            assert_eq!(verdict, FrameVerdict::Consumed);
             let notice = sent_on(&mut lab).unwrap();
             assert_eq!((receiver(&notice.frame).mac, notice.target), (next.mac, home(next)));
             let shown = if next.mac == a().mac { vip(&lab, family) } else { client(family) };
@@ -133,18 +133,18 @@ fn a_refused_datagram_goes_to_another_backend() {
         let mut lab = Service::of(&[b(), remote()]).lab();
         let (_, first) = ask(&mut lab, family, PORT);
         let error = unreachable(family, &first, 1000);
-        assert_eq!(from_home(&mut lab, receiver(&first), error).0, Verdict::Consumed);
+        assert_eq!(from_home(&mut lab, receiver(&first), error).0, FrameVerdict::Consumed);
         let second = sent_on(&mut lab).unwrap().frame;
         assert_ne!(receiver(&second).mac, receiver(&first).mac);
         assert_sound(&second, Sum::Complete);
         assert_eq!(second[View::parse(&second).unwrap().l4 + 8..], *b"question");
         let error = unreachable(family, &second, 1000);
         let (verdict, _) = from_home(&mut lab, receiver(&second), error);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)), "all have refused");
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)), "all have refused");
         // The client may ask again later. By then, the first one may listen.
         let (_, third) = ask(&mut lab, family, PORT);
         let error = unreachable(family, &third, 1000);
-        assert_eq!(from_home(&mut lab, receiver(&third), error).0, Verdict::Consumed);
+        assert_eq!(from_home(&mut lab, receiver(&third), error).0, FrameVerdict::Consumed);
         assert_eq!(receiver(&sent_on(&mut lab).unwrap().frame).mac, receiver(&first).mac);
     }
 }
@@ -157,7 +157,7 @@ fn the_next_datagram_goes_to_another_backend_if_the_first_is_not_known() {
         let (_, first) = ask(&mut lab, family, PORT);
         let ip = if family == Family::V4 { 20 } else { 40 };
         let error = unreachable(family, &first, ip + 8);
-        assert_eq!(from_home(&mut lab, receiver(&first), error).0, Verdict::Consumed);
+        assert_eq!(from_home(&mut lab, receiver(&first), error).0, FrameVerdict::Consumed);
         assert_eq!(sent_on(&mut lab), None);
         let (_, next) = ask(&mut lab, family, PORT);
         assert_ne!(receiver(&next).mac, receiver(&first).mac);
@@ -173,7 +173,7 @@ fn a_backend_gets_nothing_that_the_client_has_not_sent() {
         let last = first.len() - 1;
         first[last] ^= 1;
         let error = unreachable(family, &first, 1000);
-        assert_eq!(from_home(&mut lab, receiver(&first), error).0, Verdict::Consumed);
+        assert_eq!(from_home(&mut lab, receiver(&first), error).0, FrameVerdict::Consumed);
         assert_eq!(sent_on(&mut lab), None);
     }
 }
@@ -184,7 +184,7 @@ fn a_connection_is_refused_by_an_icmp_error_too() {
     let mut lab = Service::of(&[b(), remote()]).lab();
     let (_, first) = send(&mut lab, Family::V4, PORT, SYN);
     let error = unreachable(Family::V4, &first, 28);
-    assert_eq!(from_home(&mut lab, receiver(&first), error).0, Verdict::Consumed);
+    assert_eq!(from_home(&mut lab, receiver(&first), error).0, FrameVerdict::Consumed);
     assert_eq!(read(&sent_on(&mut lab).unwrap().frame).sequence, 999);
 }
 
@@ -198,11 +198,11 @@ fn a_connection_refused_after_a_restart_waits_for_the_client() {
         lab.switch = Switch::new(7);
         lab.switch.restore_flows(&saved, Duration::ZERO, lab.now);
         let (verdict, _) = answer(&mut lab, family, PORT, receiver(&first), REFUSAL);
-        assert_eq!((verdict, sent_on(&mut lab)), (Verdict::Consumed, None));
+        assert_eq!((verdict, sent_on(&mut lab)), (FrameVerdict::Consumed, None));
         let (_, next) = send(&mut lab, family, PORT, SYN);
         assert_ne!(receiver(&next).mac, receiver(&first).mac);
         let (verdict, _) = answer(&mut lab, family, PORT, receiver(&next), REFUSAL);
-        assert_eq!(verdict, Verdict::Consumed);
+        assert_eq!(verdict, FrameVerdict::Consumed);
         assert_eq!(receiver(&sent_on(&mut lab).unwrap().frame).mac, receiver(&first).mac);
     }
 }
@@ -270,9 +270,9 @@ fn the_only_backend_is_always_asked() {
     for family in FAMILIES {
         let mut lab = Service::of(&[remote()]).lab();
         for port in [PORT, PORT, PORT + 1] {
-            assert_eq!(send(&mut lab, family, port, SYN).0, Verdict::To(home(remote())));
+            assert_eq!(send(&mut lab, family, port, SYN).0, FrameVerdict::To(home(remote())));
             let (verdict, frame) = answer(&mut lab, family, port, remote(), REFUSAL);
-            assert_eq!(verdict, Verdict::To(Target::Port(A)));
+            assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
             assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
             assert_eq!(sent_on(&mut lab), None);
         }
@@ -287,7 +287,7 @@ fn a_client_that_only_meets_refusals_hears_of_them() {
         let (_, frame) = send(&mut lab, Family::V4, PORT + n, SYN);
         let (verdict, _) = answer(&mut lab, Family::V4, PORT + n, receiver(&frame), REFUSAL);
         sent_on(&mut lab);
-        verdict == Verdict::To(Target::Port(A))
+        verdict == FrameVerdict::To(Target::Port(A))
     });
     assert_eq!(refused.count(), 1000);
 }

@@ -27,7 +27,7 @@ fn there_and_back(family: Family, backend: Host, sum: Sum, udp: bool) {
     };
     let (before, offload) = summed(write(client, vip, (40_000, 80), SYN), sum);
     let mut frame = before.clone();
-    assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::To(home(backend)), "{name}");
+    assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::To(home(backend)), "{name}");
     assert_eq!(addressed(&frame), (client, server), "{name}");
     assert_sound(&frame, sum);
     let (old, new) = (View::parse(&before).unwrap(), View::parse(&frame).unwrap());
@@ -46,7 +46,7 @@ fn there_and_back(family: Family, backend: Host, sum: Sum, udp: bool) {
         // The sums of a kernel's VTEP may be partial.
         Target::Vtep(vtep) => lab.vtep(vtep, &mut frame),
     };
-    assert_eq!(verdict, Verdict::To(Target::Port(A)), "{name}");
+    assert_eq!(verdict, FrameVerdict::To(Target::Port(A)), "{name}");
     assert_eq!(addressed(&frame), (vip, client), "{name}");
     assert_sound(&frame, sum);
 }
@@ -60,7 +60,7 @@ fn a_super_frame_is_translated_whole() {
         let seg = Seg { payload, ..DATA };
         let (mut frame, _) = summed(tcp(client(family), vip(&lab, family), (40_000, 80), seg), Sum::Partial);
         let offload = Offload::super_frame(Kind::Tcp, 1380, &View::parse(&frame).unwrap());
-        assert_eq!(lab.offloaded(A, &mut frame, offload), Verdict::To(home(remote())));
+        assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::To(home(remote())));
         assert_eq!(addressed(&frame).1, (remote().mac, family.of(remote())));
         assert_sound(&frame, Sum::Partial);
     }
@@ -73,7 +73,7 @@ fn sctp_has_no_pseudo_header() {
         let body = [&[0x9c, 0x40, 0, 80][..], &[1, 2, 3, 4, 0xde, 0xad, 0xbe, 0xef], &[9; 20]];
         let mut frame = packet(client(family), vip(&lab, family), 132, 64, &body.concat());
         let before = frame.clone();
-        assert_eq!(lab.port(A, &mut frame), Verdict::To(home(remote())));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(home(remote())));
         let l4 = View::parse(&frame).unwrap().l4;
         assert_eq!(frame[l4..], before[l4..]);
         assert_sound(&frame, Sum::Complete);
@@ -81,7 +81,7 @@ fn sctp_has_no_pseudo_header() {
         let body = [&[0, 80, 0x9c, 0x40][..], &[1, 2, 3, 4, 0xde, 0xad, 0xbe, 0xef], &[9; 20]];
         let reply = packet(server, client(family), 132, 64, &body.concat());
         let (verdict, frame) = from_home(&mut lab, remote(), reply);
-        assert_eq!(verdict, Verdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
         assert_eq!(addressed(&frame).0, vip(&lab, family));
     }
 }
@@ -91,23 +91,23 @@ fn the_router_answers_for_a_virtual_ip() {
     let mut lab = Service::of(&[remote()]).lab();
     let (router, all) = (lab.router_mac(), Mac([0xff; 6]));
     let mut who_has = arp(REQUEST, (a().mac, a().v4), all, service().v4);
-    assert_eq!(lab.port(A, &mut who_has), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut who_has), FrameVerdict::Reply(None));
     let reply = View::parse(lab.switch.reply()).unwrap();
     assert_eq!((reply.src, reply.source), (router, service().v4));
     let mut solicitation = solicit((a().mac, a().v6), service().v6);
-    assert_eq!(lab.port(A, &mut solicitation), Verdict::Reply(None));
+    assert_eq!(lab.port(A, &mut solicitation), FrameVerdict::Reply(None));
     let reply = lab.reply();
     assert_eq!((reply.view.src, reply.kind, reply.rest[0]), (router, (136, 0), 0x60));
     assert_eq!(reply.body[16..], [&[2, 1][..], &router.0].concat());
     for family in FAMILIES {
         let from = client(family);
         let vip = vip(&lab, family);
-        assert_eq!(lab.port(A, &mut ping(from, vip)), Verdict::Reply(None));
+        assert_eq!(lab.port(A, &mut ping(from, vip)), FrameVerdict::Reply(None));
         let reply = lab.reply();
         assert_eq!((reply.view.src, reply.view.source), vip);
         assert_eq!(reply.body, b"payload");
         let mut reply = icmp(from, vip, 64, (if family == Family::V4 { 0 } else { 129 }, 0), [0; 4], &[]);
-        assert_eq!(lab.port(A, &mut reply), Verdict::Drop(Reason::GatewayClosed));
+        assert_eq!(lab.port(A, &mut reply), FrameVerdict::Drop(Reason::GatewayClosed));
     }
 }
 
@@ -120,12 +120,12 @@ fn a_ping_in_fragments_is_answered() {
         let (echo, reply) = if family == Family::V4 { (8, 0) } else { (128, 129) };
         let whole = icmp(from, vip, 64, (echo, 0), [1, 2, 0, 3], &payload);
         let [mut first, mut second] = <[Vec<u8>; 2]>::try_from(pieces(&whole, 5)).unwrap();
-        assert_eq!(lab.port(A, &mut first), Verdict::Consumed);
-        assert_eq!(lab.port(A, &mut second), Verdict::Reply(None));
+        assert_eq!(lab.port(A, &mut first), FrameVerdict::Consumed);
+        assert_eq!(lab.port(A, &mut second), FrameVerdict::Reply(None));
         let answer = lab.reply();
         assert_eq!((answer.kind, answer.rest, answer.body), ((reply, 0), [1, 2, 0, 3], payload.clone()));
         assert_eq!((answer.view.src, answer.view.source), vip);
-        assert_eq!(lab.port(A, &mut second), Verdict::Drop(Reason::LostFragment));
+        assert_eq!(lab.port(A, &mut second), FrameVerdict::Drop(Reason::LostFragment));
     }
 }
 
@@ -146,7 +146,7 @@ fn from_another_subnet_it_is_reached_over_the_gateway() {
         } else {
             frame
         };
-        assert_eq!(lab.port(C, &mut frame), Verdict::To(home(remote())));
+        assert_eq!(lab.port(C, &mut frame), FrameVerdict::To(home(remote())));
         // From its own MAC, which the backend's host lets in.
         assert_eq!(addressed(&frame), (from, (remote().mac, family.of(remote()))));
         assert_sound(&frame, Sum::Zero);
@@ -162,7 +162,7 @@ fn a_moved_backend_is_followed() {
         let mut spec = Service { version: 2, ..Service::of(&[remote()]) }.spec();
         spec.remotes[0].vtep = member2();
         lab.replan(spec);
-        assert_eq!(send(&mut lab, family, 40_000, DATA).0, Verdict::To(Target::Vtep(member2())));
+        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::To(Target::Vtep(member2())));
         assert!(lab.settle().is_empty());
     }
 }
@@ -173,9 +173,9 @@ fn foreign_hosts_do_not_see_services() {
     let mut lab = Lab::new(Spec { foreign: vec![foreign()], ..service.spec() });
     let from = (stranger().mac, stranger().v4);
     let mut who_has = arp(REQUEST, from, Mac([0xff; 6]), self::service().v4);
-    assert_eq!(lab.vtep(foreign(), &mut who_has), Verdict::Consumed);
+    assert_eq!(lab.vtep(foreign(), &mut who_has), FrameVerdict::Consumed);
     let mut frame = datagram(from, vip(&lab, Family::V4), (40_000, 53), b"question");
-    assert_eq!(lab.vtep(foreign(), &mut frame), Verdict::Reply(Some(Reason::HostUnreachable)));
+    assert_eq!(lab.vtep(foreign(), &mut frame), FrameVerdict::Reply(Some(Reason::HostUnreachable)));
 }
 
 #[test]
@@ -185,10 +185,10 @@ fn nobody_speaks_as_a_virtual_ip() {
         let vip = family.of(service());
         let to = client(family);
         let mut frame = datagram((b().mac, vip), to, (53, 40_000), b"reply");
-        assert_eq!(lab.port(B, &mut frame), Verdict::Drop(Reason::GuardIp));
+        assert_eq!(lab.port(B, &mut frame), FrameVerdict::Drop(Reason::GuardIp));
         for mac in [remote().mac, lab.router_mac()] {
             let mut frame = datagram((mac, vip), to, (53, 40_000), b"reply");
-            assert_eq!(lab.vtep(member(), &mut frame), Verdict::Drop(Reason::SpoofedIp));
+            assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Drop(Reason::SpoofedIp));
         }
     }
 }

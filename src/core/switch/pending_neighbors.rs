@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::arrival::Arrival;
-use super::moved::Heard;
-use super::neighbor::{self, Message, owner};
+use super::arrival::FrameContext;
+use super::gratuitous_arp::AdvertisedMacs;
+use super::neighbor::{self, NeighborMessage, owner};
 use crate::core::Now;
 use crate::core::balance::GeneratedFrame;
 use crate::core::map::{self, Map};
@@ -19,48 +19,48 @@ use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
 
 /// After this time, the container has asked again, or has given up.
-const KEPT: Duration = Duration::from_secs(1);
+const PENDING_NEIGHBOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most requests of one container. New requests replace the oldest, so a container that scans a
 /// subnet cannot fill the memory.
-const EACH: usize = 8;
+const MAX_PENDING_NEIGHBORS: usize = 8;
 
 #[derive(Debug)]
-struct Question {
+struct NeighborRequest {
     vni: Vni,
     view: View,
-    message: Message,
+    message: NeighborMessage,
     asked: Now,
 }
 
 /// Unanswered requests, by container.
 #[derive(Debug)]
-pub(super) struct Waiting {
-    questions: Map<PortId, VecDeque<Question>>,
+pub(super) struct PendingNeighbors {
+    requests: Map<PortId, VecDeque<NeighborRequest>>,
 }
 
-impl Waiting {
-    pub(super) fn new(seed: u64) -> Waiting {
-        Waiting { questions: map::map(seed) }
+impl PendingNeighbors {
+    pub(super) fn new(seed: u64) -> PendingNeighbors {
+        PendingNeighbors { requests: map::map(seed) }
     }
 
-    pub(super) fn keep(&mut self, arrival: Arrival, port: &Port, message: &Message) {
-        let Arrival { network, view, now, .. } = arrival;
-        let questions = self.questions.entry(port.id).or_default();
+    pub(super) fn keep(&mut self, arrival: FrameContext, port: &Port, message: &NeighborMessage) {
+        let FrameContext { network, view, now, .. } = arrival;
+        let questions = self.requests.entry(port.id).or_default();
         questions.retain(|q| q.message.target != message.target);
-        if questions.len() == EACH {
+        if questions.len() == MAX_PENDING_NEIGHBORS {
             questions.pop_front();
         }
-        questions.push_back(Question { vni: network.vni, view: *view, message: *message, asked: now });
+        questions.push_back(NeighborRequest { vni: network.vni, view: *view, message: *message, asked: now });
     }
 
     /// Answers the requests that this plan can answer. Forgets those, requests that are too old, and
     /// requests of containers that are gone.
-    pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut Heard) -> Vec<GeneratedFrame> {
+    pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut AdvertisedMacs) -> Vec<GeneratedFrame> {
         let mut answers = Vec::new();
-        self.questions.retain(|id, questions| {
-            questions.retain(|Question { vni, view, message, asked }| {
+        self.requests.retain(|id, questions| {
+            questions.retain(|NeighborRequest { vni, view, message, asked }| {
                 let asker = plan.port(*id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
-                let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < KEPT) else {
+                let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < PENDING_NEIGHBOR_TIMEOUT) else {
                     return false;
                 };
                 let Some(owner) = owner(network, message.target) else { return true };

@@ -10,7 +10,7 @@ use std::mem::take;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::neighbor::Message;
+use super::neighbor::NeighborMessage;
 use crate::core::Now;
 use crate::core::bounds;
 use crate::core::map::{self, Map};
@@ -19,22 +19,22 @@ use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 /// How long an entry lives after its last frame: the default ageing time of kernel bridges and vxlan devices.
-const AGE: Duration = Duration::from_secs(300);
+const FDB_AGEING_TIME: Duration = Duration::from_secs(300);
 
 /// Most entries of one network and VTEP. A noisy VTEP can neither fill the memory nor replace the
 /// entries of others.
-const LIMIT: usize = bounds::MAX_FDB_ENTRIES;
+const FDB_ENTRIES_PER_VTEP: usize = bounds::MAX_FDB_ENTRIES;
 
 /// A full table is searched for expired entries no more often than this, so that refused entries
 /// stay cheap.
-const SWEEP: Duration = Duration::from_secs(1);
+const FDB_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An unchanged entry is sent to the other shards no more often than this.
-const RETELL: Duration = Duration::from_secs(10);
+const FDB_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a foreign VTEP's frame has shown: a MAC behind the VTEP, and perhaps its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lesson {
+pub struct FdbUpdate {
     pub(super) vni: Vni,
     vtep: IpAddr,
     mac: Mac,
@@ -43,24 +43,24 @@ pub struct Lesson {
 
 /// The FDB and the neighbor table of each network.
 #[derive(Debug)]
-pub(super) struct Learned {
+pub(super) struct Fdb {
     seed: u64,
-    segments: Map<Vni, Segment>,
+    networks: Map<Vni, NetworkFdb>,
     /// Updates for the other shards. `None` with one worker.
-    pub(super) lessons: Option<Vec<Lesson>>,
+    pub(super) updates: Option<Vec<FdbUpdate>>,
     /// How often a VTEP had too many entries for a new one.
     pub(super) refused: u64,
 }
 
 #[derive(Debug)]
-struct Segment {
-    macs: Table<Mac, ()>,
-    neighbors: Table<IpAddr, Mac>,
+struct NetworkFdb {
+    macs: FdbTable<Mac, ()>,
+    neighbors: FdbTable<IpAddr, Mac>,
 }
 
-impl Learned {
-    pub(super) fn new(seed: u64) -> Learned {
-        Learned { seed, segments: map::map(seed), lessons: None, refused: 0 }
+impl Fdb {
+    pub(super) fn new(seed: u64) -> Fdb {
+        Fdb { seed, networks: map::map(seed), updates: None, refused: 0 }
     }
 
     /// The foreign VTEP of a MAC. Ask the plan first.
@@ -68,7 +68,7 @@ impl Learned {
         if network.foreign.is_empty() {
             return None;
         }
-        let ((), vtep) = self.segments.get(&network.vni)?.macs.get(network, &mac, now)?;
+        let ((), vtep) = self.networks.get(&network.vni)?.macs.get(network, &mac, now)?;
         Some(vtep)
     }
 
@@ -77,7 +77,7 @@ impl Learned {
         if network.foreign.is_empty() {
             return None;
         }
-        let (mac, _) = self.segments.get(&network.vni)?.neighbors.get(network, &ip, now)?;
+        let (mac, _) = self.networks.get(&network.vni)?.neighbors.get(network, &ip, now)?;
         Some(mac)
     }
 
@@ -89,28 +89,28 @@ impl Learned {
         network: &Network,
         now: Now,
         (vtep, src): (IpAddr, Mac),
-        message: Option<&Message>,
+        message: Option<&NeighborMessage>,
     ) -> Option<IpAddr> {
         // Only the router uses learned addresses, and only those in a subnet.
         let sender = message.filter(|m| m.link == Some(src)).map(|m| m.sender);
         let ip = sender.filter(|ip| network.subnet_of(*ip).is_some());
         let moved = ip.filter(|ip| self.mac_of(network, *ip, now) != Some(src));
-        let lesson = Lesson { vni: network.vni, vtep, mac: src, ip };
-        if self.learn(plan, network, now, lesson)
-            && let Some(lessons) = &mut self.lessons
+        let update = FdbUpdate { vni: network.vni, vtep, mac: src, ip };
+        if self.learn(plan, network, now, update)
+            && let Some(updates) = &mut self.updates
         {
-            lessons.push(lesson);
+            updates.push(update);
         }
         moved
     }
 
     /// Returns whether the other shards need the update.
-    pub(super) fn learn(&mut self, plan: &Plan, network: &Network, now: Now, lesson: Lesson) -> bool {
-        let Lesson { vni, vtep, mac, ip } = lesson;
-        if !self.segments.contains_key(&vni) {
-            self.add_segment(plan, vni);
+    pub(super) fn learn(&mut self, plan: &Plan, network: &Network, now: Now, update: FdbUpdate) -> bool {
+        let FdbUpdate { vni, vtep, mac, ip } = update;
+        if !self.networks.contains_key(&vni) {
+            self.add_network(plan, vni);
         }
-        let Some(Segment { macs, neighbors }) = self.segments.get_mut(&vni) else { return false };
+        let Some(NetworkFdb { macs, neighbors }) = self.networks.get_mut(&vni) else { return false };
         let is_news =
             macs.put(network, mac, (), vtep, now) | ip.is_some_and(|ip| neighbors.put(network, ip, mac, vtep, now));
         self.refused += u64::from(take(&mut macs.has_refused) | take(&mut neighbors.has_refused));
@@ -118,39 +118,39 @@ impl Learned {
     }
 
     /// Adds a network, and forgets networks that the plan no longer has.
-    fn add_segment(&mut self, plan: &Plan, vni: Vni) {
-        self.segments.retain(|vni, _| plan.network(*vni).is_some_and(|n| !n.foreign.is_empty()));
-        let segment = Segment { macs: Table::new(self.seed), neighbors: Table::new(self.seed) };
-        self.segments.insert(vni, segment);
+    fn add_network(&mut self, plan: &Plan, vni: Vni) {
+        self.networks.retain(|vni, _| plan.network(*vni).is_some_and(|n| !n.foreign.is_empty()));
+        let segment = NetworkFdb { macs: FdbTable::new(self.seed), neighbors: FdbTable::new(self.seed) };
+        self.networks.insert(vni, segment);
     }
 }
 
 /// Ageing entries, with a quota for each VTEP.
 #[derive(Debug)]
-struct Table<K, V> {
-    entries: Map<K, Entry<V>>,
+struct FdbTable<K, V> {
+    entries: Map<K, FdbEntry<V>>,
     held: BTreeMap<IpAddr, usize>,
     swept: Option<Now>,
     has_refused: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry<V> {
+struct FdbEntry<V> {
     value: V,
     vtep: IpAddr,
     seen: Now,
-    told: Now,
+    synced: Now,
 }
 
-impl<V> Entry<V> {
+impl<V> FdbEntry<V> {
     fn alive(&self, network: &Network, now: Now) -> bool {
-        now.saturating_sub(self.seen) < AGE && network.is_foreign(self.vtep)
+        now.saturating_sub(self.seen) < FDB_AGEING_TIME && network.is_foreign(self.vtep)
     }
 }
 
-impl<K: Hash + Eq, V: Copy + Eq> Table<K, V> {
-    fn new(seed: u64) -> Table<K, V> {
-        Table { entries: map::map(seed), held: BTreeMap::new(), swept: None, has_refused: false }
+impl<K: Hash + Eq, V: Copy + Eq> FdbTable<K, V> {
+    fn new(seed: u64) -> FdbTable<K, V> {
+        FdbTable { entries: map::map(seed), held: BTreeMap::new(), swept: None, has_refused: false }
     }
 
     fn get(&self, network: &Network, key: &K, now: Now) -> Option<(V, IpAddr)> {
@@ -162,29 +162,29 @@ impl<K: Hash + Eq, V: Copy + Eq> Table<K, V> {
     /// VTEP has too many entries. Returns whether the other shards need an update.
     fn put(&mut self, network: &Network, key: K, value: V, vtep: IpAddr, now: Now) -> bool {
         if let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.vtep == vtep) {
-            let news = entry.value != value || now >= entry.told + RETELL;
-            *entry = Entry { value, vtep, seen: now, told: if news { now } else { entry.told } };
+            let news = entry.value != value || now >= entry.synced + FDB_SYNC_INTERVAL;
+            *entry = FdbEntry { value, vtep, seen: now, synced: if news { now } else { entry.synced } };
             return news;
         }
         if let Some(held) = self.entries.remove(&key).and_then(|e| self.held.get_mut(&e.vtep)) {
             *held -= 1;
         }
-        if self.held.get(&vtep).is_none_or(|held| *held >= LIMIT) {
+        if self.held.get(&vtep).is_none_or(|held| *held >= FDB_ENTRIES_PER_VTEP) {
             self.sweep(network, now);
         }
         let held = self.held.entry(vtep).or_default();
-        let room = *held < LIMIT;
+        let room = *held < FDB_ENTRIES_PER_VTEP;
         self.has_refused |= !room;
         if room {
             *held += 1;
-            self.entries.insert(key, Entry { value, vtep, seen: now, told: now });
+            self.entries.insert(key, FdbEntry { value, vtep, seen: now, synced: now });
         }
         room
     }
 
     /// Removes expired entries, and those of VTEPs that the plan no longer has.
     fn sweep(&mut self, network: &Network, now: Now) {
-        if self.swept.is_some_and(|swept| now.saturating_sub(swept) < SWEEP) {
+        if self.swept.is_some_and(|swept| now.saturating_sub(swept) < FDB_SWEEP_INTERVAL) {
             return;
         }
         self.swept = Some(now);
@@ -202,7 +202,7 @@ mod tests {
 
     use super::*;
     use crate::core::plan::{Spec, Subnet};
-    use crate::core::switch::neighbor::Kind;
+    use crate::core::switch::neighbor::NeighborMessageKind;
 
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
 
@@ -222,45 +222,45 @@ mod tests {
     }
 
     /// Learns from a frame of `src` behind `vtep`, with an ARP request from an address.
-    fn hear(learned: &mut Learned, plan: &Plan, vni: u32, vtep: &str, src: Mac, sender: &str) {
+    fn hear(fdb: &mut Fdb, plan: &Plan, vni: u32, vtep: &str, src: Mac, sender: &str) {
         let network = plan.network(Vni::new(vni).unwrap()).unwrap();
-        let (kind, target) = (Kind::Request, ip("10.0.0.9"));
-        let message = Message { kind, target, sender: ip(sender), link: Some(MAC) };
-        learned.note(plan, network, Duration::ZERO, (ip(vtep), src), Some(&message));
+        let (kind, target) = (NeighborMessageKind::Request, ip("10.0.0.9"));
+        let message = NeighborMessage { kind, target, sender: ip(sender), link: Some(MAC) };
+        fdb.note(plan, network, Duration::ZERO, (ip(vtep), src), Some(&message));
     }
 
-    fn addresses(learned: &Learned) -> usize {
-        learned.segments.values().map(|segment| segment.neighbors.entries.len()).sum()
+    fn addresses(fdb: &Fdb) -> usize {
+        fdb.networks.values().map(|segment| segment.neighbors.entries.len()).sum()
     }
 
     #[test]
     fn addresses_are_learned_from_their_owner_and_in_a_subnet() {
         let plan = plan(&[(7, &["192.0.2.8"])]);
-        let mut learned = Learned::new(1);
-        hear(&mut learned, &plan, 7, "192.0.2.8", MAC, "fe80::7");
-        hear(&mut learned, &plan, 7, "192.0.2.8", MAC, "172.16.0.7");
-        hear(&mut learned, &plan, 7, "192.0.2.8", Mac([2, 0, 0, 0, 0, 8]), "10.0.0.7");
-        assert_eq!(addresses(&learned), 0);
-        hear(&mut learned, &plan, 7, "192.0.2.8", MAC, "10.0.0.7");
-        assert_eq!(addresses(&learned), 1);
+        let mut fdb = Fdb::new(1);
+        hear(&mut fdb, &plan, 7, "192.0.2.8", MAC, "fe80::7");
+        hear(&mut fdb, &plan, 7, "192.0.2.8", MAC, "172.16.0.7");
+        hear(&mut fdb, &plan, 7, "192.0.2.8", Mac([2, 0, 0, 0, 0, 8]), "10.0.0.7");
+        assert_eq!(addresses(&fdb), 0);
+        hear(&mut fdb, &plan, 7, "192.0.2.8", MAC, "10.0.0.7");
+        assert_eq!(addresses(&fdb), 1);
     }
 
     #[test]
     fn what_the_plan_drops_is_forgotten_when_something_new_comes() {
         let before = plan(&[(7, &["192.0.2.8"]), (8, &["192.0.2.8"])]);
-        let mut learned = Learned::new(1);
+        let mut fdb = Fdb::new(1);
         for vni in [7, 8] {
-            hear(&mut learned, &before, vni, "192.0.2.8", MAC, "10.0.0.7");
+            hear(&mut fdb, &before, vni, "192.0.2.8", MAC, "10.0.0.7");
         }
         let after = plan(&[(8, &[]), (9, &["192.0.2.8", "192.0.2.9"])]);
-        hear(&mut learned, &after, 9, "192.0.2.8", MAC, "10.0.0.7");
-        assert_eq!(learned.segments.len(), 1, "networks");
+        hear(&mut fdb, &after, 9, "192.0.2.8", MAC, "10.0.0.7");
+        assert_eq!(fdb.networks.len(), 1, "networks");
 
         let last = plan(&[(9, &["192.0.2.9"])]);
         let other = Mac([2, 0, 0, 0, 0, 8]);
         let network = last.network(Vni::new(9).unwrap()).unwrap();
-        learned.note(&last, network, SWEEP, (ip("192.0.2.9"), other), None);
-        let segment = &learned.segments[&network.vni];
+        fdb.note(&last, network, FDB_SWEEP_INTERVAL, (ip("192.0.2.9"), other), None);
+        let segment = &fdb.networks[&network.vni];
         assert_eq!(segment.macs.entries.keys().collect::<Vec<_>>(), [&other], "VTEPs");
     }
 }

@@ -3,43 +3,43 @@
 
 use std::net::IpAddr;
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::bridge::deliver;
+use super::gratuitous_arp;
 use super::guard;
-use super::inside::Inside;
-use super::moved;
-use super::neighbor::{self, Kind, Message, owner};
+use super::neighbor::{self, NeighborMessage, NeighborMessageKind, owner};
+use super::overlay::OverlayState;
 use crate::core::drops::Reason;
 use crate::core::group::Group;
 use crate::core::plan::{Network, Port, Target};
 use crate::wire::mac::Mac;
 
-impl Inside {
+impl OverlayState {
     /// Handles a container's ARP or ND message, which the guard has passed.
     pub(super) fn neighbor_from_port(
         &mut self,
-        arrival: Arrival,
+        arrival: FrameContext,
         port: &Port,
         frame: &mut [u8],
-        message: &Message,
-    ) -> Verdict {
+        message: &NeighborMessage,
+    ) -> FrameVerdict {
         let network = arrival.network;
         let probe = message.sender.is_unspecified();
         if let Some(verdict) = self.share_from_port(arrival, port, frame, message) {
             return verdict;
         }
         match message.kind {
-            Kind::RouterSolicitation if port.machine => self.advertise(arrival),
-            Kind::RouterSolicitation => Verdict::Consumed,
-            Kind::Reply if arrival.view.dst == network.router_mac => Verdict::Consumed,
-            Kind::Reply if !arrival.view.dst.is_multicast() => self.bridge(arrival, frame),
-            Kind::Reply => self.announce(network),
-            Kind::Request if guard::owns(port, message.target) => self.announce(network),
-            Kind::Request => match owner(network, message.target) {
+            NeighborMessageKind::RouterSolicitation if port.machine => self.advertise(arrival),
+            NeighborMessageKind::RouterSolicitation => FrameVerdict::Consumed,
+            NeighborMessageKind::Reply if arrival.view.dst == network.router_mac => FrameVerdict::Consumed,
+            NeighborMessageKind::Reply if !arrival.view.dst.is_multicast() => self.bridge(arrival, frame),
+            NeighborMessageKind::Reply => self.announce(network),
+            NeighborMessageKind::Request if guard::owns(port, message.target) => self.announce(network),
+            NeighborMessageKind::Request => match owner(network, message.target) {
                 Some(owner) => self.answer(arrival, message, owner),
                 None if probe => self.announce(network),
                 None => {
-                    self.waiting.keep(arrival, port, message);
+                    self.pending_neighbors.keep(arrival, port, message);
                     self.ask_foreign(arrival)
                 }
             },
@@ -50,55 +50,62 @@ impl Inside {
     ///
     /// On a real LAN, they would see the new MAC in the sender's request or announcement. Here the switch consumes
     /// both. An unknown address counts as changed: containers keep their ARP entries over a restart of the daemon.
-    pub(super) fn learn_foreign(&mut self, arrival: Arrival, vtep: IpAddr, message: Option<&Message>) {
-        let Arrival { plan, network, now, view, .. } = arrival;
-        let Some(ip) = self.learned.note(plan, network, now, (vtep, view.src), message) else {
+    pub(super) fn learn_foreign(&mut self, arrival: FrameContext, vtep: IpAddr, message: Option<&NeighborMessage>) {
+        let FrameContext { plan, network, now, view, .. } = arrival;
+        let Some(ip) = self.fdb.note(plan, network, now, (vtep, view.src), message) else {
             return;
         };
         let is_foreign = owner(network, ip).is_none() && !network.is_shared(ip);
         if is_foreign && self.flood.allow(arrival) {
-            moved::tell(&mut self.notices, network, Group::COMMON, ip, view.src, false);
+            gratuitous_arp::announce_mac(&mut self.notices, network, Group::COMMON, ip, view.src, false);
         }
     }
 
     /// Handles an ARP or ND message from a VTEP. Members answer their containers' requests
     /// themselves, so only requests from foreign VTEPs need an answer.
-    pub(super) fn neighbor_from_vtep(&mut self, arrival: Arrival, message: &Message, foreign: bool) -> Verdict {
+    pub(super) fn neighbor_from_vtep(
+        &mut self,
+        arrival: FrameContext,
+        message: &NeighborMessage,
+        foreign: bool,
+    ) -> FrameVerdict {
         let (network, view) = (arrival.network, arrival.view);
         if let Some(verdict) = self.share_from_vtep(arrival, message) {
             return verdict;
         }
         match message.kind {
-            Kind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => deliver(network, view),
-            Kind::Request if foreign => match owner(network, message.target) {
+            NeighborMessageKind::Reply if view.dst != network.router_mac && !view.dst.is_multicast() => {
+                deliver(network, view)
+            }
+            NeighborMessageKind::Request if foreign => match owner(network, message.target) {
                 Some((mac, router)) if router || matches!(network.lookup(mac), Some(Target::Port(_))) => {
                     self.answer(arrival, message, (mac, router))
                 }
-                _ => Verdict::Consumed,
+                _ => FrameVerdict::Consumed,
             },
-            _ => Verdict::Consumed,
+            _ => FrameVerdict::Consumed,
         }
     }
 
-    fn answer(&mut self, arrival: Arrival, message: &Message, owner: (Mac, bool)) -> Verdict {
-        self.heard.note(arrival.network.vni, message.target, owner.0);
+    fn answer(&mut self, arrival: FrameContext, message: &NeighborMessage, owner: (Mac, bool)) -> FrameVerdict {
+        self.advertised_macs.note(arrival.network.vni, message.target, owner.0);
         neighbor::write_answer(&mut self.replies.frame, arrival.view, message, owner);
-        Verdict::Reply(None)
+        FrameVerdict::Reply(None)
     }
 
     /// Forwards a container's gratuitous ARP or ND to foreign VTEPs. The cluster already knows the address.
-    fn announce(&mut self, network: &Network) -> Verdict {
-        if network.foreign.is_empty() { Verdict::Consumed } else { self.flood.foreign(network) }
+    fn announce(&mut self, network: &Network) -> FrameVerdict {
+        if network.foreign.is_empty() { FrameVerdict::Consumed } else { self.flood.foreign(network) }
     }
 
     /// Forwards a request that the plan cannot answer to foreign VTEPs. A unicast request checks
     /// whether a known neighbor is still there, and goes to that neighbor's VTEP only.
-    fn ask_foreign(&mut self, arrival: Arrival) -> Verdict {
+    fn ask_foreign(&mut self, arrival: FrameContext) -> FrameVerdict {
         if arrival.network.foreign.is_empty() {
-            return Verdict::Drop(Reason::UnknownNeighbour);
+            return FrameVerdict::Drop(Reason::UnknownNeighbour);
         }
-        match self.learned.vtep_of(arrival.network, arrival.view.dst, arrival.now) {
-            Some(vtep) => Verdict::To(Target::Vtep(vtep)),
+        match self.fdb.vtep_of(arrival.network, arrival.view.dst, arrival.now) {
+            Some(vtep) => FrameVerdict::To(Target::Vtep(vtep)),
             None => self.flood.foreign(arrival.network),
         }
     }

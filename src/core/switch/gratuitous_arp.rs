@@ -17,29 +17,29 @@ use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 /// Most addresses that are remembered. Half of them may have no owner at the moment.
-const MOST: usize = 65_536;
+const MAX_ADVERTISED_MACS: usize = 65_536;
 
 /// The MACs that the switch has given out in ARP and ND replies.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct AdvertisedMacs {
     macs: BTreeMap<(Vni, IpAddr), Mac>,
 }
 
-impl Heard {
+impl AdvertisedMacs {
     pub(super) fn note(&mut self, vni: Vni, ip: IpAddr, mac: Mac) {
-        if self.macs.len() < MOST || self.macs.contains_key(&(vni, ip)) {
+        if self.macs.len() < MAX_ADVERTISED_MACS || self.macs.contains_key(&(vni, ip)) {
             self.macs.insert((vni, ip), mac);
         }
     }
 
     /// Announces each address whose MAC differs in this plan.
-    pub(super) fn correct(&mut self, plan: &Plan, group: Group, notices: &mut Vec<GeneratedFrame>) {
-        let roomy = self.macs.len() < MOST / 2;
+    pub(super) fn correct(&mut self, plan: &Plan, shard: Group, notices: &mut Vec<GeneratedFrame>) {
+        let roomy = self.macs.len() < MAX_ADVERTISED_MACS / 2;
         self.macs.retain(|(vni, ip), mac| {
             let Some(network) = plan.network(*vni) else { return false };
             let Some((new, router)) = owner(network, *ip) else { return roomy };
             if mem::replace(mac, new) != new {
-                tell(notices, network, group, *ip, new, router);
+                announce_mac(notices, network, shard, *ip, new, router);
             }
             true
         });
@@ -48,17 +48,17 @@ impl Heard {
 
 /// Announces an address's MAC to the shard's containers in the network; from the common shard, to all containers.
 /// Foreign VTEPs get the announcement from the endpoint's host.
-pub(super) fn tell(
+pub(super) fn announce_mac(
     notices: &mut Vec<GeneratedFrame>,
     network: &Network,
-    group: Group,
+    shard: Group,
     ip: IpAddr,
     mac: Mac,
     router: bool,
 ) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
-    let others = others.filter(|port| group == Group::COMMON || Group::of(port.mac) == group);
+    let others = others.filter(|port| shard == Group::COMMON || Group::of(port.mac) == shard);
     let others = others.map(|port| Target::Port(port.id));
     let is_here = matches!(network.lookup(mac), Some(Target::Port(_)));
     let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| Target::Vtep(*vtep));

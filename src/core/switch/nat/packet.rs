@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use super::state::Outside;
+use super::state::NatState;
 use crate::core::balance::TransportPacket;
 use crate::core::conntrack::{Ends, Segment};
 use crate::core::edge::message::Container;
 use crate::core::edge::{self, Flow};
 use crate::core::plan::Exit;
-use crate::core::switch::arrival::Arrival;
-use crate::core::switch::icmp::{self, Seen};
+use crate::core::switch::arrival::FrameContext;
+use crate::core::switch::icmp::{self, IcmpPeek};
 use crate::core::switch::router::rewrite;
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::nat::{Side, translate};
@@ -17,28 +17,28 @@ use crate::wire::vnet::{self, Offload};
 use crate::wire::vxlan::Vni;
 
 /// Source and destination port, and the header of TCP.
-type Head = ((u16, u16), Option<Segment>);
+type PortsAndSegment = ((u16, u16), Option<Segment>);
 
 /// A container's packet to the outside, or to a host process.
-pub(super) struct Outgoing<'a> {
-    pub(super) arrival: Arrival<'a>,
-    pub(super) exit: &'a Exit,
-    pub(super) ends: Ends,
+pub(super) struct OutboundPacket<'a> {
+    pub(super) arrival: FrameContext<'a>,
+    pub(super) egress: &'a Exit,
+    pub(super) flow_key: Ends,
     pub(super) segment: Option<Segment>,
 }
 
 /// The ICMP echo type that a caller expects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Echo {
+pub(super) enum EchoKind {
     Request,
     Reply,
 }
 
-impl Outside {
+impl NatState {
     /// Source and destination port of a packet. For ICMP echo, the identifier is the requester's port. Later fragments
     /// get the ports of the first.
-    pub(super) fn ports(&mut self, arrival: Arrival, frame: &[u8], echo: Echo) -> Option<Head> {
-        let Arrival { view, now, .. } = arrival;
+    pub(super) fn ports(&mut self, arrival: FrameContext, frame: &[u8], echo: EchoKind) -> Option<PortsAndSegment> {
+        let FrameContext { view, now, .. } = arrival;
         let Some(piece) = view.piece(frame) else { return headed(frame, view, echo) };
         let key = arrival.context().key(piece);
         if !piece.is_first() {
@@ -53,24 +53,24 @@ impl Outside {
 }
 
 /// The ports of a packet or first fragment.
-fn headed(frame: &[u8], view: &View, echo: Echo) -> Option<Head> {
+fn headed(frame: &[u8], view: &View, echo: EchoKind) -> Option<PortsAndSegment> {
     if let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, view) {
         return Some((ports, segment));
     }
     let (request, reply) = icmp::echo_types(view.source);
-    let kind = if echo == Echo::Request { request } else { reply };
+    let kind = if echo == EchoKind::Request { request } else { reply };
     let is_icmp = matches!(view.protocol, protocol::ICMP | protocol::ICMPV6);
-    if !is_icmp || icmp::seen(frame, view) != Seen::Type(kind) {
+    if !is_icmp || icmp::peek(frame, view) != IcmpPeek::Type(kind) {
         return None;
     }
     let identifier = frame.get(view.l4 + 4..view.l4 + 6)?;
     let identifier = u16::from_be_bytes([identifier[0], identifier[1]]);
-    Some((if echo == Echo::Request { (identifier, 0) } else { (0, identifier) }, None))
+    Some((if echo == EchoKind::Request { (identifier, 0) } else { (0, identifier) }, None))
 }
 
 /// The flow key of a packet from a container.
 #[inline]
-pub(super) fn ends_from(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+pub(super) fn outbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
     let inside = SocketAddr::new(view.source, ports.0);
     let outside = SocketAddr::new(view.destination, ports.1);
     Ends { vni, protocol: view.protocol, inside, outside }
@@ -78,31 +78,31 @@ pub(super) fn ends_from(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
 
 /// The flow key of a packet to a container.
 #[inline]
-pub(super) fn ends_to(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
-    let ends = ends_from(vni, view, ports);
-    Ends { inside: ends.outside, outside: ends.inside, ..ends }
+pub(super) fn inbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+    let flow_key = outbound_key(vni, view, ports);
+    Ends { inside: flow_key.outside, outside: flow_key.inside, ..flow_key }
 }
 
-pub(super) fn container(ends: &Ends) -> Container {
-    Container { vni: ends.vni.get(), at: ends.inside }
+pub(super) fn container(flow_key: &Ends) -> Container {
+    Container { vni: flow_key.vni.get(), at: flow_key.inside }
 }
 
 /// Translates a frame that the switch has written for the edge's namespace. Its checksum must be complete.
-pub(super) fn for_edge(frame: &mut [u8], ends: &Ends, flow: Flow) {
+pub(super) fn for_edge(frame: &mut [u8], flow_key: &Ends, flow: Flow) {
     let Ok(view) = View::parse(frame) else { return };
-    let (v6, tcp) = (ends.inside.is_ipv6(), ends.protocol == protocol::TCP);
+    let (v6, tcp) = (flow_key.inside.is_ipv6(), flow_key.protocol == protocol::TCP);
     let there = SocketAddr::new(flow.address(v6), edge::PORT);
     translate(frame, &view, false, Side::Source, there);
     translate(frame, &view, false, Side::Destination, flow.edge(v6, tcp));
 }
 
 /// Translates a container's packet for the edge's namespace.
-pub(super) fn to_edge(arrival: Arrival, frame: &mut [u8], exit: &Exit, flow: Flow) {
-    let Arrival { network, view, .. } = arrival;
+pub(super) fn to_edge(arrival: FrameContext, frame: &mut [u8], egress: &Exit, flow: Flow) {
+    let FrameContext { network, view, .. } = arrival;
     let partial = arrival.is_partial(frame);
     let v6 = view.net == Net::V6;
     let tcp = view.protocol == protocol::TCP;
-    rewrite(frame, view, network.router_mac, exit.mac);
+    rewrite(frame, view, network.router_mac, egress.mac);
     let there = SocketAddr::new(flow.address(v6), edge::PORT);
     translate(frame, view, partial, Side::Source, there);
     translate(frame, view, partial, Side::Destination, flow.edge(v6, tcp));

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::packet::{Echo, Outgoing, ends_from};
-use super::state::{GRACE, Outside, Translator};
+use super::packet::{EchoKind, OutboundPacket, outbound_key};
+use super::state::{NAT_STARTUP_GRACE, Nat, NatState};
 use crate::core::Now;
 use crate::core::balance::{GeneratedFrame, reset};
 use crate::core::drops::Reason;
 use crate::core::edge::return_paths::SavedPath;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::plan::{Exit, Target};
-use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::tcp;
 
 /// A saved path, by its table. The format is frozen: new variants are appended, and their records come
@@ -30,11 +30,11 @@ enum SavedReturnPath {
     Nodes(Vec<([u8; 32], IpAddr)>),
 }
 
-impl Outside {
+impl NatState {
     /// Serializes at most `limit` paths of each table.
     pub(crate) fn save_return_paths(&self, limit: usize, now: Now) -> Vec<u8> {
-        let programs = self.programs.save(now).take(limit).map(SavedReturnPath::Program);
-        let clients = self.visitors.save(now).take(limit).map(SavedReturnPath::RemoteClient);
+        let programs = self.host_processes.save(now).take(limit).map(SavedReturnPath::Program);
+        let clients = self.remote_clients.save(now).take(limit).map(SavedReturnPath::RemoteClient);
         // Writing numbers and addresses to memory cannot fail.
         let append = |out, record: SavedReturnPath| postcard::to_extend(&record, out).unwrap_or_default();
         let mut clients = clients.peekable();
@@ -48,9 +48,9 @@ impl Outside {
         let mut restored = 0;
         while let Ok((record, rest)) = postcard::take_from_bytes(bytes) {
             restored += usize::from(match record {
-                SavedReturnPath::Program(path) => self.programs.restore(&path, identity, elapsed, now),
+                SavedReturnPath::Program(path) => self.host_processes.restore(&path, identity, elapsed, now),
                 SavedReturnPath::RemoteClient(path) => {
-                    self.visitors.restore(&path, |by| (by.ip(), by.port()), elapsed, now)
+                    self.remote_clients.restore(&path, |by| (by.ip(), by.port()), elapsed, now)
                 }
                 SavedReturnPath::Nodes(nodes) => {
                     self.nodes = nodes;
@@ -64,35 +64,35 @@ impl Outside {
 
     /// A number that changes with each new path.
     pub(crate) fn return_path_serial(&self) -> u64 {
-        self.programs.serial() + self.visitors.serial()
+        self.host_processes.serial() + self.remote_clients.serial()
     }
 }
 
-impl Translator<'_> {
+impl Nat<'_> {
     /// Drops a reply that comes before this daemon has opened `vxmesh0`. The gateway's ICMP error would end a UDP
     /// exchange. `None` for any other packet.
-    pub(super) fn drop_early_answer(&mut self, arrival: Arrival, frame: &[u8]) -> Option<Verdict> {
-        let Arrival { network, view, now, .. } = arrival;
-        if !network.awaits_exit || now > GRACE {
+    pub(super) fn drop_early_answer(&mut self, arrival: FrameContext, frame: &[u8]) -> Option<FrameVerdict> {
+        let FrameContext { network, view, now, .. } = arrival;
+        if !network.awaits_exit || now > NAT_STARTUP_GRACE {
             return None;
         }
-        let (ports, _) = self.outside.ports(arrival, frame, Echo::Reply)?;
-        let ends = ends_from(network.vni, view, ports);
-        let Outside { programs, visitors, .. } = self.outside;
-        let is_answer = programs.has_client(&ends, now) || visitors.has_client(&ends, now);
-        is_answer.then_some(Verdict::Drop(Reason::NoEdge))
+        let (ports, _) = self.outside.ports(arrival, frame, EchoKind::Reply)?;
+        let flow_key = outbound_key(network.vni, view, ports);
+        let NatState { host_processes: programs, remote_clients: visitors, .. } = self.outside;
+        let is_answer = programs.has_client(&flow_key, now) || visitors.has_client(&flow_key, now);
+        is_answer.then_some(FrameVerdict::Drop(Reason::NoEdge))
     }
 
     /// Floods a reply to all hosts. Just after a start, this host does not know where the client entered. The right
     /// host forwards the reply, and the client's next packet restores the path.
-    pub(super) fn search(&mut self, arrival: Arrival, exit: &Exit) -> Verdict {
+    pub(super) fn flood_reply(&mut self, arrival: FrameContext, egress: &Exit) -> FrameVerdict {
         if !self.inside.flood.allow(arrival) {
-            return Verdict::Drop(Reason::NoFlow);
+            return FrameVerdict::Drop(Reason::NoFlow);
         }
         self.inside.flood.targets.clear();
-        let others = exit.hosts.iter().filter(|host| !exit.rules.own.contains(host));
+        let others = egress.hosts.iter().filter(|host| !egress.rules.own.contains(host));
         self.inside.flood.targets.extend(others.copied().map(Target::Vtep));
-        Verdict::Flood
+        FrameVerdict::Flood
     }
 
     /// Probes for the host process behind a TCP segment to the gateway that has no return path: its connection began
@@ -101,23 +101,23 @@ impl Translator<'_> {
     /// This host's kernel gets an empty segment with wrong numbers, and nothing of the container's. If
     /// it has the connection, it answers with an ACK (RFC 9293 section 3.10.7.4), which restores the path
     /// for the container's retransmission.
-    pub(super) fn find_program(&mut self, packet: &Outgoing) -> Option<Verdict> {
-        let Outgoing { arrival, exit, ends, segment } = *packet;
+    pub(super) fn probe_host_process(&mut self, packet: &OutboundPacket) -> Option<FrameVerdict> {
+        let OutboundPacket { arrival, egress, flow_key, segment } = *packet;
         let network = arrival.network;
         let is_established = segment.is_some_and(|segment| !segment.opens() && !segment.rst());
-        let is_lost = is_established && network.is_gateway(ends.outside.ip());
+        let is_lost = is_established && network.is_gateway(flow_key.outside.ip());
         if !is_lost || !self.inside.replies.allow(arrival) {
             return None;
         }
-        if let Some(port) = exit.host {
-            let host: IpAddr = if ends.inside.is_ipv4() { HOST_V4.into() } else { HOST_V6.into() };
-            let probe = (ends.inside, SocketAddr::new(host, ends.outside.port()));
+        if let Some(port) = egress.host {
+            let host: IpAddr = if flow_key.inside.is_ipv4() { HOST_V4.into() } else { HOST_V6.into() };
+            let probe = (flow_key.inside, SocketAddr::new(host, flow_key.outside.port()));
             let mut frame = Vec::new();
             reset::write(&mut frame, (network.router_mac, HOST_MAC), probe, (0, 0, tcp::ACK));
             self.inside.notices.push(GeneratedFrame { vni: network.vni, target: Target::Port(port), frame });
         }
         // Processes of all hosts appear as the gateway.
         let is_local = matches!(arrival.from, Target::Port(_));
-        (is_local && exit.hosts.len() > 1).then(|| self.search(arrival, exit))
+        (is_local && egress.hosts.len() > 1).then(|| self.flood_reply(arrival, egress))
     }
 }

@@ -1,25 +1,30 @@
 //! IP reassembly, for echo requests only. The router answers them, and the edge process sends its own instead.
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use crate::core::balance::FragmentKey;
 use crate::core::drops::Reason;
 use crate::core::map::{self, Map};
 use crate::core::plan::Target;
 
 /// At most one incomplete echo request for each container.
-pub(super) struct Pings(Map<Target, (FragmentKey, Vec<u8>)>);
+pub(super) struct PingReassembly(Map<Target, (FragmentKey, Vec<u8>)>);
 
-impl Pings {
-    pub(super) fn new(seed: u64) -> Pings {
-        Pings(map::map(seed))
+impl PingReassembly {
+    pub(super) fn new(seed: u64) -> PingReassembly {
+        PingReassembly(map::map(seed))
     }
 
     /// Adds a fragment to a container's ICMP message. Returns the message after the last fragment, and otherwise the
     /// fragment's verdict. The fragments must arrive in order, as the container's kernel sends them. Messages of more
     /// than `longest` bytes are dropped.
-    pub(super) fn put_together(&mut self, arrival: Arrival, frame: &[u8], longest: usize) -> Result<Vec<u8>, Verdict> {
-        let Arrival { view, from, .. } = arrival;
-        let Some(piece) = view.piece(frame) else { return Err(Verdict::Consumed) };
+    pub(super) fn reassemble(
+        &mut self,
+        arrival: FrameContext,
+        frame: &[u8],
+        longest: usize,
+    ) -> Result<Vec<u8>, FrameVerdict> {
+        let FrameContext { view, from, .. } = arrival;
+        let Some(piece) = view.piece(frame) else { return Err(FrameVerdict::Consumed) };
         let key = arrival.context().key(piece);
         if piece.is_first() {
             self.0.insert(from, (key, Vec::new()));
@@ -29,13 +34,13 @@ impl Pings {
             *begun == key && message.len() == piece.offset && piece.offset + bytes.len() <= longest
         };
         let Some((_, mut message)) = self.0.remove(&from).filter(follows) else {
-            return Err(Verdict::Drop(Reason::LostFragment));
+            return Err(FrameVerdict::Drop(Reason::LostFragment));
         };
         message.extend(bytes);
         if piece.last {
             return Ok(message);
         }
         self.0.insert(from, (key, message));
-        Err(Verdict::Consumed)
+        Err(FrameVerdict::Consumed)
     }
 }

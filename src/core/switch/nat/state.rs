@@ -11,22 +11,22 @@ use crate::core::edge::handshakes::Handshakes;
 use crate::core::edge::message::{Full, Order};
 use crate::core::edge::return_paths::ReturnPaths;
 use crate::core::plan::{Exit, Plan, PortId};
-use crate::core::switch::inside::Inside;
+use crate::core::switch::overlay::OverlayState;
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
 
 /// After its start, a daemon resets no unknown connections for this long.
-pub(super) const GRACE: Now = Now::from_secs(60);
+pub(super) const NAT_STARTUP_GRACE: Now = Now::from_secs(60);
 
 /// The switch's NAT state: for the edge process, for remote clients and for host processes.
-pub struct Outside {
+pub struct NatState {
     pub(super) flows: Flows,
     /// For each client that entered at another host: that host's VTEP, and the client's source port there.
-    pub(super) visitors: ReturnPaths<(IpAddr, u16)>,
+    pub(super) remote_clients: ReturnPaths<(IpAddr, u16)>,
     /// Ingress SYNs that no container has answered yet.
     pub(super) handshakes: Handshakes,
     /// The real addresses of this host's processes, which containers see as the gateway.
-    pub(super) programs: ReturnPaths<SocketAddr>,
+    pub(super) host_processes: ReturnPaths<SocketAddr>,
     /// Ports of first fragments. Later fragments have none, and follow the first.
     pub(super) fragments: FragmentTracker<(u16, u16)>,
     /// Limits of the edge process that were reached.
@@ -48,20 +48,20 @@ pub struct Outside {
 }
 
 /// Does NAT for one packet or report: the tables, with the networks that they translate for.
-pub(in crate::core::switch) struct Translator<'a> {
-    pub(crate) outside: &'a mut Outside,
-    pub(crate) inside: &'a mut Inside,
+pub(in crate::core::switch) struct Nat<'a> {
+    pub(crate) outside: &'a mut NatState,
+    pub(crate) inside: &'a mut OverlayState,
     pub(crate) plan: &'a Plan,
     pub(crate) now: Now,
 }
 
-impl Outside {
-    pub(crate) fn new(seed: u64) -> Outside {
-        Outside {
+impl NatState {
+    pub(crate) fn new(seed: u64) -> NatState {
+        NatState {
             flows: Flows::new(seed),
-            visitors: ReturnPaths::new(seed),
+            remote_clients: ReturnPaths::new(seed),
             handshakes: Handshakes::new(seed),
-            programs: ReturnPaths::new(seed),
+            host_processes: ReturnPaths::new(seed),
             fragments: FragmentTracker::new(seed),
             full: Vec::new(),
             orders: Vec::new(),
@@ -86,7 +86,7 @@ impl Outside {
         (self.port, self.host) = (plan.edge(), plan.host());
         self.follow_moved_hosts(plan);
         // Just after a start, some containers may not be attached again yet.
-        if now <= GRACE {
+        if now <= NAT_STARTUP_GRACE {
             return;
         }
         let is_there = |vni, ip| {
@@ -102,12 +102,12 @@ impl Outside {
     /// Updates return paths when a host's address has changed. Its processes, and its containers that use a published
     /// port, keep their connections.
     fn follow_moved_hosts(&mut self, plan: &Plan) {
-        let has_changed = |exit: &&Exit| !exit.nodes().eq(self.nodes.iter().copied());
-        let Some(exit) = plan.exit().filter(has_changed) else { return };
-        let moved = exit.moved_hosts(&self.nodes);
-        self.nodes = exit.nodes().collect();
+        let has_changed = |egress: &&Exit| !egress.nodes().eq(self.nodes.iter().copied());
+        let Some(egress) = plan.exit().filter(has_changed) else { return };
+        let moved = egress.moved_hosts(&self.nodes);
+        self.nodes = egress.nodes().collect();
         if !moved.is_empty() {
-            self.visitors.redirect(|(vtep, port)| (*moved.get(&vtep).unwrap_or(&vtep), port));
+            self.remote_clients.redirect(|(vtep, port)| (*moved.get(&vtep).unwrap_or(&vtep), port));
         }
     }
 
@@ -124,12 +124,12 @@ impl Outside {
 
     /// Whether there are return paths to other hosts.
     #[inline]
-    pub(crate) fn has_visitors(&self) -> bool {
-        !self.visitors.is_empty()
+    pub(crate) fn has_remote_clients(&self) -> bool {
+        !self.remote_clients.is_empty()
     }
 
     /// The network of the last frame from outside, after
-    /// [`Verdict::Tunnel`](crate::core::switch::Verdict::Tunnel).
+    /// [`Verdict::Tunnel`](crate::core::switch::FrameVerdict::Tunnel).
     pub fn entered(&self) -> Option<Vni> {
         self.entered
     }
@@ -145,7 +145,7 @@ impl Outside {
 
     /// How often there was no room for the return path of a connection.
     pub fn return_paths_refused(&self) -> u64 {
-        self.visitors.refused + self.programs.refused
+        self.remote_clients.refused + self.host_processes.refused
     }
 
     /// Takes the edge process's limits that were reached since the last call.

@@ -2,13 +2,13 @@
 //! [`crate::core::edge`]), DNAT for published ports, remote clients that entered at another host, and SNAT for
 //! processes of this host.
 //!
-//! [`Outside`] has the state, and only this module sees its fields. Packets and reports come in by a
-//! [`Translator`], which lives for one call. The translator uses `Inside`, which never calls back.
+//! [`NatState`] has the state, and only this module sees its fields. Packets and reports come in by a
+//! [`Nat`], which lives for one call. The translator uses `Inside`, which never calls back.
 //!
 //! | what arrives | method | file |
 //! | --- | --- | --- |
 //! | a packet from the TAP of the edge process or of the host | `take` | enter, host |
-//! | a container's packet to an address outside its network | `leave` | leave |
+//! | a container's packet to an address outside its network | `egress` | leave |
 //! | a container's packet to the gateway, or from another host to the router | `answer` | answers |
 //! | another host's packet from an address that no endpoint has | `visits` | visitors |
 //! | a backend's refusal of an external client | `tell_other_host`, `note_move` | answers, enter |
@@ -16,50 +16,50 @@
 //! | a tick after the exit of the edge process | `ask_lost` | lost |
 //! | a reply whose return path is older than this daemon | `find_program` | restart |
 
-mod answers;
-mod enter;
+mod egress;
 mod host;
-mod leave;
-mod lost;
+mod ingress;
+mod lost_flows;
 mod packet;
+mod remote_clients;
 mod reports;
 mod restart;
+mod reverse;
 mod state;
-mod visitors;
 
 use std::net::IpAddr;
 
-use super::arrival::Verdict;
+use super::arrival::FrameVerdict;
 use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::drops::Reason;
 use crate::core::plan::{Plan, PortId, Target};
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
-use packet::{ends_from, for_edge};
-pub use state::Outside;
-pub(super) use state::Translator;
+use packet::{for_edge, outbound_key};
+pub(super) use state::Nat;
+pub use state::NatState;
 
-impl Translator<'_> {
+impl Nat<'_> {
     /// Handles a frame from a TAP that belongs to no network: the edge's, or the host's.
     #[cold]
     #[inline(never)] // out of the way of containers' frames
-    pub(super) fn take(&mut self, port: PortId, frame: &mut [u8], view: &View, offload: &Offload) -> Verdict {
+    pub(super) fn take(&mut self, port: PortId, frame: &mut [u8], view: &View, offload: &Offload) -> FrameVerdict {
         let plan = self.plan;
         let early = [PortId::EDGE, PortId::HOST].contains(&port) && !plan.has_port(port);
         if early || view.dst.is_multicast() {
             // Kernels send router solicitations and multicast reports, even before a network has egress.
-            Verdict::Consumed
+            FrameVerdict::Consumed
         } else if plan.is_edge(port) {
             self.take_from_edge(port, frame, view, offload)
         } else if plan.host() == Some(port) {
             self.take_from_host(port, frame, view, offload)
         } else {
-            Verdict::Drop(Reason::NoEndpoint)
+            FrameVerdict::Drop(Reason::NoEndpoint)
         }
     }
 }
 
-impl Outside {
+impl NatState {
     /// Applies NAT to the balancer's own frames for external clients, for other networks' containers, and for host
     /// processes.
     pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [GeneratedFrame]) {
@@ -72,17 +72,17 @@ impl Outside {
         for notice in notices.iter_mut().filter(|notice| notice.target == Target::Port(port)) {
             let Ok(view) = View::parse(&notice.frame) else { continue };
             let TransportPacket::Headed { ports, .. } = TransportPacket::read(&notice.frame, &view) else { continue };
-            let ends = ends_from(notice.vni, &view, ports);
-            match self.flows.find(&ends) {
-                Some(flow) => for_edge(&mut notice.frame, &ends, flow),
-                None => lead_home(plan, view.destination, notice),
+            let flow_key = outbound_key(notice.vni, &view, ports);
+            match self.flows.find(&flow_key) {
+                Some(flow) => for_edge(&mut notice.frame, &flow_key, flow),
+                None => redirect_to_client_network(plan, view.destination, notice),
             }
         }
     }
 }
 
 /// Redirects a notice to a container of another network, which is the client of a published port.
-fn lead_home(plan: &Plan, caller: IpAddr, notice: &mut GeneratedFrame) {
+fn redirect_to_client_network(plan: &Plan, caller: IpAddr, notice: &mut GeneratedFrame) {
     let home = plan.network_at(caller).and_then(|home| Some((home.vni, home.neighbor(caller)?)));
     if let Some((vni, caller)) = home {
         notice.frame[..6].copy_from_slice(&caller.mac.0);

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::packet::to_edge;
-use super::state::{Outside, Translator};
+use super::state::{Nat, NatState};
 use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::conntrack::Ends;
 use crate::core::drops::Reason;
@@ -12,13 +12,13 @@ use crate::core::edge::message::{Failure, Order, Origin, Placement, Report};
 use crate::core::edge::{Flow, INCOMING};
 use crate::core::envelope::{Envelope, HOP_LIMIT};
 use crate::core::plan::{Entrance, Exit, Network, Target};
-use crate::core::switch::arrival::{Arrival, Verdict};
+use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::{View, protocol};
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
-impl Translator<'_> {
+impl Nat<'_> {
     pub(crate) fn hear(&mut self, report: Report) {
         match report {
             Report::Connected { flow } => self.connected(flow),
@@ -32,8 +32,8 @@ impl Translator<'_> {
             Report::Known { flow, origin: Origin::Container { from, to, udp } } => {
                 let Some(vni) = Vni::new(from.vni) else { return };
                 let protocol = if udp { protocol::UDP } else { protocol::TCP };
-                let ends = Ends { vni, protocol, inside: from.at, outside: to };
-                self.known_container(flow, ends);
+                let flow_key = Ends { vni, protocol, inside: from.at, outside: to };
+                self.known_container(flow, flow_key);
             }
             Report::Known { flow, origin: Origin::Client { placed: Some(at), udp, .. } } => {
                 self.known_client(flow, at, udp);
@@ -54,8 +54,8 @@ impl Translator<'_> {
 
     /// Creates the ingress flow of an external client that has connected to a published port.
     fn admit_client(&mut self, flow: Flow, listener: u32, client: SocketAddr) {
-        let entrance = self.plan.entrance(listener);
-        let place = entrance.and_then(|to| Some((to, self.plan.network(to.vni)?)));
+        let ingress = self.plan.entrance(listener);
+        let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
         let Some((Entrance { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(Order::End { flow });
         };
@@ -67,19 +67,19 @@ impl Translator<'_> {
         };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let outside = SocketAddr::new(shown, client.port());
-        let Outside { flows, visitors, .. } = self.outside;
-        let ends = Ends { vni, protocol, inside: to, outside };
-        if !flows.call(flow, ends, |ends| visitors.has_client(ends, self.now)) {
+        let NatState { flows, remote_clients: visitors, .. } = self.outside;
+        let flow_key = Ends { vni, protocol, inside: to, outside };
+        if !flows.call(flow, flow_key, |flow_key| visitors.has_client(flow_key, self.now)) {
             self.outside.orders.push(Order::End { flow });
         }
     }
 
     /// Takes a container's flow from the edge process. If a TFTP server has begun the flow, no daemon may have checked
     /// the server's port yet.
-    fn known_container(&mut self, flow: Flow, ends: Ends) {
-        let exit = self.plan.network(ends.vni).and_then(with_exit);
-        match flow.0 < INCOMING || exit.is_some_and(|(_, exit)| exit.rules.allow(ends.outside)) {
-            true => self.outside.flows.insert(flow, ends, Phase::Open),
+    fn known_container(&mut self, flow: Flow, flow_key: Ends) {
+        let egress = self.plan.network(flow_key.vni).and_then(with_exit);
+        match flow.0 < INCOMING || egress.is_some_and(|(_, egress)| egress.rules.allow(flow_key.outside)) {
+            true => self.outside.flows.insert(flow, flow_key, Phase::Open),
             false => self.outside.orders.push(Order::End { flow }),
         }
     }
@@ -89,8 +89,8 @@ impl Translator<'_> {
         let Placement { client, service, backend } = at;
         let Some(vni) = Vni::new(service.vni) else { return };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
-        let ends = Ends { vni, protocol, inside: service.at, outside: client };
-        self.outside.flows.insert(flow, ends, Phase::Open);
+        let flow_key = Ends { vni, protocol, inside: service.at, outside: client };
+        self.outside.flows.insert(flow, flow_key, Phase::Open);
         if backend != service.at.ip() {
             self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
         }
@@ -98,21 +98,21 @@ impl Translator<'_> {
 
     /// The edge process has connected: forwards the container's SYN to it.
     fn connected(&mut self, flow: Flow) {
-        let Translator { plan, now, .. } = *self;
+        let Nat { plan, now, .. } = *self;
         let Some(mut syn) = self.outside.flows.connected(flow) else { return };
         let Ok(view) = View::parse(&syn) else { return };
-        let Some(ends) = self.outside.flows.ends(flow) else { return };
-        let Some((network, exit)) = plan.network(ends.vni).and_then(with_exit) else { return };
-        let from = Target::Port(exit.port);
-        let arrival = Arrival { plan, network, now, from, view: &view, offload: &Offload::NONE };
-        to_edge(arrival, &mut syn, exit, flow);
+        let Some(flow_key) = self.outside.flows.ends(flow) else { return };
+        let Some((network, egress)) = plan.network(flow_key.vni).and_then(with_exit) else { return };
+        let from = Target::Port(egress.port);
+        let arrival = FrameContext { plan, network, now, from, view: &view, offload: &Offload::NONE };
+        to_edge(arrival, &mut syn, egress, flow);
         self.inside.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: syn });
     }
 
     /// The edge process could not connect: answers the held SYN with an RST or an ICMP error.
     fn failed(&mut self, flow: Flow, failure: Failure) {
         let syn = self.outside.flows.connected(flow);
-        let vni = self.outside.flows.get(flow).map(|(ends, _)| ends.vni);
+        let vni = self.outside.flows.get(flow).map(|(flow_key, _)| flow_key.vni);
         self.outside.flows.remove(flow);
         if let (Some(syn), Some(vni)) = (syn, vni) {
             self.answer_failure(vni, &syn, failure, None);
@@ -122,42 +122,42 @@ impl Translator<'_> {
     /// Sends a container an ICMP error about its datagram. The datagram is gone, so the quoted headers are rebuilt from
     /// the flow.
     fn error(&mut self, flow: Flow, from: IpAddr, failure: Failure) {
-        let Some(ends) = self.outside.flows.ends(flow) else { return };
-        if from.is_ipv4() != ends.outside.is_ipv4() {
+        let Some(flow_key) = self.outside.flows.ends(flow) else { return };
+        if from.is_ipv4() != flow_key.outside.is_ipv4() {
             return; // no router answers in another family
         }
-        let Some(network) = self.plan.network(ends.vni) else { return };
-        let Some(neighbor) = network.neighbor(ends.inside.ip()) else { return };
+        let Some(network) = self.plan.network(flow_key.vni) else { return };
+        let Some(neighbor) = network.neighbor(flow_key.inside.ip()) else { return };
         let envelope = Envelope {
-            from: (neighbor.mac, ends.inside.ip()),
-            to: (network.router_mac, ends.outside.ip()),
+            from: (neighbor.mac, flow_key.inside.ip()),
+            to: (network.router_mac, flow_key.outside.ip()),
             hop_limit: 1,
         };
         let mut quoted = Vec::new();
-        if ends.protocol == protocol::UDP {
-            envelope.write_datagram(&mut quoted, (ends.inside.port(), ends.outside.port()), &[]);
+        if flow_key.protocol == protocol::UDP {
+            envelope.write_datagram(&mut quoted, (flow_key.inside.port(), flow_key.outside.port()), &[]);
         } else {
-            let (protocol, echo) = match ends.protocol {
+            let (protocol, echo) = match flow_key.protocol {
                 protocol::ICMP => (protocol::ICMP, icmp::v4::ECHO),
                 _ => (protocol::ICMPV6, icmp::v6::ECHO),
             };
-            let identifier = ends.inside.port().to_be_bytes();
+            let identifier = flow_key.inside.port().to_be_bytes();
             let sequence = self.outside.flows.sequence(flow).to_be_bytes();
             envelope.write(&mut quoted, protocol, &[&[echo, 0, 0, 0], &identifier, &sequence], 2);
         }
         // Errors from this host's own kernel have the destination as their source.
-        let router = Some(from).filter(|from| *from != ends.outside.ip());
+        let router = Some(from).filter(|from| *from != flow_key.outside.ip());
         let router = if failure == Failure::Refused { Some(from) } else { router };
-        self.answer_failure(ends.vni, &quoted, failure, router);
+        self.answer_failure(flow_key.vni, &quoted, failure, router);
     }
 
     /// Answers a container's packet that could not reach its destination. `from` is the router
     /// outside that has reported the error, if any.
     fn answer_failure(&mut self, vni: Vni, frame: &[u8], failure: Failure, from: Option<IpAddr>) {
-        let Translator { plan, now, .. } = *self;
+        let Nat { plan, now, .. } = *self;
         let (Some(network), Ok(view)) = (plan.network(vni), View::parse(frame)) else { return };
         let Some(target) = network.lookup(view.src) else { return };
-        let arrival = Arrival { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
+        let arrival = FrameContext { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
         let verdict = match (failure, TransportPacket::read(frame, &view)) {
             (Failure::Silence, _) => return,
             (Failure::Refused, TransportPacket::Headed { segment: Some(_), .. }) => {
@@ -165,7 +165,7 @@ impl Translator<'_> {
             }
             _ => self.inside.replies.error_from(arrival, frame, icmp_error(failure), from),
         };
-        if matches!(verdict, Verdict::Reply(_)) {
+        if matches!(verdict, FrameVerdict::Reply(_)) {
             let frame = self.inside.replies.frame.clone();
             self.inside.notices.push(GeneratedFrame { vni, target, frame });
         }
@@ -173,20 +173,20 @@ impl Translator<'_> {
 
     /// Answers a container's echo request.
     fn echoed(&mut self, flow: Flow, sequence: u16, payload: &[u8]) {
-        let Some(ends) = self.outside.flows.ends(flow) else { return };
-        let Some(network) = self.plan.network(ends.vni) else { return };
-        let Some(neighbor) = network.neighbor(ends.inside.ip()) else { return };
+        let Some(flow_key) = self.outside.flows.ends(flow) else { return };
+        let Some(network) = self.plan.network(flow_key.vni) else { return };
+        let Some(neighbor) = network.neighbor(flow_key.inside.ip()) else { return };
         let envelope = Envelope {
-            from: (network.router_mac, ends.outside.ip()),
-            to: (neighbor.mac, ends.inside.ip()),
+            from: (network.router_mac, flow_key.outside.ip()),
+            to: (neighbor.mac, flow_key.inside.ip()),
             hop_limit: HOP_LIMIT,
         };
-        let (_, kind) = icmp::echo_types(ends.inside.ip());
-        let [a, b] = ends.inside.port().to_be_bytes();
+        let (_, kind) = icmp::echo_types(flow_key.inside.ip());
+        let [a, b] = flow_key.inside.port().to_be_bytes();
         let [c, d] = sequence.to_be_bytes();
         let mut frame = Vec::new();
         icmp::write(&mut frame, &envelope, (kind, 0), [a, b, c, d], payload);
-        self.inside.notices.push(GeneratedFrame { vni: ends.vni, target: neighbor.target, frame });
+        self.inside.notices.push(GeneratedFrame { vni: flow_key.vni, target: neighbor.target, frame });
     }
 }
 

@@ -5,31 +5,31 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::arrival::{Arrival, Verdict};
+use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, v6};
-use super::inside::Inside;
+use super::overlay::OverlayState;
 use crate::core::envelope::Envelope;
 use crate::core::plan::Network;
 use crate::wire::frame::View;
 
 /// In seconds: the most that RFC 4861 allows.
-const ROUTER_LIFETIME: u16 = 9000;
+const RA_ROUTER_LIFETIME: u16 = 9000;
 /// The M and O flags: addresses and other settings come by DHCPv6.
-const MANAGED_AND_OTHER: u8 = 0xc0;
+const RA_MANAGED_AND_OTHER: u8 = 0xc0;
 /// The L flag of a prefix. The A flag stays clear, so there is no SLAAC.
-const ON_LINK: u8 = 0x80;
-const FOREVER: [u8; 4] = [0xff; 4];
+const PREFIX_ON_LINK: u8 = 0x80;
+const INFINITE_PREFIX_LIFETIME: [u8; 4] = [0xff; 4];
 
-impl Inside {
+impl OverlayState {
     /// Answers a router solicitation.
-    pub(super) fn advertise(&mut self, arrival: Arrival) -> Verdict {
-        let Arrival { network, view, .. } = arrival;
+    pub(super) fn advertise(&mut self, arrival: FrameContext) -> FrameVerdict {
+        let FrameContext { network, view, .. } = arrival;
         let has_ipv6 = network.subnets.iter().any(|subnet| subnet.net.addr().is_ipv6());
         if !has_ipv6 || !self.replies.allow(arrival) {
-            return Verdict::Consumed;
+            return FrameVerdict::Consumed;
         }
         write(&mut self.replies.frame, network, view);
-        Verdict::Reply(None)
+        FrameVerdict::Reply(None)
     }
 }
 
@@ -43,8 +43,8 @@ pub(super) fn write(out: &mut Vec<u8>, network: &Network, view: &View) {
     let from = (network.router_mac, router);
     let envelope = Envelope { from, to: (view.src, to), hop_limit: 255 };
     // A lifetime of 0 says that this is no default router.
-    let [high, low] = if network.leads_out() { ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
-    let rest = [64, MANAGED_AND_OTHER, high, low];
+    let [high, low] = if network.leads_out() { RA_ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
+    let rest = [64, RA_MANAGED_AND_OTHER, high, low];
     icmp::write(out, &envelope, (v6::ROUTER_ADVERTISEMENT, 0), rest, &options(network));
 }
 
@@ -60,8 +60,8 @@ fn options(network: &Network) -> Vec<u8> {
     for subnet in &network.subnets {
         if let IpNet::V6(net) = subnet.net {
             // 3: Prefix Information, with valid and preferred lifetime.
-            out.extend([3, 4, net.prefix_len(), ON_LINK]);
-            out.extend([FOREVER, FOREVER, [0; 4]].concat());
+            out.extend([3, 4, net.prefix_len(), PREFIX_ON_LINK]);
+            out.extend([INFINITE_PREFIX_LIFETIME, INFINITE_PREFIX_LIFETIME, [0; 4]].concat());
             out.extend(net.network().octets());
         }
     }
