@@ -13,7 +13,7 @@ use vxmesh_fuzz::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, Exten
 use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
 use vxmesh_fuzz::core::ipam::Pool;
 use vxmesh_fuzz::core::tables::{
-    Allocator, EndpointBody, Id, MOST_ALLOWED, MOST_PORTS, Mode, NetworkBody, ServiceBody,
+    AddressAllocator, EndpointBody, Id, MAX_ALLOWED_PREFIXES, MAX_PUBLISHED_PORTS, Mode, NetworkBody, ServiceBody,
 };
 use vxmesh_fuzz::member::{cluster, go_on};
 use vxmesh_fuzz::wire::mac::Mac;
@@ -46,9 +46,9 @@ fuzz_target!(|input: &[u8]| {
     host.tables.openings(&[]);
 
     let endpoint = host.tables.get_endpoint(&ENDPOINT).expect("no extension removes its endpoint");
-    assert!(endpoint.allowed.len() <= MOST_ALLOWED && endpoint.published.len() <= MOST_PORTS);
+    assert!(endpoint.allowed.len() <= MAX_ALLOWED_PREFIXES && endpoint.published.len() <= MAX_PUBLISHED_PORTS);
     let service = host.tables.service("web").expect("no extension removes its service");
-    assert!(service.published.len() <= MOST_PORTS);
+    assert!(service.published.len() <= MAX_PUBLISHED_PORTS);
 });
 
 fn network() -> NetworkBody {
@@ -60,7 +60,7 @@ fn network() -> NetworkBody {
         vni: Vni::new(4096).expect("it fits"),
         mtu: None,
         pools: vec![Pool { net, gateway: [10, 0, 0, 1].into(), range: None }],
-        allocator: Allocator::Engine,
+        allocator: AddressAllocator::Engine,
         internal: false,
         options: BTreeMap::new(),
         labels: BTreeMap::new(),

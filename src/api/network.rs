@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::core::tables::{self, Allocator, Endpoint, Holder, Tables};
+use crate::core::tables::{self, AddressAllocator, EndpointLocation, EndpointRecord, Tables};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -120,12 +120,12 @@ pub struct Pruned {
 
 impl Network {
     /// Builds the API view of a network in `tables`.
-    pub fn new(tables: &Tables, network: &tables::Network, peers: Vec<NetworkVtep>) -> Network {
+    pub fn new(tables: &Tables, network: &tables::NetworkRecord, peers: Vec<NetworkVtep>) -> Network {
         let config = network.pools.iter().map(|p| IpamConfig { subnet: p.net, ip_range: p.range, gateway: p.gateway });
-        let local = tables.endpoints_of(&network.id).filter(|e| e.holder == Holder::Here);
+        let local = tables.endpoints_of(&network.id).filter(|e| e.holder == EndpointLocation::Here);
         let allocator = match network.allocator {
-            Allocator::Vxmesh => "vxmesh",
-            Allocator::Engine => "engine",
+            AddressAllocator::Vxmesh => "vxmesh",
+            AddressAllocator::Engine => "engine",
         };
         Network {
             name: network.name.clone(),
@@ -146,7 +146,7 @@ impl Network {
     }
 }
 
-fn container(network: &tables::Network, endpoint: &Endpoint) -> Container {
+fn container(network: &tables::NetworkRecord, endpoint: &EndpointRecord) -> Container {
     let prefixes = endpoint.prefixes(network);
     let first = |ipv4: bool| {
         let found = prefixes.iter().find(|p| p.addr().is_ipv4() == ipv4);

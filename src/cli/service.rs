@@ -12,7 +12,7 @@ use super::ports::{self, PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, Targets, port
 use super::service_text::{self as text, affinity, health, off};
 use crate::api;
 use crate::client::{Client, path};
-use crate::core::tables::Closed;
+use crate::core::tables::PortClosedReason;
 
 /// Manage services: a DNS name and load-balanced virtual IPs for a set of endpoints
 #[derive(Debug, Subcommand)]
@@ -221,7 +221,7 @@ impl Create {
         let service: api::Service = client.post(&path(&["services"]), &request)?;
         let closed = request.published.into_iter().filter(|port| !port.protocol.opens_on_hosts());
         for range in api::PortRange::join(closed) {
-            let why = Closed::Protocol(range.first.protocol);
+            let why = PortClosedReason::Protocol(range.first.protocol);
             anstream::eprintln!("warning: published port {range} is closed: {why}");
         }
         self.output.line(&service, &service.id)

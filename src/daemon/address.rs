@@ -116,7 +116,7 @@ impl State {
 
     fn set_underlay(&mut self, underlay: Underlay) {
         let Underlay { vtep, mtu, .. } = underlay;
-        self.host.tables.set_underlay(tables::Underlay { vtep, mtu });
+        self.host.tables.set_underlay(tables::LocalUnderlay { vtep, mtu });
         (self.underlay, self.host.stale) = (underlay, true);
     }
 

@@ -15,7 +15,7 @@ use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
 use crate::core::group::Group;
 use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
-use crate::core::tables::{Endpoint, Id, NewEndpoint, Origin, check_ifname};
+use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use crate::dataplane::Answer;
 use crate::dataplane::tap::Tap;
 use crate::host::config::Mode;
@@ -90,7 +90,7 @@ impl Control {
         request: &api::Attach,
         namespace: &Namespace,
         attachment: &Attachment,
-    ) -> Result<Endpoint, Error> {
+    ) -> Result<EndpointRecord, Error> {
         let chosen = !request.ips.is_empty() || request.mac.is_some();
         if !chosen
             && attachment.kind != TapKind::Machine
@@ -103,7 +103,7 @@ impl Control {
     }
 
     /// IPAM: allocates the name, addresses and MAC of a new endpoint.
-    fn reserve(&self, request: &api::Attach, attachment: &Attachment) -> Result<Endpoint, Error> {
+    fn reserve(&self, request: &api::Attach, attachment: &Attachment) -> Result<EndpointRecord, Error> {
         let (network, service) = self.network_and_service(request)?;
         let (id, created) = (new_id()?, SystemTime::now());
         self.decide(|host, now| {
@@ -160,7 +160,7 @@ impl Control {
     }
 
     /// The netlink configuration of a new endpoint's interface.
-    pub(super) fn setup(&self, endpoint: &Endpoint, attachment: &Attachment) -> Setup {
+    pub(super) fn setup(&self, endpoint: &EndpointRecord, attachment: &Attachment) -> Setup {
         let state = self.lock();
         let tables = &state.host.tables;
         let network = tables.network_of(endpoint);
@@ -196,7 +196,7 @@ impl Control {
     /// `made` is an error.
     pub(super) fn settle(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &EndpointRecord,
         container: Option<String>,
         made: Result<Made, Error>,
     ) -> Result<(), Error> {
@@ -220,7 +220,7 @@ impl Control {
     }
 
     /// Gives an endpoint's TAP to the data plane.
-    fn plug(&self, endpoint: &Endpoint, tap: Tap) {
+    fn plug(&self, endpoint: &EndpointRecord, tap: Tap) {
         let mut state = self.lock();
         let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
@@ -238,7 +238,7 @@ impl Control {
     }
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
-    pub(super) fn forget(&self, endpoint: &Endpoint) {
+    pub(super) fn forget(&self, endpoint: &EndpointRecord) {
         match self.change_for_good(|state| Ok(state.host.detach(self.now(), endpoint))) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.
@@ -249,7 +249,7 @@ impl Control {
     }
 
     /// Installs the default route through an endpoint that has inherited it from a detached one.
-    fn set_default_route(&self, endpoint: &Endpoint) {
+    fn set_default_route(&self, endpoint: &EndpointRecord) {
         let (attachment, gateways) = {
             let state = self.lock();
             let attachment = state.host.attachments.get(&endpoint.id).cloned();

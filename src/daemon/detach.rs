@@ -15,7 +15,7 @@ use super::state::State;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::tables::{Endpoint, Holder, Id, Refusal};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
 use crate::host::error::{Error, blocking};
 
 /// How long a detach may take, in addition to the drain timeout.
@@ -113,9 +113,9 @@ impl Control {
             let found = state.host.endpoint(self.now(), reference);
             !matches!(found, Err(Refusal::NotFound(_))) || unlisted(state, self.now(), reference).is_some()
         });
-        let place = |endpoint: &Endpoint| match endpoint.holder {
-            Holder::Here => Ok(Place::Here(endpoint.id)),
-            Holder::Vtep(_) => remote(&state, endpoint, drain)
+        let place = |endpoint: &EndpointRecord| match endpoint.holder {
+            EndpointLocation::Here => Ok(Place::Here(endpoint.id)),
+            EndpointLocation::Vtep(_) => remote(&state, endpoint, drain)
                 .map(Place::There)
                 .ok_or_else(|| Error::Failed(format!("endpoint {reference} is on no host"))),
         };
@@ -181,7 +181,7 @@ impl Control {
     }
 }
 
-fn remote(state: &State, endpoint: &Endpoint, drain: Option<u32>) -> Option<Remote> {
+fn remote(state: &State, endpoint: &EndpointRecord, drain: Option<u32>) -> Option<Remote> {
     let node = *state.host.remote_nodes.get(&endpoint.id)?;
     Some(Remote {
         name: endpoint.name.clone(),

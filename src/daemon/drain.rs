@@ -18,7 +18,7 @@ use super::state::{Shared, State, locked};
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::tables::{Endpoint, Id};
+use crate::core::tables::{EndpointRecord, Id};
 use crate::host::error::blocking;
 
 /// How often peers are polled for their remaining flows.
@@ -137,7 +137,7 @@ pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
 }
 
 /// `None` while writes to the disk fail, since the request carries an entry that may not be stored.
-fn request(state: &State, endpoint: &Endpoint, reset: bool) -> Option<RpcRequest> {
+fn request(state: &State, endpoint: &EndpointRecord, reset: bool) -> Option<RpcRequest> {
     let machine = &state.host.machine;
     if machine.store_failed() {
         return None;

@@ -6,7 +6,7 @@ use super::state::State;
 use super::{Control, view};
 use crate::api::{self, EndpointFilter, Sandbox};
 use crate::core::node::NamespaceId;
-use crate::core::tables::{Endpoint, Holder, Id, Protocol, Refusal};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Protocol, Refusal};
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
 use crate::host::sockets;
@@ -22,9 +22,9 @@ impl Control {
             }
             None => (self.lock(), None),
         };
-        let passes = |e: &&Endpoint| {
+        let passes = |e: &&EndpointRecord| {
             network.as_ref().is_none_or(|id| e.network == *id)
-                && (!filter.here || e.holder == Holder::Here)
+                && (!filter.here || e.holder == EndpointLocation::Here)
                 && sandbox.is_none_or(|sandbox| is_in(&state, e, sandbox))
         };
         let passing = state.host.tables.endpoints().filter(passes);
@@ -44,7 +44,7 @@ impl Control {
             Ok(endpoint) => return Ok(view::endpoint(self, &state, endpoint)),
             Err(refusal) => refusal,
         };
-        let is_meant = |e: &Endpoint| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
+        let is_meant = |e: &EndpointRecord| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
         match state.host.away_endpoints(self.now()).find(|(_, e)| is_meant(e)) {
             Some((host, e)) if matches!(refusal, Refusal::NotFound(_)) => Ok(away_from(self, &state, host, &e)),
             _ => Err(refusal.into()),
@@ -61,7 +61,7 @@ impl Control {
 }
 
 /// The API view of an endpoint whose node is down.
-fn away_from(control: &Control, state: &State, host: String, endpoint: &Endpoint) -> api::Endpoint {
+fn away_from(control: &Control, state: &State, host: String, endpoint: &EndpointRecord) -> api::Endpoint {
     let mut shown = api::Endpoint { away: true, ..view::endpoint(control, state, endpoint) };
     if let api::Holder::Remote { node, .. } = &mut shown.holder {
         *node = host;
@@ -75,6 +75,6 @@ fn identity(netns: &str) -> Result<NamespaceId, Error> {
     Ok(Namespace::open(&path)?.id())
 }
 
-fn is_in(state: &State, endpoint: &Endpoint, sandbox: NamespaceId) -> bool {
+fn is_in(state: &State, endpoint: &EndpointRecord, sandbox: NamespaceId) -> bool {
     state.host.attachments.get(&endpoint.id).is_some_and(|a| a.namespace == sandbox)
 }

@@ -18,7 +18,9 @@ use super::state::State;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
-use crate::core::tables::{Backing, Endpoint, Id, Network, NewEndpoint, NewNetwork, Published, Service};
+use crate::core::tables::{
+    EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership, ServiceRecord,
+};
 use crate::host::error::Error;
 use crate::host::interface::{Made, one_per_family, open_tap, own_link};
 use crate::host::netlink::{Netlink, Route, Setup};
@@ -89,7 +91,7 @@ impl Control {
     }
 
     /// A network with exactly this id.
-    pub fn known_network(&self, id: &Id) -> Option<Network> {
+    pub fn known_network(&self, id: &Id) -> Option<NetworkRecord> {
         self.lock().host.tables.get_network(id).cloned()
     }
 
@@ -107,7 +109,7 @@ impl Control {
     }
 
     /// Creates a network whose id is derived from `seed`. Idempotent: returns the network if it exists.
-    pub fn provide_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
+    pub fn provide_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
         if let Some(network) = self.known_network(&Id::of_network(seed, new.encrypted())) {
             return Ok(network);
         }
@@ -134,7 +136,7 @@ impl Control {
         self.lock().host.release_address(ip);
     }
 
-    pub fn all_networks(&self) -> Vec<Network> {
+    pub fn all_networks(&self) -> Vec<NetworkRecord> {
         self.lock().host.tables.networks().cloned().collect()
     }
 
@@ -157,8 +159,8 @@ impl Control {
     }
 
     /// Applies `revise` to a network's record. Writes nothing if the record stays the same.
-    pub fn revise_network(&self, id: &Id, revise: impl Fn(&mut Network)) -> Result<(), Error> {
-        let is_revised = |network: &Network| {
+    pub fn revise_network(&self, id: &Id, revise: impl Fn(&mut NetworkRecord)) -> Result<(), Error> {
+        let is_revised = |network: &NetworkRecord| {
             let mut revised = network.clone();
             revise(&mut revised);
             revised == *network
@@ -243,8 +245,8 @@ impl Control {
         self.change(|state| {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
             if let Some(backing) = endpoint.service.clone() {
-                let service = Some(Backing { standing: Standing::Draining, ..backing });
-                state.host.publish_endpoint(self.now(), &Endpoint { service, ..endpoint });
+                let service = Some(ServiceMembership { standing: Standing::Draining, ..backing });
+                state.host.publish_endpoint(self.now(), &EndpointRecord { service, ..endpoint });
             }
             Ok(())
         })
@@ -300,7 +302,7 @@ impl Control {
             for sibling in of_sandbox(state, identity) {
                 let default_route = routes.contains(&sibling.mac);
                 if default_route != sibling.default_route {
-                    let changed = Endpoint { default_route, ..sibling };
+                    let changed = EndpointRecord { default_route, ..sibling };
                     state.host.publish_endpoint(self.now(), &changed);
                 }
             }
@@ -313,14 +315,19 @@ impl Control {
     pub fn describe(&self, id: &Id, told: &Description) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
-            let backing = told.service.as_ref().map(|(service, standing)| Backing {
+            let backing = told.service.as_ref().map(|(service, standing)| ServiceMembership {
                 service: *service,
                 weight: 1,
                 standing: *standing,
             });
             let (name, aliases) = state.host.tables.free_names(old, &told.name, &told.aliases);
-            let described =
-                Endpoint { name, aliases, container: Some(told.container.clone()), service: backing, ..old.clone() };
+            let described = EndpointRecord {
+                name,
+                aliases,
+                container: Some(told.container.clone()),
+                service: backing,
+                ..old.clone()
+            };
             if described != *old {
                 state.host.publish_endpoint(self.now(), &described);
             }
@@ -329,7 +336,7 @@ impl Control {
     }
 
     /// Adds or updates a service of the engine, which chooses the id, virtual IPs and ports.
-    pub fn provide_service(&self, service: &Service, vips: &BTreeMap<Id, BTreeSet<IpAddr>>) -> Result<(), Error> {
+    pub fn provide_service(&self, service: &ServiceRecord, vips: &BTreeMap<Id, BTreeSet<IpAddr>>) -> Result<(), Error> {
         let is_known = {
             let tables = &self.lock().host.tables;
             let same = |network| tables.vips(&service.id, network).eq(vips.get(network).into_iter().flatten());
@@ -358,7 +365,7 @@ impl Control {
     }
 }
 
-fn of_sandbox(state: &State, identity: NamespaceId) -> Vec<Endpoint> {
+fn of_sandbox(state: &State, identity: NamespaceId) -> Vec<EndpointRecord> {
     let same = state.host.attachments.iter().filter(|(_, a)| a.namespace == identity);
     same.filter_map(|(id, _)| state.host.tables.get_endpoint(id).cloned()).collect()
 }
@@ -367,7 +374,7 @@ fn of_sandbox(state: &State, identity: NamespaceId) -> Vec<Endpoint> {
 /// MACs of the interfaces that have a default route; `None` on timeout. Call this in the container's namespace.
 fn configured(
     attachment: &Attachment,
-    endpoint: &Endpoint,
+    endpoint: &EndpointRecord,
     leads_out: bool,
 ) -> Result<Option<(String, Vec<Mac>)>, Error> {
     let netlink = Netlink::open()?;

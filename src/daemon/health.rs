@@ -20,7 +20,7 @@ use crate::core::Now;
 use crate::core::balance::Standing;
 use crate::core::health::{Attempt, Tests};
 use crate::core::node::Sandbox;
-use crate::core::tables::{self, Backing, Endpoint, Id, Probe};
+use crate::core::tables::{self, EndpointRecord, Id, Probe, ServiceMembership};
 use crate::host::error::blocking;
 use crate::host::sockets;
 
@@ -68,7 +68,8 @@ impl Health {
     /// The local backends that have a health check, each with the check and its current state.
     fn tested(&self) -> Vec<(Id, tables::Health, Standing)> {
         let state = self.shared.lock();
-        let of = |(e, b): (&Endpoint, &Backing)| Some((e.id, health_of(&state, e, b)?.clone(), b.standing));
+        let of =
+            |(e, b): (&EndpointRecord, &ServiceMembership)| Some((e.id, health_of(&state, e, b)?.clone(), b.standing));
         backends_here(&state).filter_map(of).collect()
     }
 
@@ -76,8 +77,8 @@ impl Health {
     fn free_untested(&self) {
         let free: Vec<Id> = {
             let state = self.shared.lock();
-            let waits = |b: &Backing| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
-            let untested = |e: &Endpoint, b: &Backing| health_of(&state, e, b).is_none();
+            let waits = |b: &ServiceMembership| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
+            let untested = |e: &EndpointRecord, b: &ServiceMembership| health_of(&state, e, b).is_none();
             let free = backends_here(&state).filter(|(e, b)| waits(b) && untested(e, b));
             free.map(|(e, _)| e.id).collect()
         };
@@ -88,7 +89,7 @@ impl Health {
 
     /// Cancels the drains that the previous daemon left unfinished. The user must repeat the detach.
     fn forget_drains(&self) {
-        let drains = |b: &Backing| b.standing == Standing::Draining;
+        let drains = |b: &ServiceMembership| b.standing == Standing::Draining;
         let draining: Vec<Id> =
             backends_here(&self.shared.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
         for id in draining {
@@ -124,14 +125,18 @@ fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
 }
 
 /// The health check of a local backend. VMs get none: there is no network namespace to probe from.
-fn health_of<'a>(state: &'a State, endpoint: &Endpoint, backing: &Backing) -> Option<&'a tables::Health> {
+fn health_of<'a>(
+    state: &'a State,
+    endpoint: &EndpointRecord,
+    backing: &ServiceMembership,
+) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
     let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
     state.host.tables.get_service(&backing.service)?.health.as_ref().filter(|_| !machine)
 }
 
 /// The local backends that have a data plane port.
-fn backends_here(state: &State) -> impl Iterator<Item = (&Endpoint, &Backing)> {
+fn backends_here(state: &State) -> impl Iterator<Item = (&EndpointRecord, &ServiceMembership)> {
     let bound = state.endpoints_here().filter(|e| state.host.tables.port(&e.id).is_some());
     bound.filter_map(|e| Some((e, e.service.as_ref()?)))
 }

@@ -174,7 +174,7 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
     let seed = u64::from_ne_bytes(state::random()?);
     let mut secret = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *secret).map_err(failed("the system has no random bytes"))?;
-    let facts = tables::Underlay { vtep: underlay.vtep, mtu: underlay.mtu };
+    let facts = tables::LocalUnderlay { vtep: underlay.vtep, mtu: underlay.mtu };
     let tables = Tables::new(seed, facts);
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(seed, underlay.vtep, [])));
     let config = dataplane::Config {

@@ -5,7 +5,7 @@ use super::Control;
 use crate::core::group::Group;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
-use crate::core::tables::Endpoint;
+use crate::core::tables::EndpointRecord;
 use crate::host::interface::{Made, reopen};
 
 impl Control {
@@ -29,7 +29,7 @@ impl Control {
         }
     }
 
-    fn resume(&self, port: PortId, endpoint: &Endpoint, made: Made) {
+    fn resume(&self, port: PortId, endpoint: &EndpointRecord, made: Made) {
         let state = self.lock();
         // After a detach meanwhile, the port may belong to another endpoint.
         if state.host.tables.port(&endpoint.id) == Some(port) {

@@ -9,7 +9,7 @@ use super::cluster::fleet::check_settled;
 use super::state::random;
 use super::{Control, view};
 use crate::api;
-use crate::core::tables::{Network, NewNetwork};
+use crate::core::tables::{NetworkRecord, NewNetwork};
 use crate::host::error::Error;
 
 impl Control {
@@ -33,7 +33,7 @@ impl Control {
     }
 
     /// Creates a network whose id is derived from `seed`.
-    pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<Network, Error> {
+    pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
         check_settled(&self.lock())?;
         let created = SystemTime::now();
         let create = |routes: &[IpNet]| self.decide(|host, now| host.create_network(now, new, seed, created, routes));

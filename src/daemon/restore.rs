@@ -12,7 +12,7 @@ use super::state::{Fault, State};
 use crate::core::group::Group;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
-use crate::core::tables::{Endpoint, Holder, Id};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
 use crate::dataplane::tap::Tap;
 use crate::host::error::Error;
 use crate::host::held::Handover;
@@ -53,7 +53,7 @@ impl Control {
         {
             let state = &mut *self.lock();
             let tables = &state.host.tables;
-            let closed = |e: &&Endpoint| e.holder == Holder::Here && tables.port(&e.id).is_none();
+            let closed = |e: &&EndpointRecord| e.holder == EndpointLocation::Here && tables.port(&e.id).is_none();
             state.unopened.extend(tables.endpoints().filter(closed).map(|e| (e.id, None)));
         }
         let resumed: Vec<_> = held.into_iter().filter_map(|held| self.go_on(held)).collect();
@@ -128,7 +128,7 @@ impl Control {
     }
 
     /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
-    pub(super) fn take_up(&self, endpoint: &Endpoint, Made { tap, reason, .. }: Made) {
+    pub(super) fn take_up(&self, endpoint: &EndpointRecord, Made { tap, reason, .. }: Made) {
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {
             drop(state); // Closing the TAP may take seconds.

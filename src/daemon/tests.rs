@@ -18,7 +18,7 @@ use super::server::Socket;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::ipam::Pool;
-use crate::core::tables::{Id, Network, Service};
+use crate::core::tables::{Id, NetworkRecord, ServiceRecord};
 use crate::host::config::{Options, Settings};
 use crate::host::error::Error;
 use crate::host::store::Store;
@@ -300,7 +300,7 @@ async fn services_that_name_one_address_say_which_has_it() {
     let store = Store::open(&options.data_dir).unwrap();
     let (control, _) = super::life::start(options, store).unwrap();
     let (net, gateway) = ("10.1.0.0/24".parse().unwrap(), "10.1.0.1".parse().unwrap());
-    let web = Network {
+    let web = NetworkRecord {
         id: Id([1; 32]),
         name: "web".into(),
         created: String::new(),
@@ -312,7 +312,7 @@ async fn services_that_name_one_address_say_which_has_it() {
         options: Default::default(),
         labels: Default::default(),
     };
-    let shop = Service {
+    let shop = ServiceRecord {
         id: Id([3; 32]),
         name: "shop".into(),
         created: "2026-01-01T00:00:00Z".into(),
@@ -327,7 +327,7 @@ async fn services_that_name_one_address_say_which_has_it() {
         weights: Default::default(),
     };
     let created = "2026-01-02T00:00:00Z".to_owned();
-    let cart = Service { id: Id([2; 32]), name: "cart".into(), created, ..shop.clone() };
+    let cart = ServiceRecord { id: Id([2; 32]), name: "cart".into(), created, ..shop.clone() };
     {
         let tables = &mut control.lock().host.tables;
         for service in [cart, shop] {

@@ -7,37 +7,39 @@ use super::state::{Fault, State};
 use super::{Control, service};
 use crate::api;
 use crate::core::node::TapKind;
-use crate::core::tables::{Endpoint, Holder, Network, Tables};
+use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord, Tables};
 
 /// A network in the shape of `docker network inspect`.
-pub(super) fn network(control: &Control, state: &State, network: &Network) -> api::Network {
+pub(super) fn network(control: &Control, state: &State, network: &NetworkRecord) -> api::Network {
     api::Network::new(&state.host.tables, network, peers(control, state, network))
 }
 
 /// The hosts with endpoints on a network, by name, then the foreign VTEPs. Only the latter differ
 /// between hosts.
-fn peers(control: &Control, state: &State, network: &Network) -> Vec<api::NetworkVtep> {
+fn peers(control: &Control, state: &State, network: &NetworkRecord) -> Vec<api::NetworkVtep> {
     let mut hosts: BTreeSet<(String, IpAddr)> = BTreeSet::new();
     for endpoint in state.host.tables.endpoints_of(&network.id) {
         hosts.insert(match endpoint.holder {
-            Holder::Here => (control.options.name.clone(), state.underlay.vtep),
-            Holder::Vtep(vtep) => (state.host.node_of(endpoint), vtep),
+            EndpointLocation::Here => (control.options.name.clone(), state.underlay.vtep),
+            EndpointLocation::Vtep(vtep) => (state.host.node_of(endpoint), vtep),
         });
     }
     let foreign = state.host.tables.foreign(&network.id).into_iter().map(|ip| (ip.to_string(), ip));
     hosts.into_iter().chain(foreign).map(|(name, ip)| api::NetworkVtep { name, ip }).collect()
 }
 
-pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) -> api::Endpoint {
+pub(super) fn endpoint(control: &Control, state: &State, endpoint: &EndpointRecord) -> api::Endpoint {
     let network = state.host.tables.network_of(endpoint);
     let holder = match (endpoint.holder, state.host.attachments.get(&endpoint.id)) {
-        (Holder::Here, Some(attachment)) => api::Holder::Local {
+        (EndpointLocation::Here, Some(attachment)) => api::Holder::Local {
             sandbox: attachment.sandbox.clone(),
             ifname: attachment.ifname.clone(),
             tap: kind(attachment.kind).to_owned(),
         },
-        (Holder::Here, None) => api::Holder::Remote { vtep: state.host.tables.underlay().vtep, node: String::new() },
-        (Holder::Vtep(vtep), _) => api::Holder::Remote { vtep, node: state.host.node_of(endpoint) },
+        (EndpointLocation::Here, None) => {
+            api::Holder::Remote { vtep: state.host.tables.underlay().vtep, node: String::new() }
+        }
+        (EndpointLocation::Vtep(vtep), _) => api::Holder::Remote { vtep, node: state.host.node_of(endpoint) },
     };
     api::Endpoint {
         id: endpoint.id.to_string(),
@@ -63,7 +65,7 @@ pub(super) fn endpoint(control: &Control, state: &State, endpoint: &Endpoint) ->
 }
 
 /// Why DNS setup has failed in an endpoint's sandbox, if it has.
-fn unserved(control: &Control, state: &State, endpoint: &Endpoint) -> Option<String> {
+fn unserved(control: &Control, state: &State, endpoint: &EndpointRecord) -> Option<String> {
     control.names.failure(state.host.attachments.get(&endpoint.id)?.namespace)
 }
 

@@ -10,7 +10,7 @@ use std::io;
 use super::Control;
 use super::state::Fault;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
-use crate::core::tables::{Endpoint, Id};
+use crate::core::tables::{EndpointRecord, Id};
 use crate::host::netns;
 
 impl Control {
@@ -104,7 +104,7 @@ impl Control {
     fn orphans(&self) -> Vec<Id> {
         let state = self.lock();
         let tables = &state.host.tables;
-        let is_orphan = |e: &&Endpoint| tables.network_of(e).is_none() && tables.port(&e.id).is_some();
+        let is_orphan = |e: &&EndpointRecord| tables.network_of(e).is_none() && tables.port(&e.id).is_some();
         state.endpoints_here().filter(is_orphan).map(|e| e.id).collect()
     }
 

@@ -9,12 +9,12 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use super::netlink::has_ipv6;
-use crate::core::tables::{Bind, Binding, Protocol, Published};
+use crate::core::tables::{Bind, ListenSocket, Protocol, Published};
 
 const BACKLOG: i32 = 4096;
 
 /// Binds a port. An error has a short reason; with `names_holder`, it names the process that has the port.
-pub(crate) fn open(binding: Binding, names_holder: bool) -> Result<Socket, String> {
+pub(crate) fn open(binding: ListenSocket, names_holder: bool) -> Result<Socket, String> {
     listen(binding).map_err(|e| match e.kind() {
         ErrorKind::AddrInUse => match names_holder.then(|| holder(binding)).flatten() {
             Some(holder) => format!("{holder} has it"),
@@ -35,11 +35,11 @@ pub(crate) fn try_out(port: &Published, names_holder: bool) -> Result<(), String
     };
     places.into_iter().try_for_each(|ip| {
         let at = SocketAddr::new(ip, port.published.unwrap_or_default());
-        open(Binding { at, udp: port.protocol == Protocol::Udp }, names_holder).map(drop)
+        open(ListenSocket { at, udp: port.protocol == Protocol::Udp }, names_holder).map(drop)
     })
 }
 
-fn listen(Binding { at, udp }: Binding) -> io::Result<Socket> {
+fn listen(ListenSocket { at, udp }: ListenSocket) -> io::Result<Socket> {
     let kind = if udp { Type::DGRAM } else { Type::STREAM };
     let socket = Socket::new(Domain::for_address(at), kind, None)?;
     if at.is_ipv6() {
@@ -61,7 +61,7 @@ fn listen(Binding { at, udp }: Binding) -> io::Result<Socket> {
 }
 
 /// The name and PID of the process that has a port, from /proc/net and /proc/PID/fd.
-fn holder(binding: Binding) -> Option<String> {
+fn holder(binding: ListenSocket) -> Option<String> {
     let tables = if binding.udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
     let inode = tables.iter().find_map(|table| {
         let text = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
@@ -81,7 +81,7 @@ fn holder(binding: Binding) -> Option<String> {
 }
 
 /// The socket's inode in a line of /proc/net/tcp, if the socket listens at this port.
-fn inode_at(line: &str, binding: Binding) -> Option<u64> {
+fn inode_at(line: &str, binding: ListenSocket) -> Option<u64> {
     const LISTEN: &str = "0A";
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, port) = fields.get(1)?.rsplit_once(':')?;
@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn who_has_a_port_is_named() {
         for (udp, any) in [(false, "0.0.0.0:0"), (true, "0.0.0.0:0"), (false, "[::]:0")] {
-            let held = listen(Binding { at: any.parse().unwrap(), udp }).unwrap();
+            let held = listen(ListenSocket { at: any.parse().unwrap(), udp }).unwrap();
             let at = held.local_addr().unwrap().as_socket().unwrap();
-            let problem = open(Binding { at, udp }, true).unwrap_err();
+            let problem = open(ListenSocket { at, udp }, true).unwrap_err();
             let own = format!("(process {}) has it", std::process::id());
             assert!(problem.contains(&own), "{problem}");
         }

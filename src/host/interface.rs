@@ -17,7 +17,7 @@ use super::netlink::{Link, Netlink, Setup};
 use super::netns;
 use crate::core::guest::{Guest, GuestAddress};
 use crate::core::node::{Attachment, TapKind, interface_exists};
-use crate::core::tables::Endpoint;
+use crate::core::tables::EndpointRecord;
 use crate::dataplane::fallback::Feature;
 use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
@@ -34,7 +34,11 @@ pub(crate) struct Made {
 
 /// Finds an endpoint's interface, which can have been renamed. The MAC must still be the endpoint's:
 /// after a reboot, another interface can have the index.
-pub(crate) fn own_link(netlink: &Netlink, attachment: &Attachment, endpoint: &Endpoint) -> Result<Option<Link>, Error> {
+pub(crate) fn own_link(
+    netlink: &Netlink,
+    attachment: &Attachment,
+    endpoint: &EndpointRecord,
+) -> Result<Option<Link>, Error> {
     let own = |link: &Link| link.mac == Some(attachment.kind.mac(endpoint));
     if let Some(index) = attachment.index {
         return Ok(netlink.link_at(index)?.filter(own));
@@ -47,7 +51,7 @@ pub(crate) fn own_link(netlink: &Netlink, attachment: &Attachment, endpoint: &En
 
 impl Made {
     /// Translates the addresses of a VM that was restored from a snapshot.
-    pub(crate) fn for_guest(self, attachment: &Attachment, endpoint: &Endpoint) -> Made {
+    pub(crate) fn for_guest(self, attachment: &Attachment, endpoint: &EndpointRecord) -> Made {
         let own = endpoint.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(GuestAddress { mac: endpoint.mac, ip: *ip }),
             IpAddr::V6(_) => None,
@@ -60,7 +64,7 @@ impl Made {
 }
 
 /// Opens the TAP of an interface that was made before. `None` if the interface is gone for certain.
-pub(crate) fn reopen(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> Result<Option<Made>, Error> {
+pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16) -> Result<Option<Made>, Error> {
     at_interface(attachment, endpoint, mtu, |netlink, link| {
         // The AF_PACKET socket on a VM's TAP receives nothing while the link is down, and would fail at each start.
         if attachment.kind == TapKind::Machine && !link.up {
@@ -81,7 +85,7 @@ pub(crate) fn reopen(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> 
 }
 
 /// Updates an existing interface's MTU and txqueuelen ([`Tap::queue`]), and marks it as vxmesh's.
-pub(crate) fn adjust(attachment: &Attachment, endpoint: &Endpoint, mtu: u16, queue: u32) -> Result<(), Error> {
+pub(crate) fn adjust(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16, queue: u32) -> Result<(), Error> {
     let fit = |netlink: &Netlink, link: &Link| {
         fit_queue(netlink, &link.name, attachment.kind, queue);
         Ok(())
@@ -90,14 +94,14 @@ pub(crate) fn adjust(attachment: &Attachment, endpoint: &Endpoint, mtu: u16, que
 }
 
 /// Gives an open interface another MTU.
-pub(crate) fn set_mtu(attachment: &Attachment, endpoint: &Endpoint, mtu: u16) -> Result<(), Error> {
+pub(crate) fn set_mtu(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16) -> Result<(), Error> {
     at_interface(attachment, endpoint, mtu, |_, _| Ok(())).map(drop)
 }
 
 /// Adds routes through gateways to a container's interface. Returns whether the interface is there.
 pub(crate) fn add_routes(
     attachment: &Attachment,
-    endpoint: &Endpoint,
+    endpoint: &EndpointRecord,
     routes: &[(IpNet, IpAddr)],
 ) -> Result<bool, Error> {
     // Not by `at_interface`: this is repeated, and must leave the MTU as the container has set it.
@@ -125,7 +129,7 @@ fn fit_queue(netlink: &Netlink, ifname: &str, kind: TapKind, frames: u32) {
 /// certain.
 fn at_interface<T: Send>(
     attachment: &Attachment,
-    endpoint: &Endpoint,
+    endpoint: &EndpointRecord,
     mtu: u16,
     work: impl FnOnce(&Netlink, &Link) -> Result<T, Error> + Send,
 ) -> Result<Option<T>, Error> {
@@ -163,7 +167,7 @@ fn once_let_go<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
 
 /// Deletes what is left of an endpoint's interface, and closes its TAP. A namespace or an
 /// interface that is gone needs nothing.
-pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &Endpoint, tap: Option<Tap>) {
+pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &EndpointRecord, tap: Option<Tap>) {
     // Without IFF_PERSIST, the kernel deletes the interface when the TAP closes, whatever the container has made of it.
     let closes = tap.as_ref().is_some_and(|tap| tap.persist(false).is_ok());
     // An engine may be moving the interface to another namespace just now.

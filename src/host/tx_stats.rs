@@ -7,7 +7,7 @@ use super::interface::own_link;
 use super::netlink::Netlink;
 use super::netns;
 use crate::core::node::Attachment;
-use crate::core::tables::Endpoint;
+use crate::core::tables::EndpointRecord;
 
 /// A super-frame counts as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(crate) struct TxStats {
 }
 
 /// `None` if the interface is gone. Blocks.
-pub(crate) fn read(attachment: &Attachment, endpoint: &Endpoint) -> Result<Option<TxStats>, Error> {
+pub(crate) fn read(attachment: &Attachment, endpoint: &EndpointRecord) -> Result<Option<TxStats>, Error> {
     let Some(namespace) = netns::of(attachment)? else { return Ok(None) };
     namespace.run(|| {
         let Some(link) = own_link(&Netlink::open()?, attachment, endpoint)? else {

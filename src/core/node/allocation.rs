@@ -10,7 +10,7 @@ use super::{Host, IpamError, IpamResult};
 use crate::core::Now;
 use crate::core::cluster::entry::IpamResource;
 use crate::core::cluster::owned::NumberRange;
-use crate::core::tables::{Allocator, Endpoint, Id, Network, NewNetwork, Refusal};
+use crate::core::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetwork, Refusal};
 use crate::wire::vxlan::Vni;
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
@@ -30,7 +30,7 @@ impl Host {
     /// Reserves an address for an endpoint that an engine is about to create here: the one asked for, or the
     /// lowest free one of the pool. No other endpoint gets the address for a while.
     pub fn reserve_address(&mut self, now: Now, pool: IpNet, wanted: Option<IpAddr>) -> IpamResult<IpAddr> {
-        let of_pool = |n: &&Network| n.pools.iter().any(|p| p.net == pool);
+        let of_pool = |n: &&NetworkRecord| n.pools.iter().any(|p| p.net == pool);
         let Some(network) = self.tables.networks().find(of_pool) else {
             return Err(Refusal::NotFound(format!("no network has subnet {pool}")).into());
         };
@@ -89,10 +89,15 @@ impl Host {
     }
 
     /// Chooses the addresses of a new endpoint: those asked for, and the lowest free one for each other family.
-    pub(super) fn choose_addresses(&self, now: Now, network: &Network, asked: &[IpAddr]) -> IpamResult<Vec<IpAddr>> {
+    pub(super) fn choose_addresses(
+        &self,
+        now: Now,
+        network: &NetworkRecord,
+        asked: &[IpAddr],
+    ) -> IpamResult<Vec<IpAddr>> {
         self.tables.check_addresses(network, asked)?;
         let mut ips = asked.to_vec();
-        if network.allocator == Allocator::Engine {
+        if network.allocator == AddressAllocator::Engine {
             return Ok(ips);
         }
         for ip in asked {
@@ -110,8 +115,13 @@ impl Host {
 
     /// Keeps IPAM on all nodes from allocating an endpoint's allowed addresses. The first endpoint that may use an
     /// address moves its ownership to this node, and all nodes then skip it.
-    pub(super) fn claim_shared_addresses(&self, now: Now, network: &Network, endpoint: &Endpoint) -> IpamResult<()> {
-        if network.allocator == Allocator::Engine {
+    pub(super) fn claim_shared_addresses(
+        &self,
+        now: Now,
+        network: &NetworkRecord,
+        endpoint: &EndpointRecord,
+    ) -> IpamResult<()> {
+        if network.allocator == AddressAllocator::Engine {
             return Ok(());
         }
         let others = || self.tables.endpoints_of(&network.id).filter(|e| e.id != endpoint.id);
@@ -131,7 +141,7 @@ impl Host {
     pub(super) fn choose_vips(&self, now: Now, service: &Id, network: &Id) -> IpamResult<BTreeSet<IpAddr>> {
         let mut own = self.machine.own_vips(network, service);
         let Some(network) = self.tables.get_network(network) else { return Ok(own) };
-        if network.allocator == Allocator::Engine {
+        if network.allocator == AddressAllocator::Engine {
             return Ok(own);
         }
         for ipv4 in [true, false] {
@@ -144,7 +154,7 @@ impl Host {
 
     /// The lowest free address in the first pool of a family that is not exhausted; `None` if the network has no
     /// pool of that family.
-    fn choose_lowest(&self, now: Now, network: &Network, ipv4: bool) -> IpamResult<Option<IpAddr>> {
+    fn choose_lowest(&self, now: Now, network: &NetworkRecord, ipv4: bool) -> IpamResult<Option<IpAddr>> {
         let mut full = Ok(None);
         for (index, pool) in network.pools.iter().enumerate() {
             if pool.net.addr().is_ipv4() != ipv4 {
@@ -160,19 +170,19 @@ impl Host {
         full
     }
 
-    fn choose_of_pool(&self, now: Now, network: &Network, index: usize) -> IpamResult<IpAddr> {
+    fn choose_of_pool(&self, now: Now, network: &NetworkRecord, index: usize) -> IpamResult<IpAddr> {
         self.machine.view(now, resource_of(network, index)).address(&network.pools[index])
     }
 
     /// Fails if this node does not own an address of a pool, or if the address is in use.
-    fn claim_address(&self, now: Now, network: &Network, index: usize, ip: IpAddr) -> IpamResult<()> {
+    fn claim_address(&self, now: Now, network: &NetworkRecord, index: usize, ip: IpAddr) -> IpamResult<()> {
         self.check_not_away(now, network, ip)?;
         let known = self.machine.view(now, resource_of(network, index));
         known.exactly(IpNet::from(ip).into(), &format!("address {ip}")).map(drop)
     }
 
     /// Refuses the address of an endpoint on an unresponsive node, because the container may still run.
-    fn check_not_away(&self, now: Now, network: &Network, ip: IpAddr) -> Result<(), Refusal> {
+    fn check_not_away(&self, now: Now, network: &NetworkRecord, ip: IpAddr) -> Result<(), Refusal> {
         let mut away = self.away_endpoints(now).filter(|(_, e)| e.network == network.id);
         let Some((host, endpoint)) = away.find(|(_, e)| e.addresses.contains(&ip)) else {
             return Ok(());
@@ -186,6 +196,6 @@ impl Host {
 }
 
 /// The addresses of a network's pool.
-fn resource_of(network: &Network, index: usize) -> IpamResource {
+fn resource_of(network: &NetworkRecord, index: usize) -> IpamResource {
     IpamResource::Pool(network.id, index as u8)
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::core::guest::GuestAddress;
-use crate::core::tables::{Endpoint, Origin, Sandbox};
+use crate::core::tables::{EndpointRecord, Origin, Sandbox};
 use crate::wire::mac::Mac;
 
 /// Identifies a network namespace while it exists, by its nsfs inode (namespaces(7)).
@@ -35,7 +35,7 @@ pub enum TapKind {
 impl TapKind {
     /// The MAC of an endpoint's interface on this host. A VM has the endpoint's own MAC, and must not learn that of
     /// the TAP, where the host's IP stack listens.
-    pub fn mac(self, endpoint: &Endpoint) -> Mac {
+    pub fn mac(self, endpoint: &EndpointRecord) -> Mac {
         if self != TapKind::Machine {
             return endpoint.mac;
         }

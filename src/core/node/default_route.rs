@@ -3,18 +3,18 @@
 
 use super::{Host, Sandbox};
 use crate::core::cluster::entry::EntryKey;
-use crate::core::tables::{Endpoint, Id};
+use crate::core::tables::{EndpointRecord, Id};
 
 impl Host {
     /// Whether a new endpoint gets its container's default route. The container's first endpoint on a
     /// network that is not internal gets it.
-    pub(super) fn gets_default_route(&self, endpoint: &Endpoint) -> bool {
+    pub(super) fn gets_default_route(&self, endpoint: &EndpointRecord) -> bool {
         self.leads_out(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
     }
 
     /// The endpoint that inherits the default route when `gone` is detached: the oldest. An engine that configures
     /// interfaces chooses by itself, and fails if it finds a route that it has not added.
-    pub(super) fn heir_of_default_route(&self, gone: &Endpoint) -> Option<Endpoint> {
+    pub(super) fn heir_of_default_route(&self, gone: &EndpointRecord) -> Option<EndpointRecord> {
         let of_engine = self.attachments.get(&gone.id).is_some_and(|a| a.engine);
         if of_engine || !self.tables.get_endpoint(&gone.id)?.default_route {
             return None;
@@ -25,12 +25,12 @@ impl Host {
     }
 
     /// Whether an endpoint's network has egress, that is, is not internal.
-    pub fn leads_out(&self, endpoint: &Endpoint) -> bool {
+    pub fn leads_out(&self, endpoint: &EndpointRecord) -> bool {
         self.tables.network_of(endpoint).is_some_and(|network| !network.internal)
     }
 
     /// The other endpoints of a container. Each TAP in the host's namespace belongs to a separate VM.
-    fn siblings(&self, id: &Id) -> impl Iterator<Item = &Endpoint> {
+    fn siblings(&self, id: &Id) -> impl Iterator<Item = &EndpointRecord> {
         let attachment = self.attachments.get(id);
         let container = attachment.filter(|a| !matches!(a.sandbox, Sandbox::Tap(_)));
         let of_container = self.attachments.iter().filter(move |(other, a)| {
@@ -41,7 +41,7 @@ impl Host {
 
     /// Whether the cluster knows an endpoint of this host. An endpoint that is still being attached is
     /// unknown.
-    fn is_published(&self, endpoint: &Endpoint) -> bool {
+    fn is_published(&self, endpoint: &EndpointRecord) -> bool {
         let key = EntryKey::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
         self.machine.replica().get(&key).is_some()
     }

@@ -6,7 +6,7 @@ use super::{Call, Host};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::tables::{Holder, Refusal};
+use crate::core::tables::{EndpointLocation, Refusal};
 
 /// An attempt to leave. Send each request of [`Departure::next`], pass the answers to [`Departure::answered`], and
 /// call [`Departure::end`].
@@ -86,7 +86,7 @@ impl Departure {
 impl Host {
     /// Fails if this host has endpoints, since their containers would lose the network.
     pub fn check_idle(&self) -> Result<(), Refusal> {
-        match self.tables.endpoints().filter(|e| e.holder == Holder::Here).count() {
+        match self.tables.endpoints().filter(|e| e.holder == EndpointLocation::Here).count() {
             0 => Ok(()),
             n => Err(Refusal::Conflict(format!(
                 "this host holds {n} endpoint{}, which would lose {} network: run `vxmesh detach --all` first",

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use super::{Attachment, Host, IpamResult, records};
 use crate::core::Now;
-use crate::core::tables::{Backing, Endpoint, EndpointBody, Id, NewEndpoint, Published, Refusal};
+use crate::core::tables::{EndpointBody, EndpointRecord, Id, NewEndpoint, Published, Refusal, ServiceMembership};
 
 /// The default weight of an endpoint in its service.
 const WEIGHT: u16 = 1;
@@ -22,7 +22,7 @@ impl Host {
         id: &Id,
         attachment: &Attachment,
         created: SystemTime,
-    ) -> IpamResult<Endpoint> {
+    ) -> IpamResult<EndpointRecord> {
         self.check_free_interface(id, attachment)?;
         let network = self.tables.network(&network.to_string())?.clone();
         if !new.allowed.is_empty() {
@@ -59,7 +59,7 @@ impl Host {
         self.check_shared_ports(&ports)?;
         if !old.default_route || !ports.is_empty() {
             let published = [old.published.clone(), ports].concat();
-            self.publish_endpoint(now, &Endpoint { default_route: true, published, ..old });
+            self.publish_endpoint(now, &EndpointRecord { default_route: true, published, ..old });
         }
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Host {
     /// Takes the default route and all ports from an engine's endpoint.
     pub fn close_gateway(&mut self, now: Now, id: &Id) {
         if let Some(old) = self.own_endpoint(id) {
-            let closed = Endpoint { default_route: false, published: Vec::new(), ..old };
+            let closed = EndpointRecord { default_route: false, published: Vec::new(), ..old };
             self.publish_endpoint(now, &closed);
         }
     }
@@ -79,7 +79,7 @@ impl Host {
         same.filter_map(|(id, _)| self.tables.get_endpoint(id)).any(|e| !e.published.is_empty())
     }
 
-    fn own_endpoint(&self, id: &Id) -> Option<Endpoint> {
+    fn own_endpoint(&self, id: &Id) -> Option<EndpointRecord> {
         self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id)).cloned()
     }
 
@@ -103,7 +103,7 @@ impl Host {
     pub fn finish_attach(
         &mut self,
         now: Now,
-        endpoint: &Endpoint,
+        endpoint: &EndpointRecord,
         container: Option<String>,
         made: impl FnOnce(&mut Attachment),
     ) -> Result<(), Refusal> {
@@ -113,25 +113,25 @@ impl Host {
         }
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);
-        self.publish_endpoint(now, &Endpoint { default_route, container, ..endpoint.clone() });
+        self.publish_endpoint(now, &EndpointRecord { default_route, container, ..endpoint.clone() });
         Ok(())
     }
 
     /// Rolls back an attach whose interface could not be created.
-    pub fn abandon_attach(&mut self, endpoint: &Endpoint) {
+    pub fn abandon_attach(&mut self, endpoint: &EndpointRecord) {
         self.release_addresses(endpoint);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         self.attachments.remove(&endpoint.id);
     }
 
     /// Writes the cluster's entry for a new or changed local endpoint.
-    pub fn publish_endpoint(&mut self, now: Now, endpoint: &Endpoint) {
-        let Endpoint { network, id, .. } = *endpoint;
+    pub fn publish_endpoint(&mut self, now: Now, endpoint: &EndpointRecord) {
+        let EndpointRecord { network, id, .. } = *endpoint;
         records::write_endpoint(&mut self.machine, now, network, id, Some(endpoint));
         self.release_addresses(endpoint);
     }
 
-    fn release_addresses(&mut self, endpoint: &Endpoint) {
+    fn release_addresses(&mut self, endpoint: &EndpointRecord) {
         let network = self.tables.network_of(endpoint);
         let shared = network.map(|n| endpoint.shared_addresses(n)).unwrap_or_default();
         for ip in endpoint.addresses.iter().chain(&shared) {
@@ -141,10 +141,10 @@ impl Host {
 
     /// Removes an endpoint whose interface is gone. Returns the endpoint that has the container's default route
     /// from now on, if the removed endpoint had it.
-    pub fn detach(&mut self, now: Now, endpoint: &Endpoint) -> Option<Endpoint> {
+    pub fn detach(&mut self, now: Now, endpoint: &EndpointRecord) -> Option<EndpointRecord> {
         let heir = self.heir_of_default_route(endpoint);
         if let Some(heir) = &heir {
-            self.publish_endpoint(now, &Endpoint { default_route: true, ..heir.clone() });
+            self.publish_endpoint(now, &EndpointRecord { default_route: true, ..heir.clone() });
         }
         records::write_endpoint(&mut self.machine, now, endpoint.network, endpoint.id, None);
         self.release_addresses(endpoint);
@@ -181,7 +181,7 @@ impl Host {
     }
 
     /// The membership of a new endpoint in a service. Fails if the service is not on the network.
-    pub fn backing(&self, network: &Id, service: &Id, weight: Option<u16>) -> Result<Backing, Refusal> {
+    pub fn backing(&self, network: &Id, service: &Id, weight: Option<u16>) -> Result<ServiceMembership, Refusal> {
         let service = self.tables.service(&service.to_string())?;
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
@@ -192,7 +192,7 @@ impl Host {
             )));
         }
         let standing = service.first_standing();
-        Ok(Backing { service: service.id, weight: weight.unwrap_or(WEIGHT), standing })
+        Ok(ServiceMembership { service: service.id, weight: weight.unwrap_or(WEIGHT), standing })
     }
 }
 

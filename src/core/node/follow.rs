@@ -7,7 +7,7 @@ use super::{Before, Changes, EndpointOwner, Host, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
-use crate::core::tables::{Endpoint, Holder, Id, Refusal, Sandbox};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
 
 impl Host {
     /// Updates the tables after a change. Returns all records that have changed since the last call.
@@ -125,7 +125,7 @@ impl Host {
             self.stale |= self.tables.note_names(&network, names);
         }
         let is_own = node == machine.me();
-        let is_here = self.tables.get_endpoint(&id).is_some_and(|e| e.holder == Holder::Here);
+        let is_here = self.tables.get_endpoint(&id).is_some_and(|e| e.holder == EndpointLocation::Here);
         // A local record stays whatever others write, also while it is being attached and has no entry.
         if is_here && !is_own {
             return;
@@ -138,7 +138,7 @@ impl Host {
             self.stale |= self.tables.remove_endpoint(&id);
             return;
         };
-        if endpoint.holder == Holder::Here {
+        if endpoint.holder == EndpointLocation::Here {
             self.remote_nodes.remove(&id);
         } else {
             self.remote_nodes.insert(id, owner.node);
@@ -149,24 +149,24 @@ impl Host {
     }
 
     /// The record of an owner's entry. `None` if the entry is gone, or has no [`Host::holder`].
-    fn record(&self, now: Now, owner: EndpointOwner, id: Id) -> Option<Endpoint> {
+    fn record(&self, now: Now, owner: EndpointOwner, id: Id) -> Option<EndpointRecord> {
         let (machine, EndpointOwner { node, network }) = (&self.machine, owner);
         let body: &EndpointBody = machine.replica().content(&owner.key(id))?;
         let holder = self.holder(now, node, id)?;
         let endpoint = records::endpoint(machine, (node, network, id), body, holder);
-        Some(Endpoint { silent: machine.is_silent(now, &node), ..endpoint })
+        Some(EndpointRecord { silent: machine.is_silent(now, &node), ..endpoint })
     }
 
     /// Where a node's endpoint is. `None` if this host has no recorded interface for its own endpoint, or carries
     /// no frames to the other node.
-    fn holder(&self, now: Now, node: NodeId, endpoint: Id) -> Option<Holder> {
+    fn holder(&self, now: Now, node: NodeId, endpoint: Id) -> Option<EndpointLocation> {
         let machine = &self.machine;
         if node == machine.me() {
-            return self.attachments.contains_key(&endpoint).then_some(Holder::Here);
+            return self.attachments.contains_key(&endpoint).then_some(EndpointLocation::Here);
         }
         let vtep = machine.replica().node(&node)?.vtep;
         let may_answer = machine.is_silent(now, &node) || machine.is_visible(now, &node);
-        (may_answer && machine.has_its_address(&node)).then_some(Holder::Vtep(vtep))
+        (may_answer && machine.has_its_address(&node)).then_some(EndpointLocation::Vtep(vtep))
     }
 
     /// Updates the endpoints of a node that has changed, joined, left or was removed.
@@ -191,9 +191,9 @@ impl Host {
 
     /// The endpoint with this name, id or unambiguous prefix of an id. The name of a container on a host that does not
     /// answer never stands for the id of another container.
-    pub fn endpoint(&self, now: Now, reference: &str) -> Result<&Endpoint, Refusal> {
+    pub fn endpoint(&self, now: Now, reference: &str) -> Result<&EndpointRecord, Refusal> {
         let found = self.tables.endpoint(reference)?;
-        let is_named = |e: &Endpoint| e.name.eq_ignore_ascii_case(reference);
+        let is_named = |e: &EndpointRecord| e.name.eq_ignore_ascii_case(reference);
         if is_named(found) {
             return Ok(found);
         }
@@ -206,7 +206,7 @@ impl Host {
     }
 
     /// As [`Host::endpoint`], but a name that one container has on several networks stands for all its endpoints.
-    pub fn endpoints_meant(&self, now: Now, reference: &str) -> Result<Vec<&Endpoint>, Refusal> {
+    pub fn endpoints_meant(&self, now: Now, reference: &str) -> Result<Vec<&EndpointRecord>, Refusal> {
         let named = self.tables.endpoints_named(reference);
         match named.split_first() {
             Some((first, others)) if others.iter().all(|e| self.is_same_container(first, e)) => Ok(named),
@@ -215,9 +215,9 @@ impl Host {
     }
 
     /// Whether two endpoints are known to be in one container. Of other hosts, only the engines' ids tell.
-    fn is_same_container(&self, a: &Endpoint, b: &Endpoint) -> bool {
+    fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
         // The TAPs of all VMs are in the host's namespace.
-        let namespace = |e: &Endpoint| {
+        let namespace = |e: &EndpointRecord| {
             let attachment = self.attachments.get(&e.id);
             attachment.filter(|a| !matches!(a.sandbox, Sandbox::Tap(_))).map(|a| a.namespace)
         };
@@ -227,11 +227,11 @@ impl Host {
     }
 
     /// The endpoints of unresponsive nodes, each with its node's name. The tables do not list them.
-    pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, Endpoint)> {
+    pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, EndpointRecord)> {
         let machine = &self.machine;
         let away = machine.endpoints().filter(move |(node, ..)| !machine.is_visible(now, node));
         away.filter_map(|(node, network, id, body)| {
-            let holder = Holder::Vtep(machine.replica().node(&node)?.vtep);
+            let holder = EndpointLocation::Vtep(machine.replica().node(&node)?.vtep);
             let endpoint = records::endpoint(machine, (node, network, id), body, holder);
             Some((machine.name_of(&node), endpoint))
         })

@@ -47,7 +47,7 @@ pub use super::cluster::allocate::{IpamError, IpamResult};
 use super::cluster::entry::{EntryKey, NodeId};
 use super::cluster::replica::ReplacedEntries;
 use super::cluster::state::ClusterState;
-use super::tables::{Endpoint, Holder, Id, Refusal, Tables};
+use super::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 
 /// The control-plane state of one node. Each command is a method.
@@ -113,14 +113,14 @@ impl Host {
     }
 
     /// The name of a remote endpoint's node.
-    pub fn node_of(&self, endpoint: &Endpoint) -> String {
+    pub fn node_of(&self, endpoint: &EndpointRecord) -> String {
         let node = self.remote_nodes.get(&endpoint.id);
         node.map(|id| self.machine.name_of(id)).unwrap_or_default()
     }
 
     /// An endpoint's node; `None` for a local endpoint.
-    pub fn other_node_of(&self, endpoint: &Endpoint) -> Option<NodeId> {
-        self.remote_nodes.get(&endpoint.id).copied().filter(|_| endpoint.holder != Holder::Here)
+    pub fn other_node_of(&self, endpoint: &EndpointRecord) -> Option<NodeId> {
+        self.remote_nodes.get(&endpoint.id).copied().filter(|_| endpoint.holder != EndpointLocation::Here)
     }
 
     /// Fails if the cluster has removed this host.

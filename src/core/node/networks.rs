@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Host, IpamResult, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
-use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal};
+use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal};
 
 /// A change of a network. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Host {
         seed: [u8; 32],
         created: SystemTime,
         routes: &[IpNet],
-    ) -> IpamResult<Network> {
+    ) -> IpamResult<NetworkRecord> {
         self.tables.check_network(new, routes)?;
         let (new, vni) = self.choose_for_network(now, new, routes)?;
         let network = self.tables.create_network(new, vni, seed, created, routes)?;
@@ -57,9 +57,9 @@ impl Host {
         id: &Id,
         update: &NetworkUpdate,
         routes: &[IpNet],
-    ) -> IpamResult<Network> {
+    ) -> IpamResult<NetworkRecord> {
         let mut network = self.tables.network(&id.to_string())?.clone();
-        if network.allocator == Allocator::Engine {
+        if network.allocator == AddressAllocator::Engine {
             return Err(Refusal::Conflict(format!(
                 "network {} belongs to a container engine, which keeps its subnets and labels: create another network",
                 network.name
@@ -111,7 +111,7 @@ impl Host {
 
     /// Checks that a network has no endpoints. Hidden endpoints count too, because they may come
     /// back.
-    fn check_unused(&self, now: Now, network: &Network) -> Result<(), Refusal> {
+    fn check_unused(&self, now: Now, network: &NetworkRecord) -> Result<(), Refusal> {
         self.tables.check_unused(network)?;
         let mut hidden = self.machine.hidden_endpoints(now, &network.id);
         let Some((node, endpoint)) = hidden.next() else { return Ok(()) };
@@ -124,7 +124,12 @@ impl Host {
     }
 
     /// Changes a network's record, if the change makes a difference.
-    pub fn revise_network(&mut self, now: Now, id: &Id, revise: impl FnOnce(&mut Network)) -> Result<(), Refusal> {
+    pub fn revise_network(
+        &mut self,
+        now: Now,
+        id: &Id,
+        revise: impl FnOnce(&mut NetworkRecord),
+    ) -> Result<(), Refusal> {
         self.check_belongs()?;
         let Some(network) = self.tables.get_network(id) else { return Ok(()) };
         let mut revised = network.clone();

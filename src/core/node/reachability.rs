@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Host;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::tables::Unreachable;
+use crate::core::tables::UnreachableReason;
 
 /// How long a needed session may be missing. A lost handshake is retransmitted after a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -23,8 +23,8 @@ impl Host {
         let since = |node: &NodeId| (*node, self.no_session_since.get(node).copied().unwrap_or(now));
         self.no_session_since = without_session.iter().filter(|node| self.machine.is_up(node)).map(since).collect();
 
-        let sessions = self.failed_handshakes(now).map(|node| (node, Unreachable::NoSession));
-        let paths = closed.into_iter().map(|node| (node, Unreachable::PathClosed));
+        let sessions = self.failed_handshakes(now).map(|node| (node, UnreachableReason::NoSession));
+        let paths = closed.into_iter().map(|node| (node, UnreachableReason::PathClosed));
         let vtep = |(node, why)| Some((self.machine.replica().node(&node)?.vtep, why));
         // A blocked path affects all networks, so it overrides a missing session.
         let vteps: BTreeMap<_, _> = sessions.chain(paths).filter_map(vtep).collect();

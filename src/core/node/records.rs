@@ -10,8 +10,8 @@ use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Rea
 use crate::core::cluster::extensions::{AllowedAddresses, ExtensionContent};
 use crate::core::cluster::state::ClusterState;
 use crate::core::tables::{
-    Endpoint, EndpointBody, Holder, IN_ENTRY, Id, MOST_PORTS, Network, NetworkBody, PortRange, Published, Service,
-    ServiceBody,
+    EndpointBody, EndpointLocation, EndpointRecord, Id, MAX_PUBLISHED_PORTS, NetworkBody, NetworkRecord,
+    PORTS_PER_ENTRY, PortRange, Published, ServiceBody, ServiceRecord,
 };
 
 /// The key of the entry that an extension adds to. Any other key stands for itself.
@@ -27,22 +27,22 @@ pub(super) fn subject(key: EntryKey) -> EntryKey {
 }
 
 /// The record of a network. `None` if the network is unknown or deleted.
-pub(super) fn network(machine: &ClusterState, id: Id) -> Option<Network> {
+pub(super) fn network(machine: &ClusterState, id: Id) -> Option<NetworkRecord> {
     let body: &NetworkBody = machine.replica().content(&EntryKey::Network(id))?;
     let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } = body.clone();
-    Some(Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
+    Some(NetworkRecord { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
 }
 
 /// Writes a network. The extensions of a network go when the network is deleted.
-pub(super) fn write_network(machine: &mut ClusterState, now: Now, network: &Network) {
+pub(super) fn write_network(machine: &mut ClusterState, now: Now, network: &NetworkRecord) {
     machine.publish_network(now, &network.entry());
 }
 
 /// The record of a service. `None` if the service is unknown or deleted.
-pub(super) fn service(machine: &ClusterState, id: Id) -> Option<Service> {
+pub(super) fn service(machine: &ClusterState, id: Id) -> Option<ServiceRecord> {
     let body: &ServiceBody = machine.replica().content(&EntryKey::Service(id))?;
     let further = further_ports(machine, None, Realm::Cluster, id);
-    Some(Service {
+    Some(ServiceRecord {
         id: body.id,
         name: body.name.clone(),
         created: body.created.clone(),
@@ -59,7 +59,7 @@ pub(super) fn service(machine: &ClusterState, id: Id) -> Option<Service> {
 }
 
 /// Writes a service. `None` deletes the service.
-pub(super) fn write_service(machine: &mut ClusterState, now: Now, id: Id, service: Option<&Service>) {
+pub(super) fn write_service(machine: &mut ClusterState, now: Now, id: Id, service: Option<&ServiceRecord>) {
     machine.write(now, EntryKey::Service(id), service.map(|s| EntryBody::Service(s.entry())));
     let further = service.and_then(|s| FurtherPorts::of(&s.published));
     machine.write_addition(now, (None, Realm::Cluster, id), further);
@@ -70,10 +70,10 @@ pub(super) fn endpoint(
     machine: &ClusterState,
     (node, network, id): (NodeId, Id, Id),
     body: &EndpointBody,
-    holder: Holder,
-) -> Endpoint {
+    holder: EndpointLocation,
+) -> EndpointRecord {
     let further = further_ports(machine, Some(node), Realm::Network(network), id);
-    Endpoint {
+    EndpointRecord {
         id,
         network,
         name: body.name.clone(),
@@ -92,7 +92,13 @@ pub(super) fn endpoint(
 }
 
 /// Writes an endpoint of this host. `None` deletes the endpoint, after its extensions.
-pub(super) fn write_endpoint(machine: &mut ClusterState, now: Now, network: Id, id: Id, endpoint: Option<&Endpoint>) {
+pub(super) fn write_endpoint(
+    machine: &mut ClusterState,
+    now: Now,
+    network: Id,
+    id: Id,
+    endpoint: Option<&EndpointRecord>,
+) {
     let key = EntryKey::Endpoint(machine.me(), network, id);
     if let Some(endpoint) = endpoint {
         machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
@@ -118,16 +124,16 @@ impl ExtensionContent for FurtherPorts {
 }
 
 impl FurtherPorts {
-    /// The ports behind the first [`IN_ENTRY`] ones. `None` if there are no more.
+    /// The ports behind the first [`PORTS_PER_ENTRY`] ones. `None` if there are no more.
     fn of(ports: &[Published]) -> Option<FurtherPorts> {
-        let further = ports.get(IN_ENTRY..).filter(|further| !further.is_empty())?;
+        let further = ports.get(PORTS_PER_ENTRY..).filter(|further| !further.is_empty())?;
         Some(FurtherPorts { ranges: PortRange::join(further.iter().cloned()) })
     }
 
     /// Expands the ranges. They are untrusted input from other nodes, so they are validated and capped.
     fn ports(&self) -> impl Iterator<Item = Published> {
         let all = self.ranges.iter().flat_map(PortRange::ports);
-        all.filter(|port| port.check().is_ok()).take(MOST_PORTS - IN_ENTRY)
+        all.filter(|port| port.check().is_ok()).take(MAX_PUBLISHED_PORTS - PORTS_PER_ENTRY)
     }
 }
 

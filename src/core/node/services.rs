@@ -9,7 +9,9 @@ use super::{Host, IpamResult, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
 use crate::core::cluster::entry::EntryKey;
-use crate::core::tables::{Endpoint, Health, IN_ENTRY, Id, Mode, Protocol, Published, Refusal, Service, listed};
+use crate::core::tables::{
+    EndpointRecord, Health, Id, Mode, PORTS_PER_ENTRY, Protocol, Published, Refusal, ServiceRecord, listed,
+};
 
 /// A change of a service. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,13 +30,13 @@ pub struct ServiceUpdate {
     /// How an endpoint is chosen for a new flow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<Scheduler>,
-    /// As in [`Service::affinity`]; `null` ends the affinity.
+    /// As in [`ServiceRecord::affinity`]; `null` ends the affinity.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub affinity: Option<Option<u32>>,
-    /// As in [`Service::health`]; `null` ends the health checks.
+    /// As in [`ServiceRecord::health`]; `null` ends the health checks.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub health: Option<Option<Health>>,
-    /// As in [`Service::drain`].
+    /// As in [`ServiceRecord::drain`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
     /// Names to add.
@@ -80,7 +82,7 @@ pub struct NetworkChange {
 
 impl Host {
     /// Creates a service, with a virtual IP on each network.
-    pub fn create_service(&mut self, now: Now, service: &Service) -> IpamResult<Service> {
+    pub fn create_service(&mut self, now: Now, service: &ServiceRecord) -> IpamResult<ServiceRecord> {
         let mut service = service.clone();
         self.check_many_ports(&service.published)?;
         self.tables.settle_ports(&service.id, &mut service.published)?;
@@ -97,7 +99,7 @@ impl Host {
         id: &Id,
         networks: &NetworkChange,
         update: &ServiceUpdate,
-    ) -> IpamResult<Service> {
+    ) -> IpamResult<ServiceRecord> {
         let mut service = self.tables.service(&id.to_string())?.clone();
         service.networks.retain(|id| !self.machine.replica().is_deleted(&EntryKey::Network(*id)));
         apply(self, &mut service, networks, update)?;
@@ -108,7 +110,7 @@ impl Host {
     }
 
     /// Publishes a service, with the virtual IPs that it lacks.
-    fn publish_service(&mut self, now: Now, service: Service) -> IpamResult<Service> {
+    fn publish_service(&mut self, now: Now, service: ServiceRecord) -> IpamResult<ServiceRecord> {
         let balanced = service.networks.iter().filter(|_| service.mode == Mode::Vip);
         let vips = balanced.map(|id| Ok((id, self.choose_vips(now, &service.id, id)?)));
         let vips = vips.collect::<IpamResult<Vec<_>>>()?;
@@ -123,7 +125,7 @@ impl Host {
     pub fn provide_service(
         &mut self,
         now: Now,
-        service: &Service,
+        service: &ServiceRecord,
         vips: &BTreeMap<Id, BTreeSet<IpAddr>>,
     ) -> Result<(), Refusal> {
         self.check_belongs()?;
@@ -148,16 +150,21 @@ impl Host {
 
     /// Fails if hosts of version 0.1 could not read so many published ports.
     pub(super) fn check_many_ports(&self, ports: &[Published]) -> Result<(), Refusal> {
-        if ports.len() <= IN_ENTRY {
+        if ports.len() <= PORTS_PER_ENTRY {
             return Ok(());
         }
-        let what = format!("publishing more than {IN_ENTRY} ports");
+        let what = format!("publishing more than {PORTS_PER_ENTRY} ports");
         self.machine.check_additions(&what).map_err(Refusal::Conflict)
     }
 }
 
 /// Changes a record as the update says. The caller checks the result.
-fn apply(host: &Host, service: &mut Service, networks: &NetworkChange, request: &ServiceUpdate) -> Result<(), Refusal> {
+fn apply(
+    host: &Host,
+    service: &mut ServiceRecord,
+    networks: &NetworkChange,
+    request: &ServiceUpdate,
+) -> Result<(), Refusal> {
     leave(host, service, &networks.rm)?;
     join(host, service, &networks.add)?;
     if service.networks.is_empty() {
@@ -178,7 +185,7 @@ fn apply(host: &Host, service: &mut Service, networks: &NetworkChange, request: 
     change_weights(host, service, request)
 }
 
-fn leave(host: &Host, service: &mut Service, networks: &[Id]) -> Result<(), Refusal> {
+fn leave(host: &Host, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
     for network in networks {
         let Some(index) = service.networks.iter().position(|id| id == network) else {
             let network = host.tables.network(&network.to_string())?;
@@ -189,7 +196,7 @@ fn leave(host: &Host, service: &mut Service, networks: &[Id]) -> Result<(), Refu
     Ok(())
 }
 
-fn join(host: &Host, service: &mut Service, networks: &[Id]) -> Result<(), Refusal> {
+fn join(host: &Host, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
     for network in networks {
         // The network may have been removed while others were asked.
         host.tables.network(&network.to_string())?;
@@ -200,7 +207,7 @@ fn join(host: &Host, service: &mut Service, networks: &[Id]) -> Result<(), Refus
     Ok(())
 }
 
-fn change_aliases(service: &mut Service, request: &ServiceUpdate) -> Result<(), Refusal> {
+fn change_aliases(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
     for alias in &request.aliases_rm {
         let before = service.aliases.len();
         service.aliases.retain(|a| !a.eq_ignore_ascii_case(alias));
@@ -216,7 +223,7 @@ fn change_aliases(service: &mut Service, request: &ServiceUpdate) -> Result<(), 
     Ok(())
 }
 
-fn change_ports(service: &mut Service, request: &ServiceUpdate) -> Result<(), Refusal> {
+fn change_ports(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
     for target in &request.published_rm {
         let protocol = target.protocol;
         let before = service.published.len();
@@ -232,7 +239,7 @@ fn change_ports(service: &mut Service, request: &ServiceUpdate) -> Result<(), Re
     Ok(())
 }
 
-fn change_weights(host: &Host, service: &mut Service, request: &ServiceUpdate) -> Result<(), Refusal> {
+fn change_weights(host: &Host, service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
     if request.weights.is_empty() {
         return Ok(());
     }
@@ -251,8 +258,8 @@ fn change_weights(host: &Host, service: &mut Service, request: &ServiceUpdate) -
 
 /// The endpoints of a service with this name, at most one on each network; or else the endpoint
 /// with this id or unambiguous prefix of an id.
-fn backends(host: &Host, service: &Service, reference: &str) -> Result<Vec<Id>, Refusal> {
-    let found = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<Id> {
+fn backends(host: &Host, service: &ServiceRecord, reference: &str) -> Result<Vec<Id>, Refusal> {
+    let found = |wanted: &dyn Fn(&EndpointRecord) -> bool| -> Vec<Id> {
         let all = host.tables.backends_of(&service.id).filter(|e| wanted(e));
         all.map(|e| e.id).collect()
     };

@@ -15,7 +15,7 @@ use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, IdentityOrigin};
 use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
 use crate::core::plan::PortId;
-use crate::core::tables::{Endpoint, Holder, Network, NewEndpoint, NewNetwork, Underlay};
+use crate::core::tables::{EndpointLocation, EndpointRecord, LocalUnderlay, NetworkRecord, NewEndpoint, NewNetwork};
 
 const NOW: Now = Duration::from_secs(100);
 const CREATED: SystemTime = SystemTime::UNIX_EPOCH;
@@ -46,7 +46,7 @@ fn start(n: u8, entries: Vec<SignedEntry>) -> Host {
     let start =
         ClusterStart { identity: identity(n), origin: IdentityOrigin::Made, node: node(n), generation: 1, entries };
     let machine = ClusterState::new(NOW, start, [n; 32], [n; 16]);
-    let underlay = Underlay { vtep: node(n).vtep, mtu: 1500 };
+    let underlay = LocalUnderlay { vtep: node(n).vtep, mtu: 1500 };
     let mut host = Host::new(machine, Tables::new(7, underlay), BTreeMap::new());
     host.follow_all(NOW);
     host
@@ -93,13 +93,13 @@ fn attachment(ifname: &str) -> Attachment {
 }
 
 /// Begins to attach endpoint `n` of a container.
-fn begin(host: &mut Host, network: &Id, n: u8) -> Endpoint {
+fn begin(host: &mut Host, network: &Id, n: u8) -> EndpointRecord {
     let new = NewEndpoint { default_name: Some(format!("c{n}")), ..NewEndpoint::default() };
     let attachment = attachment(&format!("eth{n}"));
     decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED))
 }
 
-fn attach(host: &mut Host, network: &Id, n: u8) -> Endpoint {
+fn attach(host: &mut Host, network: &Id, n: u8) -> EndpointRecord {
     let endpoint = begin(host, network, n);
     host.finish_attach(NOW, &endpoint, None, |made| made.index = Some(n.into())).unwrap();
     host.follow(NOW);
@@ -140,7 +140,7 @@ fn the_address_of_a_lost_hosts_container_is_refused_by_the_containers_name() {
     assert_eq!(host.tables.endpoints().count(), 0);
     let away: Vec<_> = host.away_endpoints(later).map(|(host, e)| (host, e.id)).collect();
     assert_eq!(away, [("n1".to_owned(), endpoint.id)]);
-    let other = Endpoint { id: Id([0xc1; 32]), name: "other".into(), ..endpoint.clone() };
+    let other = EndpointRecord { id: Id([0xc1; 32]), name: "other".into(), ..endpoint.clone() };
     host.tables.put_endpoint(other);
     assert_eq!(host.endpoint(later, "c1c").unwrap().name, "other");
     let why = host.endpoint(later, "c1").unwrap_err().to_string();
@@ -247,9 +247,9 @@ fn an_endpoint_without_an_interface_waits_for_its_container() {
     let changes = host.follow(NOW);
     assert_eq!(changes.attachments, [Id([9; 32])].into());
     assert_eq!(host.attachments.keys().collect::<Vec<_>>(), [&kept.id]);
-    let here: Vec<&Endpoint> = host.tables.endpoints().collect();
+    let here: Vec<&EndpointRecord> = host.tables.endpoints().collect();
     assert_eq!(here, [&kept]);
-    assert_eq!(here[0].holder, Holder::Here);
+    assert_eq!(here[0].holder, EndpointLocation::Here);
     assert_eq!(host.strays().map(|(_, id, _)| id).collect::<Vec<_>>(), [lost.id]);
     assert_eq!(attach(&mut host, &network, 1).addresses, lost.addresses);
     assert_eq!((host.strays().count(), host.machine.endpoints().count()), (0, 2));
@@ -263,7 +263,7 @@ fn nobody_outside_is_asked_for_names_on_a_silent_host() {
     let there = attach(&mut silent, &network, 1);
     let mut host = start(2, silent.machine.replica().entries().cloned().collect());
     let id = Id([9; 32]);
-    host.tables.put_endpoint(Endpoint { id, name: "own".into(), ..there });
+    host.tables.put_endpoint(EndpointRecord { id, name: "own".into(), ..there });
     host.tables.bind(&id, PortId::FIRST);
     host.show_nodes(NOW + Duration::from_secs(3600));
     assert_eq!(host.tables.endpoints().count(), 1, "the other is hidden");
@@ -286,7 +286,7 @@ fn stored_names_that_differ_only_in_case_stay() {
     let mut host = start(1, Vec::new());
     let network = create(&mut host, "web", "10.1.0.0/24");
     let stored = host.tables.get_network(&network).unwrap().clone();
-    host.tables.put_network(Network { id: Id([8; 32]), name: "WEB".into(), ..stored });
+    host.tables.put_network(NetworkRecord { id: Id([8; 32]), name: "WEB".into(), ..stored });
     host.revise_network(NOW, &network, |network| network.internal = true).unwrap();
     let renamed = host.revise_network(NOW, &network, |network| network.name = "Web".into());
     assert!(renamed.unwrap_err().to_string().contains("network WEB exists already"));
@@ -300,7 +300,7 @@ fn an_entry_with_the_id_of_another_hosts_endpoint_does_not_remove_it() {
     let endpoint = attach(&mut first, &network, 1);
     first.tables.bind(&endpoint.id, PortId(1));
     let mut other = start(2, first.machine.replica().entries().cloned().collect());
-    let copy = Endpoint { name: "copy".into(), ..endpoint.clone() };
+    let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
     for written in [Some(&copy), None] {
         records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, written);
         let entries = other.machine.replica().entries().cloned().collect();
@@ -325,7 +325,7 @@ fn another_hosts_endpoints_are_one_container_if_the_engine_says_so() {
     {
         for (endpoint, container) in endpoints.iter().zip(containers) {
             let (name, container) = ("web".to_owned(), container.map(str::to_owned));
-            first.publish_endpoint(NOW, &Endpoint { name, container, ..endpoint.clone() });
+            first.publish_endpoint(NOW, &EndpointRecord { name, container, ..endpoint.clone() });
         }
         let other = start(2, first.machine.replica().entries().cloned().collect());
         assert_eq!(other.endpoints_meant(NOW, "web").ok().map(|all| all.len()), count);

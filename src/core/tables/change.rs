@@ -4,36 +4,36 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Endpoint, Id, Network, Refusal, Service, Tables, Underlay};
+use super::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, Refusal, ServiceRecord, Tables};
 use crate::core::plan::{self, PortId};
 
 impl Tables {
     /// Adds a network from the cluster's tables, or updates its record.
-    pub fn put_network(&mut self, network: Network) {
-        self.built.touch_network(&network.id);
+    pub fn put_network(&mut self, network: NetworkRecord) {
+        self.cache.touch_network(&network.id);
         let services = &self.services;
-        self.built.vips.retain(|id, _| services.get(id).is_some_and(|s| !s.is_on(&network.id)));
+        self.cache.vips.retain(|id, _| services.get(id).is_some_and(|s| !s.is_on(&network.id)));
         self.networks.insert(network.id, network);
     }
 
     /// Removes an [unused](Tables::check_unused) network and its foreign VTEPs.
     pub fn remove_network(&mut self, id: &Id) {
         self.foreign.remove(id);
-        self.built.touch_network(id);
+        self.cache.touch_network(id);
         self.known.remove(id);
-        self.lasting.remove(id);
+        self.runtime.remove(id);
         self.networks.remove(id);
     }
 
     /// Adds an endpoint from the cluster's tables, or updates its record. Returns whether the
     /// record has changed.
-    pub fn put_endpoint(&mut self, endpoint: Endpoint) -> bool {
+    pub fn put_endpoint(&mut self, endpoint: EndpointRecord) -> bool {
         let old = self.endpoints.get(&endpoint.id);
         if old == Some(&endpoint) {
             return false;
         }
-        self.built.touch_endpoint(old);
-        self.built.touch_endpoint(Some(&endpoint));
+        self.cache.touch_endpoint(old);
+        self.cache.touch_endpoint(Some(&endpoint));
         self.endpoints.insert(endpoint);
         true
     }
@@ -41,7 +41,7 @@ impl Tables {
     /// Removes an endpoint's record. Returns whether there was one.
     pub fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
         self.unbind(endpoint);
-        self.machines.remove(endpoint);
+        self.vms.remove(endpoint);
         self.endpoints.remove(endpoint).is_some()
     }
 
@@ -49,30 +49,30 @@ impl Tables {
     /// of the plan.
     pub fn bind(&mut self, endpoint: &Id, port: PortId) {
         self.ports.insert(*endpoint, port);
-        self.built.touch_endpoint(self.endpoints.get(endpoint));
+        self.cache.touch_endpoint(self.endpoints.get(endpoint));
     }
 
     /// Notes that an endpoint is a VM. Call this before [`Tables::bind`].
     pub fn note_machine(&mut self, endpoint: &Id) {
-        self.machines.insert(*endpoint);
+        self.vms.insert(*endpoint);
     }
 
     /// Takes a local endpoint out of the plan; its record stays.
     pub fn unbind(&mut self, endpoint: &Id) -> Option<PortId> {
-        self.built.touch_endpoint(self.endpoints.get(endpoint));
+        self.cache.touch_endpoint(self.endpoints.get(endpoint));
         self.ports.remove(endpoint)
     }
 
     /// Adds a service from the cluster's tables, or updates its record.
-    pub fn put_service(&mut self, service: Service) {
+    pub fn put_service(&mut self, service: ServiceRecord) {
         self.remove_service(&service.id);
-        self.built.touch_service(Some(&service));
+        self.cache.touch_service(Some(&service));
         self.services.insert(service.id, service);
     }
 
     /// Removes a service. Returns whether there was one.
     pub fn remove_service(&mut self, id: &Id) -> bool {
-        self.built.touch_service(self.services.get(id));
+        self.cache.touch_service(self.services.get(id));
         self.services.remove(id).is_some()
     }
 
@@ -87,19 +87,19 @@ impl Tables {
             true => self.vips.remove(&place),
             false => self.vips.insert(place, vips),
         };
-        self.built.touch_service(self.services.get(service));
+        self.cache.touch_service(self.services.get(service));
         true
     }
 
     pub fn forget_vips(&mut self) {
         self.vips.clear();
-        self.built.vips.clear();
+        self.cache.vips.clear();
     }
 
     /// Restores stored foreign VTEPs, which were checked when users added them.
     pub fn restore(&mut self, foreign: impl IntoIterator<Item = (Id, BTreeSet<IpAddr>)>) {
         self.foreign.extend(foreign);
-        self.built.networks.clear();
+        self.cache.networks.clear();
     }
 
     /// Adds a foreign VTEP; adding it again changes nothing.
@@ -113,7 +113,7 @@ impl Tables {
             )));
         }
         self.foreign.entry(*network).or_default().insert(vtep);
-        self.built.networks.remove(network);
+        self.cache.networks.remove(network);
         Ok(())
     }
 
@@ -125,22 +125,22 @@ impl Tables {
                 "network {name} has no foreign VTEP {vtep}: see `vxmesh network inspect {name}` for those it has"
             )));
         }
-        self.built.networks.remove(network);
+        self.cache.networks.remove(network);
         Ok(())
     }
 
     /// Changes this host's VTEP and MTU.
-    pub fn set_underlay(&mut self, underlay: Underlay) {
+    pub fn set_underlay(&mut self, underlay: LocalUnderlay) {
         self.underlay = underlay;
-        self.built.networks.clear();
+        self.cache.networks.clear();
     }
 
     /// Replaces the egress configuration. Returns whether it has changed.
-    pub fn set_exit(&mut self, exit: Option<Arc<plan::Exit>>) -> bool {
-        let changed = self.exit != exit;
+    pub fn set_exit(&mut self, egress: Option<Arc<plan::Exit>>) -> bool {
+        let changed = self.egress != egress;
         if changed {
-            self.exit = exit;
-            self.built.networks.clear();
+            self.egress = egress;
+            self.cache.networks.clear();
         }
         changed
     }

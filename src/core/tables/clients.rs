@@ -5,23 +5,23 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{Holder, Tables};
+use super::{EndpointLocation, Tables};
 use crate::core::group::Group;
 use crate::wire::vxlan::Vni;
 
 /// The shard that owns the flows of each client.
 #[derive(Debug, Default)]
-pub struct Clients {
+pub struct ClientShards {
     own: BTreeMap<(Vni, IpAddr), Group>,
     allowed: Vec<(Vni, IpNet, Group)>,
 }
 
-impl Clients {
+impl ClientShards {
     /// The common shard has the host's processes, and clients from other networks.
     pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
         let allowed = || {
             let fitting = self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
-            fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, group)| group)
+            fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, shard)| shard)
         };
         self.own.get(&(vni, client)).or_else(allowed).copied().unwrap_or(Group::COMMON)
     }
@@ -29,16 +29,16 @@ impl Clients {
 
 impl Tables {
     /// Lists the addresses of local containers, even if a TAP is not open yet.
-    pub fn clients(&self) -> Clients {
-        let mut clients = Clients::default();
-        for endpoint in self.endpoints().filter(|endpoint| endpoint.holder == Holder::Here) {
+    pub fn clients(&self) -> ClientShards {
+        let mut clients = ClientShards::default();
+        for endpoint in self.endpoints().filter(|endpoint| endpoint.holder == EndpointLocation::Here) {
             let Some(network) = self.network_of(endpoint) else { continue };
-            let (vni, group) = (network.vni, Group::of(endpoint.mac));
-            clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), group)));
+            let (vni, shard) = (network.vni, Group::of(endpoint.mac));
+            clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), shard)));
             clients.own.extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
             // A router may send from all addresses (/0), and owns none of them.
             let allowed = endpoint.allowed.iter().filter(|net| net.prefix_len() > 0);
-            clients.allowed.extend(allowed.map(|net| (vni, *net, group)));
+            clients.allowed.extend(allowed.map(|net| (vni, *net, shard)));
         }
         clients
     }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Backing, Id, Network, Published, Service};
+use super::{Id, NetworkRecord, Published, ServiceMembership, ServiceRecord};
 use crate::core::guest::GuestAddress;
 use crate::wire::mac::Mac;
 
 /// The record of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoint {
+pub struct EndpointRecord {
     /// Never changes.
     pub id: Id,
     pub network: Id,
@@ -26,7 +26,7 @@ pub struct Endpoint {
     /// RFC 3339, UTC.
     pub created: String,
     /// The endpoint's service.
-    pub service: Option<Backing>,
+    pub service: Option<ServiceMembership>,
     /// Whether the container's default route uses this endpoint's network.
     pub default_route: bool,
     /// The container's id in its engine.
@@ -34,19 +34,19 @@ pub struct Endpoint {
     pub published: Vec<Published>,
     /// Addresses that the endpoint may use besides its own.
     pub allowed: Vec<IpNet>,
-    pub holder: Holder,
+    pub holder: EndpointLocation,
     /// Whether the host that holds the endpoint does not answer. The data plane still carries
     /// the endpoint's frames and flows, but [`super::Tables::endpoints`] leaves the endpoint out.
     pub silent: bool,
 }
 
 /// The most `--allow-address` prefixes of one endpoint.
-pub const MOST_ALLOWED: usize = 32;
+pub const MAX_ALLOWED_PREFIXES: usize = 32;
 
 /// The host that has an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Holder {
+pub enum EndpointLocation {
     /// This host.
     Here,
     /// The host with this VTEP.
@@ -55,16 +55,16 @@ pub enum Holder {
 
 /// Why a node that is up is unreachable on the data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unreachable {
+pub enum UnreachableReason {
     /// The VXLAN port is blocked in one direction, or both.
     PathClosed,
     /// The handshake fails, which affects encrypted networks only.
     NoSession,
 }
 
-impl Endpoint {
+impl EndpointRecord {
     /// The addresses with the prefix lengths of their subnets.
-    pub fn prefixes(&self, network: &Network) -> Vec<IpNet> {
+    pub fn prefixes(&self, network: &NetworkRecord) -> Vec<IpNet> {
         let with_prefix = |ip: &IpAddr| {
             let pool = network.pool_of(*ip)?;
             IpNet::new(*ip, pool.net.prefix_len()).ok()
@@ -73,7 +73,7 @@ impl Endpoint {
     }
 
     /// The gateway for each address; none on internal networks.
-    pub fn gateways(&self, network: &Network) -> Vec<IpAddr> {
+    pub fn gateways(&self, network: &NetworkRecord) -> Vec<IpAddr> {
         if network.internal {
             return Vec::new();
         }
@@ -81,7 +81,7 @@ impl Endpoint {
     }
 
     /// Routes to the network's subnets in which the endpoint has no address, each via its gateway of that family.
-    pub(crate) fn subnet_routes(&self, network: &Network) -> Vec<(IpNet, IpAddr)> {
+    pub(crate) fn subnet_routes(&self, network: &NetworkRecord) -> Vec<(IpNet, IpAddr)> {
         let own = || self.addresses.iter().filter_map(|ip| network.pool_of(*ip));
         let others = network.pools.iter().filter(|pool| own().all(|own| own.net != pool.net));
         let route = |to: IpNet| {
@@ -92,12 +92,12 @@ impl Endpoint {
     }
 
     /// Whether the endpoint takes new flows as a backend of its service.
-    pub fn takes_flows(&self, service: &Service) -> bool {
+    pub fn takes_flows(&self, service: &ServiceRecord) -> bool {
         self.service.as_ref().is_some_and(|backing| service.can_use(&self.id, backing))
     }
 
     /// The single addresses in a network's subnets that the endpoint may use besides its own.
-    pub fn shared_addresses(&self, network: &Network) -> Vec<IpAddr> {
+    pub fn shared_addresses(&self, network: &NetworkRecord) -> Vec<IpAddr> {
         let single = self.allowed.iter().filter_map(|prefix| single(*prefix));
         single.filter(|ip| network.pool_of(*ip).is_some()).collect()
     }
@@ -176,7 +176,7 @@ pub struct NewEndpoint {
     pub origin: Option<Origin>,
     /// The membership that the daemon has made from `service` and `weight`. The API does not have this field.
     #[serde(skip)]
-    pub backing: Option<Backing>,
+    pub backing: Option<ServiceMembership>,
 }
 
 impl NewEndpoint {

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::endpoint::Endpoint;
-use super::network::{Allocator, ENCRYPTED_OPTION, Network, is_on};
-use super::{Backing, Health, IN_ENTRY, Id, Mode, Published, Service};
+use super::endpoint::EndpointRecord;
+use super::network::{AddressAllocator, ENCRYPTED_OPTION, NetworkRecord, is_on};
+use super::{Health, Id, Mode, PORTS_PER_ENTRY, Published, ServiceMembership, ServiceRecord};
 use crate::core::balance::Scheduler;
 use crate::core::ipam::Pool;
 use crate::wire::mac::Mac;
@@ -32,7 +32,7 @@ pub struct NetworkBody {
     /// The subnets; at least one.
     pub pools: Vec<Pool>,
     /// The IPAM that allocates its addresses.
-    pub allocator: Allocator,
+    pub allocator: AddressAllocator,
     /// Whether the network is closed to the outside and to the hosts.
     pub internal: bool,
     /// As given.
@@ -73,7 +73,7 @@ pub struct ServiceBody {
     /// The networks that the service is on.
     pub networks: Vec<Id>,
     /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
-    /// [`Backing::weight`].
+    /// [`ServiceMembership::weight`].
     pub weights: BTreeMap<Id, u16>,
 }
 
@@ -91,7 +91,7 @@ pub struct EndpointBody {
     /// The time of creation: RFC 3339, UTC.
     pub created: String,
     /// The service that the endpoint belongs to.
-    pub service: Option<Backing>,
+    pub service: Option<ServiceMembership>,
     /// Whether the container has its default route through this endpoint's network. A container has at most
     /// one such endpoint.
     pub default_route: bool,
@@ -100,16 +100,17 @@ pub struct EndpointBody {
     pub published: Vec<Published>,
 }
 
-impl Network {
+impl NetworkRecord {
     /// The network as its own entry has it.
     pub fn entry(&self) -> NetworkBody {
-        let Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels, .. } = self.clone();
+        let NetworkRecord { id, name, created, vni, mtu, pools, allocator, internal, options, labels, .. } =
+            self.clone();
         NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels }
     }
 }
 
-impl Service {
-    /// The service as its own entry has it, with the first [`IN_ENTRY`] published ports.
+impl ServiceRecord {
+    /// The service as its own entry has it, with the first [`PORTS_PER_ENTRY`] published ports.
     pub fn entry(&self) -> ServiceBody {
         ServiceBody {
             id: self.id,
@@ -121,15 +122,15 @@ impl Service {
             health: self.health.clone(),
             drain: self.drain,
             aliases: self.aliases.clone(),
-            published: self.published.iter().take(IN_ENTRY).cloned().collect(),
+            published: self.published.iter().take(PORTS_PER_ENTRY).cloned().collect(),
             networks: self.networks.clone(),
             weights: self.weights.clone(),
         }
     }
 }
 
-impl Endpoint {
-    /// The endpoint as its own entry has it, with the first [`IN_ENTRY`] published ports.
+impl EndpointRecord {
+    /// The endpoint as its own entry has it, with the first [`PORTS_PER_ENTRY`] published ports.
     pub fn entry(&self) -> EndpointBody {
         EndpointBody {
             name: self.name.clone(),
@@ -140,7 +141,7 @@ impl Endpoint {
             service: self.service.clone(),
             default_route: self.default_route,
             container: self.container.clone(),
-            published: self.published.iter().take(IN_ENTRY).cloned().collect(),
+            published: self.published.iter().take(PORTS_PER_ENTRY).cloned().collect(),
         }
     }
 }

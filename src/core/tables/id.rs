@@ -6,7 +6,7 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 /// The last two bytes of an encrypted network's id, and of no other network's.
-const ENCRYPTED: [u8; 2] = [0x5e, 0xa1];
+const ENCRYPTED_ID_SUFFIX: [u8; 2] = [0x5e, 0xa1];
 
 /// 32 random bytes. People see 64 hexadecimal digits, as with Docker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,9 +22,9 @@ impl Id {
     /// nobody can change that later.
     pub fn of_network(random: [u8; 32], encrypted: bool) -> Id {
         let mut bytes = random;
-        let ends = bytes[30..] == ENCRYPTED;
+        let ends = bytes[30..] == ENCRYPTED_ID_SUFFIX;
         if encrypted {
-            bytes[30..].copy_from_slice(&ENCRYPTED);
+            bytes[30..].copy_from_slice(&ENCRYPTED_ID_SUFFIX);
         } else if ends {
             bytes[31] ^= 1;
         }
@@ -33,7 +33,7 @@ impl Id {
 
     /// Whether this is the id of an encrypted network.
     pub fn is_encrypted(&self) -> bool {
-        self.0[30..] == ENCRYPTED
+        self.0[30..] == ENCRYPTED_ID_SUFFIX
     }
 
     /// Whether a user may mean this id by its first digits.

@@ -23,15 +23,16 @@
 //! | --- | --- |
 //! | `id`, `refusal`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
 //! | `frozen` | the records' form in entries |
-//! | `underlay`, `index`, `built` | the parts of the state |
-//! | `state`, `reference`, `namesakes` | [`Tables`] and its lookups |
-//! | `change`, `known`, `path`, `reachability` | mutations |
+//! | `underlay`, `index`, `cache` | the parts of the state |
+//! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
+//! | `change`, `known_names`, `mtu`, `reachability` | mutations |
 //! | `vips`, `published`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
 //! | `check` | validation of users' requests |
 //!
 //! [`plan`]: super::plan
 
-mod built;
+mod cache;
+mod case_conflicts;
 mod change;
 mod check;
 mod clients;
@@ -39,11 +40,10 @@ mod endpoint;
 mod frozen;
 mod id;
 mod index;
-mod known;
+mod known_names;
+mod mtu;
 mod name;
-mod namesakes;
 mod network;
-mod path;
 mod port;
 mod projection;
 mod published;
@@ -58,18 +58,18 @@ mod underlay;
 mod vips;
 
 pub use crate::wire::protocol::Protocol;
-pub use clients::Clients;
-pub use endpoint::MOST_ALLOWED;
-pub use endpoint::{Endpoint, Holder, NewEndpoint, Origin, Sandbox, Unreachable};
+pub use case_conflicts::pairs as namesakes;
+pub use clients::ClientShards;
+pub use endpoint::MAX_ALLOWED_PREFIXES;
+pub use endpoint::{EndpointLocation, EndpointRecord, NewEndpoint, Origin, Sandbox, UnreachableReason};
 pub use frozen::{EndpointBody, NetworkBody, ServiceBody};
 pub use id::Id;
 pub use name::{check_ifname, check_name};
-pub use namesakes::pairs as namesakes;
 pub(in crate::core) use network::FIRST_VNI;
-pub use network::{Allocator, Network, NewNetwork, check_options};
-pub use port::{Bind, CHOSEN, IN_ENTRY, MOST_PORTS, PortRange, PublishMode, Published};
-pub use published::{Binding, Closed, Opening, OwnAddress, PortsHere};
+pub use network::{AddressAllocator, NetworkRecord, NewNetwork, check_options};
+pub use port::{AUTO_PORT_RANGE, Bind, MAX_PUBLISHED_PORTS, PORTS_PER_ENTRY, PortRange, PublishMode, Published};
+pub use published::{InterfaceAddress, ListenSocket, LocalPorts, PortClosedReason, PublishedPortState};
 pub use refusal::{Refusal, listed};
-pub use service::{Backing, Health, Mode, Probe, Service, ServiceCreate};
+pub use service::{Health, Mode, Probe, ServiceCreate, ServiceMembership, ServiceRecord};
 pub use state::Tables;
-pub use underlay::Underlay;
+pub use underlay::LocalUnderlay;

@@ -3,7 +3,7 @@
 use super::Refusal;
 
 /// Names of Docker's own networks, and names by which Docker refers to one.
-const DOCKERS: [&str; 5] = ["host", "none", "bridge", "default", "ingress"];
+const DOCKER_NETWORK_NAMES: [&str; 5] = ["host", "none", "bridge", "default", "ingress"];
 
 /// Refuses `localhost` as a name or an alias on a network.
 pub(super) fn check_not_localhost(name: &str) -> Result<(), Refusal> {
@@ -17,7 +17,7 @@ pub(super) fn check_not_localhost(name: &str) -> Result<(), Refusal> {
 
 /// Refuses the names of Docker's own networks.
 pub(super) fn check_not_dockers(network: &str) -> Result<(), Refusal> {
-    if !DOCKERS.contains(&network) {
+    if !DOCKER_NETWORK_NAMES.contains(&network) {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(

@@ -23,7 +23,7 @@ pub(super) const ENCRYPTED_OPTION: &str = "encrypted";
 
 /// The IPAM that allocates the addresses of a network's endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Allocator {
+pub enum AddressAllocator {
     /// The hosts of the cluster.
     #[default]
     Vxmesh,
@@ -33,7 +33,7 @@ pub enum Allocator {
 
 /// The record of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Network {
+pub struct NetworkRecord {
     /// Never changes.
     pub id: Id,
     /// Unique, unless both sides of a partition created a network with this name.
@@ -47,7 +47,7 @@ pub struct Network {
     /// The subnets; at least one.
     pub pools: Vec<Pool>,
     /// The IPAM that allocates its addresses.
-    pub allocator: Allocator,
+    pub allocator: AddressAllocator,
     /// Whether the network is closed to the outside and to the hosts.
     pub internal: bool,
     /// As given.
@@ -56,7 +56,7 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
 }
 
-impl Network {
+impl NetworkRecord {
     /// The pool that an address lies in.
     pub fn pool_of(&self, ip: IpAddr) -> Option<&Pool> {
         self.pools.iter().find(|p| p.net.contains(&ip))
@@ -129,7 +129,7 @@ pub struct NewNetwork {
     pub labels: BTreeMap<String, String>,
     /// The IPAM that allocates the addresses. The API does not have this field.
     #[serde(skip)]
-    pub allocator: Allocator,
+    pub allocator: AddressAllocator,
 }
 
 impl NewNetwork {

@@ -9,11 +9,11 @@ use super::{Refusal, check_ifname};
 use crate::wire::protocol::Protocol;
 
 /// Ports from which the daemon chooses if the user names none, as Docker Swarm does.
-pub const CHOSEN: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// The published ports that fit into the entry of a service or endpoint. Hosts of version 0.1 know no others.
-pub const IN_ENTRY: usize = 64;
+pub const PORTS_PER_ENTRY: usize = 64;
 /// The most published ports of one service or endpoint. VoIP servers use 10,000 and more.
-pub const MOST_PORTS: usize = 20_000;
+pub const MAX_PUBLISHED_PORTS: usize = 20_000;
 
 /// A port on hosts that is forwarded to a port of containers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -142,9 +142,9 @@ impl Published {
     /// Checks the number of ports of one service or endpoint. Clients do so too: a request with 65,535 ports is larger
     /// than the daemon reads.
     pub(crate) fn check_count(count: usize) -> Result<(), Refusal> {
-        if count > MOST_PORTS {
+        if count > MAX_PUBLISHED_PORTS {
             return Err(Refusal::Invalid(format!(
-                "{count} ports would be published: {MOST_PORTS} is the most for one service or container"
+                "{count} ports would be published: {MAX_PUBLISHED_PORTS} is the most for one service or container"
             )));
         }
         Ok(())

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::built::Lasting;
-use super::{Endpoint, Holder, Id, Network, Tables};
+use super::cache::NetworkRuntime;
+use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 use crate::core::dns::{self, DnsZone};
 use crate::core::plan::{self, Plan, PortId};
 
@@ -28,16 +28,16 @@ impl Tables {
 
     /// A network in the data plane's form.
     fn planned(&mut self, id: &Id) -> Option<Arc<plan::Network>> {
-        if !self.built.networks.contains_key(id) {
+        if !self.cache.networks.contains_key(id) {
             let vips = self.vips_of(id);
             let network = self.networks.get(id)?;
-            let Lasting { ledger, meter, holders } = self.lasting.entry(*id).or_default().clone();
-            let encrypted = network.encrypted().then_some(ledger);
+            let NetworkRuntime { counters, meter, holders } = self.runtime.entry(*id).or_default().clone();
+            let encrypted = network.encrypted().then_some(counters);
             let spec = plan::Spec { encrypted, meter, holders, vips, ..self.spec(network) };
             let built = plan::Network::new(self.seed, network.vni, spec);
-            self.built.networks.insert(*id, Arc::new(built));
+            self.cache.networks.insert(*id, Arc::new(built));
         }
-        self.built.networks.get(id).cloned()
+        self.cache.networks.get(id).cloned()
     }
 
     /// The addresses of all containers on non-internal networks, each with the VTEP of its host.
@@ -48,8 +48,8 @@ impl Tables {
             .filter(|endpoint| self.network_of(endpoint).is_some_and(|network| !network.internal));
         open.flat_map(|endpoint| {
             let vtep = match endpoint.holder {
-                Holder::Vtep(vtep) => vtep,
-                Holder::Here => self.underlay.vtep,
+                EndpointLocation::Vtep(vtep) => vtep,
+                EndpointLocation::Here => self.underlay.vtep,
             };
             endpoint.addresses.iter().map(move |ip| (*ip, vtep))
         })
@@ -61,19 +61,19 @@ impl Tables {
         let mut zones = BTreeMap::new();
         for id in self.live() {
             let Some(network) = self.networks.get(&id) else { continue };
-            let zone = match self.built.zones.get(&id) {
+            let zone = match self.cache.zones.get(&id) {
                 Some(zone) => zone.clone(),
                 None => Arc::new(self.zone(network)),
             };
             zones.insert(id, zone);
         }
-        self.built.zones.clone_from(&zones);
+        self.cache.zones.clone_from(&zones);
         zones
     }
 
     /// Whether a network in this host's plan needs egress.
     pub fn wants_exit(&self) -> bool {
-        self.here().iter().any(|network| !network.internal)
+        self.local_networks().iter().any(|network| !network.internal)
     }
 
     /// The subnets that processes of this host can reach, because a container here is on the
@@ -83,7 +83,7 @@ impl Tables {
     }
 
     /// The networks with containers here, except internal ones.
-    pub fn open_to_host(&self) -> BTreeMap<&Id, &Network> {
+    pub fn open_to_host(&self) -> BTreeMap<&Id, &NetworkRecord> {
         let here = self.endpoints.values().filter(|e| self.ports.contains_key(&e.id));
         let networks = here.filter_map(|e| self.network_of(e)).filter(|n| !n.internal);
         networks.map(|n| (&n.id, n)).collect()
@@ -91,7 +91,7 @@ impl Tables {
 
     /// The TAP `vxmesh0`.
     pub fn host_port(&self) -> Option<PortId> {
-        self.exit.as_ref()?.host
+        self.egress.as_ref()?.host
     }
 
     /// The subnets of all networks.
@@ -99,9 +99,9 @@ impl Tables {
         self.networks.values().flat_map(|n| n.pools.iter().map(|p| p.net)).collect()
     }
 
-    fn zone(&self, network: &Network) -> DnsZone {
+    fn zone(&self, network: &NetworkRecord) -> DnsZone {
         // An endpoint that is still being attached has no name yet.
-        let there = |e: &&Endpoint| self.is_made(e);
+        let there = |e: &&EndpointRecord| self.is_made(e);
         let entries = self.endpoints_of(&network.id).filter(there).map(|e| dns::ZoneEndpoint {
             name: &e.name,
             aliases: &e.aliases,
@@ -114,15 +114,15 @@ impl Tables {
     /// network wins over an unencrypted one. Otherwise a member could expose an encrypted network's frames by
     /// giving its VNI to an unencrypted network.
     fn live(&self) -> Vec<Id> {
-        let mut networks = self.here();
+        let mut networks = self.local_networks();
         networks.dedup_by_key(|n| n.vni);
         networks.into_iter().map(|n| n.id).collect()
     }
 
     /// Networks that the plan leaves out, each with the network that has the same VNI and is in the
     /// plan.
-    pub fn displaced(&self) -> Vec<(&Network, &Network)> {
-        let networks = self.here();
+    pub fn displaced(&self) -> Vec<(&NetworkRecord, &NetworkRecord)> {
+        let networks = self.local_networks();
         let rivals = networks.chunk_by(|a, b| a.vni == b.vni);
         let behind = rivals.flat_map(|rivals| rivals[1..].iter().map(|other| (*other, rivals[0])));
         behind.collect()
@@ -130,37 +130,37 @@ impl Tables {
 
     /// Networks with a TAP here, and those with ingress through this host. Sorted by VNI, encrypted ones first,
     /// then by id.
-    fn here(&self) -> Vec<&Network> {
+    fn local_networks(&self) -> Vec<&NetworkRecord> {
         let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
         let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).collect();
         ids.extend(self.entrances());
-        let mut networks: Vec<&Network> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
+        let mut networks: Vec<&NetworkRecord> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
         networks.sort_by_key(|n| (n.vni, !n.encrypted(), &n.id));
         networks
     }
 
-    fn spec(&self, network: &Network) -> plan::Spec {
+    fn spec(&self, network: &NetworkRecord) -> plan::Spec {
         let mut spec = plan::Spec {
-            mtu: self.underlay.widest_mtu(network),
+            mtu: self.underlay.configured_mtu(network),
             subnets: network.subnets(),
             multicast: network.multicast(),
             foreign: self.foreign(&network.id).into_iter().collect(),
-            narrow: self.narrow(network),
-            exit: self.exit.clone().filter(|_| !network.internal),
-            awaits_exit: self.exit.is_none() && !network.internal,
+            narrow: self.low_path_mtus(network),
+            exit: self.egress.clone().filter(|_| !network.internal),
+            awaits_exit: self.egress.is_none() && !network.internal,
             published: self.published_on(&network.id),
             ..plan::Spec::default()
         };
-        for endpoint in self.carried_on(&network.id) {
+        for endpoint in self.data_plane_endpoints(&network.id) {
             let (mac, addresses) = (endpoint.mac, endpoint.addresses.clone());
             let target = match endpoint.holder {
-                Holder::Vtep(vtep) => {
+                EndpointLocation::Vtep(vtep) => {
                     spec.remotes.push(plan::Remote { mac, addresses, vtep });
                     plan::Target::Vtep(vtep)
                 }
-                Holder::Here => {
+                EndpointLocation::Here => {
                     let Some(id) = self.port(&endpoint.id) else { continue };
-                    let machine = self.machines.contains(&endpoint.id);
+                    let machine = self.vms.contains(&endpoint.id);
                     spec.ports.push(plan::Port { id, mac, addresses, machine });
                     plan::Target::Port(id)
                 }

@@ -1,33 +1,33 @@
 //! Ingress through published ports: the sockets that each host listens on, and their forwarding targets.
 
-mod here;
-mod opening;
+mod conflicts;
+mod local;
 mod owner;
-mod rivals;
+mod sockets;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-pub use here::PortsHere;
-pub use opening::{Binding, Closed, Opening, OwnAddress};
-use opening::{bindings, lead, places};
-use owner::Owner;
+pub use local::LocalPorts;
+use owner::PortPublisher;
+pub use sockets::{InterfaceAddress, ListenSocket, PortClosedReason, PublishedPortState};
+use sockets::{bind_addresses, bindings, sockets_with_targets};
 
-use super::{Endpoint, Holder, Id, Network, Protocol, PublishMode, Published, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, Published, Tables};
 use crate::core::plan::{Entrance, PublishedPorts};
 
 impl Tables {
     /// All published ports, each with the sockets to open on this host. Ports without a ready
     /// container are closed, so that clients are refused at once.
-    pub fn openings(&mut self, own: &[OwnAddress]) -> Vec<Opening> {
+    pub fn openings(&mut self, own: &[InterfaceAddress]) -> Vec<PublishedPortState> {
         let ready = self.ready_vips();
-        let mut owners: Vec<Owner<'_>> = self.publishers().collect();
+        let mut owners: Vec<PortPublisher<'_>> = self.publishers().collect();
         owners.sort_by_key(|owner| owner.age());
         let mut openings = Vec::new();
         for owner in owners {
-            let network = self.entrance_of(owner);
+            let network = self.ingress_network_of(owner);
             let targets = [PublishMode::Ingress, PublishMode::Host].map(|mode| {
                 let is_used = owner.published().iter().any(|port| port.mode == mode);
                 let network = network.filter(|_| is_used);
@@ -36,10 +36,10 @@ impl Tables {
             for port in owner.published() {
                 let targets = targets[port.mode as usize].as_deref().unwrap_or_default();
                 let bindings = bindings(port, network, targets, own);
-                openings.push((owner, Opening { owner: *owner.id(), port: port.clone(), bindings }));
+                openings.push((owner, PublishedPortState { owner: *owner.id(), port: port.clone(), bindings }));
             }
         }
-        rivals::decide(&mut openings);
+        conflicts::resolve_conflicts(&mut openings);
         openings.into_iter().map(|(_, opening)| opening).collect()
     }
 
@@ -47,72 +47,77 @@ impl Tables {
     /// connections there, and new ones are refused.
     fn idle_bindings<'a>(
         &self,
-        openings: &'a [Opening],
-        own: &[OwnAddress],
-    ) -> Vec<(&'a Opening, Vec<(Binding, Entrance)>)> {
+        openings: &'a [PublishedPortState],
+        own: &[InterfaceAddress],
+    ) -> Vec<(&'a PublishedPortState, Vec<(ListenSocket, Entrance)>)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
-            let is_idle = |opening: &&Opening| opening.bindings == Err(Closed::Idle);
+            let is_idle = |opening: &&PublishedPortState| opening.bindings == Err(PortClosedReason::Idle);
             let service = of_owner.iter().find(is_idle).and_then(|o| self.services.get(&o.owner));
             let Some(service) = service else { continue };
-            let Some(network) = self.entrance_of(Owner::Service(service)) else { continue };
+            let Some(network) = self.ingress_network_of(PortPublisher::Service(service)) else { continue };
             let vips: Vec<IpAddr> = self.vips(&service.id, &network.id).copied().collect();
             all.extend(of_owner.iter().filter(is_idle).map(|opening| {
-                let places = places(opening.port.bind.as_ref(), own);
-                (opening, lead(network, &opening.port, &places, &vips))
+                let places = bind_addresses(opening.port.bind.as_ref(), own);
+                (opening, sockets_with_targets(network, &opening.port, &places, &vips))
             }));
         }
         all
     }
 
     /// The UDP sockets that are closed only because their containers' hosts are unreachable.
-    pub(crate) fn suspended_udp_bindings(&self, openings: &[Opening], own: &[OwnAddress]) -> Vec<(Binding, Entrance)> {
+    pub(crate) fn suspended_udp_bindings(
+        &self,
+        openings: &[PublishedPortState],
+        own: &[InterfaceAddress],
+    ) -> Vec<(ListenSocket, Entrance)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
-            let is_idle =
-                |opening: &&Opening| opening.port.protocol == Protocol::Udp && opening.bindings == Err(Closed::Idle);
+            let is_idle = |opening: &&PublishedPortState| {
+                opening.port.protocol == Protocol::Udp && opening.bindings == Err(PortClosedReason::Idle)
+            };
             let idle = of_owner.iter().find(is_idle);
             let Some((network, targets)) = idle.and_then(|o| self.unreachable_targets(&o.owner)) else {
                 continue;
             };
-            for Opening { port, .. } in of_owner.iter().filter(is_idle) {
-                all.extend(lead(network, port, &places(port.bind.as_ref(), own), &targets));
+            for PublishedPortState { port, .. } in of_owner.iter().filter(is_idle) {
+                all.extend(sockets_with_targets(network, port, &bind_addresses(port.bind.as_ref(), own), &targets));
             }
         }
         all
     }
 
     /// The forwarding targets of a service or endpoint, if one of its containers is unreachable.
-    fn unreachable_targets(&self, owner: &Id) -> Option<(&Network, Vec<IpAddr>)> {
+    fn unreachable_targets(&self, owner: &Id) -> Option<(&NetworkRecord, Vec<IpAddr>)> {
         let Some(service) = self.services.get(owner) else {
             let endpoint = self.endpoints.get(owner).filter(|e| !self.is_reachable(e))?;
-            return Some((self.entrance_of(Owner::Endpoint(endpoint))?, endpoint.addresses.clone()));
+            return Some((self.ingress_network_of(PortPublisher::Endpoint(endpoint))?, endpoint.addresses.clone()));
         };
-        let network = self.entrance_of(Owner::Service(service))?;
-        let is_away = self.endpoints.behind(owner).any(|backend| !self.is_reachable(backend));
+        let network = self.ingress_network_of(PortPublisher::Service(service))?;
+        let is_away = self.endpoints.of_service(owner).any(|backend| !self.is_reachable(backend));
         is_away.then(|| (network, self.vips(owner, &network.id).copied().collect()))
     }
 
     /// The addresses to which clients of a port are forwarded: virtual IPs, or a container's.
     fn targets(
         &self,
-        owner: Owner<'_>,
-        network: &Network,
+        owner: PortPublisher<'_>,
+        network: &NetworkRecord,
         mode: PublishMode,
         ready: &BTreeSet<(Id, IpAddr)>,
     ) -> Vec<IpAddr> {
-        let here = |endpoint: &&Endpoint| self.port(&endpoint.id).is_some();
+        let here = |endpoint: &&EndpointRecord| self.port(&endpoint.id).is_some();
         match (owner, mode) {
-            (Owner::Endpoint(endpoint), PublishMode::Ingress) if self.is_reachable(endpoint) => {
+            (PortPublisher::Endpoint(endpoint), PublishMode::Ingress) if self.is_reachable(endpoint) => {
                 endpoint.addresses.clone()
             }
-            (Owner::Endpoint(endpoint), _) if here(&endpoint) => endpoint.addresses.clone(),
-            (Owner::Endpoint(_), _) => Vec::new(),
-            (Owner::Service(service), PublishMode::Ingress) => {
+            (PortPublisher::Endpoint(endpoint), _) if here(&endpoint) => endpoint.addresses.clone(),
+            (PortPublisher::Endpoint(_), _) => Vec::new(),
+            (PortPublisher::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
                 vips.filter(|ip| ready.contains(&(service.id, *ip))).collect()
             }
-            (Owner::Service(service), PublishMode::Host) => {
+            (PortPublisher::Service(service), PublishMode::Host) => {
                 let backends = self.backends_on(&service.id, network.id);
                 let mut usable = backends.filter(|endpoint| endpoint.takes_flows(service));
                 usable.find(here).map(|e| e.addresses.clone()).unwrap_or_default()
@@ -136,7 +141,11 @@ impl Tables {
 
     /// The hairpin table: the targets for containers that connect to a host's published port, by destination. An
     /// unspecified address stands for all addresses of all hosts.
-    pub fn called(&self, openings: &[Opening], own: &[OwnAddress]) -> BTreeMap<(SocketAddr, u8), Entrance> {
+    pub fn called(
+        &self,
+        openings: &[PublishedPortState],
+        own: &[InterfaceAddress],
+    ) -> BTreeMap<(SocketAddr, u8), Entrance> {
         let number = |port: &Published| (port.protocol, port.published);
         // Other hosts forward these ports to containers of their own, or nowhere.
         let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
@@ -154,7 +163,7 @@ impl Tables {
                 called.extend(places.iter().map(|ip| (binding.called_at(*ip), *to)));
             }
         }
-        let elsewhere = openings.iter().filter_map(|o| self.called_elsewhere(o)).flatten();
+        let elsewhere = openings.iter().filter_map(|o| self.remote_hairpin_targets(o)).flatten();
         called.extend(elsewhere.map(|(binding, to)| (binding.called_at(binding.at.ip()), to)));
         called
     }
@@ -162,12 +171,12 @@ impl Tables {
     /// The ingress network of a service or an endpoint. Containers on several networks reply through their default
     /// route, so a service gets the network with most default routes. Ready containers count first, because the
     /// default route moves while a container stops.
-    fn entrance_of(&self, owner: Owner<'_>) -> Option<&Network> {
+    fn ingress_network_of(&self, owner: PortPublisher<'_>) -> Option<&NetworkRecord> {
         match owner {
-            Owner::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
-            Owner::Service(service) => {
+            PortPublisher::Endpoint(endpoint) => self.network_of(endpoint).filter(|n| !n.internal),
+            PortPublisher::Service(service) => {
                 let on = service.networks.iter().filter_map(|id| self.networks.get(id));
-                let answers = |network: &Network| {
+                let answers = |network: &NetworkRecord| {
                     let on = self.backends_on(&service.id, network.id);
                     on.filter(|endpoint| endpoint.default_route)
                         .fold((0, 0), |(ready, all), e| (ready + usize::from(e.takes_flows(service)), all + 1))
@@ -179,19 +188,20 @@ impl Tables {
 
     /// The ingress networks. They are in every host's plan, because outside clients may enter at any host.
     pub fn entrances(&self) -> BTreeSet<&Id> {
-        let everywhere = |owner: &Owner<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
+        let everywhere =
+            |owner: &PortPublisher<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
         let owners = self.publishers().filter(everywhere);
-        owners.filter_map(|owner| self.entrance_of(owner)).map(|network| &network.id).collect()
+        owners.filter_map(|owner| self.ingress_network_of(owner)).map(|network| &network.id).collect()
     }
 
     /// The published ports of a network's endpoints.
     pub(super) fn published_on(&self, network: &Id) -> PublishedPorts {
         let mut sockets = Vec::new();
         let owners = self.publishers();
-        for owner in owners.filter(|o| self.entrance_of(*o).is_some_and(|n| n.id == *network)) {
+        for owner in owners.filter(|o| self.ingress_network_of(*o).is_some_and(|n| n.id == *network)) {
             let addresses: Vec<IpAddr> = match owner {
-                Owner::Endpoint(endpoint) => endpoint.addresses.clone(),
-                Owner::Service(service) => {
+                PortPublisher::Endpoint(endpoint) => endpoint.addresses.clone(),
+                PortPublisher::Service(service) => {
                     let backends = self.backends_on(&service.id, *network);
                     backends.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
                 }
@@ -205,14 +215,14 @@ impl Tables {
     }
 
     /// The hairpin targets for another host's port, if each host forwards that port to a different container.
-    fn called_elsewhere(&self, opening: &Opening) -> Option<Vec<(Binding, Entrance)>> {
-        if !matches!(opening.bindings, Err(Closed::Shared(_) | Closed::Elsewhere(_))) {
+    fn remote_hairpin_targets(&self, opening: &PublishedPortState) -> Option<Vec<(ListenSocket, Entrance)>> {
+        if !matches!(opening.bindings, Err(PortClosedReason::Shared(_) | PortClosedReason::Elsewhere(_))) {
             return None;
         }
         let endpoint = self.endpoints.get(&opening.owner)?;
-        let Holder::Vtep(vtep) = endpoint.holder else { return None };
+        let EndpointLocation::Vtep(vtep) = endpoint.holder else { return None };
         let network = self.network_of(endpoint)?;
         let at_vtep = opening.port.bind.as_ref().is_none_or(|bind| bind.covers(vtep));
-        at_vtep.then(|| lead(network, &opening.port, &[vtep], &endpoint.addresses))
+        at_vtep.then(|| sockets_with_targets(network, &opening.port, &[vtep], &endpoint.addresses))
     }
 }

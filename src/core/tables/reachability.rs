@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{Endpoint, Holder, Tables, Unreachable};
+use super::{EndpointLocation, EndpointRecord, Tables, UnreachableReason};
 
 impl Tables {
     /// Sets the unreachable VTEPs. Returns whether they have changed.
-    pub fn set_unreachable(&mut self, vteps: BTreeMap<IpAddr, Unreachable>) -> bool {
+    pub fn set_unreachable(&mut self, vteps: BTreeMap<IpAddr, UnreachableReason>) -> bool {
         if self.unreachable == vteps {
             return false;
         }
         for endpoint in self.endpoints.values() {
-            if let Holder::Vtep(vtep) = endpoint.holder
+            if let EndpointLocation::Vtep(vtep) = endpoint.holder
                 && self.unreachable.get(&vtep) != vteps.get(&vtep)
             {
-                self.built.touch_endpoint(Some(endpoint));
+                self.cache.touch_endpoint(Some(endpoint));
             }
         }
         self.unreachable = vteps;
@@ -24,14 +24,14 @@ impl Tables {
     }
 
     /// Why this host's frames do not reach an endpoint, or its answers do not return.
-    pub fn unreachable(&self, endpoint: &Endpoint) -> Option<Unreachable> {
-        let Holder::Vtep(vtep) = endpoint.holder else { return None };
+    pub fn unreachable(&self, endpoint: &EndpointRecord) -> Option<UnreachableReason> {
+        let EndpointLocation::Vtep(vtep) = endpoint.holder else { return None };
         let why = self.unreachable.get(&vtep).copied();
-        why.filter(|why| *why == Unreachable::PathClosed || endpoint.network.is_encrypted())
+        why.filter(|why| *why == UnreachableReason::PathClosed || endpoint.network.is_encrypted())
     }
 
     /// Whether new connections may go to an endpoint, as far as its host is concerned.
-    pub(super) fn is_reachable(&self, endpoint: &Endpoint) -> bool {
+    pub(super) fn is_reachable(&self, endpoint: &EndpointRecord) -> bool {
         !endpoint.silent && self.unreachable(endpoint).is_none()
     }
 }

@@ -1,10 +1,10 @@
 //! Finds objects by name, by id, or by a prefix of an id.
 
-use super::{Endpoint, Id, Network, Refusal, Service, Tables, listed};
+use super::{EndpointRecord, Id, NetworkRecord, Refusal, ServiceRecord, Tables, listed};
 
 impl Tables {
     /// The network with this name, id or unambiguous prefix of an id.
-    pub fn network(&self, reference: &str) -> Result<&Network, Refusal> {
+    pub fn network(&self, reference: &str) -> Result<&NetworkRecord, Refusal> {
         match *by_name(reference, self.networks.values(), |n| &n.name) {
             [] => by_prefix("network", reference, self.networks.iter()),
             [one] => Ok(one),
@@ -18,9 +18,9 @@ impl Tables {
 
     /// The endpoint with this name, id or unambiguous prefix of an id. Names
     /// are unique within a network only.
-    pub fn endpoint(&self, reference: &str) -> Result<&Endpoint, Refusal> {
+    pub fn endpoint(&self, reference: &str) -> Result<&EndpointRecord, Refusal> {
         let named = by_name(reference, self.endpoints(), |e| &e.name);
-        let place = |e: &&Endpoint| {
+        let place = |e: &&EndpointRecord| {
             let network = self.network_of(e).map_or("", |n| &n.name);
             format!("{network} ({})", e.id.short())
         };
@@ -35,14 +35,14 @@ impl Tables {
     }
 
     /// The endpoints with this name, on all networks.
-    pub fn endpoints_named(&self, name: &str) -> Vec<&Endpoint> {
+    pub fn endpoints_named(&self, name: &str) -> Vec<&EndpointRecord> {
         by_name(name, self.endpoints(), |e| &e.name)
     }
 
     /// The service with this name, id or unambiguous prefix of an id.
-    pub fn service(&self, reference: &str) -> Result<&Service, Refusal> {
-        let named = |s: &&Service| s.name.eq_ignore_ascii_case(reference);
-        let named: Vec<&Service> = self.services.values().filter(named).collect();
+    pub fn service(&self, reference: &str) -> Result<&ServiceRecord, Refusal> {
+        let named = |s: &&ServiceRecord| s.name.eq_ignore_ascii_case(reference);
+        let named: Vec<&ServiceRecord> = self.services.values().filter(named).collect();
         match *named {
             [] => by_prefix("service", reference, self.services.iter()),
             [one] => Ok(one),

@@ -12,7 +12,7 @@ use crate::core::named;
 
 /// The record of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Service {
+pub struct ServiceRecord {
     /// Never changes.
     pub id: Id,
     /// Unique, unless both sides of a partition created a service with this name.
@@ -35,7 +35,7 @@ pub struct Service {
     /// The networks that the service is on.
     pub networks: Vec<Id>,
     /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
-    /// [`Backing::weight`].
+    /// [`ServiceMembership::weight`].
     pub weights: BTreeMap<Id, u16>,
 }
 
@@ -71,12 +71,12 @@ pub struct ServiceCreate {
 }
 
 /// The default drain timeout, in seconds: as long as Docker waits between SIGTERM and SIGKILL.
-const DRAIN: u32 = 10;
+const DEFAULT_DRAIN_SECS: u32 = 10;
 
 impl ServiceCreate {
     /// Makes the record, without checks. `networks` are the ids of the service's networks.
-    pub fn record(self, id: Id, created: String, networks: Vec<Id>) -> Service {
-        Service {
+    pub fn record(self, id: Id, created: String, networks: Vec<Id>) -> ServiceRecord {
+        ServiceRecord {
             id,
             name: self.name,
             created,
@@ -84,7 +84,7 @@ impl ServiceCreate {
             scheduler: self.scheduler,
             affinity: self.affinity,
             health: self.health,
-            drain: self.drain.unwrap_or(DRAIN),
+            drain: self.drain.unwrap_or(DEFAULT_DRAIN_SECS),
             aliases: self.aliases,
             published: self.published,
             networks,
@@ -164,26 +164,26 @@ pub enum Probe {
 /// The membership of an endpoint in a service. If the service was removed or is not known yet, the
 /// endpoint belongs to none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backing {
+pub struct ServiceMembership {
     pub service: Id,
-    /// The load-balancing weight, unless [`Service::weights`] overrides it; 0 means no new flows.
+    /// The load-balancing weight, unless [`ServiceRecord::weights`] overrides it; 0 means no new flows.
     pub weight: u16,
     pub standing: Standing,
 }
 
-impl Service {
+impl ServiceRecord {
     /// Whether the service is on a network.
     pub fn is_on(&self, network: &Id) -> bool {
         self.networks.contains(network)
     }
 
     /// An endpoint's effective weight; 0 means no new flows.
-    pub fn weight_of(&self, endpoint: &Id, backing: &Backing) -> u16 {
+    pub fn weight_of(&self, endpoint: &Id, backing: &ServiceMembership) -> u16 {
         self.weights.get(endpoint).copied().unwrap_or(backing.weight)
     }
 
     /// Whether an endpoint takes new flows.
-    pub fn can_use(&self, endpoint: &Id, backing: &Backing) -> bool {
+    pub fn can_use(&self, endpoint: &Id, backing: &ServiceMembership) -> bool {
         backing.standing.is_usable(self.weight_of(endpoint, backing))
     }
 

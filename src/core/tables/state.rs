@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::built::{Built, Lasting};
+use super::cache::{NetworkRuntime, PlanCache};
 use super::index::EndpointIndex;
-use super::{Endpoint, Holder, Id, Network, Service, Underlay, Unreachable};
+use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::ledger::Reading;
 use crate::core::plan::{self, PortId};
 use crate::core::traffic::Traffic;
@@ -15,36 +15,36 @@ use crate::core::traffic::Traffic;
 #[derive(Debug)]
 pub struct Tables {
     pub(super) seed: u64,
-    pub(super) underlay: Underlay,
-    pub(super) networks: BTreeMap<Id, Network>,
+    pub(super) underlay: LocalUnderlay,
+    pub(super) networks: BTreeMap<Id, NetworkRecord>,
     pub(super) endpoints: EndpointIndex,
     /// Foreign VTEPs by network.
     pub(super) foreign: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// Local endpoints that have a TAP.
     pub(super) ports: BTreeMap<Id, PortId>,
     /// Local endpoints that are VMs.
-    pub(super) machines: BTreeSet<Id>,
+    pub(super) vms: BTreeSet<Id>,
     /// The measured path MTU to each VTEP, in bytes of underlay packet.
-    pub(super) paths: BTreeMap<IpAddr, u16>,
+    pub(super) path_mtus: BTreeMap<IpAddr, u16>,
     /// The VTEPs of nodes that are up, but unreachable on the data path.
-    pub(super) unreachable: BTreeMap<IpAddr, Unreachable>,
+    pub(super) unreachable: BTreeMap<IpAddr, UnreachableReason>,
     /// The VTEPs of nodes that take partial TCP checksums.
     pub(super) partial_checksums: BTreeSet<IpAddr>,
     /// The counters of each network that was ever in a plan.
-    pub(super) lasting: BTreeMap<Id, Lasting>,
-    pub(super) built: Built,
+    pub(super) runtime: BTreeMap<Id, NetworkRuntime>,
+    pub(super) cache: PlanCache,
     /// The names that each network has or had.
     pub(super) known: BTreeMap<Id, Arc<BTreeSet<Arc<str>>>>,
-    pub(super) services: BTreeMap<Id, Service>,
+    pub(super) services: BTreeMap<Id, ServiceRecord>,
     /// Virtual IPs by network and service.
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
-    pub(super) exit: Option<Arc<plan::Exit>>,
+    pub(super) egress: Option<Arc<plan::Exit>>,
 }
 
 impl Tables {
     /// `seed` keys the hash tables of the plans.
-    pub fn new(seed: u64, underlay: Underlay) -> Tables {
+    pub fn new(seed: u64, underlay: LocalUnderlay) -> Tables {
         Tables {
             seed,
             underlay,
@@ -52,70 +52,70 @@ impl Tables {
             endpoints: EndpointIndex::default(),
             foreign: BTreeMap::new(),
             ports: BTreeMap::new(),
-            machines: BTreeSet::new(),
-            paths: BTreeMap::new(),
+            vms: BTreeSet::new(),
+            path_mtus: BTreeMap::new(),
             unreachable: BTreeMap::new(),
             partial_checksums: BTreeSet::new(),
-            lasting: BTreeMap::new(),
-            built: Built::default(),
+            runtime: BTreeMap::new(),
+            cache: PlanCache::default(),
             known: BTreeMap::new(),
             services: BTreeMap::new(),
             vips: BTreeMap::new(),
-            exit: None,
+            egress: None,
         }
     }
 
     /// The network with exactly this id.
-    pub fn get_network(&self, id: &Id) -> Option<&Network> {
+    pub fn get_network(&self, id: &Id) -> Option<&NetworkRecord> {
         self.networks.get(id)
     }
 
     /// The traffic counters of an encrypted network; `None` if there is no such network.
     pub fn ledger(&self, network: &Id) -> Option<Reading> {
-        let encrypted = self.networks.get(network).is_some_and(Network::encrypted);
-        encrypted.then(|| self.lasting.get(network).map(|l| l.ledger.read()).unwrap_or_default())
+        let encrypted = self.networks.get(network).is_some_and(NetworkRecord::encrypted);
+        encrypted.then(|| self.runtime.get(network).map(|l| l.counters.read()).unwrap_or_default())
     }
 
     /// The traffic of this host's containers on a network.
     pub fn traffic(&self, network: &Id) -> Traffic {
-        self.lasting.get(network).map(|l| l.meter.read()).unwrap_or_default()
+        self.runtime.get(network).map(|l| l.meter.read()).unwrap_or_default()
     }
 
-    pub fn underlay(&self) -> Underlay {
+    pub fn underlay(&self) -> LocalUnderlay {
         self.underlay
     }
 
     /// All networks, by id.
-    pub fn networks(&self) -> impl Iterator<Item = &Network> {
+    pub fn networks(&self) -> impl Iterator<Item = &NetworkRecord> {
         self.networks.values()
     }
 
     /// All endpoints, local and remote, by id, without those of silent hosts.
-    pub fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+    pub fn endpoints(&self) -> impl Iterator<Item = &EndpointRecord> {
         self.endpoints.values().filter(|e| !e.silent)
     }
 
     /// All endpoints of one network, without silent hosts' endpoints.
-    pub fn endpoints_of<'a>(&'a self, network: &'a Id) -> impl Iterator<Item = &'a Endpoint> {
+    pub fn endpoints_of<'a>(&'a self, network: &'a Id) -> impl Iterator<Item = &'a EndpointRecord> {
         self.endpoints().filter(move |e| e.network == *network)
     }
 
     /// The endpoints of one network for the data plane: first those of hosts that answer, then
     /// those of silent hosts. The plan prefers the first where two claim one MAC.
-    pub(super) fn carried_on(&self, network: &Id) -> Vec<&Endpoint> {
+    pub(super) fn data_plane_endpoints(&self, network: &Id) -> Vec<&EndpointRecord> {
         let of_network = self.endpoints.values().filter(|e| e.network == *network);
-        let mut carried: Vec<&Endpoint> = of_network.collect();
+        let mut carried: Vec<&EndpointRecord> = of_network.collect();
         carried.sort_by_key(|e| e.silent);
         carried
     }
 
     /// The network of an endpoint.
-    pub fn network_of(&self, endpoint: &Endpoint) -> Option<&Network> {
+    pub fn network_of(&self, endpoint: &EndpointRecord) -> Option<&NetworkRecord> {
         self.networks.get(&endpoint.network)
     }
 
     /// The endpoint with exactly this id, also of a silent host.
-    pub fn get_endpoint(&self, id: &Id) -> Option<&Endpoint> {
+    pub fn get_endpoint(&self, id: &Id) -> Option<&EndpointRecord> {
         self.endpoints.get(id)
     }
 
@@ -130,28 +130,28 @@ impl Tables {
     }
 
     /// All services, by id.
-    pub fn services(&self) -> impl Iterator<Item = &Service> {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceRecord> {
         self.services.values()
     }
 
     /// The services that users see. A container engine's service may have left all networks, and
     /// keeps its record for a return.
-    pub fn shown_services(&self) -> impl Iterator<Item = &Service> {
+    pub fn shown_services(&self) -> impl Iterator<Item = &ServiceRecord> {
         self.services().filter(|service| !service.networks.is_empty())
     }
 
     /// The service with exactly this id.
-    pub fn get_service(&self, id: &Id) -> Option<&Service> {
+    pub fn get_service(&self, id: &Id) -> Option<&ServiceRecord> {
         self.services.get(id)
     }
 
     /// The endpoints of a service on all networks, by id, without those of silent hosts.
-    pub fn backends_of(&self, service: &Id) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.behind(service).filter(|e| !e.silent)
+    pub fn backends_of(&self, service: &Id) -> impl Iterator<Item = &EndpointRecord> {
+        self.endpoints.of_service(service).filter(|e| !e.silent)
     }
 
     /// The endpoints of a service on one network, by id, without those of silent hosts.
-    pub(super) fn backends_on(&self, service: &Id, network: Id) -> impl Iterator<Item = &Endpoint> {
+    pub(super) fn backends_on(&self, service: &Id, network: Id) -> impl Iterator<Item = &EndpointRecord> {
         self.backends_of(service).filter(move |e| e.network == network)
     }
 
@@ -162,8 +162,8 @@ impl Tables {
 
     /// Whether an endpoint's interface exists. An endpoint that is still being attached takes no
     /// traffic.
-    pub fn is_made(&self, endpoint: &Endpoint) -> bool {
-        endpoint.holder != Holder::Here || self.ports.contains_key(&endpoint.id)
+    pub fn is_made(&self, endpoint: &EndpointRecord) -> bool {
+        endpoint.holder != EndpointLocation::Here || self.ports.contains_key(&endpoint.id)
     }
 
     /// The lowest free number for a local endpoint's TAP.
@@ -195,8 +195,8 @@ impl Tables {
     }
 
     /// The services of a network, the oldest first.
-    pub(super) fn services_on(&self, network: &Id) -> Vec<&Service> {
-        let mut services: Vec<&Service> = self.services().filter(|s| s.is_on(network)).collect();
+    pub(super) fn services_on(&self, network: &Id) -> Vec<&ServiceRecord> {
+        let mut services: Vec<&ServiceRecord> = self.services().filter(|s| s.is_on(network)).collect();
         services.sort_by_key(|s| (&s.created, &s.id));
         services
     }

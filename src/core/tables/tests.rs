@@ -32,14 +32,14 @@ fn id(n: u8) -> Id {
 }
 
 fn tables() -> Tables {
-    Tables::new(7, Underlay { vtep: ip("192.0.2.1"), mtu: 1500 })
+    Tables::new(7, LocalUnderlay { vtep: ip("192.0.2.1"), mtu: 1500 })
 }
 
 fn named(name: &str, subnets: &[&str]) -> NewNetwork {
     NewNetwork { name: name.into(), subnets: subnets.iter().map(|s| net(s)).collect(), ..NewNetwork::default() }
 }
 
-fn create(tables: &mut Tables, n: u8, new: NewNetwork) -> Result<Network, Refusal> {
+fn create(tables: &mut Tables, n: u8, new: NewNetwork) -> Result<NetworkRecord, Refusal> {
     let vni = new.vni.or(Vni::new(4095 + u32::from(n))).unwrap();
     let random = id(n).0;
     tables.create_network(new, vni, random, SystemTime::UNIX_EPOCH, &[net("192.0.2.0/24")])
@@ -54,7 +54,7 @@ fn at(name: &str, ips: &[&str]) -> NewEndpoint {
 }
 
 /// Adds an endpoint. Without addresses in `new`, the endpoint gets address `n` of each subnet.
-fn add(tables: &mut Tables, network: u8, n: u8, new: NewEndpoint) -> Result<Endpoint, Refusal> {
+fn add(tables: &mut Tables, network: u8, n: u8, new: NewEndpoint) -> Result<EndpointRecord, Refusal> {
     let mut new = new;
     if let Some(network) = tables.get_network(&id(network)).filter(|_| new.ips.is_empty()) {
         let nth = |pool: &Pool| address(number(pool.net.network()) + u128::from(n), pool.net);
@@ -77,8 +77,8 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Refusal>, part: &str) {
 }
 
 /// An endpoint of the host with this VTEP.
-fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> Endpoint {
-    Endpoint {
+fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> EndpointRecord {
+    EndpointRecord {
         id: id(n),
         network: id(network),
         name: name.into(),
@@ -91,7 +91,7 @@ fn remote(network: u8, n: u8, name: &str, ips: &[&str], vtep: &str) -> Endpoint 
         container: None,
         published: Vec::new(),
         allowed: Vec::new(),
-        holder: Holder::Vtep(ip(vtep)),
+        holder: EndpointLocation::Vtep(ip(vtep)),
         silent: false,
     }
 }
@@ -122,7 +122,7 @@ fn what_other_hosts_tell_is_taken_whole_and_followed() {
     assert!(tables.put_endpoint(there.clone()));
     assert!(!tables.put_endpoint(there.clone()), "known already");
     refused(add(&mut tables, 1, 12, at("a", &["10.1.0.200"])), "taken by endpoint r");
-    let moved = Endpoint { holder: Holder::Vtep(ip("192.0.2.3")), ..there };
+    let moved = EndpointRecord { holder: EndpointLocation::Vtep(ip("192.0.2.3")), ..there };
     add(&mut tables, 1, 13, endpoint("a")).unwrap();
     tables.bind(&id(13), PortId(0));
     let vtep = |tables: &mut Tables| {
@@ -229,11 +229,11 @@ fn options_are_known_or_refused() {
 
 #[test]
 fn an_ipv6_underlay_takes_twenty_bytes_more() {
-    let mut tables = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1500 });
+    let mut tables = Tables::new(7, LocalUnderlay { vtep: ip("2001:db8::1"), mtu: 1500 });
     let network = create(&mut tables, 1, named("a", &["10.1.0.0/24"])).unwrap();
     assert_eq!(tables.mtu(&network), 1430);
     // IPv6 needs 1280 bytes: its datagrams leave in fragments.
-    let mut narrow = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1300 });
+    let mut narrow = Tables::new(7, LocalUnderlay { vtep: ip("2001:db8::1"), mtu: 1300 });
     for (number, subnet, mtu) in [(1, "fd00::/64", 1280), (2, "10.1.0.0/24", 1230)] {
         let network = create(&mut narrow, number, named(&format!("n{number}"), &[subnet])).unwrap();
         assert_eq!(narrow.mtu(&network), mtu);
@@ -309,7 +309,7 @@ fn names_that_differ_only_in_case_are_the_same() {
     assert_eq!(tables.endpoint("CAP").unwrap().id, id(14));
     assert_eq!(tables.endpoint("cap").unwrap().id, id(10));
     let stored = tables.network("web").unwrap().clone();
-    tables.put_network(Network { id: id(2), name: "WEB".into(), ..stored });
+    tables.put_network(NetworkRecord { id: id(2), name: "WEB".into(), ..stored });
     assert_eq!(tables.network("WEB").unwrap().id, id(2));
     refused(tables.network("Web"), "could be network web or WEB");
 }
@@ -420,7 +420,7 @@ fn records_survive_their_json() {
     let endpoint = add(&mut tables, 1, 10, at("a", &["fd00::9"])).unwrap();
     let network = tables.network("web").unwrap();
     let json = serde_json::to_string(&(network, &endpoint)).unwrap();
-    let back: (Network, Endpoint) = serde_json::from_str(&json).unwrap();
+    let back: (NetworkRecord, EndpointRecord) = serde_json::from_str(&json).unwrap();
     assert_eq!(back, (network.clone(), endpoint));
 }
 
@@ -465,8 +465,8 @@ fn names_follow_what_is_on_the_networks() {
         let labels = name.split('.').flat_map(|l| [&[l.len() as u8][..], l.as_bytes()].concat());
         let name: Vec<u8> = labels.collect();
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-        let question = [&header[..], &name, &[0, 0, 1, 0, 1]].concat();
-        match answer(&view, DnsTransport::Datagram(4096), &question, 1) {
+        let query = [&header[..], &name, &[0, 0, 1, 0, 1]].concat();
+        match answer(&view, DnsTransport::Datagram(4096), &query, 1) {
             DnsVerdict::Answer(reply) => reply[7],
             _ => 0,
         }
@@ -482,7 +482,7 @@ fn names_follow_what_is_on_the_networks() {
     assert_eq!(asks(&mut tables, "unborn"), 0, "it has no interface yet");
     tables.remove_endpoint(&id(3));
     assert_eq!((asks(&mut tables, "here"), asks(&mut tables, "there")), (1, 0));
-    let renamed = Network { name: "net".into(), ..tables.get_network(&id(1)).unwrap().clone() };
+    let renamed = NetworkRecord { name: "net".into(), ..tables.get_network(&id(1)).unwrap().clone() };
     tables.put_network(renamed);
     assert_eq!(asks(&mut tables, "here.net"), 1);
 }

@@ -3,27 +3,27 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::network::{MTU_OPTION, parse_mtu, smallest_mtu};
-use super::{Allocator, Network, NewNetwork, Refusal};
+use super::{AddressAllocator, NetworkRecord, NewNetwork, Refusal};
 use crate::wire::{frame, sealed, vxlan};
 
 /// This host's VTEP address and underlay MTU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Underlay {
+pub struct LocalUnderlay {
     pub vtep: IpAddr,
     /// The MTU of the VTEP's interface, in bytes.
     pub mtu: u16,
 }
 
-impl Underlay {
+impl LocalUnderlay {
     /// The largest inner MTU of a network. IPv6 always gets its minimum of 1280, because the outer datagrams may be
     /// fragmented.
     pub fn largest_mtu(&self, encrypted: bool, ipv6: bool) -> u16 {
-        let fits = self.inside(self.mtu, encrypted);
+        let fits = self.inner_mtu(self.mtu, encrypted);
         if ipv6 { fits.max(frame::SMALLEST_MTU_V6) } else { fits }
     }
 
     /// The largest inner IP packet that fits an underlay packet of this many bytes.
-    pub(super) fn inside(&self, packet: u16, encrypted: bool) -> u16 {
+    pub(super) fn inner_mtu(&self, packet: u16, encrypted: bool) -> u16 {
         let tunnel = match self.vtep {
             IpAddr::V4(_) => vxlan::OVERHEAD_V4,
             IpAddr::V6(_) => vxlan::OVERHEAD_V6,
@@ -33,7 +33,7 @@ impl Underlay {
     }
 
     /// The MTU before path MTUs are applied. Containers that were attached earlier may still send packets of this size.
-    pub(super) fn widest_mtu(&self, network: &Network) -> u16 {
+    pub(super) fn configured_mtu(&self, network: &NetworkRecord) -> u16 {
         network.mtu.unwrap_or_else(|| self.largest_mtu(network.encrypted(), network.has_ipv6()))
     }
 
@@ -52,7 +52,7 @@ impl Underlay {
         let largest = self.largest_mtu(new.encrypted(), ipv6);
         let taker = if new.encrypted() { "the encrypted tunnel" } else { "the tunnel" };
         // The engine has already told its user that the network exists, so fall back to the default instead of failing.
-        let mtu = mtu.filter(|mtu| *mtu <= largest || new.allocator != Allocator::Engine);
+        let mtu = mtu.filter(|mtu| *mtu <= largest || new.allocator != AddressAllocator::Engine);
         let (smallest, family) = (smallest_mtu(ipv6), if ipv6 { "IPv6" } else { "IPv4" });
         match mtu {
             Some(mtu) if mtu < smallest => {

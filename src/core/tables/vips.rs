@@ -5,25 +5,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Endpoint, Id, Mode, Network, Service, Tables};
+use super::{EndpointRecord, Id, Mode, NetworkRecord, ServiceRecord, Tables};
 use crate::core::balance::{Backend, Standing, Vip, VipSpec};
 use crate::core::dns;
 
 impl Tables {
     /// The services of a network, the oldest first.
-    pub(super) fn named_services<'a>(&'a self, network: &'a Network) -> Vec<dns::ZoneService<'a>> {
+    pub(super) fn named_services<'a>(&'a self, network: &'a NetworkRecord) -> Vec<dns::ZoneService<'a>> {
         let services = self.services_on(&network.id);
         if services.is_empty() {
             return Vec::new();
         }
         let taken: BTreeSet<IpAddr> =
-            self.carried_on(&network.id).iter().flat_map(|e| e.addresses.iter().copied()).collect();
+            self.data_plane_endpoints(&network.id).iter().flat_map(|e| e.addresses.iter().copied()).collect();
         let holders = self.vip_holders(&network.id);
         // As in the plan, an endpoint's address is not a service's.
-        let has =
-            |s: &Service, ip: &IpAddr| !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id);
-        let named = |service: &'a Service| {
-            let vips = sound(network, self.vips(&service.id, &network.id));
+        let has = |s: &ServiceRecord, ip: &IpAddr| {
+            !taken.contains(ip) && holders.get(ip).is_some_and(|holder| holder.id == s.id)
+        };
+        let named = |service: &'a ServiceRecord| {
+            let vips = valid_vips(network, self.vips(&service.id, &network.id));
             let vips = vips.filter(|ip| has(service, ip));
             dns::ZoneService {
                 name: &service.name,
@@ -37,9 +38,9 @@ impl Tables {
     }
 
     /// The endpoints that take new flows.
-    fn tasks<'a>(&'a self, network: &Network, service: &Service) -> Vec<dns::ZoneTask<'a>> {
-        let usable = |e: &&Endpoint| e.takes_flows(service) && self.is_made(e) && self.is_reachable(e);
-        let task = |e: &'a Endpoint| dns::ZoneTask {
+    fn tasks<'a>(&'a self, network: &NetworkRecord, service: &ServiceRecord) -> Vec<dns::ZoneTask<'a>> {
+        let usable = |e: &&EndpointRecord| e.takes_flows(service) && self.is_made(e) && self.is_reachable(e);
+        let task = |e: &'a EndpointRecord| dns::ZoneTask {
             name: &e.name,
             addresses: &e.addresses,
             weight: e.service.as_ref().map_or(0, |b| service.weight_of(&e.id, b)),
@@ -54,11 +55,11 @@ impl Tables {
         let ids: BTreeSet<&Id> = holders.values().collect();
         let mut vips = Vec::new();
         for id in ids {
-            if !self.built.vips.contains_key(id) {
+            if !self.cache.vips.contains_key(id) {
                 let built = self.build_vips(id);
-                self.built.vips.insert(*id, built);
+                self.cache.vips.insert(*id, built);
             }
-            let all = self.built.vips.get(id).into_iter().flatten();
+            let all = self.cache.vips.get(id).into_iter().flatten();
             let own = all.filter(|(of, vip)| of == network && holders.get(&vip.ip) == Some(id));
             vips.extend(own.map(|(_, vip)| vip.clone()));
         }
@@ -68,7 +69,7 @@ impl Tables {
     /// The service that has each virtual IP of a network. After a disk was lost, two services may
     /// name one address. The younger service then has it, because the older one may have been
     /// removed. All hosts with the same tables agree.
-    pub fn vip_holders(&self, network: &Id) -> BTreeMap<IpAddr, &Service> {
+    pub fn vip_holders(&self, network: &Id) -> BTreeMap<IpAddr, &ServiceRecord> {
         let mut holders = BTreeMap::new();
         for service in self.services_on(network).into_iter().filter(|s| s.mode == Mode::Vip) {
             holders.extend(self.vips(&service.id, network).map(|ip| (*ip, service)));
@@ -81,11 +82,11 @@ impl Tables {
         let mut built = Vec::new();
         for network in service.networks.iter().filter_map(|id| self.networks.get(id)) {
             let vips = self.vips.get(&(network.id, *id)).into_iter().flatten();
-            for ip in sound(network, vips) {
-                self.built.vip_version += 1;
+            for ip in valid_vips(network, vips) {
+                self.cache.vip_version += 1;
                 let spec = VipSpec {
                     ip,
-                    version: self.built.vip_version,
+                    version: self.cache.vip_version,
                     scheduler: service.scheduler,
                     affinity: service.affinity.map(|s| Duration::from_secs(s.into())),
                     backends: self.backends_at(service, &network.id, ip.is_ipv4()),
@@ -97,22 +98,22 @@ impl Tables {
     }
 
     /// A service's endpoints on a network that have an address of one family.
-    fn backends_at(&self, service: &Service, network: &Id, ipv4: bool) -> Vec<Backend> {
-        let here = |e: &&Endpoint| e.network == *network && self.is_made(e);
-        let backend = |e: &Endpoint| {
+    fn backends_at(&self, service: &ServiceRecord, network: &Id, ipv4: bool) -> Vec<Backend> {
+        let here = |e: &&EndpointRecord| e.network == *network && self.is_made(e);
+        let backend = |e: &EndpointRecord| {
             let backing = e.service.as_ref()?;
             let ip = *e.addresses.iter().find(|ip| ip.is_ipv4() == ipv4)?;
             let weight = service.weight_of(&e.id, backing);
             let standing = if self.is_reachable(e) { backing.standing } else { Standing::Silent };
             Some(Backend { ip, weight, standing })
         };
-        self.endpoints.behind(&service.id).filter(here).filter_map(backend).collect()
+        self.endpoints.of_service(&service.id).filter(here).filter_map(backend).collect()
     }
 }
 
 /// Keeps only addresses that can be virtual IPs of a network. Other hosts never choose the
 /// gateway's address or one outside the subnets, but a hostile member might.
-fn sound<'a>(network: &Network, vips: impl Iterator<Item = &'a IpAddr>) -> impl Iterator<Item = IpAddr> {
+fn valid_vips<'a>(network: &NetworkRecord, vips: impl Iterator<Item = &'a IpAddr>) -> impl Iterator<Item = IpAddr> {
     let fits = |ip: &IpAddr| network.pool_of(*ip).is_some_and(|p| p.reserved(*ip).is_none());
     vips.copied().filter(fits)
 }

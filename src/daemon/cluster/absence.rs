@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::core::node::{Attachment, NamespaceId};
-use crate::core::tables::{Backing, Endpoint, NewEndpoint};
+use crate::core::tables::{EndpointRecord, NewEndpoint, ServiceMembership};
 use crate::daemon::Control;
 use crate::daemon::state::{CutOff, State, StoredIdentity};
 use crate::host::error::{Error, blocking};
@@ -89,7 +89,7 @@ impl Control {
     }
 
     /// Closes the TAPs of all endpoints. The interfaces stay.
-    fn close_endpoints(&self) -> Vec<(Endpoint, Attachment)> {
+    fn close_endpoints(&self) -> Vec<(EndpointRecord, Attachment)> {
         let mut state = self.lock();
         let attached = state.endpoints_here().filter_map(|e| state.attached(&e.id));
         let attached: Vec<_> = attached.map(|(e, attachment, _)| (e, attachment)).collect();
@@ -100,7 +100,7 @@ impl Control {
     }
 
     /// Gives an endpoint of the removed node to the new one, with the same addresses.
-    fn attach_again(&self, endpoint: &Endpoint, attachment: &Attachment) -> Result<(), Error> {
+    fn attach_again(&self, endpoint: &EndpointRecord, attachment: &Attachment) -> Result<(), Error> {
         let new = NewEndpoint {
             name: Some(endpoint.name.clone()),
             ips: endpoint.addresses.clone(),
@@ -115,12 +115,12 @@ impl Control {
         let (id, created) = (endpoint.id, SystemTime::now());
         let added = self.decide(|host, now| {
             let service = endpoint.service.clone();
-            let is_there = |b: &Backing| host.tables.get_service(&b.service).is_some();
+            let is_there = |b: &ServiceMembership| host.tables.get_service(&b.service).is_some();
             let new = NewEndpoint { backing: service.filter(is_there), ..new.clone() };
             let added = host.attach(now, &endpoint.network, &new, &id, attachment, created)?;
             let (created, container) = (endpoint.created.clone(), endpoint.container.clone());
             let default_route = endpoint.default_route;
-            let added = Endpoint { created, container, default_route, ..added };
+            let added = EndpointRecord { created, container, default_route, ..added };
             host.publish_endpoint(now, &added);
             Ok(added)
         })?;
@@ -128,7 +128,7 @@ impl Control {
         Ok(())
     }
 
-    fn cut_off(&self, endpoint: &Endpoint, attachment: &Attachment, why: &Error) {
+    fn cut_off(&self, endpoint: &EndpointRecord, attachment: &Attachment, why: &Error) {
         let sentence = format!(
             "endpoint {} has lost its network while this host was away ({why}): attach the container again",
             endpoint.name

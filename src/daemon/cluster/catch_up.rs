@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use crate::core::cluster::entry::{EntryKey, IpamResource, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::tables::{Id, Network, Refusal, Service};
+use crate::core::tables::{Id, NetworkRecord, Refusal, ServiceRecord};
 use crate::daemon::Control;
 use crate::daemon::state::{Locked, State};
 use crate::host::error::Error;
@@ -27,7 +27,7 @@ impl Control {
     /// Finds a network by name, id or prefix of an id. Returns also the lock under which it was
     /// found. If the network is unknown, this host first compares tables with others, for a few
     /// seconds at most.
-    pub(in crate::daemon) fn find_network(&self, reference: &str) -> Result<(Locked<'_>, Network), Error> {
+    pub(in crate::daemon) fn find_network(&self, reference: &str) -> Result<(Locked<'_>, NetworkRecord), Error> {
         let state = self.lock_knowing(|state| is_known(state, reference));
         let network = state.host.tables.network(reference)?.clone();
         Ok((state, network))
@@ -39,7 +39,7 @@ impl Control {
         &self,
         reference: &str,
         on: Option<&Id>,
-    ) -> Result<(Locked<'_>, Service), Error> {
+    ) -> Result<(Locked<'_>, ServiceRecord), Error> {
         let state = self.lock_knowing(|state| match state.host.tables.service(reference) {
             Ok(service) => on.is_none_or(|network| service.is_on(network)),
             Err(refusal) => !matches!(refusal, Refusal::NotFound(_)),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::core::plan::{Entrance, Exit, PortId, Rules};
-use crate::core::tables::{Opening, OwnAddress};
+use crate::core::tables::{InterfaceAddress, PublishedPortState};
 use crate::daemon::state::{Shared, State};
 use crate::host::interface::gso_max_size;
 use crate::host::netlink::{Setup, usable};
@@ -34,7 +34,7 @@ pub(super) fn open(
     shared: &Shared,
     host: Option<PortId>,
     entrances: BTreeMap<u32, Entrance>,
-    (openings, own): (&[Opening], &[OwnAddress]),
+    (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
 ) {
     let bindings = shared.lock().host.tables.called(openings, own);
     let mut state = shared.lock();

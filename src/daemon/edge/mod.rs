@@ -20,7 +20,7 @@ use crate::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
 use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::core::switch::RefusedPacket;
-use crate::core::tables::{Binding, Id};
+use crate::core::tables::{Id, ListenSocket};
 use crate::dataplane::edge::Link;
 use crate::host::error::{Error, failed};
 use crate::host::interface::{Made, open_tap};
@@ -59,7 +59,7 @@ struct Tended {
     /// Limits that were reached, as sentences, each with the last time.
     full: BTreeMap<String, Instant>,
     /// Published ports that this host cannot open, and why.
-    failed: BTreeMap<Binding, String>,
+    failed: BTreeMap<ListenSocket, String>,
 }
 
 /// What the last [`Edge::tend`] has found.
@@ -268,7 +268,7 @@ impl Edge {
         process.set_udp_gso(self.shared.dataplane.why_no_udp_gso().is_none())?;
         let Process { line, namespace, before, program } = process;
         let made = namespace.run(|| self.make_edge_interface())?;
-        let bindings: BTreeMap<Binding, u32> = before.iter().filter_map(binding).collect();
+        let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).collect();
         let next = bindings.values().max().map_or(0, |last| last + 1);
         let link = line.try_clone().and_then(|line| Link::new(line, before));
         let link = link.map_err(failed("cannot set up the connection to the edge process"))?;
@@ -312,7 +312,7 @@ fn host_problems(host: &Result<HostPort, String>) -> Vec<String> {
     }
 }
 
-fn binding(report: &Report) -> Option<(Binding, u32)> {
+fn binding(report: &Report) -> Option<(ListenSocket, u32)> {
     let Report::Listening { listener, udp, at } = *report else { return None };
-    Some((Binding { at, udp }, listener))
+    Some((ListenSocket { at, udp }, listener))
 }

@@ -10,7 +10,9 @@ use super::process::Program;
 use crate::api::ClosedPort;
 use crate::core::edge::message::Order;
 use crate::core::plan::{Entrance, PortId};
-use crate::core::tables::{Binding, Closed, Id, Opening, OwnAddress, PortRange, Protocol, Published};
+use crate::core::tables::{
+    Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
+};
 use crate::daemon::state::Shared;
 use crate::dataplane::edge::Link;
 use crate::host::bindings;
@@ -26,7 +28,7 @@ const NAMED: usize = 8;
 const UDP_LINGER: Duration = Duration::from_secs(30);
 
 /// A new socket, with the number of its listener.
-type Opened = (Binding, u32, socket2::Socket);
+type Opened = (ListenSocket, u32, socket2::Socket);
 
 /// Published ports that are closed on this host, by service or endpoint.
 pub(super) type ClosedPorts = BTreeMap<Id, Vec<ClosedPort>>;
@@ -41,11 +43,11 @@ pub(super) struct Running {
     pub(super) program: Program,
     pub(super) liveness: EdgeLiveness,
     /// Open ports, each with the number of its listener.
-    pub(super) bindings: BTreeMap<Binding, u32>,
+    pub(super) bindings: BTreeMap<ListenSocket, u32>,
     /// The number of the next listener.
     pub(super) next: u32,
     /// Since when the containers of each open UDP port are out of reach.
-    pub(super) lingering: BTreeMap<Binding, Instant>,
+    pub(super) lingering: BTreeMap<ListenSocket, Instant>,
 }
 
 impl Running {
@@ -56,11 +58,11 @@ impl Running {
         &mut self,
         shared: &Shared,
         host: Option<PortId>,
-        (openings, own): (&[Opening], &[OwnAddress]),
-        suspended: Vec<(Binding, Entrance)>,
-        failed: &mut BTreeMap<Binding, String>,
+        (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
+        suspended: Vec<(ListenSocket, Entrance)>,
+        failed: &mut BTreeMap<ListenSocket, String>,
     ) {
-        let mut wanted: BTreeMap<Binding, Entrance> =
+        let mut wanted: BTreeMap<ListenSocket, Entrance> =
             openings.iter().flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
@@ -68,7 +70,7 @@ impl Running {
         failed.retain(|binding, _| wanted.contains_key(binding));
         self.linger(suspended, &mut wanted);
         let new = wanted.keys().filter(|binding| !self.bindings.contains_key(binding));
-        let new: Vec<Binding> = new.copied().collect();
+        let new: Vec<ListenSocket> = new.copied().collect();
         let mut batches = new.chunks(BATCH);
         loop {
             let opened = self.open(batches.next().unwrap_or_default(), failed);
@@ -88,7 +90,7 @@ impl Running {
 
     /// Keeps UDP ports open for a while, unless another service or container wants them. TCP connections outlive their
     /// listener, but the edge forgets UDP clients with their socket, and a server could then not answer them.
-    fn linger(&mut self, suspended: Vec<(Binding, Entrance)>, wanted: &mut BTreeMap<Binding, Entrance>) {
+    fn linger(&mut self, suspended: Vec<(ListenSocket, Entrance)>, wanted: &mut BTreeMap<ListenSocket, Entrance>) {
         let before = std::mem::take(&mut self.lingering);
         let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).collect();
         let now = Instant::now();
@@ -103,7 +105,7 @@ impl Running {
     }
 
     /// Binds new ports. The edge does not have them yet.
-    fn open(&mut self, new: &[Binding], failed: &mut BTreeMap<Binding, String>) -> Vec<Opened> {
+    fn open(&mut self, new: &[ListenSocket], failed: &mut BTreeMap<ListenSocket, String>) -> Vec<Opened> {
         let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
         for binding in new {
             let names_holder = failed.range(..*binding).nth(NAMED - 1).is_none();
@@ -127,7 +129,7 @@ impl Running {
     }
 
     /// Passes the sockets of new ports to the edge.
-    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<Binding, Entrance>) {
+    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<ListenSocket, Entrance>) {
         for (binding, listener, socket) in opened {
             let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
             let listen = Order::Listen { listener, udp: binding.udp, v6 };
@@ -137,7 +139,7 @@ impl Running {
         }
     }
 
-    fn close(&mut self, wanted: &BTreeMap<Binding, Entrance>) {
+    fn close(&mut self, wanted: &BTreeMap<ListenSocket, Entrance>) {
         let line = &self.line;
         self.bindings.retain(|binding, listener| {
             wanted.contains_key(binding) || !order(line, &Order::Unlisten { listener: *listener }, None)
@@ -146,14 +148,14 @@ impl Running {
 }
 
 /// Keeps the source ports of VXLAN away from all published UDP ports, also from those that open only later.
-pub(super) fn vacate_source_ports(shared: &Shared, openings: &[Opening]) {
+pub(super) fn vacate_source_ports(shared: &Shared, openings: &[PublishedPortState]) {
     let udp = openings.iter().filter(|opening| opening.port.protocol == Protocol::Udp);
     let published: BTreeSet<u16> = udp.filter_map(|opening| opening.port.published).collect();
     shared.dataplane.vacate_ports(&|port| published.contains(&port));
 }
 
 /// Lists the addresses of this host with their interfaces.
-pub(super) fn own_addresses(shared: &Shared) -> Result<Vec<OwnAddress>, Error> {
+pub(super) fn own_addresses(shared: &Shared) -> Result<Vec<InterfaceAddress>, Error> {
     shared.own.run(|| {
         let netlink = Netlink::open()?;
         let names: BTreeMap<u32, String> = netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();
@@ -164,7 +166,7 @@ pub(super) fn own_addresses(shared: &Shared) -> Result<Vec<OwnAddress>, Error> {
 }
 
 /// Sentences about ports that this host cannot open, and why. Consecutive ports share one.
-pub(super) fn problems(failed: &BTreeMap<Binding, String>) -> Vec<String> {
+pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<String> {
     let ports = failed.iter().map(|(binding, reason)| (binding.udp, reason, binding.at.port()));
     // A port can fail at several addresses.
     let ports: BTreeSet<(bool, &String, u16)> = ports.collect();
@@ -189,10 +191,10 @@ pub(super) fn problems(failed: &BTreeMap<Binding, String>) -> Vec<String> {
 }
 
 /// Sentences about ports that both sides of a network partition have published.
-pub(super) fn conflicts(openings: &[Opening]) -> Vec<String> {
+pub(super) fn conflicts(openings: &[PublishedPortState]) -> Vec<String> {
     let mut taken: BTreeMap<String, Vec<Published>> = BTreeMap::new();
     for opening in openings {
-        if let Err(reason @ Closed::Taken(_)) = &opening.bindings {
+        if let Err(reason @ PortClosedReason::Taken(_)) = &opening.bindings {
             taken.entry(reason.to_string()).or_default().push(opening.port.clone());
         }
     }
@@ -203,7 +205,11 @@ pub(super) fn conflicts(openings: &[Opening]) -> Vec<String> {
 }
 
 /// The ports that are closed here, and why. `failed`: those that could not be opened.
-pub(super) fn closed(openings: &[Opening], failed: &BTreeMap<Binding, String>, edge: Option<&str>) -> ClosedPorts {
+pub(super) fn closed(
+    openings: &[PublishedPortState],
+    failed: &BTreeMap<ListenSocket, String>,
+    edge: Option<&str>,
+) -> ClosedPorts {
     let mut closed = ClosedPorts::new();
     for opening in openings {
         let reason = match &opening.bindings {

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::core::tables::{Id, PortsHere, Protocol, Published};
+use crate::core::tables::{Id, LocalPorts, Protocol, Published};
 use crate::daemon::Control;
 use crate::host::bindings;
 use crate::host::error::Error;
@@ -61,7 +61,7 @@ impl Control {
 }
 
 impl WantedPort {
-    fn take_from(&self, here: &mut PortsHere) -> Result<Published, Error> {
+    fn take_from(&self, here: &mut LocalPorts) -> Result<Published, Error> {
         let (first, last) = (*self.numbers.start(), *self.numbers.end());
         let mut why = String::new();
         for number in first..=last {

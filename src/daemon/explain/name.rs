@@ -6,7 +6,7 @@ use super::source::Source;
 use super::story::{Stop, Story};
 use crate::core::Now;
 use crate::core::node::Host;
-use crate::core::tables::{Id, Network};
+use crate::core::tables::{Id, NetworkRecord};
 use crate::host::names::Unresolved;
 
 /// What the tables have under a name that does not resolve.
@@ -27,7 +27,7 @@ pub(super) fn look_closer(
     let tables = &host.tables;
     let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
     let bare = bare.strip_prefix("tasks.").unwrap_or(bare);
-    let fits = |own: &str, aliases: &[String], network: &Network| {
+    let fits = |own: &str, aliases: &[String], network: &NetworkRecord| {
         let is = |own: &str| [own, &format!("{own}.{}", network.name)].iter().any(|n| n.eq_ignore_ascii_case(bare));
         is(own) || aliases.iter().any(|alias| is(alias))
     };
@@ -57,7 +57,7 @@ pub(super) fn look_closer(
 }
 
 /// The problem of a destination on a network that the container is not on.
-pub(super) fn other_network(source: &Source, destination: &str, network: &Network) -> String {
+pub(super) fn other_network(source: &Source, destination: &str, network: &NetworkRecord) -> String {
     format!(
         "{destination} is on network {}, and {} is on {}: attach both to one network, or publish a port",
         network.name,

@@ -10,7 +10,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::node::Host;
 use crate::core::plan::{Exit, Plan, Rules};
-use crate::core::tables::{Endpoint, Id, Network};
+use crate::core::tables::{EndpointRecord, Id, NetworkRecord};
 use crate::wire::protocol::Protocol;
 
 /// A container that may get the connection.
@@ -25,7 +25,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn new(host: &Host, endpoint: &Endpoint, address: IpAddr) -> Target {
+    pub(super) fn new(host: &Host, endpoint: &EndpointRecord, address: IpAddr) -> Target {
         let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
         let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
         Target { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
@@ -53,7 +53,7 @@ impl Map<'_> {
     /// Where the container's packets to `to` go, and the destination port after any DNAT.
     pub(super) fn route(&self, story: &mut Story, to: SocketAddr, protocol: Protocol) -> Result<(Lead, u16), Stop> {
         let (ip, legs) = (to.ip(), &self.source.legs);
-        let is_near = |network: &Network| {
+        let is_near = |network: &NetworkRecord| {
             let planned = self.plan.network(network.vni);
             network.pool_of(ip).is_some() || planned.is_some_and(|network| network.is_shared(ip))
         };
@@ -80,13 +80,13 @@ impl Map<'_> {
     }
 
     /// Looks up an address inside a network. `via` prefixes the step's text.
-    fn within(&self, story: &mut Story, network: &Network, ip: IpAddr, via: &str) -> Result<Lead, Stop> {
+    fn within(&self, story: &mut Story, network: &NetworkRecord, ip: IpAddr, via: &str) -> Result<Lead, Stop> {
         let (host, name) = (self.host, &network.name);
         if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
             story.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
             return Ok(Lead::Service(service.id, network.id));
         }
-        let has = |e: &Endpoint| e.network == network.id && e.addresses.contains(&ip);
+        let has = |e: &EndpointRecord| e.network == network.id && e.addresses.contains(&ip);
         let away = || host.away_endpoints(self.now).map(|(_, endpoint)| endpoint).find(has);
         if let Some(endpoint) = host.tables.endpoints().find(|e| has(e)).cloned().or_else(away) {
             story.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
@@ -112,7 +112,7 @@ impl Map<'_> {
     /// The egress of the network that has the container's default route.
     fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Exit, Stop> {
         let Source { name, legs, .. } = self.source;
-        let has_family = |e: &Endpoint| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
+        let has_family = |e: &EndpointRecord| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
         let open = legs.iter().filter(|(_, network)| !network.internal);
         let chosen = open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
         let exit = chosen.and_then(|(_, network)| self.plan.network(network.vni)?.exit.as_deref());

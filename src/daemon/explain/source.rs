@@ -2,7 +2,7 @@
 
 use crate::core::Now;
 use crate::core::node::{Attachment, Host, Sandbox};
-use crate::core::tables::{Endpoint, Network, Refusal, listed};
+use crate::core::tables::{EndpointRecord, NetworkRecord, Refusal, listed};
 use crate::host::names::Asker;
 
 /// A local container with all its networks.
@@ -11,12 +11,12 @@ pub(super) struct Source {
     pub(super) name: String,
     pub(super) place: Attachment,
     /// Never empty. The endpoint that the user has named comes first.
-    pub(super) legs: Vec<(Endpoint, Network)>,
+    pub(super) legs: Vec<(EndpointRecord, NetworkRecord)>,
 }
 
 impl Source {
     /// The container of a local endpoint.
-    pub(super) fn of(host: &Host, named: &Endpoint) -> Option<Source> {
+    pub(super) fn of(host: &Host, named: &EndpointRecord) -> Option<Source> {
         let place = host.attachments.get(&named.id)?.clone();
         let is_machine = matches!(place.sandbox, Sandbox::Tap(_));
         let same = host
@@ -24,7 +24,7 @@ impl Source {
             .iter()
             .filter(|(id, other)| **id != named.id && !is_machine && other.namespace == place.namespace);
         let endpoints = same.filter_map(|(id, _)| host.tables.get_endpoint(id));
-        let leg = |e: &Endpoint| Some((e.clone(), host.tables.network_of(e)?.clone()));
+        let leg = |e: &EndpointRecord| Some((e.clone(), host.tables.network_of(e)?.clone()));
         let legs = [leg(named)?].into_iter().chain(endpoints.filter_map(leg)).collect();
         Some(Source { name: named.name.clone(), place, legs })
     }
@@ -41,7 +41,7 @@ impl Source {
         }
     }
 
-    pub(super) fn is_on(&self, network: &Network) -> bool {
+    pub(super) fn is_on(&self, network: &NetworkRecord) -> bool {
         self.legs.iter().any(|(_, own)| own.id == network.id)
     }
 
@@ -52,10 +52,10 @@ impl Source {
 }
 
 /// Resolves a name or id to an endpoint. A name that one container has on several networks is not ambiguous here.
-pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a Endpoint, Refusal> {
+pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a EndpointRecord, Refusal> {
     let found = host.endpoint(now, reference);
     let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));
-    let place = |e: &Endpoint| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));
+    let place = |e: &EndpointRecord| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));
     match named.next() {
         Some(first) if found.is_err() && named.all(|other| place(other) == place(first)) => Ok(first),
         _ => found,

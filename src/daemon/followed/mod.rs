@@ -13,7 +13,7 @@ use self::record::Container;
 use super::state::{Fault, Shared, State, locked};
 use crate::api;
 use crate::core::Now;
-use crate::core::tables::{Endpoint, Id};
+use crate::core::tables::{EndpointRecord, Id};
 use crate::host::error::Error;
 use crate::host::home;
 use crate::host::store;
@@ -33,7 +33,12 @@ impl Followed {
     }
 
     /// Stores the request, pinned to the endpoint's name, addresses and MAC.
-    pub(super) fn add(&self, endpoint: &Endpoint, request: api::Attach, cgroup: Option<PathBuf>) -> Result<(), Error> {
+    pub(super) fn add(
+        &self,
+        endpoint: &EndpointRecord,
+        request: api::Attach,
+        cgroup: Option<PathBuf>,
+    ) -> Result<(), Error> {
         let request = api::Attach {
             network: endpoint.network.to_string(),
             name: Some(endpoint.name.clone()),

@@ -116,7 +116,7 @@ impl Control {
 fn networks_of(state: &State) -> Vec<Network> {
     let names = state.host.tables.networks().map(|n| (n.id.to_string(), n.name.clone()));
     let networks = state.host.tables.networks().zip(distinct(names));
-    let network = |(network, label): (&tables::Network, String)| Network {
+    let network = |(network, label): (&tables::NetworkRecord, String)| Network {
         label,
         traffic: state.host.tables.traffic(&network.id),
         ledger: state.host.tables.ledger(&network.id),

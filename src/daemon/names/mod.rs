@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use super::state::{Shared, State, locked};
 use crate::core::node::{NamespaceId, Sandbox};
-use crate::core::tables::{Allocator, Id};
+use crate::core::tables::{AddressAllocator, Id};
 use crate::host::names::Wanted;
 
 #[derive(Debug)]
@@ -70,5 +70,5 @@ impl Names {
 fn is_of_engine(state: &State, endpoint: &Id) -> bool {
     let endpoint = state.host.tables.get_endpoint(endpoint);
     let network = endpoint.and_then(|endpoint| state.host.tables.network_of(endpoint));
-    network.is_some_and(|network| network.allocator == Allocator::Engine)
+    network.is_some_and(|network| network.allocator == AddressAllocator::Engine)
 }

@@ -13,7 +13,7 @@ use crate::core::Now;
 use crate::core::cluster::release::Release;
 use crate::core::connections::Owner;
 use crate::core::node::Host;
-use crate::core::tables::{Endpoint, Holder, Network};
+use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord};
 use crate::wire::vxlan::Vni;
 
 /// How long the name of a removed party is kept.
@@ -64,7 +64,7 @@ impl Census {
             let named = container(host, here, endpoint, network);
             let places = endpoint.addresses.iter().map(|ip| Place::Address(network.vni, *ip));
             census.places.extend(places.map(|place| (place, named.clone())));
-            if endpoint.holder == Holder::Here {
+            if endpoint.holder == EndpointLocation::Here {
                 let owner = Owner { vni: network.vni, mac: endpoint.mac };
                 census.places.push((Place::Container(owner), named.clone()));
                 local.push((&endpoint.created, named));
@@ -80,7 +80,7 @@ impl Census {
         census
     }
 
-    fn add_network(&mut self, host: &Host, network: &Network) {
+    fn add_network(&mut self, host: &Host, network: &NetworkRecord) {
         let named = |kind, name: &str| {
             let party = Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
             // Hairpin: a container that is its own backend sees the virtual IP as its client.
@@ -98,7 +98,7 @@ impl Census {
     }
 }
 
-fn container(host: &Host, here: &str, endpoint: &Endpoint, network: &Network) -> Arc<Named> {
+fn container(host: &Host, here: &str, endpoint: &EndpointRecord, network: &NetworkRecord) -> Arc<Named> {
     let node = host.other_node_of(endpoint);
     let service = endpoint.service.as_ref().and_then(|b| host.tables.get_service(&b.service));
     let party = Party {

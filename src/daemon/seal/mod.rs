@@ -18,7 +18,7 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::Host;
 use crate::core::seal::{SealConfig, SealPeer};
-use crate::core::tables::{Endpoint, Holder, Id, Network, Tables};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 
 impl Shared {
     /// Sends the peer list and the keys to the data plane, if they have changed.
@@ -60,11 +60,11 @@ fn config(machine: &ClusterState, tables: &Tables, nodes: &BTreeMap<Id, NodeId>,
 /// The nodes that need a session with this one: those that share an encrypted network with it, or exchange ingress
 /// traffic of one.
 fn wanted(tables: &Tables, nodes: &BTreeMap<Id, NodeId>, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
-    let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n: &Network| &n.id).collect();
+    let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n: &NetworkRecord| &n.id).collect();
     if encrypted.is_empty() {
         return BTreeSet::new();
     }
-    let here = |e: &&Endpoint| e.holder == Holder::Here && encrypted.contains(&e.network);
+    let here = |e: &&EndpointRecord| e.holder == EndpointLocation::Here && encrypted.contains(&e.network);
     let mut shared: BTreeSet<&Id> = tables.endpoints().filter(here).map(|e| &e.network).collect();
     let entrances = tables.entrances().into_iter().filter(|id| encrypted.contains(id));
     let entrances: BTreeSet<&Id> = entrances.collect();

@@ -13,7 +13,7 @@ use crate::core::group::Group;
 use crate::core::plan::PortId;
 use crate::core::seal::cipher::CipherSuite;
 use crate::core::seal::{EstablishedSession, SessionReport};
-use crate::core::tables::{NewEndpoint, NewNetwork, Underlay};
+use crate::core::tables::{LocalUnderlay, NewEndpoint, NewNetwork};
 use crate::wire::vxlan::Vni;
 
 const NOW: Now = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Lab {
     fn new() -> Lab {
         let mut machine = host(1);
         [2, 3].into_iter().for_each(|n| admit(&mut machine, n));
-        let tables = Tables::new(7, Underlay { vtep: vtep(1), mtu: 1500 });
+        let tables = Tables::new(7, LocalUnderlay { vtep: vtep(1), mtu: 1500 });
         Lab { machine, tables, nodes: BTreeMap::new() }
     }
 
@@ -93,7 +93,7 @@ impl Lab {
         let made = self.tables.add_endpoint(network, new, Id(id), now).unwrap();
         if at != 1 {
             self.nodes.insert(made.id, identity(at).id());
-            self.tables.put_endpoint(Endpoint { holder: Holder::Vtep(vtep(at)), ..made });
+            self.tables.put_endpoint(EndpointRecord { holder: EndpointLocation::Vtep(vtep(at)), ..made });
         }
     }
 

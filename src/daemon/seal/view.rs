@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::core::seal::SessionReport;
-use crate::core::tables::{Holder, Id, Network, Tables};
+use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
 use crate::daemon::state::{Fault, State};
 use crate::host::ciphers::Ability;
 
@@ -99,11 +99,11 @@ pub(super) fn network(
     tables: &Tables,
     nodes: &BTreeMap<Id, NodeId>,
     sessions: &Sessions,
-    network: &Network,
+    network: &NetworkRecord,
     name: impl Fn(&NodeId) -> String,
 ) -> api::EncryptedNetwork {
     let read = tables.ledger(&network.id).unwrap_or_default();
-    let here = tables.endpoints_of(&network.id).any(|e| e.holder == Holder::Here);
+    let here = tables.endpoints_of(&network.id).any(|e| e.holder == EndpointLocation::Here);
     let there = tables.endpoints_of(&network.id).filter(|_| here);
     let there: BTreeSet<NodeId> = there.filter_map(|e| nodes.get(&e.id).copied()).collect();
     let unreachable = there.iter().filter_map(|node| {
@@ -126,7 +126,7 @@ pub(super) fn network(
 
 /// Problems for encrypted networks on which the last-line checks have caught plaintext frames. That is always a bug.
 pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Fault> {
-    let leaky = |network: &Network| {
+    let leaky = |network: &NetworkRecord| {
         let read = tables.ledger(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
         (sent + accepted > 0).then(|| {

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use crate::api;
 use crate::core::balance::Standing;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
-use crate::core::tables::{Endpoint, Holder, Id, Mode, Probe, Service, Unreachable, listed};
+use crate::core::tables::{
+    EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
+};
 use crate::daemon::Control;
 use crate::daemon::state::{Fault, State};
 
@@ -20,11 +22,11 @@ pub(in crate::daemon) struct Survey<'a> {
     /// Backends on nodes that are down, by service. The tables hide them.
     away: BTreeMap<&'a Id, Vec<Away<'a>>>,
     /// Services by name, in lower case.
-    names: BTreeMap<String, Vec<&'a Service>>,
+    names: BTreeMap<String, Vec<&'a ServiceRecord>>,
     /// Services by network and virtual IP.
-    vips: BTreeMap<(&'a Id, IpAddr), Vec<&'a Service>>,
+    vips: BTreeMap<(&'a Id, IpAddr), Vec<&'a ServiceRecord>>,
     /// Virtual IPs that endpoints have too.
-    taken: BTreeMap<(&'a Id, IpAddr), &'a Endpoint>,
+    taken: BTreeMap<(&'a Id, IpAddr), &'a EndpointRecord>,
 }
 
 impl<'a> Survey<'a> {
@@ -57,7 +59,7 @@ impl<'a> Survey<'a> {
         Survey { control, state, away, names, vips, taken }
     }
 
-    pub(in crate::daemon) fn show(&self, service: &Service) -> api::Service {
+    pub(in crate::daemon) fn show(&self, service: &ServiceRecord) -> api::Service {
         let tables = &self.state.host.tables;
         let here = tables.backends_of(&service.id).filter_map(|e| self.backend(service, e));
         let away = self.away.get(&service.id).into_iter().flatten();
@@ -95,7 +97,7 @@ impl<'a> Survey<'a> {
     }
 
     /// A backend that is in the tables.
-    fn backend(&self, service: &Service, endpoint: &Endpoint) -> Option<api::Backend> {
+    fn backend(&self, service: &ServiceRecord, endpoint: &EndpointRecord) -> Option<api::Backend> {
         let (host, backing) = (&self.state.host, endpoint.service.as_ref()?);
         let weight = service.weight_of(&endpoint.id, backing);
         let network = host.tables.network_of(endpoint).map_or("", |n| &n.name);
@@ -122,8 +124,8 @@ impl<'a> Survey<'a> {
             network: network.to_owned(),
             addresses: endpoint.addresses.clone(),
             node: match endpoint.holder {
-                Holder::Here => self.control.options.name.clone(),
-                Holder::Vtep(_) => host.node_of(endpoint),
+                EndpointLocation::Here => self.control.options.name.clone(),
+                EndpointLocation::Vtep(_) => host.node_of(endpoint),
             },
             weight,
             state,
@@ -132,7 +134,7 @@ impl<'a> Survey<'a> {
     }
 
     /// A backend whose node is down.
-    fn absent(&self, service: &Service, (node, network, id, body): Away) -> Option<api::Backend> {
+    fn absent(&self, service: &ServiceRecord, (node, network, id, body): Away) -> Option<api::Backend> {
         let host = &self.state.host;
         let node = host.machine.name_of(&node);
         Some(api::Backend {
@@ -147,7 +149,7 @@ impl<'a> Survey<'a> {
         })
     }
 
-    fn warnings(&self, service: &Service) -> Vec<String> {
+    fn warnings(&self, service: &ServiceRecord) -> Vec<String> {
         let (state, name) = (self.state, &service.name);
         let idle = (!is_usable(state, service)).then(|| {
             if state.host.tables.backends_of(&service.id).next().is_some() {
@@ -159,9 +161,9 @@ impl<'a> Survey<'a> {
     }
 
     /// Duplicate names and virtual IPs, which only a fault or a network partition can cause.
-    fn conflicts(&self, service: &Service) -> Vec<String> {
+    fn conflicts(&self, service: &ServiceRecord) -> Vec<String> {
         let tables = &self.state.host.tables;
-        let other = |s: &&&Service| s.id != service.id;
+        let other = |s: &&&ServiceRecord| s.id != service.id;
         let namesakes = self.names.get(&service.name.to_ascii_lowercase());
         let namesake = namesakes.into_iter().flatten().find(other).map(|other| {
             format!(
@@ -198,7 +200,7 @@ impl<'a> Survey<'a> {
 }
 
 /// Why a backend takes no new flows, if it takes none.
-fn why_unused(service: &Service, standing: Standing, weight: u16) -> Option<String> {
+fn why_unused(service: &ServiceRecord, standing: Standing, weight: u16) -> Option<String> {
     let check = service.health.as_ref().map(|h| match &h.probe {
         Probe::Tcp(port) => format!(" (tcp:{port})"),
         Probe::Http { port, path } => format!(" (http:{port}{path})"),
@@ -214,15 +216,15 @@ fn why_unused(service: &Service, standing: Standing, weight: u16) -> Option<Stri
     }
 }
 
-fn why_unreachable(why: Unreachable, node: &str) -> String {
+fn why_unreachable(why: UnreachableReason, node: &str) -> String {
     match why {
-        Unreachable::PathClosed => format!("frames to or from host {node} do not arrive"),
-        Unreachable::NoSession => format!("there is no encrypted session with host {node}"),
+        UnreachableReason::PathClosed => format!("frames to or from host {node} do not arrive"),
+        UnreachableReason::NoSession => format!("there is no encrypted session with host {node}"),
     }
 }
 
 /// The service of an endpoint, if there is such a service.
-pub(in crate::daemon) fn membership(state: &State, endpoint: &Endpoint) -> Option<api::Membership> {
+pub(in crate::daemon) fn membership(state: &State, endpoint: &EndpointRecord) -> Option<api::Membership> {
     let backing = endpoint.service.as_ref()?;
     let service = state.host.tables.get_service(&backing.service)?;
     let backend_state = match state.host.tables.unreachable(endpoint) {
@@ -270,9 +272,10 @@ pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
 
 /// Whether a service has no usable backend, and that is a problem. It is none while a new service waits for its first
 /// endpoint, or all endpoints for their first health check.
-fn is_idle(state: &State, service: &Service) -> bool {
+fn is_idle(state: &State, service: &ServiceRecord) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
-    let starting = |e: &Endpoint| e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting);
+    let starting =
+        |e: &EndpointRecord| e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting);
     !is_usable(state, service)
         && match backends.peek() {
             None => state.problems.served.contains(&service.id),
@@ -281,7 +284,7 @@ fn is_idle(state: &State, service: &Service) -> bool {
 }
 
 /// Whether any backend accepts new flows.
-fn is_usable(state: &State, service: &Service) -> bool {
+fn is_usable(state: &State, service: &ServiceRecord) -> bool {
     let tables = &state.host.tables;
     let mut backends = tables.backends_of(&service.id).filter(|e| tables.unreachable(e).is_none());
     backends.any(|e| e.takes_flows(service) && service.is_on(&e.network) && tables.is_made(e))

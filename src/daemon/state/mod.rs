@@ -37,7 +37,7 @@ use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::{Attachment, Host};
 use crate::core::plan::{Plan, PortId};
-use crate::core::tables::{Endpoint, Holder, Id, Tables};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::Options;
 use crate::host::error::Error;
@@ -128,22 +128,22 @@ impl State {
     }
 
     /// The endpoints of this host.
-    pub(super) fn endpoints_here(&self) -> impl Iterator<Item = &Endpoint> {
-        self.host.tables.endpoints().filter(|e| e.holder == Holder::Here)
+    pub(super) fn endpoints_here(&self) -> impl Iterator<Item = &EndpointRecord> {
+        self.host.tables.endpoints().filter(|e| e.holder == EndpointLocation::Here)
     }
 
     /// The endpoint with exactly this id, if this host has it.
-    pub(super) fn endpoint_here(&self, id: &Id) -> Option<&Endpoint> {
-        self.host.tables.get_endpoint(id).filter(|e| e.holder == Holder::Here)
+    pub(super) fn endpoint_here(&self, id: &Id) -> Option<&EndpointRecord> {
+        self.host.tables.get_endpoint(id).filter(|e| e.holder == EndpointLocation::Here)
     }
 
     /// The endpoint at a port, its interface, and the network's MTU.
-    pub(super) fn attached_at(&self, port: PortId) -> Option<(Endpoint, Attachment, u16)> {
+    pub(super) fn attached_at(&self, port: PortId) -> Option<(EndpointRecord, Attachment, u16)> {
         self.attached(self.host.tables.port_owner(port)?)
     }
 
     /// An endpoint of this host, its interface, and the network's MTU.
-    pub(super) fn attached(&self, id: &Id) -> Option<(Endpoint, Attachment, u16)> {
+    pub(super) fn attached(&self, id: &Id) -> Option<(EndpointRecord, Attachment, u16)> {
         let Host { tables, attachments, .. } = &self.host;
         let (endpoint, attachment) = tables.get_endpoint(id).zip(attachments.get(id))?;
         let mtu = tables.network_of(endpoint).map_or(0, |n| tables.mtu(n));

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::core::tables::{Allocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
+use crate::core::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use crate::daemon::engine::WantedPort;
 use crate::engine::containers::{self, nullable};
 use crate::engine::misspelt;
@@ -140,7 +140,7 @@ impl Network {
     }
 
     /// The request for a network with this name in the cluster.
-    pub(super) fn request(&self, name: String, allocator: Allocator) -> NewNetwork {
+    pub(super) fn request(&self, name: String, allocator: AddressAllocator) -> NewNetwork {
         NewNetwork {
             name,
             subnets: self.pools().map(|pool| pool.pool).collect(),

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::api::Failure;
 use super::ids::DRIVER;
 use super::state::{Docker, provide_network};
-use crate::core::tables::{Allocator, Id, NewNetwork};
+use crate::core::tables::{AddressAllocator, Id, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -48,7 +48,7 @@ impl Docker {
             .control
             .all_networks()
             .into_iter()
-            .filter(|network| network.allocator == Allocator::Engine)
+            .filter(|network| network.allocator == AddressAllocator::Engine)
             .map(|network| network.id)
             .collect();
         let listed: Vec<Network> = self.api.get("/networks").await?;
@@ -135,7 +135,7 @@ impl Network {
             gateways: subnets().filter_map(|config| address(&config.gateway)).collect(),
             internal: self.internal,
             options: self.options.clone().unwrap_or_default(),
-            allocator: Allocator::Engine,
+            allocator: AddressAllocator::Engine,
             ..NewNetwork::default()
         }
     }

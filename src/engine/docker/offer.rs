@@ -15,7 +15,7 @@ use super::api::Failure;
 use super::ipam::ADDRESS_SPACE;
 use super::state::{Docker, provide_network};
 use super::{ids, messages, options};
-use crate::core::tables::{Allocator, Id, Network};
+use crate::core::tables::{AddressAllocator, Id, NetworkRecord};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -65,7 +65,7 @@ impl Docker {
         }
         let offered = self.known().offered;
         let offered = offered.and_then(|id| self.control.known_network(&id));
-        let has = |known: &Network, net: IpNet| known.pools.iter().any(|pool| pool.net == net);
+        let has = |known: &NetworkRecord, net: IpNet| known.pools.iter().any(|pool| pool.net == net);
         let network = match offered.filter(|known| new.pools().any(|p| has(known, p.pool))) {
             Some(network) if new.pools().all(|p| has(&network, p.pool)) => network,
             // dockerd has added a subnet.
@@ -82,7 +82,7 @@ impl Docker {
         Ok(())
     }
 
-    fn found_plain_network(&self, new: &messages::Network) -> Result<Network, Error> {
+    fn found_plain_network(&self, new: &messages::Network) -> Result<NetworkRecord, Error> {
         let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().collect();
         let range_of = |net: &IpNet| ranges.get(net).copied().flatten();
         for pool in new.pools() {
@@ -91,7 +91,7 @@ impl Docker {
                 options::check_auxiliary(name, address.addr(), range)?;
             }
         }
-        let record = new.request(provisional(&new.id), Allocator::Vxmesh);
+        let record = new.request(provisional(&new.id), AddressAllocator::Vxmesh);
         let network = provide_network(&self.control, &new.id, record)?;
         // In Docker, each subnet can have a range.
         self.control.revise_network(&network.id, |record| {
@@ -111,7 +111,7 @@ impl Docker {
             Some(_) if records().any(|name| ids::networks(name).contains(id)) => {
                 self.control.remove_network(&id.to_string())?;
             }
-            Some(Network { name, .. }) => tracing::info!(
+            Some(NetworkRecord { name, .. }) => tracing::info!(
                 "network {name} stays in the cluster, because this Docker has not created it: \
                  remove it with `vxmesh network rm {name}`"
             ),
@@ -121,7 +121,7 @@ impl Docker {
     }
 
     /// `declined` has the networks that dockerd has refused, with the time of the next attempt.
-    async fn compare_networks(&self, declined: &mut BTreeMap<Id, (Network, Instant)>) -> Result<(), Failure> {
+    async fn compare_networks(&self, declined: &mut BTreeMap<Id, (NetworkRecord, Instant)>) -> Result<(), Failure> {
         if self.swarm().await?.local_node_state != "inactive" {
             return Ok(());
         }
@@ -146,7 +146,9 @@ impl Docker {
             let is_named = !here.contains(&network.id) && !is_provisional(&network.name);
             let is_due =
                 is_named && declined.get(&network.id).is_none_or(|(old, at)| *old != network || *at <= Instant::now());
-            if network.allocator != Allocator::Vxmesh || !is_due || self.has_older_namesake(&network.id, &network.name)
+            if network.allocator != AddressAllocator::Vxmesh
+                || !is_due
+                || self.has_older_namesake(&network.id, &network.name)
             {
                 continue;
             }
@@ -169,7 +171,7 @@ impl Docker {
     fn has_older_namesake(&self, id: &Id, name: &str) -> bool {
         let networks = self.control.all_networks();
         let Some(own) = networks.iter().find(|network| network.id == *id) else { return false };
-        let age = |network: &Network| (network.created.clone(), network.id);
+        let age = |network: &NetworkRecord| (network.created.clone(), network.id);
         let mut others = networks.iter().filter(|other| other.id != *id);
         match is_provisional(&own.name) {
             true => others.any(|other| other.name.eq_ignore_ascii_case(name)),
@@ -211,7 +213,7 @@ impl Docker {
         }
     }
 
-    async fn offer_network(&self, network: &Network) -> Result<(), Failure> {
+    async fn offer_network(&self, network: &NetworkRecord) -> Result<(), Failure> {
         let subnets = network.pools.iter();
         let subnets = subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
         let request = json!({

@@ -18,7 +18,7 @@ use super::replies::{self, Scope};
 use super::state::{Docker, provide_network};
 use super::{ids, options};
 use crate::core::abridge::abridge;
-use crate::core::tables::{Allocator, Id, NewNetwork, Refusal};
+use crate::core::tables::{AddressAllocator, Id, NewNetwork, Refusal};
 use crate::daemon::engine::Plug;
 use crate::host::Error;
 use crate::host::error::{blocking, failed};
@@ -79,7 +79,7 @@ impl Docker {
     /// network stays internal until Swarm's list of networks says otherwise.
     fn allocate_network(&self, network: &messages::Network) -> Value {
         self.known().freed.remove(&network.id);
-        let request = network.request(network.id.clone(), Allocator::Engine);
+        let request = network.request(network.id.clone(), AddressAllocator::Engine);
         let new = NewNetwork { internal: true, ..request };
         let mut reply = replies::allocated(network);
         if let Err(why) = provide_network(&self.control, &network.id, new) {

@@ -11,7 +11,7 @@ use super::api::Failure;
 use super::ids::DRIVER;
 use super::sockets;
 use super::state::Docker;
-use crate::core::tables::Allocator;
+use crate::core::tables::AddressAllocator;
 
 /// At boot, this is also dockerd's grace period to start after the daemon.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -103,7 +103,7 @@ impl Docker {
     }
 
     fn has_swarm_networks(&self) -> bool {
-        self.control.all_networks().iter().any(|network| network.allocator == Allocator::Engine)
+        self.control.all_networks().iter().any(|network| network.allocator == AddressAllocator::Engine)
     }
 }
 

@@ -11,7 +11,7 @@ use super::api::Api;
 use super::messages::Interface;
 use super::replies::Scope;
 use super::{ids, options};
-use crate::core::tables::{Id, Network, NewNetwork};
+use crate::core::tables::{Id, NetworkRecord, NewNetwork};
 use crate::daemon::Control;
 use crate::host::Error;
 
@@ -59,7 +59,7 @@ pub(super) enum Caller {
 }
 
 /// Creates a Docker network in the cluster. `new` has the options as the user typed them.
-pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<Network, Error> {
+pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<NetworkRecord, Error> {
     let vni = options::translate(&mut new.options)?;
     let provide = |new: &NewNetwork| control.provide_network(new, ids::network(id));
     // Any VNI will do, and Swarm does not know which are taken here.

@@ -15,7 +15,7 @@ use super::api::Failure;
 use super::ids;
 use super::proxy::{self, LABEL};
 use super::state::Docker;
-use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, Service, ServiceCreate};
+use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, ServiceCreate, ServiceRecord};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -205,7 +205,7 @@ impl Docker {
     }
 
     /// The service, and its virtual IPs by network.
-    fn service(&self, record: &Record) -> (Service, BTreeMap<Id, BTreeSet<IpAddr>>) {
+    fn service(&self, record: &Record) -> (ServiceRecord, BTreeMap<Id, BTreeSet<IpAddr>>) {
         let targets = record.spec.task_template.networks.iter().flatten();
         let mut networks: Vec<Id> = targets.filter_map(|to| self.find_network(&to.target)).collect();
         let mut vips: BTreeMap<Id, BTreeSet<IpAddr>> = BTreeMap::new();

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde::Serialize;
 
-use crate::core::tables::{Binding, Protocol};
+use crate::core::tables::{ListenSocket, Protocol};
 use crate::host::bindings;
 
 /// A port that the daemon needs.
@@ -28,7 +28,7 @@ pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
         [(data, Protocol::Udp, "containers"), (gossip, Protocol::Udp, "cluster"), (gossip, Protocol::Tcp, "cluster")];
     let own = daemon.map(|pid| format!("(process {pid}) "));
     let port = |(port, protocol, purpose)| {
-        let binding = Binding { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
+        let binding = ListenSocket { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
         let why = bindings::open(binding, true).err();
         let ours = own.as_ref().zip(why.as_ref()).is_some_and(|(own, why)| why.contains(own));
         Port { port, protocol, purpose, free: why.is_none(), why, ours }

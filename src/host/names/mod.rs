@@ -53,7 +53,7 @@ use super::store::{self, Store};
 use crate::core::dns::{DnsView, DnsZone, forward};
 use crate::core::node::{self, NamespaceId, Sandbox};
 use crate::core::plan::PortId;
-use crate::core::tables::{Id, Network, Tables};
+use crate::core::tables::{Id, NetworkRecord, Tables};
 
 /// The DNS client behind each TAP, and its network's MTU. On the host's own TAP, the gateway's address identifies the
 /// network.
@@ -288,7 +288,7 @@ fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
 }
 
 /// For each network that the host reaches: the names that its gateway gives to the host.
-fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<DnsZone>>) -> Vec<(&'a Network, DnsView)> {
+fn views_of_host<'a>(tables: &'a Tables, zones: &BTreeMap<Id, Arc<DnsZone>>) -> Vec<(&'a NetworkRecord, DnsView)> {
     let open = tables.open_to_host();
     let open: Vec<_> = open.into_iter().filter_map(|(id, network)| Some((network, zones.get(id)?))).collect();
     let all: Vec<_> = open.iter().map(|(_, zone)| (*zone).clone()).collect();

@@ -12,7 +12,8 @@ use vxmesh::core::cluster::voting::{AcceptorState, Ballot, MembershipChange, Quo
 use vxmesh::core::ipam::Pool;
 use vxmesh::core::plan::{Scheduler, Standing};
 use vxmesh::core::tables::{
-    Allocator, Backing, Bind, Health, Mode, NetworkBody, Probe, Protocol, PublishMode, Published, ServiceBody,
+    AddressAllocator as Allocator, Bind, Health, Mode, NetworkBody, Probe, Protocol, PublishMode, Published,
+    ServiceBody, ServiceMembership,
 };
 use vxmesh::wire::mac::Mac;
 use vxmesh::wire::vxlan::Vni;
@@ -202,7 +203,7 @@ fn endpoint() -> EndpointBody {
         addresses: vec![v4(9), v6(9)],
         aliases: vec!["www".to_owned()],
         created: "2026-12-24T06:13:36Z".to_owned(),
-        service: Some(Backing { service: id(3), weight: 3, standing: Standing::Ready }),
+        service: Some(ServiceMembership { service: id(3), weight: 3, standing: Standing::Ready }),
         default_route: true,
         container: Some("0123abcd".to_owned()),
         published: vec![published()],

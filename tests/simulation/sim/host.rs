@@ -9,7 +9,7 @@ use vxmesh::core::cluster::entry::{EntryKey, EntryVersion, NodeBody, NodeId, Sig
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use vxmesh::core::node::{self, Attachment, Changes, Departure};
-use vxmesh::core::tables::{Id, Tables, Underlay};
+use vxmesh::core::tables::{Id, LocalUnderlay, Tables};
 
 use super::fleet::Round;
 use super::network::Dice;
@@ -186,7 +186,7 @@ impl Host {
         let clock = self.clock(now);
         let mut machine = ClusterState::new(clock, start, dice.bytes(), dice.bytes());
         machine.stored(clock, EntryVersion::default());
-        let underlay = Underlay { vtep: self.address.ip(), mtu: 1500 };
+        let underlay = LocalUnderlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::Host::new(machine, tables, self.attachments.clone());
         node.follow_all(clock);

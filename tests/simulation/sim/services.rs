@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use vxmesh::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use vxmesh::core::cluster::state::ClusterState;
 use vxmesh::core::node::NetworkChange;
-use vxmesh::core::tables::{Id, Service, ServiceBody};
+use vxmesh::core::tables::{Id, ServiceBody, ServiceRecord};
 
 use super::host::Host;
 use super::truth::Truth;
@@ -69,8 +69,8 @@ impl World {
 }
 
 /// Returns a new service on a network.
-pub(super) fn new(id: Id, network: Id) -> Service {
-    Service {
+pub(super) fn new(id: Id, network: Id) -> ServiceRecord {
+    ServiceRecord {
         name: format!("svc-{}", id.short()),
         id,
         created: "1970-01-01T00:00:00Z".to_owned(),
@@ -99,7 +99,7 @@ fn vips<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> BTreeSet<(Place, 
 
 impl Truth {
     /// Notes the virtual IPs that a host has given to a service.
-    pub(super) fn note_vips(&mut self, machine: &ClusterState, service: &Service) {
+    pub(super) fn note_vips(&mut self, machine: &ClusterState, service: &ServiceRecord) {
         for network in &service.networks {
             for ip in machine.own_vips(network, &service.id) {
                 self.serve(machine.me(), service.id, *network, ip);

@@ -11,7 +11,9 @@ use vxmesh::core::cluster::rpc::RpcResponse;
 use vxmesh::core::node::{
     self, Attachment, Errand, IpamResult, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step, TapKind,
 };
-use vxmesh::core::tables::{Endpoint, Holder, Id, Network, NewEndpoint, NewNetwork, Service};
+use vxmesh::core::tables::{
+    EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, ServiceRecord,
+};
 use vxmesh::wire::vxlan::Vni;
 
 use super::calls::Caller;
@@ -38,10 +40,10 @@ pub(crate) enum Command {
 
 /// The result of a command.
 enum Made {
-    Network(Network),
+    Network(NetworkRecord),
     /// An endpoint without an interface.
-    Endpoint(Endpoint),
-    Service(Service),
+    Endpoint(EndpointRecord),
+    Service(ServiceRecord),
 }
 
 type Decide = Box<dyn FnMut(&mut node::Host, Now) -> IpamResult<Made>>;
@@ -54,7 +56,7 @@ struct Job {
     /// The number of retries after a refusal.
     retries: usize,
     /// The endpoint whose interface is being made.
-    attaching: Option<Endpoint>,
+    attaching: Option<EndpointRecord>,
 }
 
 /// All commands under way.
@@ -133,7 +135,7 @@ impl World {
     }
 
     /// Publishes an endpoint whose interface was made.
-    fn finish_attach(&mut self, host: usize, endpoint: &Endpoint) {
+    fn finish_attach(&mut self, host: usize, endpoint: &EndpointRecord) {
         let done = self.change(host, |node, clock| {
             node.finish_attach(clock, endpoint, None, |_| {})?;
             Ok(node.machine.me())
@@ -223,9 +225,9 @@ impl World {
     pub(crate) fn detach(&mut self, host: usize) -> Option<(Id, IpAddr)> {
         let node = self.hosts[host].node.as_ref().filter(|_| !self.hosts[host].disk_full)?;
         let me = node.machine.me();
-        let is_published = |e: &&Endpoint| node.machine.endpoints().any(|(_, _, id, _)| id == e.id);
-        let here = node.tables.endpoints().filter(|e| e.holder == Holder::Here);
-        let own: Vec<Endpoint> = here.filter(is_published).cloned().collect();
+        let is_published = |e: &&EndpointRecord| node.machine.endpoints().any(|(_, _, id, _)| id == e.id);
+        let here = node.tables.endpoints().filter(|e| e.holder == EndpointLocation::Here);
+        let own: Vec<EndpointRecord> = here.filter(is_published).cloned().collect();
         let endpoint = self.dice.pick(&own)?;
         let (network, id) = (endpoint.network, endpoint.id);
         self.truth.detach(host, me, network, id);

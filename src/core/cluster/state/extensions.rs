@@ -7,7 +7,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Realm};
 use crate::core::cluster::extensions::{self, AllowedAddresses, ExtensionContent};
 use crate::core::cluster::release::Release;
-use crate::core::tables::{Id, MOST_ALLOWED, listed};
+use crate::core::tables::{Id, MAX_ALLOWED_PREFIXES, listed};
 
 impl ClusterState {
     /// Fails if a member runs a version without extensions. `what` needs them, such as `--allow-address`.
@@ -47,7 +47,7 @@ impl ClusterState {
     pub fn allowed(&self, node: NodeId, network: Id, endpoint: Id) -> Vec<IpNet> {
         let found = self.addition(Some(node), Realm::Network(network), endpoint);
         let mut allowed = found.map(|AllowedAddresses { prefixes }| prefixes).unwrap_or_default();
-        allowed.truncate(MOST_ALLOWED);
+        allowed.truncate(MAX_ALLOWED_PREFIXES);
         allowed
     }
 }

@@ -12,7 +12,7 @@ use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, IpamResourc
 use crate::core::cluster::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision};
-use crate::core::tables::{Allocator, Id, NetworkBody};
+use crate::core::tables::{AddressAllocator, Id, NetworkBody};
 
 /// The default pool of automatic subnets, as with Docker.
 const DEFAULT_SUBNET_POOL: ([u8; 4], u8) = ([10, 0, 0, 0], 8);
@@ -64,7 +64,7 @@ impl ClusterState {
     /// unless a container engine does.
     pub fn publish_network(&mut self, now: Now, network: &NetworkBody) {
         let (me, id) = (self.me(), network.id);
-        let own = network.allocator == Allocator::Vxmesh;
+        let own = network.allocator == AddressAllocator::Vxmesh;
         let known: Option<&NetworkBody> = self.local.replica.content(&EntryKey::Network(id));
         let known = known.map_or(0, |known| known.pools.len());
         for (i, pool) in network.pools.iter().enumerate().skip(known).filter(|_| own) {

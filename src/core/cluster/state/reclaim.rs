@@ -16,7 +16,7 @@ use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
 use crate::core::cluster::owned::{OwnedRanges, RangeSet};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::tables::{Allocator, Id};
+use crate::core::tables::{AddressAllocator, Id};
 
 /// The time between two attempts to collect all members' digests.
 const RECLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,7 +99,7 @@ impl RangeReclaim {
         }
         self.done = Some(number);
         let mut resources = allocate::CLUSTER_RESOURCES.to_vec();
-        for network in local.replica.networks().filter(|n| n.allocator == Allocator::Vxmesh) {
+        for network in local.replica.networks().filter(|n| n.allocator == AddressAllocator::Vxmesh) {
             let pools = network.pools.iter().enumerate();
             let resource = |i| IpamResource::Pool(network.id, i as u8);
             resources.extend(pools.map(|(i, p)| (resource(i), p.net.into())));

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
 use crate::core::cluster::owned::OwnedRanges;
 use crate::core::cluster::replica::Replica;
-use crate::core::tables::{Allocator, Id, NetworkBody, ServiceBody};
+use crate::core::tables::{AddressAllocator, Id, NetworkBody, ServiceBody};
 
 /// Updates this node's ranges after entries have changed: takes transfers to this node, forgets transfers
 /// that were taken, and releases ranges and virtual IPs of deleted networks and services.
@@ -89,7 +89,7 @@ fn follow_engine(replica: &mut Replica, node: NodeId, network: Id, service: Id) 
 /// Whether a container engine gives the addresses of a network.
 fn is_engines(replica: &Replica, network: Id) -> bool {
     let network: Option<&NetworkBody> = replica.content(&EntryKey::Network(network));
-    network.is_some_and(|network| network.allocator == Allocator::Engine)
+    network.is_some_and(|network| network.allocator == AddressAllocator::Engine)
 }
 
 fn has_left(replica: &Replica, service: Id, network: Id) -> bool {

@@ -6,7 +6,7 @@ use super::*;
 use crate::core::balance::Scheduler;
 use crate::core::cluster::entry::Realm;
 use crate::core::cluster::replica;
-use crate::core::tables::{Mode, Protocol, Published, Service};
+use crate::core::tables::{Mode, Protocol, Published, ServiceRecord};
 
 /// Makes a host's program one that knows extensions.
 fn upgrade(host: &mut Host, n: u8) {
@@ -15,7 +15,7 @@ fn upgrade(host: &mut Host, n: u8) {
 }
 
 /// Begins to attach endpoint `n`, which may use further addresses.
-fn try_allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Result<Endpoint, String> {
+fn try_allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Result<EndpointRecord, String> {
     let allowed: Vec<IpNet> = allowed.iter().map(|text| text.parse().unwrap()).collect();
     let new = NewEndpoint { default_name: Some(format!("c{n}")), allowed, ..NewEndpoint::default() };
     let (id, attachment) = (Id([n; 32]), attachment(&format!("eth{n}")));
@@ -27,7 +27,7 @@ fn try_allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Result<E
     }
 }
 
-fn allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Endpoint {
+fn allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> EndpointRecord {
     let endpoint = try_allow(host, network, n, allowed).unwrap();
     host.finish_attach(NOW, &endpoint, None, |_| {}).unwrap();
     host.follow(NOW);
@@ -78,9 +78,9 @@ fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
 }
 
 /// A service with this many published ports.
-fn with_ports(count: u16, network: Id) -> Service {
+fn with_ports(count: u16, network: Id) -> ServiceRecord {
     let ports = (0..count).map(|n| Published::tcp(30_000 + n, 10_000 + n)).collect();
-    Service {
+    ServiceRecord {
         id: Id([9; 32]),
         name: "phone".into(),
         created: String::new(),
@@ -173,7 +173,7 @@ fn other_hosts_and_the_next_daemon_know_allowed_addresses() {
     let mut other = start(2, Vec::new());
     tell(&host, &mut other);
     let seen = other.tables.get_endpoint(&endpoint.id).unwrap();
-    assert_eq!((&seen.allowed, seen.holder), (&endpoint.allowed, Holder::Vtep(node(1).vtep)));
+    assert_eq!((&seen.allowed, seen.holder), (&endpoint.allowed, EndpointLocation::Vtep(node(1).vtep)));
     host.follow_all(NOW);
     assert_eq!(host.tables.get_endpoint(&endpoint.id), Some(&endpoint));
 }

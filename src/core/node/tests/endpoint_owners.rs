@@ -44,7 +44,7 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
         let of = |name: &str, host: &Host| Some((name.to_owned(), host.machine.own().name.clone()));
         tell(&holder, &mut other);
         tell(&holder, &mut third);
-        let copy = Endpoint { name: "copy".into(), ..endpoint.clone() };
+        let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
         records::write_endpoint(&mut other.machine, NOW, network, id, Some(&copy));
         assert_eq!(tell(&other, &mut third).endpoint_owners, [id].into());
         assert_eq!(shown(&third, &id), of("c1", &holder));
@@ -53,7 +53,7 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
 
         // The holder's entry now has the higher version.
         tell(&other, &mut holder);
-        let renamed = Endpoint { name: "new".into(), ..endpoint.clone() };
+        let renamed = EndpointRecord { name: "new".into(), ..endpoint.clone() };
         records::write_endpoint(&mut holder.machine, NOW, network, id, Some(&renamed));
         tell(&holder, &mut third);
         assert_eq!(shown(&third, &id), of("new", &holder));
@@ -81,7 +81,7 @@ fn a_later_entry_takes_the_place_of_a_detached_local_endpoint() {
     let endpoint = attach(&mut holder, &network, 1);
     holder.tables.bind(&endpoint.id, PortId::FIRST);
     tell(&holder, &mut other);
-    let copy = Endpoint { name: "copy".into(), ..endpoint.clone() };
+    let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
     records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, Some(&copy));
     tell(&other, &mut holder);
     holder.detach(NOW, &endpoint);

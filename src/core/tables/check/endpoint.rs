@@ -5,14 +5,14 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 
-use crate::core::tables::endpoint::{MOST_ALLOWED, single};
+use crate::core::tables::endpoint::{MAX_ALLOWED_PREFIXES, single};
 use crate::core::tables::name::{check_name, check_not_localhost};
 use crate::core::tables::network::rfc3339;
-use crate::core::tables::{Endpoint, Holder, Id, Network, NewEndpoint, Refusal, Tables, listed};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, Refusal, Tables, listed};
 use crate::wire::mac::Mac;
 
 /// The most aliases that an endpoint takes over from a container engine.
-const ALIASES: usize = 32;
+const MAX_ENGINE_ALIASES: usize = 32;
 
 impl Tables {
     /// Checks a new endpoint of this host, fills in defaults and adds the endpoint. The addresses
@@ -23,7 +23,7 @@ impl Tables {
         mut new: NewEndpoint,
         id: Id,
         now: SystemTime,
-    ) -> Result<Endpoint, Refusal> {
+    ) -> Result<EndpointRecord, Refusal> {
         let Some(net) = self.networks.get(network) else {
             return Err(Refusal::NotFound(format!("there is no network {}", network.short())));
         };
@@ -39,7 +39,7 @@ impl Tables {
             Some(mac) => self.check_mac(net, mac)?,
             None => self.derived_mac(net, &addresses, &id),
         };
-        let endpoint = Endpoint {
+        let endpoint = EndpointRecord {
             id,
             network: *network,
             name,
@@ -52,7 +52,7 @@ impl Tables {
             container: None,
             published: new.published,
             allowed: new.allowed,
-            holder: Holder::Here,
+            holder: EndpointLocation::Here,
             silent: false,
         };
         self.put_endpoint(endpoint.clone());
@@ -60,7 +60,7 @@ impl Tables {
     }
 
     /// Checks an endpoint's `own` name, or an alias. A service and an endpoint may share an alias.
-    fn check_dns_name(&self, net: &Network, name: &str, own: bool) -> Result<(), Refusal> {
+    fn check_dns_name(&self, net: &NetworkRecord, name: &str, own: bool) -> Result<(), Refusal> {
         check_name(if own { "an endpoint" } else { "an alias" }, name)?;
         check_not_localhost(name)?;
         let mut services = self.services().filter(|s| s.is_on(&net.id));
@@ -73,7 +73,7 @@ impl Tables {
         }
     }
 
-    fn endpoint_name(&self, net: &Network, new: &NewEndpoint, id: &Id) -> Result<String, Refusal> {
+    fn endpoint_name(&self, net: &NetworkRecord, new: &NewEndpoint, id: &Id) -> Result<String, Refusal> {
         let namesake = |name: &str| self.endpoints_of(&net.id).find(|e| e.name.eq_ignore_ascii_case(name));
         if let Some(name) = &new.name {
             self.check_dns_name(net, name, true)?;
@@ -108,7 +108,7 @@ impl Tables {
 
     /// Returns the name and the aliases that an endpoint can have. If `name` is taken or invalid,
     /// the endpoint keeps its old name.
-    pub fn free_names(&self, endpoint: &Endpoint, name: &str, aliases: &[String]) -> (String, Vec<String>) {
+    pub fn free_names(&self, endpoint: &EndpointRecord, name: &str, aliases: &[String]) -> (String, Vec<String>) {
         let old = endpoint.name.clone();
         let Some(net) = self.network_of(endpoint) else { return (old, Vec::new()) };
         let mut others = self.endpoints_of(&net.id).filter(|e| e.id != endpoint.id);
@@ -118,7 +118,7 @@ impl Tables {
         let mut fit: Vec<String> = Vec::new();
         for alias in aliases.iter().filter(|alias| **alias != name) {
             let usable = self.check_dns_name(net, alias, false).is_ok();
-            if usable && !fit.contains(alias) && fit.len() < ALIASES {
+            if usable && !fit.contains(alias) && fit.len() < MAX_ENGINE_ALIASES {
                 fit.push(alias.clone());
             }
         }
@@ -126,12 +126,12 @@ impl Tables {
     }
 
     /// Checks that an endpoint may have these addresses.
-    pub fn check_addresses(&self, net: &Network, ips: &[IpAddr]) -> Result<(), Refusal> {
+    pub fn check_addresses(&self, net: &NetworkRecord, ips: &[IpAddr]) -> Result<(), Refusal> {
         let mut each = ips.iter().enumerate();
         each.try_for_each(|(i, ip)| self.check_address(net, &ips[..i], *ip))
     }
 
-    fn check_address(&self, net: &Network, before: &[IpAddr], ip: IpAddr) -> Result<(), Refusal> {
+    fn check_address(&self, net: &NetworkRecord, before: &[IpAddr], ip: IpAddr) -> Result<(), Refusal> {
         let Some(pool) = net.pool_of(ip) else {
             return Err(Refusal::Invalid(format!(
                 "address {ip} lies outside the subnets of network {} ({})",
@@ -161,7 +161,7 @@ impl Tables {
         Ok(())
     }
 
-    fn check_mac(&self, net: &Network, mac: Mac) -> Result<Mac, Refusal> {
+    fn check_mac(&self, net: &NetworkRecord, mac: Mac) -> Result<Mac, Refusal> {
         if !mac.is_unicast() {
             let what = if mac.is_multicast() { "a group's address" } else { "all zero" };
             return Err(Refusal::Invalid(format!(
@@ -177,7 +177,7 @@ impl Tables {
         }
     }
 
-    fn mac_holder(&self, net: &Network, mac: Mac) -> Option<String> {
+    fn mac_holder(&self, net: &NetworkRecord, mac: Mac) -> Option<String> {
         if mac == net.router_mac() {
             return Some("the router".to_owned());
         }
@@ -187,7 +187,7 @@ impl Tables {
 
     /// Returns Docker's MAC for the first address. If another endpoint has this MAC, four bytes of
     /// the id replace the address.
-    fn derived_mac(&self, net: &Network, addresses: &[IpAddr], id: &Id) -> Mac {
+    fn derived_mac(&self, net: &NetworkRecord, addresses: &[IpAddr], id: &Id) -> Mac {
         let digits = id.to_string();
         let from_id = (0..=56).filter_map(|start| {
             let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
@@ -199,17 +199,17 @@ impl Tables {
     }
 
     /// Checks the addresses that a new endpoint may use besides its own.
-    fn check_allowed(&self, net: &Network, allowed: &[IpNet]) -> Result<(), Refusal> {
-        if allowed.len() > MOST_ALLOWED {
+    fn check_allowed(&self, net: &NetworkRecord, allowed: &[IpNet]) -> Result<(), Refusal> {
+        if allowed.len() > MAX_ALLOWED_PREFIXES {
             return Err(Refusal::Invalid(format!(
-                "an endpoint can have {MOST_ALLOWED} allowed addresses at most: allow a prefix such as \
+                "an endpoint can have {MAX_ALLOWED_PREFIXES} allowed addresses at most: allow a prefix such as \
                  10.0.0.0/24 instead"
             )));
         }
         allowed.iter().try_for_each(|prefix| self.check_allowed_prefix(net, *prefix))
     }
 
-    fn check_allowed_prefix(&self, net: &Network, prefix: IpNet) -> Result<(), Refusal> {
+    fn check_allowed_prefix(&self, net: &NetworkRecord, prefix: IpNet) -> Result<(), Refusal> {
         if prefix != prefix.trunc() {
             return Err(Refusal::Invalid(format!(
                 "{prefix} is an address with the length of its subnet: write {} for the address, or {} for the subnet",
@@ -227,7 +227,7 @@ impl Tables {
     }
 
     /// The endpoint or the service that has an address. A service keeps its address when it leaves the network.
-    fn address_holder(&self, net: &Network, ip: IpAddr) -> Option<String> {
+    fn address_holder(&self, net: &NetworkRecord, ip: IpAddr) -> Option<String> {
         if let Some(endpoint) = self.endpoints_of(&net.id).find(|e| e.addresses.contains(&ip)) {
             return Some(format!("endpoint {}", endpoint.name));
         }

@@ -8,17 +8,17 @@ use ipnet::IpNet;
 use crate::core::ipam::{Pool, default_gateway, overlap};
 use crate::core::tables::name::{check_name, check_not_dockers};
 use crate::core::tables::network::{check_options, rfc3339, smallest_mtu};
-use crate::core::tables::{Allocator, Id, Network, NewNetwork, Refusal, Tables, listed};
+use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, Tables, listed};
 use crate::wire::vxlan::Vni;
 
-const MOST_POOLS: usize = 64;
+const MAX_NETWORK_SUBNETS: usize = 64;
 
 impl Tables {
     /// Checks a new network before anything is allocated for it. `host_routes` are the destinations
     /// of this host's own routes, without default routes.
     pub fn check_network(&self, new: &NewNetwork, host_routes: &[IpNet]) -> Result<(), Refusal> {
         self.check_free_name(&new.name, None)?;
-        if new.allocator == Allocator::Vxmesh {
+        if new.allocator == AddressAllocator::Vxmesh {
             check_not_dockers(&new.name)?;
         }
         check_options(&new.options)?;
@@ -37,13 +37,13 @@ impl Tables {
     }
 
     /// Checks that a network's name is unique.
-    pub fn check_network_name(&self, network: &Network) -> Result<(), Refusal> {
+    pub fn check_network_name(&self, network: &NetworkRecord) -> Result<(), Refusal> {
         self.check_free_name(&network.name, Some(&network.id))
     }
 
     fn check_free_name(&self, name: &str, of: Option<&Id>) -> Result<(), Refusal> {
         check_name("a network", name)?;
-        let namesake = |n: &&Network| n.name.eq_ignore_ascii_case(name) && Some(&n.id) != of;
+        let namesake = |n: &&NetworkRecord| n.name.eq_ignore_ascii_case(name) && Some(&n.id) != of;
         match self.networks.values().find(namesake) {
             None => Ok(()),
             Some(old) => Err(Refusal::Conflict(format!(
@@ -63,20 +63,20 @@ impl Tables {
         random: [u8; 32],
         now: SystemTime,
         host_routes: &[IpNet],
-    ) -> Result<Network, Refusal> {
+    ) -> Result<NetworkRecord, Refusal> {
         self.check_network(&new, host_routes)?;
         self.check_vni(vni)?;
         let pools = self.pools(&new, host_routes)?;
         let mtu = self.underlay.requested_mtu(&new)?;
         let (id, created) = (Id::of_network(random, new.encrypted()), rfc3339(now));
         let NewNetwork { name, allocator, internal, options, labels, .. } = new;
-        let network = Network { id, name, created, vni, mtu, pools, allocator, internal, options, labels };
+        let network = NetworkRecord { id, name, created, vni, mtu, pools, allocator, internal, options, labels };
         self.networks.insert(network.id, network.clone());
         Ok(network)
     }
 
     /// Checks that a network is unused, so that [`Tables::remove_network`] can remove it.
-    pub fn check_unused(&self, network: &Network) -> Result<(), Refusal> {
+    pub fn check_unused(&self, network: &NetworkRecord) -> Result<(), Refusal> {
         let name = &network.name;
         let held: Vec<_> = self.endpoints_of(&network.id).map(|e| &e.name).collect();
         let services = self.services_on(&network.id);
@@ -109,7 +109,7 @@ impl Tables {
     /// The pools of subnets that are added to a network.
     pub fn further_pools(
         &self,
-        network: &Network,
+        network: &NetworkRecord,
         subnets: &[IpNet],
         gateways: &[IpAddr],
         host_routes: &[IpNet],
@@ -118,7 +118,7 @@ impl Tables {
         let (subnets, gateways) = (subnets.to_vec(), gateways.to_vec());
         let pools = self.pools(&NewNetwork { subnets, gateways, ..NewNetwork::default() }, host_routes)?;
         // Running containers keep the MTU that they have.
-        let mtu = self.underlay.widest_mtu(network);
+        let mtu = self.underlay.configured_mtu(network);
         let smallest = smallest_mtu(pools.iter().any(|p| p.gateway.is_ipv6()));
         if mtu < smallest {
             return Err(Refusal::Conflict(format!(
@@ -167,9 +167,9 @@ impl Tables {
 }
 
 fn check_count(network: &str, subnets: usize) -> Result<(), Refusal> {
-    if subnets > MOST_POOLS {
+    if subnets > MAX_NETWORK_SUBNETS {
         return Err(Refusal::Invalid(format!(
-            "network {network} would have more than {MOST_POOLS} subnets: create another network"
+            "network {network} would have more than {MAX_NETWORK_SUBNETS} subnets: create another network"
         )));
     }
     Ok(())

@@ -1,12 +1,12 @@
 //! Conflicts between the names of services and other names.
 
 use crate::core::tables::name::check_not_localhost;
-use crate::core::tables::{Id, Refusal, Service, Tables};
+use crate::core::tables::{Id, Refusal, ServiceRecord, Tables};
 
 impl Tables {
     /// Checks a new or changed service, and its names against all others. [`Tables::settle_ports`]
     /// checks the ports.
-    pub fn check_service(&self, service: &Service) -> Result<(), Refusal> {
+    pub fn check_service(&self, service: &ServiceRecord) -> Result<(), Refusal> {
         service.entry().check()?;
         service.check_consistent()?;
         check_not_localhost(&service.name)?;
@@ -26,7 +26,7 @@ impl Tables {
     }
 
     /// Checks that no endpoint of a network has a name of the service.
-    fn check_endpoints(&self, service: &Service, network: &Id) -> Result<(), Refusal> {
+    fn check_endpoints(&self, service: &ServiceRecord, network: &Id) -> Result<(), Refusal> {
         let clash = self.endpoints_of(network).find_map(|endpoint| {
             let named = service.is_called(&endpoint.name) || service.has_alias(&endpoint.name);
             let alias = endpoint.aliases.iter().find(|alias| service.is_called(alias));
@@ -45,7 +45,7 @@ impl Tables {
 }
 
 /// Checks that two services on one network have no name in common.
-fn check_beside(service: &Service, other: &Service) -> Result<(), Refusal> {
+fn check_beside(service: &ServiceRecord, other: &ServiceRecord) -> Result<(), Refusal> {
     if !service.networks.iter().any(|network| other.is_on(network)) {
         return Ok(());
     }

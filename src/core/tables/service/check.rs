@@ -2,21 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use super::{Health, Mode, Probe, Service};
+use super::{Health, Mode, Probe, ServiceRecord};
 use crate::core::balance::Scheduler;
 use crate::core::tables::{Id, PublishMode, Published, Refusal, ServiceBody, check_name};
 
 /// The most aliases, and the most published ports, of one service.
-const MANY: usize = 64;
-const NETWORKS: usize = 32;
+const MAX_SERVICE_LIST_LEN: usize = 64;
+const MAX_SERVICE_NETWORKS: usize = 32;
 /// Aliases, ports, networks and weights together must fit one entry.
-const WEIGHTS: usize = 64;
+const MAX_SERVICE_WEIGHTS: usize = 64;
 /// The longest affinity timeout and drain timeout, in seconds.
-const DAY: u32 = 24 * 3600;
+const MAX_SERVICE_TIMEOUT_SECS: u32 = 24 * 3600;
 /// The longest path of a health check, in bytes.
-const PATH: usize = 256;
+const MAX_HEALTH_PATH_LEN: usize = 256;
 /// The prefix of the names that stand for a service's endpoints.
-const TASKS: &str = "tasks.";
+const TASKS_PREFIX: &str = "tasks.";
 
 impl ServiceBody {
     /// Checks the service by itself. Services from other hosts must pass too.
@@ -27,31 +27,31 @@ impl ServiceBody {
         if let Some(health) = &self.health {
             health.check()?;
         }
-        if self.affinity.is_some_and(|seconds| !(1..=DAY).contains(&seconds)) {
-            return Err(invalid(format!("an affinity lasts from 1 to {DAY} seconds")));
+        if self.affinity.is_some_and(|seconds| !(1..=MAX_SERVICE_TIMEOUT_SECS).contains(&seconds)) {
+            return Err(invalid(format!("an affinity lasts from 1 to {MAX_SERVICE_TIMEOUT_SECS} seconds")));
         }
-        if self.drain > DAY {
-            return Err(invalid(format!("draining may take {DAY} seconds at most")));
+        if self.drain > MAX_SERVICE_TIMEOUT_SECS {
+            return Err(invalid(format!("draining may take {MAX_SERVICE_TIMEOUT_SECS} seconds at most")));
         }
         let networks: BTreeSet<&Id> = self.networks.iter().collect();
         if networks.len() < self.networks.len() {
             return Err(invalid("a network is named twice: name it once"));
         }
-        for (what, count, most) in [
-            ("aliases", self.aliases.len(), MANY),
-            ("published ports", self.published.len(), MANY),
-            ("networks", self.networks.len(), NETWORKS),
-            ("weights", self.weights.len(), WEIGHTS),
+        for (what, count, max) in [
+            ("aliases", self.aliases.len(), MAX_SERVICE_LIST_LEN),
+            ("published ports", self.published.len(), MAX_SERVICE_LIST_LEN),
+            ("networks", self.networks.len(), MAX_SERVICE_NETWORKS),
+            ("weights", self.weights.len(), MAX_SERVICE_WEIGHTS),
         ] {
-            if count > most {
-                return Err(invalid(format!("service {} would have {count} {what}: {most} is the most", self.name)));
+            if count > max {
+                return Err(invalid(format!("service {} would have {count} {what}: {max} is the most", self.name)));
             }
         }
         Ok(())
     }
 }
 
-impl Service {
+impl ServiceRecord {
     /// Checks that the service's settings agree with each other.
     pub(in crate::core::tables) fn check_consistent(&self) -> Result<(), Refusal> {
         self.check_reachable()?;
@@ -103,8 +103,8 @@ impl Health {
         let printable = path.bytes().all(|b| b.is_ascii_graphic());
         let problem = if port == 0 {
             "port 0 is no port: check one from 1 to 65535".to_owned()
-        } else if !path.starts_with('/') || !printable || path.len() > PATH {
-            format!("{path:?} is no path: begin with \"/\" and use at most {PATH} printable characters")
+        } else if !path.starts_with('/') || !printable || path.len() > MAX_HEALTH_PATH_LEN {
+            format!("{path:?} is no path: begin with \"/\" and use at most {MAX_HEALTH_PATH_LEN} printable characters")
         } else if !(100..=3_600_000).contains(&self.interval_ms) {
             "the interval of a health check is from 100ms to 1h".to_owned()
         } else if !(10..=60_000).contains(&self.timeout_ms) {
@@ -149,8 +149,8 @@ fn check_not_tasks(name: &str) -> Result<(), Refusal> {
 }
 
 fn strip_tasks(name: &str) -> Option<&str> {
-    let (head, rest) = name.split_at_checked(TASKS.len())?;
-    head.eq_ignore_ascii_case(TASKS).then_some(rest)
+    let (head, rest) = name.split_at_checked(TASKS_PREFIX.len())?;
+    head.eq_ignore_ascii_case(TASKS_PREFIX).then_some(rest)
 }
 
 fn invalid(sentence: impl Into<String>) -> Refusal {

@@ -9,7 +9,7 @@ fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
 }
 
 /// Tables with the encrypted network `red` and an endpoint on it, here.
-fn red() -> (Tables, Network) {
+fn red() -> (Tables, NetworkRecord) {
     let mut tables = tables();
     let red = create(&mut tables, 1, encrypted("red", "", &["10.1.0.0/24"])).unwrap();
     attach(&mut tables, &red, 10);
@@ -17,7 +17,7 @@ fn red() -> (Tables, Network) {
 }
 
 /// An endpoint on a network, with port `n`.
-fn attach(tables: &mut Tables, network: &Network, n: u8) {
+fn attach(tables: &mut Tables, network: &NetworkRecord, n: u8) {
     let new = NewEndpoint {
         name: Some(format!("c{n}")),
         ips: vec![network.pools[0].net.hosts().nth(n.into()).unwrap()],
@@ -52,10 +52,10 @@ fn the_seal_takes_its_part_of_the_mtu() {
     );
     let small = create(&mut tables, 2, asked(1400)).unwrap();
     assert_eq!(tables.mtu(&small), 1400);
-    let mut ipv6 = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1500 });
+    let mut ipv6 = Tables::new(7, LocalUnderlay { vtep: ip("2001:db8::1"), mtu: 1500 });
     let network = create(&mut ipv6, 1, encrypted("a", "", &["10.1.0.0/24"])).unwrap();
     assert_eq!(ipv6.mtu(&network), 1404);
-    let mut narrow = Tables::new(7, Underlay { vtep: ip("2001:db8::1"), mtu: 1375 });
+    let mut narrow = Tables::new(7, LocalUnderlay { vtep: ip("2001:db8::1"), mtu: 1375 });
     let network = create(&mut narrow, 1, encrypted("a", "", &["fd00::/64"])).unwrap();
     assert_eq!(narrow.mtu(&network), 1280, "its datagrams leave in fragments");
 }
@@ -63,7 +63,7 @@ fn the_seal_takes_its_part_of_the_mtu() {
 #[test]
 fn narrow_paths_are_as_much_narrower() {
     let (mut tables, red) = red();
-    let far = Endpoint { network: red.id, ..remote(1, 11, "r", &["10.1.0.200"], "192.0.2.2") };
+    let far = EndpointRecord { network: red.id, ..remote(1, 11, "r", &["10.1.0.200"], "192.0.2.2") };
     tables.put_endpoint(far);
     tables.set_path_mtu(ip("192.0.2.2"), Some(1400));
     assert_eq!(tables.mtu(&red), 1324);
@@ -94,7 +94,7 @@ fn a_ledger_is_kept_for_as_long_as_its_network() {
     // The network is built again, updated, and leaves this host for a while.
     attach(&mut tables, &red, 12);
     tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(4), 4);
-    tables.put_network(Network { name: "redder".into(), ..red.clone() });
+    tables.put_network(NetworkRecord { name: "redder".into(), ..red.clone() });
     tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(5), 5);
     let ports = [10, 12].map(|n| (n, tables.unbind(&id(n)).unwrap()));
     assert!(tables.plan().ledger(red.vni).is_none());
@@ -119,7 +119,7 @@ fn a_plain_network_with_its_vni_does_not_take_its_place() {
         attach(&mut tables, &web, 11);
         assert!(tables.plan().port(PortId(11)).is_some());
         assert_eq!(tables.displaced(), []);
-        tables.put_network(Network { vni: red.vni, ..web.clone() });
+        tables.put_network(NetworkRecord { vni: red.vni, ..web.clone() });
         let displaced: Vec<_> = tables.displaced().iter().map(|(a, b)| (&a.id, &b.id)).collect();
         assert_eq!(displaced, [(&web.id, &red.id)]);
         let plan = tables.plan();

@@ -5,11 +5,11 @@ use super::*;
 
 /// Takes service `shop`, which publishes these ports.
 fn publish(tables: &mut Tables, ports: &[Published]) {
-    let shop = Service { published: ports.to_vec(), ..service(2, "shop") };
+    let shop = ServiceRecord { published: ports.to_vec(), ..service(2, "shop") };
     put(tables, shop, &["10.1.0.100", "fd00::100"]);
 }
 
-fn own() -> Vec<OwnAddress> {
+fn own() -> Vec<InterfaceAddress> {
     [("lo", "127.0.0.1"), ("eth0", "192.0.2.1"), ("eth1", "198.51.100.1"), ("eth1", "fe80::1")]
         .map(|(name, address)| (name.to_owned(), ip(address)))
         .to_vec()
@@ -17,7 +17,7 @@ fn own() -> Vec<OwnAddress> {
 
 /// Each opening as `PLACE>TARGET …`, or as the reason why it is closed.
 fn openings(tables: &mut Tables) -> Vec<String> {
-    let shown = |(binding, to): &(Binding, crate::core::plan::Entrance)| format!("{}>{}", binding.at, to.to);
+    let shown = |(binding, to): &(ListenSocket, crate::core::plan::Entrance)| format!("{}>{}", binding.at, to.to);
     let openings = tables.openings(&own()).into_iter().map(|opening| match opening.bindings {
         Ok(bindings) => bindings.iter().map(shown).collect::<Vec<_>>().join(" "),
         Err(reason) => reason.to_string(),
@@ -48,7 +48,7 @@ fn a_port_is_open_everywhere_while_a_container_is_ready() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
     assert_eq!(openings(&mut tables), ["no container is ready"]);
-    let there = Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
+    let there = EndpointRecord { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080"]);
     join(&mut tables, 10, 2);
@@ -71,15 +71,15 @@ fn a_port_is_closed_while_its_containers_are_out_of_reach() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
     let (service, published) = (Some(of_shop()), vec![Published::tcp(81, 8080)]);
-    let there = Endpoint { service, published, ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
+    let there = EndpointRecord { service, published, ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert!(openings(&mut tables).iter().all(|opening| opening.starts_with("0.0.0.0:8")));
-    tables.set_unreachable([(ip("192.0.2.2"), Unreachable::PathClosed)].into());
+    tables.set_unreachable([(ip("192.0.2.2"), UnreachableReason::PathClosed)].into());
     assert_eq!(openings(&mut tables), ["no container is ready"; 2]);
 }
 
-fn of_shop() -> Backing {
-    Backing { service: id(2), weight: 1, standing: crate::core::balance::Standing::Ready }
+fn of_shop() -> ServiceMembership {
+    ServiceMembership { service: id(2), weight: 1, standing: crate::core::balance::Standing::Ready }
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_port_with_mode_host_leads_to_this_hosts_container() {
     let mut tables = web();
     let port = Published { mode: PublishMode::Host, ..Published::tcp(80, 8080) };
     publish(&mut tables, &[port]);
-    let there = Endpoint { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
+    let there = EndpointRecord { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert_eq!(openings(&mut tables), ["no container on this host is ready"]);
     assert!(tables.entrances().is_empty());
@@ -125,7 +125,7 @@ fn containers_find_a_service_without_a_ready_container() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
     let openings = tables.openings(&own());
-    assert_eq!(openings[0].bindings, Err(Closed::Idle));
+    assert_eq!(openings[0].bindings, Err(PortClosedReason::Idle));
     let called = tables.called(&openings, &own());
     let called: Vec<String> = called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
     assert_eq!(called, ["0.0.0.0:80>10.1.0.100:8080", "[::]:80>[fd00::100]:8080"]);
@@ -137,17 +137,17 @@ fn the_older_of_two_has_a_port() {
     let mut tables = web();
     for (n, name, vip) in [(3, "new", "10.1.0.101"), (2, "old", "10.1.0.100")] {
         let port = [Published::tcp(80, 8080)];
-        put(&mut tables, Service { published: port.to_vec(), ..service(n, name) }, &[vip]);
+        put(&mut tables, ServiceRecord { published: port.to_vec(), ..service(n, name) }, &[vip]);
         join(&mut tables, n + 10, n);
     }
     assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]);
 }
 
 /// The container `n` of another host, which publishes a port.
-fn far(n: u8, port: &Published) -> Endpoint {
+fn far(n: u8, port: &Published) -> EndpointRecord {
     let (address, vtep) = (format!("10.1.0.{n}"), format!("192.0.2.{n}"));
     let there = remote(1, n, &format!("c{n}"), &[&address], &vtep);
-    Endpoint { published: vec![port.clone()], created: format!("{n}"), ..there }
+    EndpointRecord { published: vec![port.clone()], created: format!("{n}"), ..there }
 }
 
 /// Attaches container `n` of this host, which publishes a port.
@@ -186,7 +186,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     assert_eq!(called, expected);
     // The next container answers for a host that is away.
     tables.remove_endpoint(&id(10));
-    tables.put_endpoint(Endpoint { silent: true, ..far(2, &port) });
+    tables.put_endpoint(EndpointRecord { silent: true, ..far(2, &port) });
     let next = "0.0.0.0:80>10.1.0.3:8080 [::]:80>10.1.0.3:8080";
     assert_eq!(openings(&mut tables), ["no container is ready", next]);
 }
@@ -213,13 +213,13 @@ fn containers_that_stop_do_not_move_a_port_to_another_network() {
     let mut tables = web();
     create(&mut tables, 3, named("back", &["10.2.0.0/24"])).unwrap();
     let (networks, published) = (vec![id(3), id(1)], vec![Published::tcp(80, 8080)]);
-    put(&mut tables, Service { networks, published, ..service(2, "shop") }, &["10.1.0.100"]);
-    let stopping = Backing { standing: crate::core::balance::Standing::Draining, ..of_shop() };
+    put(&mut tables, ServiceRecord { networks, published, ..service(2, "shop") }, &["10.1.0.100"]);
+    let stopping = ServiceMembership { standing: crate::core::balance::Standing::Draining, ..of_shop() };
     for (network, n, address, backing) in
         [(1, 10, "10.1.0.10", &of_shop()), (3, 11, "10.2.0.11", &stopping), (3, 12, "10.2.0.12", &stopping)]
     {
         let there = remote(network, n, &format!("c{n}"), &[address], "192.0.2.2");
-        tables.put_endpoint(Endpoint { service: Some(backing.clone()), default_route: true, ..there });
+        tables.put_endpoint(EndpointRecord { service: Some(backing.clone()), default_route: true, ..there });
     }
     assert_eq!(Vec::from_iter(tables.entrances()), [&id(1)]);
 }

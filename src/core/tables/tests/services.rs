@@ -5,13 +5,13 @@ use crate::core::balance::{Scheduler, Standing, Vip};
 use crate::core::dns::{DnsTransport, DnsVerdict, DnsView, answer};
 
 /// The membership of a healthy endpoint in a service.
-fn of(n: u8) -> Backing {
-    Backing { service: id(n), weight: 1, standing: Standing::Ready }
+fn of(n: u8) -> ServiceMembership {
+    ServiceMembership { service: id(n), weight: 1, standing: Standing::Ready }
 }
 
 /// A service on network 1.
-pub(super) fn service(n: u8, name: &str) -> Service {
-    Service {
+pub(super) fn service(n: u8, name: &str) -> ServiceRecord {
+    ServiceRecord {
         id: id(n),
         name: name.into(),
         created: format!("2026-01-01T00:00:{n:02}Z"),
@@ -28,7 +28,7 @@ pub(super) fn service(n: u8, name: &str) -> Service {
 }
 
 /// Takes a service, with these virtual IPs on network 1.
-pub(super) fn put(tables: &mut Tables, service: Service, vips: &[&str]) {
+pub(super) fn put(tables: &mut Tables, service: ServiceRecord, vips: &[&str]) {
     let id = service.id;
     tables.put_service(service);
     tables.put_vips(&id, &super::id(1), vips.iter().map(|v| ip(v)).collect());
@@ -51,11 +51,11 @@ fn resolve(tables: &mut Tables, name: &str) -> Option<Vec<IpAddr>> {
     let view = DnsView::new(tables.zones().into_values().collect(), tables.subnets());
     let labels = name.split('.').flat_map(|l| [&[l.len() as u8][..], l.as_bytes()].concat());
     let name: Vec<u8> = labels.collect();
-    let question = [&[0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], &name, &[0, 0, 1, 0, 1]].concat();
-    let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Datagram(4096), &question, 1) else {
+    let query = [&[0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], &name, &[0, 0, 1, 0, 1]].concat();
+    let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Datagram(4096), &query, 1) else {
         return None;
     };
-    let records = reply[question.len()..].chunks_exact(16);
+    let records = reply[query.len()..].chunks_exact(16);
     let address = |r: &[u8]| IpAddr::from([r[12], r[13], r[14], r[15]]);
     let mut addresses: Vec<IpAddr> = records.map(address).collect();
     addresses.sort();
@@ -74,7 +74,7 @@ fn a_virtual_ip_follows_its_endpoints_and_its_service() {
 
     // A service's weight for an endpoint overrides the endpoint's own.
     let weights = [(id(11), 0)].into();
-    put(&mut tables, Service { weights, ..service(2, "shop") }, &["10.1.0.100"]);
+    put(&mut tables, ServiceRecord { weights, ..service(2, "shop") }, &["10.1.0.100"]);
     let second = vip(&mut tables, "10.1.0.100").unwrap();
     assert_eq!(second.backends.iter().map(|b| b.weight).collect::<Vec<_>>(), [1, 0]);
     assert_ne!(second.version, first.version);
@@ -83,7 +83,7 @@ fn a_virtual_ip_follows_its_endpoints_and_its_service() {
     tables.remove_endpoint(&id(10));
     assert!(vip(&mut tables, "10.1.0.100").unwrap().is_down());
     assert_eq!(resolve(&mut tables, "shop"), Some(vec![]), "a name without data");
-    put(&mut tables, Service { mode: Mode::Dnsrr, ..service(2, "shop") }, &["10.1.0.100"]);
+    put(&mut tables, ServiceRecord { mode: Mode::Dnsrr, ..service(2, "shop") }, &["10.1.0.100"]);
     assert!(vip(&mut tables, "10.1.0.100").is_none());
     assert_eq!(resolve(&mut tables, "shop"), Some(vec![ip("10.1.0.11")]));
     assert!(tables.remove_service(&id(2)) && !tables.remove_service(&id(2)));
@@ -107,7 +107,7 @@ fn the_order_in_which_things_are_heard_of_does_not_matter() {
     put(&mut tables, service(3, "late"), &["10.1.0.101"]);
     assert_eq!(resolve(&mut tables, "tasks.late"), Some(vec![ip("10.1.0.10")]));
     // The endpoint changes its service and its state.
-    far.service = Some(Backing { standing: Standing::Unhealthy, ..of(3) });
+    far.service = Some(ServiceMembership { standing: Standing::Unhealthy, ..of(3) });
     tables.put_endpoint(far.clone());
     assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends.len(), 0);
     assert_eq!(vip(&mut tables, "10.1.0.101").unwrap().backends.len(), 2);
@@ -153,7 +153,7 @@ fn no_two_services_have_a_virtual_ip() {
         };
         is_of(&mut tables, 3, "10.1.0.11");
         assert_eq!(resolve(&mut tables, "s2"), Some(vec![]));
-        tables.put_service(Service { networks: Vec::new(), ..named(3) });
+        tables.put_service(ServiceRecord { networks: Vec::new(), ..named(3) });
         is_of(&mut tables, 2, "10.1.0.10");
         tables.put_service(named(3));
         is_of(&mut tables, 3, "10.1.0.11");
@@ -168,7 +168,7 @@ fn virtual_ips_are_taken_also_where_the_service_has_left() {
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     refused(add(&mut tables, 1, 10, at("c", &["10.1.0.100"])), "taken by service shop");
     refused(tables.check_unused(tables.network("web").unwrap()), "network web is in use by service shop");
-    tables.put_service(Service { networks: Vec::new(), ..service(2, "shop") });
+    tables.put_service(ServiceRecord { networks: Vec::new(), ..service(2, "shop") });
     refused(add(&mut tables, 1, 10, at("c", &["10.1.0.100"])), "taken by service shop");
     tables.check_unused(tables.network("web").unwrap()).unwrap();
 }
@@ -176,12 +176,12 @@ fn virtual_ips_are_taken_also_where_the_service_has_left() {
 #[test]
 fn names_that_would_be_ambiguous_are_refused() {
     let mut tables = web();
-    let shop = Service { aliases: vec!["front".into()], ..service(2, "shop") };
+    let shop = ServiceRecord { aliases: vec!["front".into()], ..service(2, "shop") };
     tables.check_service(&shop).unwrap();
     tables.put_service(shop.clone());
     let box1 = NewEndpoint { aliases: vec!["db".into(), "Front".into()], ..endpoint("box1") };
     add(&mut tables, 1, 10, box1).unwrap();
-    let new = |name: &str, aliases: &[&str]| Service {
+    let new = |name: &str, aliases: &[&str]| ServiceRecord {
         aliases: aliases.iter().map(|a| (*a).to_owned()).collect(),
         ..service(3, name)
     };
@@ -199,7 +199,7 @@ fn names_that_would_be_ambiguous_are_refused() {
     tables.check_service(&new("new", &["front", "db"])).unwrap();
     tables.check_service(&shop).unwrap();
     // On another network, only the service's own name can conflict.
-    let elsewhere = |new: Service| Service { networks: vec![id(9)], ..new };
+    let elsewhere = |new: ServiceRecord| ServiceRecord { networks: vec![id(9)], ..new };
     tables.check_service(&elsewhere(new("front", &["box1"]))).unwrap();
     refused(tables.check_service(&elsewhere(new("shop", &[]))), "exists already");
 
@@ -219,7 +219,7 @@ fn names_that_would_be_ambiguous_are_refused() {
 #[test]
 fn a_port_on_every_host_needs_a_virtual_ip_also_behind_one_of_sctp() {
     let port = |protocol| Published::new(Some(80), 80, protocol);
-    let with = |published| Service { mode: Mode::Dnsrr, published, ..service(2, "shop") };
+    let with = |published| ServiceRecord { mode: Mode::Dnsrr, published, ..service(2, "shop") };
     tables().check_service(&with(vec![port(Protocol::Sctp)])).unwrap();
     let both = with(vec![port(Protocol::Sctp), port(Protocol::Tcp)]);
     refused(tables().check_service(&both), "has no virtual IP in mode dnsrr");
@@ -246,7 +246,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     join(&mut tables, 10, 2);
-    let far = Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
+    let far = EndpointRecord { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
     tables.put_endpoint(far.clone());
     tables.set_path_mtu(ip("192.0.2.2"), Some(1400));
     let mtu = tables.mtu(tables.network("web").unwrap());
@@ -256,7 +256,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     };
     assert_eq!(standings(&mut tables), [Standing::Ready; 2]);
 
-    assert!(tables.put_endpoint(Endpoint { silent: true, ..far.clone() }));
+    assert!(tables.put_endpoint(EndpointRecord { silent: true, ..far.clone() }));
     assert_eq!(standings(&mut tables), [Standing::Ready, Standing::Silent]);
     let plan = tables.plan();
     let network = plan.network(Vni::new(4096).unwrap()).unwrap();
@@ -274,7 +274,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     assert!(tables.put_endpoint(far.clone()));
     assert_eq!(standings(&mut tables), [Standing::Ready; 2]);
     assert_eq!(resolve(&mut tables, "far"), Some(vec![ip("10.1.0.11")]));
-    tables.put_endpoint(Endpoint { silent: true, ..far });
+    tables.put_endpoint(EndpointRecord { silent: true, ..far });
     assert!(tables.remove_endpoint(&id(11)));
     assert_eq!(standings(&mut tables), [Standing::Ready]);
 }
@@ -284,21 +284,21 @@ fn an_endpoint_out_of_reach_keeps_its_name_and_takes_no_new_flows() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     join(&mut tables, 10, 2);
-    let far = Endpoint { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
+    let far = EndpointRecord { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
     tables.put_endpoint(far.clone());
     for (why, standing, tasks) in [
         (None, Standing::Ready, 2),
-        (Some(Unreachable::PathClosed), Standing::Silent, 1),
+        (Some(UnreachableReason::PathClosed), Standing::Silent, 1),
         // The network is not encrypted.
-        (Some(Unreachable::NoSession), Standing::Ready, 2),
+        (Some(UnreachableReason::NoSession), Standing::Ready, 2),
     ] {
         tables.set_unreachable(why.map(|why| (ip("192.0.2.2"), why)).into_iter().collect());
         assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends[1].standing, standing);
         assert_eq!(resolve(&mut tables, "tasks.shop").unwrap().len(), tasks);
         assert_eq!(resolve(&mut tables, "far"), Some(vec![ip("10.1.0.11")]));
     }
-    let encrypted = Endpoint { network: Id::of_network([1; 32], true), ..far };
-    assert_eq!(tables.unreachable(&encrypted), Some(Unreachable::NoSession));
+    let encrypted = EndpointRecord { network: Id::of_network([1; 32], true), ..far };
+    assert_eq!(tables.unreachable(&encrypted), Some(UnreachableReason::NoSession));
 }
 
 /// A container that is started again on another host keeps its name and its MAC.
@@ -308,8 +308,8 @@ fn an_endpoint_takes_the_place_of_one_of_a_silent_host() {
     add(&mut tables, 1, 10, endpoint("client")).unwrap();
     tables.bind(&id(10), PortId(10));
     let old = remote(1, 11, "db", &["10.1.0.11"], "192.0.2.2");
-    let new = Endpoint { mac: old.mac, ..remote(1, 12, "db", &["10.1.0.12"], "192.0.2.3") };
-    tables.put_endpoint(Endpoint { silent: true, ..old.clone() });
+    let new = EndpointRecord { mac: old.mac, ..remote(1, 12, "db", &["10.1.0.12"], "192.0.2.3") };
+    tables.put_endpoint(EndpointRecord { silent: true, ..old.clone() });
     tables.put_endpoint(new);
     assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.12")]));
     let plan = tables.plan();

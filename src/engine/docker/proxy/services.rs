@@ -9,7 +9,7 @@ use super::fields::{at, remove_label, set_label};
 use super::ingress;
 use super::label::{self, LABEL, published};
 use super::refusal::ApiError;
-use crate::core::tables::{CHOSEN, Protocol, Published};
+use crate::core::tables::{AUTO_PORT_RANGE, Protocol, Published};
 
 /// Takes the ports of the routing mesh out of a service's specification, and the ports of a label
 /// that the user wrote. Ports that dockerd will refuse stay where they are.
@@ -83,7 +83,7 @@ fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(
         // A service that is deployed again keeps its numbers.
         let same = |old: &Published| (old.protocol, old.target) == (port.protocol, port.target);
         let before = own.iter().flat_map(|service| ports_of(service)).filter(same);
-        let mut numbers = before.map(|old| old.published).chain(CHOSEN.map(Some));
+        let mut numbers = before.map(|old| old.published).chain(AUTO_PORT_RANGE.map(Some));
         port.published = numbers
             .find(|number| !taken.contains_key(&(port.protocol, *number)))
             .ok_or_else(|| conflict("all ports that Docker chooses are published: name one".into()))?;

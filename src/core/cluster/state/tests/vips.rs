@@ -198,7 +198,7 @@ fn an_undone_deletion_keeps_a_removed_nodes_virtual_ip() {
 fn a_new_leader_of_an_engine_replaces_what_the_last_one_wrote() {
     let mut mesh = Mesh::new(3);
     let now = mesh.now;
-    let by_engine = NetworkBody { allocator: crate::core::tables::Allocator::Engine, ..network(1) };
+    let by_engine = NetworkBody { allocator: crate::core::tables::AddressAllocator::Engine, ..network(1) };
     mesh.hosts[0].publish_network(now, &by_engine);
     write_service(&mut mesh.hosts[0], now, service(&[1]));
     give(&mut mesh, 0, 1, 2);

@@ -7,7 +7,7 @@ use super::{Id, Tables};
 use crate::core::dns::KnownNames;
 
 /// Per network.
-const MOST: usize = 10_000;
+const MAX_KNOWN_NAMES: usize = 10_000;
 
 impl Tables {
     /// Remembers the names of an endpoint or a service. Returns whether one is new.
@@ -22,7 +22,7 @@ impl Tables {
             new = true;
             let known = Arc::make_mut(known);
             known.insert(name.into());
-            if known.len() > MOST {
+            if known.len() > MAX_KNOWN_NAMES {
                 known.pop_first();
             }
         }

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::tables::{Protocol, PublishMode, Published, Tables};
 
-type Number = (Protocol, Option<u16>);
+type PublishedPortKey = (Protocol, Option<u16>);
 
 /// A snapshot of this host's published ports.
 #[derive(Debug, Default)]
-pub struct PortsHere {
+pub struct LocalPorts {
     /// Ports of services and of this host's containers, each with the name of its holder.
-    held: BTreeMap<Number, Vec<(Published, String)>>,
+    held: BTreeMap<PublishedPortKey, Vec<(Published, String)>>,
     /// Ports that are forwarded to remote containers, unless a local container publishes them.
-    passed_on: BTreeSet<Number>,
+    passed_on: BTreeSet<PublishedPortKey>,
 }
 
-impl PortsHere {
+impl LocalPorts {
     /// The name of the service or container that has a port.
     pub fn holder(&self, port: &Published) -> Option<&str> {
         let mut same = self.held.get(&(port.protocol, port.published))?.iter();
@@ -36,8 +36,8 @@ impl PortsHere {
 
 impl Tables {
     /// The published ports of this host.
-    pub fn ports_here(&self) -> PortsHere {
-        let mut here = PortsHere::default();
+    pub fn ports_here(&self) -> LocalPorts {
+        let mut here = LocalPorts::default();
         for owner in self.publishers() {
             let name = owner.name();
             let is_here = |port: &&Published| port.mode == PublishMode::Ingress || owner.is_here();

@@ -4,30 +4,30 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::network::smallest_mtu;
-use super::{Endpoint, Holder, Id, Network, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 
 impl Tables {
     /// Sets the path MTU to another VTEP, in bytes of underlay packet; `None` if it is unknown. The
     /// next [`Tables::plan`] follows on all networks with this VTEP.
     pub fn set_path_mtu(&mut self, vtep: IpAddr, mtu: Option<u16>) {
         let before = match mtu {
-            Some(mtu) => self.paths.insert(vtep, mtu),
-            None => self.paths.remove(&vtep),
+            Some(mtu) => self.path_mtus.insert(vtep, mtu),
+            None => self.path_mtus.remove(&vtep),
         };
         if before == mtu {
             return;
         }
-        let there = |e: &&Endpoint| e.holder == Holder::Vtep(vtep);
+        let there = |e: &&EndpointRecord| e.holder == EndpointLocation::Vtep(vtep);
         let holding = self.endpoints.values().filter(there).map(|e| &e.network);
         let foreign = self.foreign.iter().filter(|(_, vteps)| vteps.contains(&vtep));
         for network in holding.chain(foreign.map(|(id, _)| id)) {
-            self.built.networks.remove(network);
+            self.cache.networks.remove(network);
         }
     }
 
     /// Forgets all path MTUs, for example because this host has joined another cluster.
     pub fn forget_paths(&mut self) {
-        let known: Vec<IpAddr> = self.paths.keys().copied().collect();
+        let known: Vec<IpAddr> = self.path_mtus.keys().copied().collect();
         known.into_iter().for_each(|vtep| self.set_path_mtu(vtep, None));
     }
 
@@ -37,17 +37,17 @@ impl Tables {
     ///
     /// The result is never below the minimum of IP: 1280 with an IPv6 subnet (RFC 8200 section 5),
     /// else 576.
-    pub fn mtu(&self, network: &Network) -> u16 {
-        let widest = self.underlay.widest_mtu(network);
-        let narrowest = self.narrow(network).into_iter().map(|(_, inside)| inside).min();
+    pub fn mtu(&self, network: &NetworkRecord) -> u16 {
+        let widest = self.underlay.configured_mtu(network);
+        let narrowest = self.low_path_mtus(network).into_iter().map(|(_, inside)| inside).min();
         narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
     /// The VTEPs of a network whose path MTU is too low for the network's largest packets, each with its inner MTU.
-    pub(super) fn narrow(&self, network: &Network) -> Vec<(IpAddr, u16)> {
-        let widest = self.underlay.widest_mtu(network);
-        let inside = |mtu| self.underlay.inside(mtu, network.encrypted());
-        let paths = self.paths.iter().map(|(vtep, mtu)| (*vtep, inside(*mtu)));
+    pub(super) fn low_path_mtus(&self, network: &NetworkRecord) -> Vec<(IpAddr, u16)> {
+        let widest = self.underlay.configured_mtu(network);
+        let inside = |mtu| self.underlay.inner_mtu(mtu, network.encrypted());
+        let paths = self.path_mtus.iter().map(|(vtep, mtu)| (*vtep, inside(*mtu)));
         let mut narrow: Vec<_> = paths.filter(|(_, inside)| *inside < widest).collect();
         if !narrow.is_empty() {
             let here = self.vteps_of(&network.id);
@@ -58,10 +58,10 @@ impl Tables {
 
     /// All VTEPs with endpoints of a network, and the foreign VTEPs.
     fn vteps_of(&self, network: &Id) -> BTreeSet<IpAddr> {
-        let endpoints = self.carried_on(network).into_iter();
+        let endpoints = self.data_plane_endpoints(network).into_iter();
         let holders = endpoints.filter_map(|e| match e.holder {
-            Holder::Vtep(vtep) => Some(vtep),
-            Holder::Here => None,
+            EndpointLocation::Vtep(vtep) => Some(vtep),
+            EndpointLocation::Here => None,
         });
         holders.chain(self.foreign(network)).collect()
     }
@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
     use crate::core::plan::PortId;
-    use crate::core::tables::{NewEndpoint, NewNetwork, Underlay};
+    use crate::core::tables::{LocalUnderlay, NewEndpoint, NewNetwork};
     use crate::wire::vxlan::Vni;
 
     fn ip(text: &str) -> IpAddr {
@@ -87,7 +87,7 @@ mod tests {
     /// Network 1 (IPv4) and network 2 (IPv4 and IPv6). Both have an endpoint here and one at
     /// 192.0.2.2, and network 1 has another at 192.0.2.3.
     fn tables() -> Tables {
-        let mut tables = Tables::new(7, Underlay { vtep: ip("192.0.2.1"), mtu: 1500 });
+        let mut tables = Tables::new(7, LocalUnderlay { vtep: ip("192.0.2.1"), mtu: 1500 });
         for (n, subnets) in [(1, &["10.1.0.0/24"][..]), (2, &["10.2.0.0/24", "fd00::/64"])] {
             let subnets = subnets.iter().map(|s| s.parse().unwrap()).collect();
             let new = NewNetwork { name: format!("n{n}"), subnets, ..NewNetwork::default() };
@@ -109,7 +109,7 @@ mod tests {
         };
         let made = tables.add_endpoint(&id(network), new, id(n), SystemTime::UNIX_EPOCH).unwrap();
         if let Some(vtep) = vtep {
-            tables.put_endpoint(Endpoint { holder: Holder::Vtep(ip(vtep)), ..made });
+            tables.put_endpoint(EndpointRecord { holder: EndpointLocation::Vtep(ip(vtep)), ..made });
         }
     }
 

@@ -3,19 +3,19 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::core::plan::Entrance;
-use crate::core::tables::{Bind, Id, Network, Protocol, PublishMode, Published};
+use crate::core::tables::{Bind, Id, NetworkRecord, Protocol, PublishMode, Published};
 use crate::wire::frame::protocol;
 
 /// A socket at which this host listens for a published port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Binding {
+pub struct ListenSocket {
     /// The address and port; an unspecified address stands for all addresses of its family.
     pub at: SocketAddr,
     /// UDP rather than TCP.
     pub udp: bool,
 }
 
-impl Binding {
+impl ListenSocket {
     /// The key of the plan's hairpin table for this socket at `ip`.
     pub(super) fn called_at(&self, ip: IpAddr) -> (SocketAddr, u8) {
         let protocol = if self.udp { protocol::UDP } else { protocol::TCP };
@@ -25,19 +25,19 @@ impl Binding {
 
 /// The state of a published port on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Opening {
+pub struct PublishedPortState {
     /// The service or endpoint that publishes it.
     pub owner: Id,
     /// As the user wrote it.
     pub port: Published,
     /// The sockets to open on this host, each with its destination; or the reason why there are
     /// none.
-    pub bindings: Result<Vec<(Binding, Entrance)>, Closed>,
+    pub bindings: Result<Vec<(ListenSocket, Entrance)>, PortClosedReason>,
 }
 
 /// Why a published port is closed on this host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Closed {
+pub enum PortClosedReason {
     /// The edge carries TCP and UDP only.
     #[error("ports of {} are not opened on hosts", .0.to_string().to_uppercase())]
     Protocol(Protocol),
@@ -62,51 +62,51 @@ pub enum Closed {
 }
 
 /// An interface's name, and an address of the interface.
-pub type OwnAddress = (String, IpAddr);
+pub type InterfaceAddress = (String, IpAddr);
 
 /// The sockets of a port on this host. `targets` are the addresses to which clients are forwarded.
 pub(super) fn bindings(
     port: &Published,
-    network: Option<&Network>,
+    network: Option<&NetworkRecord>,
     targets: &[IpAddr],
-    own: &[OwnAddress],
-) -> Result<Vec<(Binding, Entrance)>, Closed> {
+    own: &[InterfaceAddress],
+) -> Result<Vec<(ListenSocket, Entrance)>, PortClosedReason> {
     if !port.protocol.opens_on_hosts() {
-        return Err(Closed::Protocol(port.protocol));
+        return Err(PortClosedReason::Protocol(port.protocol));
     }
-    let network = network.ok_or(Closed::Internal)?;
+    let network = network.ok_or(PortClosedReason::Internal)?;
     if targets.is_empty() {
         let here = port.mode == PublishMode::Host;
-        return Err(if here { Closed::IdleHere } else { Closed::Idle });
+        return Err(if here { PortClosedReason::IdleHere } else { PortClosedReason::Idle });
     }
-    let places = places(port.bind.as_ref(), own);
+    let places = bind_addresses(port.bind.as_ref(), own);
     if let Some(bind) = port.bind.as_ref().filter(|_| places.is_empty()) {
-        return Err(Closed::Elsewhere(bind.clone()));
+        return Err(PortClosedReason::Elsewhere(bind.clone()));
     }
-    Ok(lead(network, port, &places, targets))
+    Ok(sockets_with_targets(network, port, &places, targets))
 }
 
 /// The sockets for a port at these addresses of a host, each with its destination.
-pub(super) fn lead(
-    network: &Network,
+pub(super) fn sockets_with_targets(
+    network: &NetworkRecord,
     port: &Published,
     places: &[IpAddr],
     targets: &[IpAddr],
-) -> Vec<(Binding, Entrance)> {
+) -> Vec<(ListenSocket, Entrance)> {
     let number = port.published.unwrap_or_default();
     let udp = port.protocol == Protocol::Udp;
     let binding = |place: &IpAddr| {
         // Prefer the client's family. Clients of both families reach a single-stack network.
         let ip = targets.iter().max_by_key(|ip| ip.is_ipv6() == place.is_ipv6())?;
         let to = SocketAddr::new(*ip, port.target);
-        let binding = Binding { at: SocketAddr::new(*place, number), udp };
+        let binding = ListenSocket { at: SocketAddr::new(*place, number), udp };
         Some((binding, Entrance { vni: network.vni, to, udp }))
     };
     places.iter().filter_map(binding).collect()
 }
 
 /// The local addresses to bind a port to.
-pub(super) fn places(bind: Option<&Bind>, own: &[OwnAddress]) -> Vec<IpAddr> {
+pub(super) fn bind_addresses(bind: Option<&Bind>, own: &[InterfaceAddress]) -> Vec<IpAddr> {
     match bind {
         None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
         Some(Bind::Address(ip)) if ip.is_loopback() || ip.is_unspecified() => vec![*ip],

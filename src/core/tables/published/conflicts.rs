@@ -3,28 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::opening::{Binding, Closed, Opening};
-use super::owner::Owner;
-use crate::core::tables::{CHOSEN, Id, Protocol, Published, Refusal, Tables};
+use super::owner::PortPublisher;
+use super::sockets::{ListenSocket, PortClosedReason, PublishedPortState};
+use crate::core::tables::{AUTO_PORT_RANGE, Id, Protocol, Published, Refusal, Tables};
 
 /// The owner of each listening socket, by protocol (`true` for UDP), port and address.
 #[derive(Default)]
-struct Taken<'a>(BTreeMap<(bool, u16, IpAddr), Owner<'a>>);
+struct SocketOwners<'a>(BTreeMap<(bool, u16, IpAddr), PortPublisher<'a>>);
 
-impl<'a> Taken<'a> {
-    fn add(&mut self, owner: Owner<'a>, opening: &Opening) {
+impl<'a> SocketOwners<'a> {
+    fn add(&mut self, owner: PortPublisher<'a>, opening: &PublishedPortState) {
         let bindings = opening.bindings.iter().flatten();
-        let keys = bindings.map(|(Binding { at, udp }, _)| (*udp, at.port(), at.ip()));
+        let keys = bindings.map(|(ListenSocket { at, udp }, _)| (*udp, at.port(), at.ip()));
         self.0.extend(keys.map(|key| (key, owner)));
     }
 
     /// The owner of a socket that conflicts with those of `opening`.
-    fn rival(&self, opening: &Opening) -> Option<Owner<'a>> {
+    fn rival(&self, opening: &PublishedPortState) -> Option<PortPublisher<'a>> {
         let mut bindings = opening.bindings.iter().flatten();
         bindings.find_map(|(binding, _)| self.beside(binding))
     }
 
-    fn beside(&self, Binding { at, udp }: &Binding) -> Option<Owner<'a>> {
+    fn beside(&self, ListenSocket { at, udp }: &ListenSocket) -> Option<PortPublisher<'a>> {
         let (ip, first, last) = (at.ip(), IpAddr::from([0; 4]), IpAddr::from([0xff; 16]));
         let mut same_port = self.0.range((*udp, at.port(), first)..=(*udp, at.port(), last));
         let clashes = |other: IpAddr| {
@@ -39,15 +39,15 @@ impl<'a> Taken<'a> {
 ///
 /// Containers on several hosts may publish one port. Each host forwards it to its own container, or else to the
 /// oldest. Both sides of a partition may also have published the same service port. Then the older owner wins.
-pub(super) fn decide(openings: &mut [(Owner<'_>, Opening)]) {
-    let mut near = Taken::default();
+pub(super) fn resolve_conflicts(openings: &mut [(PortPublisher<'_>, PublishedPortState)]) {
+    let mut near = SocketOwners::default();
     openings.iter().filter(|(o, _)| o.is_here()).for_each(|(o, opening)| near.add(*o, opening));
-    let mut taken = Taken::default();
+    let mut taken = SocketOwners::default();
     for (owner, opening) in openings {
         let near = near.rival(opening).filter(|_| owner.is_elsewhere());
         if let Some(rival) = near.or_else(|| taken.rival(opening)) {
             let planned = owner.is_elsewhere() && rival.is_endpoint();
-            let closed = if planned { Closed::Shared } else { Closed::Taken };
+            let closed = if planned { PortClosedReason::Shared } else { PortClosedReason::Taken };
             opening.bindings = Err(closed(rival.name()));
         }
         taken.add(*owner, opening);
@@ -55,10 +55,10 @@ pub(super) fn decide(openings: &mut [(Owner<'_>, Opening)]) {
 }
 
 /// Published ports with their owners, by protocol and number: only ports with the same ones can clash.
-type Numbered<'a> = BTreeMap<(Protocol, Option<u16>), Vec<(Option<Owner<'a>>, &'a Published)>>;
+type PortsByNumber<'a> = BTreeMap<(Protocol, Option<u16>), Vec<(Option<PortPublisher<'a>>, &'a Published)>>;
 
-fn by_number<'a>(owners: impl Iterator<Item = Owner<'a>>) -> Numbered<'a> {
-    let mut all = Numbered::new();
+fn by_number<'a>(owners: impl Iterator<Item = PortPublisher<'a>>) -> PortsByNumber<'a> {
+    let mut all = PortsByNumber::new();
     for owner in owners {
         for port in owner.published() {
             all.entry((port.protocol, port.published)).or_default().push((Some(owner), port));
@@ -87,7 +87,7 @@ impl Tables {
         self.settle(ports, |other| !other.is_elsewhere())
     }
 
-    fn settle(&self, ports: &mut [Published], is_rival: impl Fn(&Owner<'_>) -> bool) -> Result<(), Refusal> {
+    fn settle(&self, ports: &mut [Published], is_rival: impl Fn(&PortPublisher<'_>) -> bool) -> Result<(), Refusal> {
         Published::check_count(ports.len())?;
         ports.iter().try_for_each(Published::check)?;
         self.choose_ports(ports)?;
@@ -124,13 +124,13 @@ impl Tables {
             all.filter_map(|port| Some((port.protocol, port.published?))).collect();
         let mut numbers = BTreeMap::new();
         for port in ports.iter_mut().filter(|port| port.published.is_none()) {
-            let numbers = numbers.entry(port.protocol).or_insert(CHOSEN);
+            let numbers = numbers.entry(port.protocol).or_insert(AUTO_PORT_RANGE);
             let free = numbers.find(|number| taken.insert((port.protocol, *number)));
             port.published = Some(free.ok_or_else(|| {
                 Refusal::Conflict(format!(
                     "all ports from {} to {} are published: name another port",
-                    CHOSEN.start(),
-                    CHOSEN.end()
+                    AUTO_PORT_RANGE.start(),
+                    AUTO_PORT_RANGE.end()
                 ))
             })?);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Endpoint, Id, Service};
+use super::{EndpointRecord, Id, ServiceRecord};
 use crate::core::balance::Vip;
 use crate::core::dns::DnsZone;
 use crate::core::ledger::Ledger;
@@ -12,7 +12,7 @@ use crate::core::traffic::Meter;
 
 /// A cache of what was built from the records. Changing a record invalidates its entries.
 #[derive(Debug, Default)]
-pub(super) struct Built {
+pub(super) struct PlanCache {
     /// For the data plane.
     pub(super) networks: BTreeMap<Id, Arc<plan::Network>>,
     /// For DNS.
@@ -25,16 +25,16 @@ pub(super) struct Built {
 
 /// A network's state that workers write. It survives rebuilds: all plans with the network share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lasting {
+pub(super) struct NetworkRuntime {
     /// The counters of an encrypted network.
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) counters: Arc<Ledger>,
     /// The traffic of this host's containers.
     pub(super) meter: Arc<Meter>,
     /// Which container currently holds each shared address.
     pub(super) holders: Arc<plan::Holders>,
 }
 
-impl Built {
+impl PlanCache {
     /// Invalidates a network.
     pub(super) fn touch_network(&mut self, id: &Id) {
         self.networks.remove(id);
@@ -42,7 +42,7 @@ impl Built {
     }
 
     /// Invalidates an endpoint's network and service.
-    pub(super) fn touch_endpoint(&mut self, endpoint: Option<&Endpoint>) {
+    pub(super) fn touch_endpoint(&mut self, endpoint: Option<&EndpointRecord>) {
         let Some(endpoint) = endpoint else { return };
         self.touch_network(&endpoint.network);
         if let Some(backing) = &endpoint.service {
@@ -51,7 +51,7 @@ impl Built {
     }
 
     /// Invalidates a service and its networks.
-    pub(super) fn touch_service(&mut self, service: Option<&Service>) {
+    pub(super) fn touch_service(&mut self, service: Option<&ServiceRecord>) {
         let Some(service) = service else { return };
         self.vips.remove(&service.id);
         service.networks.iter().for_each(|network| self.touch_network(network));
