@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use vxmesh::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
-use vxmesh::core::connections::{Connections, Passage, RecordCount, Way};
-use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
+use vxmesh::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
+use vxmesh::core::connections::{ConnectionTable, ObservedFrame, RecordCount, TapDirection};
+use vxmesh::core::plan::{
+    ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
+};
 use vxmesh::core::switch::{Encap, FrameVerdict, Switch};
-use vxmesh::core::traffic::Volume;
+use vxmesh::core::traffic::TrafficVolume;
 use vxmesh::wire::checksum;
 use vxmesh::wire::coalesce::{Append, Checksum, GroFlow};
 use vxmesh::wire::frame::View;
@@ -248,22 +250,22 @@ fn address(n: u32) -> IpAddr {
 }
 
 /// A network of one port here and `remotes` endpoints on other hosts.
-fn network(remotes: u32) -> Network {
+fn network(remotes: u32) -> NetworkPlan {
     serving(remotes, Vec::new())
 }
 
-fn serving(remotes: u32, vips: Vec<Arc<Vip>>) -> Network {
-    let remote = |n| Remote { mac: mac(n), addresses: vec![address(n)], vtep: home(n) };
-    let subnet = Subnet { net: "10.0.0.0/8".parse().expect("a subnet"), gateway: address(0xffff) };
-    let spec = Spec {
+fn serving(remotes: u32, vips: Vec<Arc<Vip>>) -> NetworkPlan {
+    let remote = |n| RemoteEndpoint { mac: mac(n), addresses: vec![address(n)], vtep: home(n) };
+    let subnet = RoutedSubnet { net: "10.0.0.0/8".parse().expect("a subnet"), gateway: address(0xffff) };
+    let spec = NetworkPlanSpec {
         mtu: 1450,
         subnets: vec![subnet],
-        ports: vec![Port { id: PortId(0), mac: mac(1), addresses: vec![address(1)], machine: false }],
+        ports: vec![LocalPort { id: PortId(0), mac: mac(1), addresses: vec![address(1)], machine: false }],
         remotes: (2..2 + remotes).map(remote).collect(),
         vips,
-        ..Spec::default()
+        ..NetworkPlanSpec::default()
     };
-    Network::new(1, Vni::new(7).expect("a VNI"), spec)
+    NetworkPlan::new(1, Vni::new(7).expect("a VNI"), spec)
 }
 
 /// The virtual IP of a service.
@@ -273,7 +275,7 @@ fn virtual_ip(service: u32) -> IpAddr {
 
 /// A plan with this many services, and this many backends for each.
 fn services(services: u32, backends: u32) -> Plan {
-    let backend = |n| Backend { ip: address(n), weight: 1, standing: Standing::Ready };
+    let backend = |n| VipBackend { ip: address(n), weight: 1, standing: BackendHealth::Ready };
     let vip = |service| {
         let first = 2 + service * backends;
         Arc::new(Vip::new(VipSpec {
@@ -313,7 +315,7 @@ fn balance(of: u32, backends: u32) -> Work {
         let frame = black_box(&mut frame[..]);
         let view = View::parse(frame).expect("a whole frame");
         let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
-        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(ForwardTarget::Vtep(_))));
     };
     (0..1_000).for_each(|_| next());
     Box::new(next)
@@ -339,7 +341,7 @@ fn new_flow() -> Work {
         frame.copy_from_slice(request);
         let frame = black_box(&mut frame[..]);
         let verdict = switch.from_port(&plan, now, PortId(0), frame, view, &Offload::NONE);
-        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(ForwardTarget::Vtep(_))));
     };
     (0..20_000).for_each(|_| next());
     Box::new(next)
@@ -348,14 +350,18 @@ fn new_flow() -> Work {
 /// Counts packets of a thousand known connections, in turn.
 fn connections(wire: Wire) -> Work {
     let plan = Plan::new(1, vtep(1), [network(1).into()]);
-    let (mut table, view) = (Connections::new(1, RecordCount::default()), wire.view());
+    let (mut table, view) = (ConnectionTable::new(1, RecordCount::default()), wire.view());
     let (mut frame, mut at) = (wire.frame, 0_u16);
     let mut next = move || {
         at = if at == 999 { 0 } else { at + 1 };
         frame[view.l4..view.l4 + 2].copy_from_slice(&at.to_be_bytes());
         let (frame, view) = black_box((&frame[..], &view));
-        let volume = Volume::new(1, view.end - view.payload);
-        table.count(&plan, Duration::ZERO, Passage { port: PortId(0), way: Way::Sent, frame, view, volume });
+        let volume = TrafficVolume::new(1, view.end - view.payload);
+        table.count(
+            &plan,
+            Duration::ZERO,
+            ObservedFrame { port: PortId(0), way: TapDirection::Sent, frame, view, volume },
+        );
     };
     (0..1_000).for_each(|_| next());
     Box::new(next)
@@ -382,7 +388,7 @@ fn from_port() -> Work {
     Box::new(move || {
         let frame = black_box(&mut frame[..]);
         let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, &view, &Offload::NONE);
-        assert!(matches!(verdict, FrameVerdict::To(Target::Vtep(_))));
+        assert!(matches!(verdict, FrameVerdict::To(ForwardTarget::Vtep(_))));
     })
 }
 
@@ -401,6 +407,6 @@ fn from_vtep() -> Work {
         let frame = black_box(&mut frame[..]);
         let admission = Switch::admit(&plan, vtep, vni, Encap::Plain).expect("a member");
         let verdict = switch.from_vtep(&plan, Duration::ZERO, admission, frame, &view);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(PortId(0))));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(PortId(0))));
     })
 }

@@ -5,11 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
-use crate::core::edge::message::{Order, Report, decode};
-use crate::core::edge::{EDGE_V4, Flow, HOST_NEXT_HOP_MAC, HOST_V4, INCOMING, PORT};
-use crate::core::plan::Rules;
-use crate::core::plan::{Entrance, Exit, Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
+use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
+use crate::core::edge::message::{EdgeOrder, EdgeReport, decode};
+use crate::core::edge::{EDGE_FLOW_PORT, EDGE_V4, EdgeFlowId, FIRST_INGRESS_FLOW, HOST_NEXT_HOP_MAC, HOST_V4};
+use crate::core::plan::EgressDenyList;
+use crate::core::plan::{
+    Egress, ForwardTarget, IngressTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint,
+    RoutedSubnet,
+};
 use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
@@ -42,15 +45,15 @@ fn everybody(number: u8) -> IpAddr {
     }
 }
 
-pub(crate) fn exit() -> Exit {
+pub(crate) fn exit() -> Egress {
     let vni = Vni::new(7).expect("it fits");
-    let entrance = Entrance { vni, to: SocketAddr::new(everybody(2), 80), udp: false };
+    let entrance = IngressTarget { vni, to: SocketAddr::new(everybody(2), 80), udp: false };
     let subnets = ["10.0.0.0/24", "10.9.0.0/24"].map(|net| net.parse().expect("a subnet"));
     let underlay = [4789, 7946].map(|port| SocketAddr::new(MEMBER, port)).to_vec();
     let metrics = vec![SocketAddr::new(MEMBER, 9105)];
     let (subnets, own) = (subnets.to_vec(), vec![OWN]);
-    let rules = Rules { subnets, underlay, own, metrics, allowed: Vec::new() };
-    Exit {
+    let rules = EgressDenyList { subnets, underlay, own, metrics, allowed: Vec::new() };
+    Egress {
         port: EDGE,
         host: Some(HOST),
         mac: Mac([2; 6]),
@@ -62,24 +65,24 @@ pub(crate) fn exit() -> Exit {
     }
 }
 
-fn plan(exit: Arc<Exit>) -> Plan {
+fn plan(exit: Arc<Egress>) -> Plan {
     let (here, there) = (everybody(0), everybody(1));
-    let backend = |ip| Backend { ip, weight: 1, standing: Standing::Ready };
+    let backend = |ip| VipBackend { ip, weight: 1, standing: BackendHealth::Ready };
     let (ip, backends) = (everybody(2), vec![backend(here), backend(there)]);
     let vip = VipSpec { ip, version: 1, scheduler: Scheduler::RoundRobin, affinity: None, backends };
     let net = "10.0.0.0/24".parse().expect("a subnet");
     let mac = |ip| Mac::for_ip(ip);
-    let spec = Spec {
+    let spec = NetworkPlanSpec {
         mtu: 1450,
-        subnets: vec![Subnet { net, gateway: everybody(3) }],
-        ports: vec![Port { id: CONTAINER, mac: mac(here), addresses: vec![here], machine: false }],
-        remotes: vec![Remote { mac: mac(there), addresses: vec![there], vtep: MEMBER }],
+        subnets: vec![RoutedSubnet { net, gateway: everybody(3) }],
+        ports: vec![LocalPort { id: CONTAINER, mac: mac(here), addresses: vec![here], machine: false }],
+        remotes: vec![RemoteEndpoint { mac: mac(there), addresses: vec![there], vtep: MEMBER }],
         vips: vec![Arc::new(Vip::new(vip))],
         published: [(here, Arc::new([(protocol::TCP, 80)].into()))].into_iter().collect(),
         exit: Some(exit),
-        ..Spec::default()
+        ..NetworkPlanSpec::default()
     };
-    let network = Network::new(1, Vni::new(7).expect("it fits"), spec);
+    let network = NetworkPlan::new(1, Vni::new(7).expect("it fits"), spec);
     Plan::new(1, OWN, [Arc::new(network)])
 }
 
@@ -88,8 +91,8 @@ fn packet([from, to, ports, flags, flow]: [u8; 5], sender: u8) -> Vec<u8> {
     let (udp, flags) = (flags & 0x80 != 0, flags & 0x3f);
     let mut frame = Packet { udp, flags, ttl: flow, ..Packet::tcp(b"x") }.build(Sum::Complete);
     let view = View::parse(&frame).expect("it is well formed");
-    let number = Flow(u32::from(flow) + if ports & 1 == 0 { 0 } else { INCOMING });
-    let port = |n: u8| [80, 8080, 4789, 7946, 5000, 5001, PORT, 53][usize::from(n % 8)];
+    let number = EdgeFlowId(u32::from(flow) + if ports & 1 == 0 { 0 } else { FIRST_INGRESS_FLOW });
+    let port = |n: u8| [80, 8080, 4789, 7946, 5000, 5001, EDGE_FLOW_PORT, 53][usize::from(n % 8)];
     let (source, destination) = match sender {
         0 => (everybody(0), everybody(to)),
         1 => (EDGE_V4.into(), number.address(false)),
@@ -125,7 +128,7 @@ pub fn run(mut input: &[u8]) {
             4 => {
                 let Some((len, rest)) = input.split_first() else { return };
                 let (reports, rest) = rest.split_at(rest.len().min(usize::from(*len)));
-                decode::<Report>(reports).for_each(|report| switch.hear(&plan, now, report));
+                decode::<EdgeReport>(reports).for_each(|report| switch.hear(&plan, now, report));
                 input = rest;
             }
             5 => {
@@ -169,20 +172,20 @@ fn send(switch: &mut Switch, plan: &Plan, now: Duration, sender: u8, mut frame: 
 
 /// A packet to the edge's namespace has a flow's address as its source, and the edge's own as its
 /// destination.
-fn check(frame: &[u8], target: Target) {
+fn check(frame: &[u8], target: ForwardTarget) {
     let view = View::parse(frame).expect("the switch writes whole frames");
-    if target == Target::Port(EDGE) {
-        assert!(Flow::at(view.source).is_some(), "from {}", view.source);
+    if target == ForwardTarget::Port(EDGE) {
+        assert!(EdgeFlowId::at(view.source).is_some(), "from {}", view.source);
         assert_eq!(view.destination, IpAddr::from(EDGE_V4));
     }
 }
 
 /// Checks that no order connects a container to a forbidden destination.
-fn check_order(exit: &Exit, order: &Order) {
+fn check_order(exit: &Egress, order: &EdgeOrder) {
     let (to, protocol) = match order {
-        Order::Connect { to, .. } => (*to, protocol::TCP),
-        Order::Relay { to, .. } => (*to, protocol::UDP),
-        Order::Ping { to, .. } => (SocketAddr::new(*to, 0), protocol::ICMP),
+        EdgeOrder::Connect { to, .. } => (*to, protocol::TCP),
+        EdgeOrder::Relay { to, .. } => (*to, protocol::UDP),
+        EdgeOrder::Ping { to, .. } => (SocketAddr::new(*to, 0), protocol::ICMP),
         _ => return,
     };
     assert!(exit.rules.allow(to) || exit.binding(to, protocol).is_some(), "{to}");

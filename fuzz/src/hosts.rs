@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::core::cluster::entry::{ClusterSecret, NodeId};
-use crate::core::group::Group;
 use crate::core::seal::cipher::{CipherBackend, CipherSuite};
 use crate::core::seal::{CipherOffer, Seal, SealConfig, SealPeer};
+use crate::core::shard::ShardId;
 use crate::wire::sealed::{DATA, HEADROOM, TAG};
 use crate::wire::vxlan::Vni;
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -87,7 +87,7 @@ impl Hosts {
         let number = (self.sent[0].len() + self.sent[1].len()) as u64;
         let mut bytes = [&[0; HEADROOM][..], &number.to_be_bytes(), &[0; TAG]].concat();
         let vni = Vni::new(4_096).expect("fits");
-        self.seals[from].seal(self.now, (vtep(1 - from), Group::COMMON), vni, &mut bytes).ok()?;
+        self.seals[from].seal(self.now, (vtep(1 - from), ShardId::COMMON), vni, &mut bytes).ok()?;
         self.sent[from].insert(number);
         self.throw(Packet { from, bytes });
         Some(number)

@@ -7,23 +7,23 @@ use crate::core::cluster::entry::{ClusterSecret, EntryBody, EntryKey, EntryVersi
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
-use crate::core::node::Host;
+use crate::core::node::NodeState;
 use crate::core::tables::{LocalUnderlay, Tables};
 
 /// The cluster's key.
 pub const KEY: [u8; 32] = [42; 32];
 
 /// The host, and the other member's identity.
-pub fn cluster() -> (Host, NodeIdentity) {
+pub fn cluster() -> (NodeState, NodeIdentity) {
     let (me, peer) = (NodeIdentity::from_seed(&[1; 32]), NodeIdentity::from_seed(&[2; 32]));
     let underlay = LocalUnderlay { vtep: [192, 0, 2, 1].into(), mtu: 1500 };
-    let mut host = Host::new(machine(me, &peer), Tables::new(7, underlay), BTreeMap::new());
+    let mut host = NodeState::new(machine(me, &peer), Tables::new(7, underlay), BTreeMap::new());
     host.follow_all(Duration::ZERO);
     (host, peer)
 }
 
 /// Lets the host do what follows from the content.
-pub fn go_on(host: &mut Host) {
+pub fn go_on(host: &mut NodeState) {
     let now = Duration::from_secs(2);
     host.machine.tick(now);
     while host.machine.output().is_some() {}

@@ -4,9 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
+use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
 use crate::core::dns::gateway;
-use crate::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
+use crate::core::plan::{
+    ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
+};
 use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::testing::ones_sum;
 use crate::wire::frame::{View, protocol};
@@ -42,29 +44,30 @@ fn vni(number: u32) -> Vni {
 }
 
 fn plan() -> Plan {
-    let port = |id, last, machine| Port { id, mac: mac(last), addresses: addresses(last).to_vec(), machine };
+    let port = |id, last, machine| LocalPort { id, mac: mac(last), addresses: addresses(last).to_vec(), machine };
     let subnets = ["10.0.0.0/24", "fd00::/64"].into_iter().zip(addresses(1));
-    let subnets: Vec<Subnet> =
-        subnets.map(|(net, gateway)| Subnet { net: net.parse().expect("a subnet"), gateway }).collect();
+    let subnets: Vec<RoutedSubnet> =
+        subnets.map(|(net, gateway)| RoutedSubnet { net: net.parse().expect("a subnet"), gateway }).collect();
     let vip = |family: usize| {
-        let backend = |last| Backend { ip: addresses(last)[family], weight: 1, standing: Standing::Ready };
+        let backend = |last| VipBackend { ip: addresses(last)[family], weight: 1, standing: BackendHealth::Ready };
         let (ip, backends) = (addresses(9)[family], [2, 3, 4].map(backend).to_vec());
         let scheduler = Scheduler::RoundRobin;
         Arc::new(Vip::new(VipSpec { ip, version: 1, scheduler, affinity: None, backends }))
     };
-    let spec = Spec {
+    let spec = NetworkPlanSpec {
         mtu: 1450,
         subnets: subnets.clone(),
         multicast: true,
         ports: vec![port(PORTS[0], 2, true), port(PORTS[3], 4, false)],
-        remotes: vec![Remote { mac: mac(3), addresses: addresses(3).to_vec(), vtep: VTEPS[0].into() }],
+        remotes: vec![RemoteEndpoint { mac: mac(3), addresses: addresses(3).to_vec(), vtep: VTEPS[0].into() }],
         foreign: vec![VTEPS[1].into()],
         vips: vec![vip(0), vip(1)],
         exit: Some(Arc::new(crate::edge::exit())),
-        ..Spec::default()
+        ..NetworkPlanSpec::default()
     };
-    let other = Spec { mtu: 1450, subnets, ports: vec![port(OTHER_TENANT, 2, false)], ..Spec::default() };
-    let networks = [(7, spec), (8, other)].map(|(n, spec)| Arc::new(Network::new(1, vni(n), spec)));
+    let other =
+        NetworkPlanSpec { mtu: 1450, subnets, ports: vec![port(OTHER_TENANT, 2, false)], ..NetworkPlanSpec::default() };
+    let networks = [(7, spec), (8, other)].map(|(n, spec)| Arc::new(NetworkPlan::new(1, vni(n), spec)));
     Plan::new(1, [192, 0, 2, 1].into(), networks)
 }
 
@@ -109,9 +112,9 @@ pub fn run(mut input: &[u8]) {
     }
 }
 
-fn check(frame: &[u8], target: Target) {
+fn check(frame: &[u8], target: ForwardTarget) {
     View::parse(frame).expect("the switch writes whole frames");
-    assert_ne!(target, Target::Port(OTHER_TENANT));
+    assert_ne!(target, ForwardTarget::Port(OTHER_TENANT));
 }
 
 fn repair_icmp(frame: &mut [u8]) {

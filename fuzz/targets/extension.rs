@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::balance::Scheduler;
 use vxmesh_fuzz::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, Realm};
 use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
-use vxmesh_fuzz::core::ipam::Pool;
+use vxmesh_fuzz::core::ipam::IpamPool;
 use vxmesh_fuzz::core::tables::{
     AddressAllocator, EndpointBody, Id, MAX_ALLOWED_PREFIXES, MAX_PUBLISHED_PORTS, Mode, NetworkBody, ServiceBody,
 };
@@ -59,7 +59,7 @@ fn network() -> NetworkBody {
         created: CREATED.to_owned(),
         vni: Vni::new(4096).expect("it fits"),
         mtu: None,
-        pools: vec![Pool { net, gateway: [10, 0, 0, 1].into(), range: None }],
+        pools: vec![IpamPool { net, gateway: [10, 0, 0, 1].into(), range: None }],
         allocator: AddressAllocator::Engine,
         internal: false,
         options: BTreeMap::new(),

@@ -2,15 +2,15 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::edge::handover::Item;
+use vxmesh_fuzz::core::edge::handover::HandoverItem;
 use vxmesh_fuzz::core::edge::message::{decode, encode};
 
 fuzz_target!(|input: &[u8]| {
-    for item in decode::<Item>(input) {
+    for item in decode::<HandoverItem>(input) {
         let mut message = Vec::new();
         encode(&item, &mut message);
         // The next process reads into a buffer of the same size.
         assert!(message.len() <= input.len());
-        assert!(decode::<Item>(&message).eq([item]));
+        assert!(decode::<HandoverItem>(&message).eq([item]));
     }
 });

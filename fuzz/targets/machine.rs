@@ -12,7 +12,7 @@ use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
 use vxmesh_fuzz::core::cluster::secret::envelope::EnvelopeSealer;
 use vxmesh_fuzz::core::cluster::secret::ring::KeyRing;
 use vxmesh_fuzz::core::cluster::state::ClusterState;
-use vxmesh_fuzz::core::node::{Errand, Host};
+use vxmesh_fuzz::core::node::{Allocation, NodeState};
 use vxmesh_fuzz::core::tables::NewNetwork;
 use vxmesh_fuzz::member::{KEY, cluster, go_on};
 
@@ -47,11 +47,11 @@ fuzz_target!(|input: &[u8]| {
 });
 
 /// Creates a network, and removes those that nobody uses.
-fn command(host: &mut Host) {
+fn command(host: &mut NodeState) {
     let now = Duration::from_secs(3);
     let new = NewNetwork { name: "blue".to_owned(), ..NewNetwork::default() };
-    let create = |host: &mut Host, now| host.create_network(now, &new, [9; 32], UNIX_EPOCH, &[]);
-    let _ = Errand::new(create).next(host, now);
+    let create = |host: &mut NodeState, now| host.create_network(now, &new, [9; 32], UNIX_EPOCH, &[]);
+    let _ = Allocation::new(create).next(host, now);
     let _ = host.prune_networks(now);
     go_on(host);
 }

@@ -6,7 +6,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use vxmesh_fuzz::core::drops::Reason;
+use vxmesh_fuzz::core::drops::DropReason;
 use vxmesh_fuzz::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh_fuzz::core::seal::lane::{LANES_PER_ROW, LaneReceiver, LaneSender};
 use vxmesh_fuzz::wire::sealed::{HEADROOM, Header, TAG};
@@ -60,14 +60,14 @@ impl Ends {
         let mut datagram = bytes.to_vec();
         match receiver.open(&header, &mut datagram) {
             Ok(vni) => {
-                assert_eq!(again(&mut receiver, &header, bytes), Err(Reason::SealedReplay));
+                assert_eq!(again(&mut receiver, &header, bytes), Err(DropReason::SealedReplay));
                 if header.counter < SOON {
                     assert_eq!(self.resealed(&header, vni, datagram), bytes);
                 }
             }
-            Err(Reason::SealedLane) => assert!(header.lane >= LANES_PER_ROW),
-            Err(Reason::SealedExpired) => assert!(header.counter >= self.suite.reject_after()),
-            Err(reason) => assert_eq!(reason, Reason::SealedForged),
+            Err(DropReason::SealedLane) => assert!(header.lane >= LANES_PER_ROW),
+            Err(DropReason::SealedExpired) => assert!(header.counter >= self.suite.reject_after()),
+            Err(reason) => assert_eq!(reason, DropReason::SealedForged),
         }
     }
 
@@ -89,7 +89,7 @@ impl Ends {
         let mut datagram = [&[0; HEADROOM], frame, &[0; TAG]].concat();
         let sealed = sender.seal(vni, &mut datagram);
         if frame.is_empty() {
-            assert_eq!((sealed, sender.sealed()), (Err(Reason::Malformed), 0));
+            assert_eq!((sealed, sender.sealed()), (Err(DropReason::Malformed), 0));
         } else {
             assert_eq!(sealed, Ok(()));
             self.travel(&mut receiver, &datagram, bit, Some((vni, frame)));
@@ -109,10 +109,10 @@ impl Ends {
         let mut datagram = sealed.to_vec();
         let vni = receiver.open(&header, &mut datagram).expect("it is good");
         assert_eq!(vni.map(|vni| (vni, &datagram[HEADROOM..datagram.len() - TAG])), is);
-        assert_eq!(again(receiver, &header, sealed), Err(Reason::SealedReplay));
+        assert_eq!(again(receiver, &header, sealed), Err(DropReason::SealedReplay));
     }
 }
 
-fn again(receiver: &mut LaneReceiver, header: &Header, sealed: &[u8]) -> Result<Option<Vni>, Reason> {
+fn again(receiver: &mut LaneReceiver, header: &Header, sealed: &[u8]) -> Result<Option<Vni>, DropReason> {
     receiver.open(header, &mut sealed.to_vec())
 }

@@ -119,8 +119,8 @@ impl Amounts {
     }
 }
 
-impl From<traffic::Traffic> for Amounts {
-    fn from(traffic: traffic::Traffic) -> Amounts {
+impl From<traffic::TrafficTotals> for Amounts {
+    fn from(traffic: traffic::TrafficTotals) -> Amounts {
         Amounts {
             sent_bytes: traffic.sent.bytes,
             received_bytes: traffic.received.bytes,

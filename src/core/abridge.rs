@@ -1,13 +1,13 @@
 //! Truncates error messages. They quote their input, which can be megabytes long, and end up in terminals and logs.
 
 /// In bytes. Longer than any name, and than the paths that people use.
-const MAX_WORD: usize = 300;
-const MAX_MESSAGE: usize = 2000;
+const MAX_ERROR_WORD_LEN: usize = 300;
+const MAX_ERROR_MESSAGE_LEN: usize = 2000;
 
 /// Elides the middle of overlong words, then of an overlong message. The end stays because it says what to do.
 pub fn abridge(message: &str) -> String {
     let words = message.split_inclusive(char::is_whitespace);
-    cut(&words.map(|word| cut(word, MAX_WORD, 40)).collect::<String>(), MAX_MESSAGE, 300)
+    cut(&words.map(|word| cut(word, MAX_ERROR_WORD_LEN, 40)).collect::<String>(), MAX_ERROR_MESSAGE_LEN, 300)
 }
 
 /// Keeps about `kept` bytes at each end of a text that is longer than `max`.
@@ -28,9 +28,9 @@ mod tests {
         let message = |input: &str| format!("network {input:?} is unknown:\nrun `network ls`");
         let usual = message(&"n".repeat(253));
         assert_eq!(abridge(&usual), usual);
-        for (piece, most) in [("n", 150), ("€", 150), ("a ö ", 650)] {
+        for (piece, max) in [("n", 150), ("€", 150), ("a ö ", 650)] {
             let short = abridge(&message(&piece.repeat(100_000)));
-            assert!(short.len() < most && short.contains('…'), "{short}");
+            assert!(short.len() < max && short.contains('…'), "{short}");
             assert!(short.starts_with("network \""), "{short}");
             assert!(short.ends_with("\" is unknown:\nrun `network ls`"), "{short}");
         }

@@ -8,22 +8,22 @@ macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {
         /// Why a frame was dropped.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum Reason {
+        pub enum DropReason {
             $($(#[doc = $doc])+ $variant,)+
         }
 
-        impl Reason {
+        impl DropReason {
             /// All reasons, in the order of their discriminants.
-            pub const ALL: &[Reason] = &[$(Reason::$variant,)+];
+            pub const ALL: &[DropReason] = &[$(DropReason::$variant,)+];
 
             /// The name that counters and `vxmesh status` show.
             pub fn name(self) -> &'static str {
-                match self { $(Reason::$variant => $name,)+ }
+                match self { $(DropReason::$variant => $name,)+ }
             }
 
             /// A one-line explanation for users.
             pub fn explain(self) -> &'static str {
-                match self { $(Reason::$variant => concat!($($doc),+),)+ }
+                match self { $(DropReason::$variant => concat!($($doc),+),)+ }
             }
         }
     };

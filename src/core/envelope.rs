@@ -12,20 +12,20 @@ use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
 /// Hop limit of the host's own packets, except those of neighbor discovery.
-pub const HOP_LIMIT: u8 = 64;
+pub const DEFAULT_HOP_LIMIT: u8 = 64;
 
-const UDP_HEADER: usize = 8;
+const ENVELOPE_UDP_HEADER_LEN: usize = 8;
 
 /// The Ethernet and IP header fields of a frame that the host originates.
 #[derive(Clone, Copy, Debug)]
-pub struct Envelope {
+pub struct FrameEnvelope {
     pub from: (Mac, IpAddr),
     pub to: (Mac, IpAddr),
     /// TTL or hop limit.
     pub hop_limit: u8,
 }
 
-impl Envelope {
+impl FrameEnvelope {
     /// Replaces the content of `out` with the frame. `message` is a gather list, whose two-byte checksum field at
     /// `sum_at` must be 0 and is computed here. `out` stays empty if the message exceeds 65,515 bytes, or if the
     /// address families differ.
@@ -67,10 +67,10 @@ impl Envelope {
         }
     }
 
-    /// As [`Envelope::write`], for a UDP datagram. `ports` are source and destination.
+    /// As [`FrameEnvelope::write`], for a UDP datagram. `ports` are source and destination.
     pub fn write_datagram(&self, out: &mut Vec<u8>, ports: (u16, u16), message: &[u8]) {
         // The cast truncates only for messages that `write` rejects.
-        let length = (UDP_HEADER + message.len()) as u16;
+        let length = (ENVELOPE_UDP_HEADER_LEN + message.len()) as u16;
         let header = [ports.0, ports.1, length, 0].map(u16::to_be_bytes).concat();
         self.write(out, protocol::UDP, &[&header, message], 6);
     }
@@ -90,7 +90,7 @@ mod tests {
 
     fn write(from: &str, to: &str, protocol: u8, message: &[&[u8]], sum_at: usize) -> Vec<u8> {
         let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
-        let envelope = Envelope { from: (Mac([2; 6]), from), to: (Mac([4; 6]), to), hop_limit: 9 };
+        let envelope = FrameEnvelope { from: (Mac([2; 6]), from), to: (Mac([4; 6]), to), hop_limit: 9 };
         let mut out = vec![1; 7];
         envelope.write(&mut out, protocol, message, sum_at);
         out

@@ -8,15 +8,15 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use super::Now;
-use super::map::{self, Map};
+use super::map::{self, SeededMap};
 
 /// The target queueing delay. One bulk TCP stream keeps a queue of 4 to 6 ms, and a worker that was descheduled for
 /// some milliseconds finds a longer one.
-const PATIENCE: Duration = Duration::from_millis(10);
+const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(10);
 /// How often the quota is adapted.
-const WINDOW: Duration = Duration::from_millis(5);
+const FAIR_SHARE_WINDOW: Duration = Duration::from_millis(5);
 /// The smallest quota, in frames per window: 6,400 a second.
-const LEAST: u32 = 32;
+const MIN_FAIR_SHARE: u32 = 32;
 
 /// The per-sender quotas of one queue.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ pub struct FairShare<K> {
     /// The quota, in frames per sender and window; `None` while there is no overload.
     share: Option<u32>,
     /// The frames of each sender in this window. Empty while there is no overload.
-    taken: Map<K, u32>,
+    taken: SeededMap<K, u32>,
     /// The largest number in `taken`.
-    most: u32,
+    max: u32,
     /// The minimum queueing delay in this window. As in CoDel, a burst that drains does not raise it.
     waited: Duration,
     window_ends: Now,
@@ -36,7 +36,7 @@ impl<K: Hash + Eq> FairShare<K> {
     /// Starts without limits. `seed` keys the hash table.
     pub fn new(seed: u64) -> FairShare<K> {
         let (waited, window_ends) = (Duration::MAX, Now::ZERO);
-        FairShare { share: None, taken: map::map(seed), most: 0, waited, window_ends }
+        FairShare { share: None, taken: map::map(seed), max: 0, waited, window_ends }
     }
 
     /// Whether there is an overload.
@@ -55,7 +55,7 @@ impl<K: Hash + Eq> FairShare<K> {
         let taken = self.taken.entry(sender).or_default();
         let admitted = *taken < share;
         *taken += u32::from(admitted);
-        self.most = self.most.max(*taken);
+        self.max = self.max.max(*taken);
         admitted
     }
 
@@ -65,11 +65,11 @@ impl<K: Hash + Eq> FairShare<K> {
         if now < self.window_ends {
             return;
         }
-        self.share = self.next_share(self.waited > PATIENCE);
+        self.share = self.next_share(self.waited > TARGET_QUEUE_DELAY);
         self.taken.clear();
-        self.most = 0;
+        self.max = 0;
         self.waited = Duration::MAX;
-        self.window_ends = now + WINDOW;
+        self.window_ends = now + FAIR_SHARE_WINDOW;
     }
 
     fn next_share(&self, late: bool) -> Option<u32> {
@@ -78,9 +78,9 @@ impl<K: Hash + Eq> FairShare<K> {
             None => late.then_some(u32::MAX),
             // A lone sender delays only itself.
             Some(u32::MAX) if self.taken.len() < 2 => None,
-            Some(share) if late => Some((share.min(self.most) / 4 * 3).max(LEAST)),
+            Some(share) if late => Some((share.min(self.max) / 4 * 3).max(MIN_FAIR_SHARE)),
             // All senders are far below the quota.
-            Some(share) if self.most < share / 2 => None,
+            Some(share) if self.max < share / 2 => None,
             Some(share) => Some(share.saturating_add(share / 8)),
         }
     }
@@ -91,25 +91,25 @@ mod tests {
     use super::*;
 
     /// A queue that is served at a fixed speed, and two senders.
-    struct Lab {
+    struct FairQueueSim {
         fair: FairShare<&'static str>,
         now: Now,
         /// The arrival and the sender of each waiting frame.
         queue: std::collections::VecDeque<(Now, &'static str)>,
-        served: Map<&'static str, u32>,
-        dropped: Map<&'static str, u32>,
+        served: SeededMap<&'static str, u32>,
+        dropped: SeededMap<&'static str, u32>,
         longest: Duration,
     }
 
     /// Frames served in a millisecond. Dropping is ten times as fast.
     const SERVED: u32 = 200;
 
-    impl Lab {
-        fn new() -> Lab {
+    impl FairQueueSim {
+        fn new() -> FairQueueSim {
             let queue = std::collections::VecDeque::new();
             let (served, dropped) = (map::map(1), map::map(2));
             let fair = FairShare::new(3);
-            Lab { fair, now: Now::ZERO, queue, served, dropped, longest: Duration::ZERO }
+            FairQueueSim { fair, now: Now::ZERO, queue, served, dropped, longest: Duration::ZERO }
         }
 
         /// Lets these frames arrive, and one millisecond pass.
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_flood_loses_frames_and_its_neighbour_loses_none() {
-        let mut lab = Lab::new();
+        let mut lab = FairQueueSim::new();
         for _ in 0..300 {
             lab.step(&[("flood", 500), ("victim", 2)]);
         }
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn nobody_is_limited_where_the_host_keeps_up() {
-        let mut lab = Lab::new();
+        let mut lab = FairQueueSim::new();
         for n in 0..1000 {
             // Bursts that take 5 ms, and full load on average.
             lab.step(&[("burst", if n % 5 == 0 { 5 * SERVED } else { 0 })]);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_lone_sender_is_not_limited() {
-        let mut lab = Lab::new();
+        let mut lab = FairQueueSim::new();
         for _ in 0..300 {
             lab.step(&[("flood", 500)]);
         }
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn shares_end_with_the_overload() {
-        let mut lab = Lab::new();
+        let mut lab = FairQueueSim::new();
         for _ in 0..100 {
             lab.step(&[("flood", 500), ("victim", 2)]);
         }

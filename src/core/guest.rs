@@ -15,7 +15,7 @@ use crate::wire::quote::Quote;
 use crate::wire::vnet::{self, Header, Offload};
 
 /// The offsets of MAC and IPv4 address in an ARP frame: the sender's, then the target's.
-const ARP: [(usize, usize); 2] = [(22, 28), (32, 38)];
+const ARP_ADDRESS_OFFSETS: [(usize, usize); 2] = [(22, 28), (32, 38)];
 
 /// A VM's MAC and IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct GuestAddress {
 
 /// Translates between a VM's own addresses and its endpoint's.
 #[derive(Debug)]
-pub struct Guest {
+pub struct GuestNat {
     inside: GuestAddress,
     outside: GuestAddress,
     /// The VM's last source address. A VM that has asked DHCP for an address since its restore uses the endpoint's.
@@ -37,10 +37,10 @@ pub struct Guest {
     uses: Cell<Option<Ipv4Addr>>,
 }
 
-impl Guest {
+impl GuestNat {
     /// `outside` are the addresses of the VM's endpoint.
-    pub fn new(inside: GuestAddress, outside: GuestAddress) -> Guest {
-        Guest { inside, outside, uses: Cell::new(None) }
+    pub fn new(inside: GuestAddress, outside: GuestAddress) -> GuestNat {
+        GuestNat { inside, outside, uses: Cell::new(None) }
     }
 
     /// SNAT for a frame from the VM.
@@ -85,7 +85,7 @@ impl Guest {
         let own = if side == Side::Source { view.source } else { view.destination };
         match view.net {
             Net::Arp => {
-                let (mac, ip) = ARP[usize::from(side == Side::Destination)];
+                let (mac, ip) = ARP_ADDRESS_OFFSETS[usize::from(side == Side::Destination)];
                 if frame[mac..mac + 6] == old.mac.0 {
                     frame[mac..mac + 6].copy_from_slice(&new.mac.0);
                 }
@@ -109,11 +109,11 @@ impl Guest {
 /// Rewrites the client's address in a DHCP message, so that a lease from before the snapshot stays valid.
 fn replace_in_lease(frame: &mut [u8], view: &View, old: Ipv4Addr, new: Ipv4Addr) {
     /// The offsets of `ciaddr` and `yiaddr` (RFC 2131, section 2).
-    const CLIENT: [usize; 2] = [12, 16];
+    const DHCP_CLIENT_ADDRESS_OFFSETS: [usize; 2] = [12, 16];
     if view.protocol != protocol::UDP || !matches!(view.ports, (67, 68) | (68, 67)) {
         return;
     }
-    for at in CLIENT.map(|at| view.payload + at) {
+    for at in DHCP_CLIENT_ADDRESS_OFFSETS.map(|at| view.payload + at) {
         if let Some(ip) = frame[..view.end].get_mut(at..at + 4).filter(|ip| **ip == old.octets()) {
             ip.copy_from_slice(&new.octets());
             // A UDP checksum of 0 means none, which IPv4 allows (RFC 768).
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn packets_leave_with_the_endpoints_addresses() {
-        let guest = Guest::new(address(1), address(9));
+        let guest = GuestNat::new(address(1), address(9));
         let mut frame = packet(2);
         guest.leave(NO_WORK, &mut frame);
         let view = View::parse(&frame).unwrap();
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn packets_enter_with_the_addresses_that_the_machine_knows() {
-        let guest = Guest::new(address(7), address(2));
+        let guest = GuestNat::new(address(7), address(2));
         let mut frame = packet(2);
         guest.enter(NO_WORK, &mut frame, address(7).ip);
         let view = View::parse(&frame).unwrap();
@@ -168,24 +168,24 @@ mod tests {
     /// After a restart of the daemon, nobody knows which address the VM uses.
     #[test]
     fn frames_enter_for_both_addresses_until_the_machine_has_sent() {
-        let guest = Guest::new(address(1), address(9));
-        let addresses = |guest: &Guest| guest.addresses().collect::<Vec<_>>();
+        let guest = GuestNat::new(address(1), address(9));
+        let addresses = |guest: &GuestNat| guest.addresses().collect::<Vec<_>>();
         assert_eq!(addresses(&guest), [address(1).ip, address(9).ip]);
         guest.leave(NO_WORK, &mut packet(2));
         assert_eq!(addresses(&guest), [address(1).ip]);
         // Packets come from address 1.
-        let guest = Guest::new(address(7), address(1));
+        let guest = GuestNat::new(address(7), address(1));
         guest.leave(NO_WORK, &mut packet(2));
         assert_eq!(addresses(&guest), [address(1).ip]);
         let mut frame = packet(2);
-        Guest::new(address(7), address(2)).enter(NO_WORK, &mut frame, address(2).ip);
+        GuestNat::new(address(7), address(2)).enter(NO_WORK, &mut frame, address(2).ip);
         let view = View::parse(&frame).unwrap();
         assert_eq!((view.dst, view.destination), (address(7).mac, address(2).ip.into()));
     }
 
     #[test]
     fn a_lease_goes_on_after_the_restore() {
-        let guest = Guest::new(address(1), address(9));
+        let guest = GuestNat::new(address(1), address(9));
         let mut lease = [0; 236];
         lease[12..16].copy_from_slice(&address(1).ip.octets());
         let packet = Packet { mac: 2, ports: (68, 67), ..Packet::udp(&lease) };
@@ -204,7 +204,7 @@ mod tests {
             let macs = macs.map(|(mac, ip)| [&mac.0[..], &ip.octets()].concat());
             [start.concat(), macs.concat()].concat()
         };
-        let guest = Guest::new(address(1), address(9));
+        let guest = GuestNat::new(address(1), address(9));
         let mut frame = arp(address(1), address(2));
         guest.leave(NO_WORK, &mut frame);
         assert_eq!(frame, arp(address(9), address(2)));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// An IPAM pool: a subnet of a network, and the range that addresses are allocated from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pool {
+pub struct IpamPool {
     /// The subnet, without host bits.
     pub net: IpNet,
     /// Never allocated.
@@ -18,8 +18,8 @@ pub struct Pool {
     pub range: Option<IpNet>,
 }
 
-impl Pool {
-    /// The subnet's [reserved](Pool::reserved) addresses; some may come twice.
+impl IpamPool {
+    /// The subnet's [reserved](IpamPool::reserved) addresses; some may come twice.
     pub fn all_reserved(&self) -> impl Iterator<Item = IpAddr> {
         [self.net.network(), self.net.broadcast(), self.gateway].into_iter().filter(|ip| self.reserved(*ip).is_some())
     }

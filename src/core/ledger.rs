@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::group::{ByGroup, Group};
+use super::shard::{PerShard, ShardId};
 
 /// Counters of one encrypted network. Each shard writes its own, and readers get the sums.
 ///
@@ -10,12 +10,12 @@ use super::group::{ByGroup, Group};
 /// `clear_sent` and `clear_accepted` therefore show whether the earlier checks have failed. Both
 /// must be 0.
 #[derive(Debug, Default)]
-pub struct Ledger(ByGroup<Page>);
+pub struct EncryptionCounters(PerShard<ShardEncryptionCounters>);
 
 /// One shard's counters, on their own cache line to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Page {
+struct ShardEncryptionCounters {
     sealed: AtomicU64,
     opened: AtomicU64,
     clear_refused: AtomicU64,
@@ -23,26 +23,26 @@ struct Page {
     clear_accepted: AtomicU64,
 }
 
-/// Declares each counter's method and its field in [`Reading`].
+/// Declares each counter's method and its field in [`EncryptionStats`].
 macro_rules! lines {
     ($($(#[doc = $doc:literal])+ $count:ident => $name:ident,)+) => {
-        impl Ledger {
+        impl EncryptionCounters {
             $($(#[doc = $doc])+
-            pub fn $count(&self, by: Group, n: u64) {
+            pub fn $count(&self, by: ShardId, n: u64) {
                 // Single writer: a load and a store avoid the cost of an atomic read-modify-write.
                 let own = &self.0[by.index()].$name;
                 own.store(own.load(Relaxed).wrapping_add(n), Relaxed);
             })+
 
             /// Sums the shards' counters.
-            pub fn read(&self) -> Reading {
-                Reading { $($name: self.0.iter().map(|page| page.$name.load(Relaxed)).sum(),)+ }
+            pub fn read(&self) -> EncryptionStats {
+                EncryptionStats { $($name: self.0.iter().map(|page| page.$name.load(Relaxed)).sum(),)+ }
             }
         }
 
-        /// A snapshot of a [`Ledger`].
+        /// A snapshot of a [`EncryptionCounters`].
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Reading {
+        pub struct EncryptionStats {
             $($(#[doc = $doc])+ pub $name: u64,)+
         }
     };
@@ -67,15 +67,15 @@ mod tests {
 
     #[test]
     fn each_line_has_its_number() {
-        let ledger = Ledger::default();
-        ledger.count_sealed(Group::numbered(3), 3);
-        ledger.count_sealed(Group::numbered(4), 4);
-        ledger.count_opened(Group::numbered(1), 1);
-        ledger.count_clear_refused(Group::numbered(2), 2);
-        let expected = Reading { sealed: 7, opened: 1, clear_refused: 2, ..Reading::default() };
-        assert_eq!(ledger.read(), expected);
-        ledger.count_clear_sent(Group::numbered(5), 5);
-        ledger.count_clear_accepted(Group::numbered(6), 6);
-        assert_eq!(ledger.read(), Reading { clear_sent: 5, clear_accepted: 6, ..expected });
+        let counters = EncryptionCounters::default();
+        counters.count_sealed(ShardId::numbered(3), 3);
+        counters.count_sealed(ShardId::numbered(4), 4);
+        counters.count_opened(ShardId::numbered(1), 1);
+        counters.count_clear_refused(ShardId::numbered(2), 2);
+        let expected = EncryptionStats { sealed: 7, opened: 1, clear_refused: 2, ..EncryptionStats::default() };
+        assert_eq!(counters.read(), expected);
+        counters.count_clear_sent(ShardId::numbered(5), 5);
+        counters.count_clear_accepted(ShardId::numbered(6), 6);
+        assert_eq!(counters.read(), EncryptionStats { clear_sent: 5, clear_accepted: 6, ..expected });
     }
 }

@@ -4,9 +4,9 @@
 //! on purpose. Never iterate over these maps where the order is visible.
 
 /// A map whose hash is keyed by the seed given to [`map`].
-pub type Map<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
+pub type SeededMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
 
 /// An empty map keyed by `seed`.
-pub fn map<K, V>(seed: u64) -> Map<K, V> {
-    Map::with_hasher(foldhash::fast::FixedState::with_seed(seed))
+pub fn map<K, V>(seed: u64) -> SeededMap<K, V> {
+    SeededMap::with_hasher(foldhash::fast::FixedState::with_seed(seed))
 }

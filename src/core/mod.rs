@@ -10,7 +10,7 @@
 //! | [`plan`] | the immutable snapshot that the daemon hands to the data plane |
 //! | [`balance`] | services: which backend a flow goes to, and how its packets are rewritten |
 //! | [`switch`] | where a frame goes: guard, ARP/ND, FDB, routing between subnets |
-//! | [`group`] | which worker carries whose frames |
+//! | [`shard`] | which worker carries whose frames |
 //! | [`cluster`] | membership, failure detection, replicated tables, allocation |
 //! | [`seal`] | sessions with other hosts: handshakes, keys, sealed frames, replay |
 //! | [`pmtu`] | how large a packet reaches each peer |
@@ -43,7 +43,6 @@ pub mod drops;
 pub mod edge;
 pub mod envelope;
 pub mod fair;
-pub mod group;
 pub mod guest;
 pub mod health;
 pub mod ipam;
@@ -55,6 +54,7 @@ pub mod node;
 pub mod plan;
 pub mod pmtu;
 pub mod seal;
+pub mod shard;
 pub mod switch;
 pub mod tables;
 pub mod traffic;

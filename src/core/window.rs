@@ -2,24 +2,24 @@
 //! (RFC 6479).
 
 /// Counters in a block.
-const BLOCK: u64 = u64::BITS as u64;
+const REPLAY_BLOCK_BITS: u64 = u64::BITS as u64;
 
 /// A window of `(BLOCKS - 1) * 64` counters. The ring has one block more, because the window can
 /// begin inside a block.
 #[derive(Clone, Debug)]
-pub struct Window<const BLOCKS: usize> {
+pub struct ReplayWindow<const BLOCKS: usize> {
     /// One more than the highest seen counter.
     next: u64,
     seen: [u64; BLOCKS],
 }
 
-impl<const BLOCKS: usize> Window<BLOCKS> {
+impl<const BLOCKS: usize> ReplayWindow<BLOCKS> {
     /// Counters that are further than this below the next one count as seen.
-    pub const SIZE: u64 = (BLOCKS as u64 - 1) * BLOCK;
+    pub const SIZE: u64 = (BLOCKS as u64 - 1) * REPLAY_BLOCK_BITS;
 
     /// A window in which all counters below `next` are seen, and no others.
     pub fn seen_below(next: u64) -> Self {
-        let mut window = Window { next, seen: [u64::MAX; BLOCKS] };
+        let mut window = ReplayWindow { next, seen: [u64::MAX; BLOCKS] };
         window.seen[Self::place(next)] = bit(next) - 1;
         window
     }
@@ -32,7 +32,7 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
     /// Whether a counter has not been seen. Counters that are too old to tell count as seen.
     pub fn is_fresh(&self, counter: u64) -> bool {
         // Blocks past that of the highest seen counter still hold bits from the ring's previous lap.
-        let begun = counter / BLOCK < self.next.div_ceil(BLOCK);
+        let begun = counter / REPLAY_BLOCK_BITS < self.next.div_ceil(REPLAY_BLOCK_BITS);
         !begun || self.next.saturating_sub(counter) <= Self::SIZE && self.seen[Self::place(counter)] & bit(counter) == 0
     }
 
@@ -41,8 +41,8 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
         let fresh = self.is_fresh(counter);
         if fresh {
             // Clear the blocks that the window advances into.
-            let unbegun = self.next.div_ceil(BLOCK)..=counter / BLOCK;
-            unbegun.take(BLOCKS).for_each(|block| self.seen[Self::place(block * BLOCK)] = 0);
+            let unbegun = self.next.div_ceil(REPLAY_BLOCK_BITS)..=counter / REPLAY_BLOCK_BITS;
+            unbegun.take(BLOCKS).for_each(|block| self.seen[Self::place(block * REPLAY_BLOCK_BITS)] = 0);
             self.next = self.next.max(counter.saturating_add(1));
             self.seen[Self::place(counter)] |= bit(counter);
         }
@@ -51,13 +51,13 @@ impl<const BLOCKS: usize> Window<BLOCKS> {
 
     /// The index of a counter's block in the ring.
     fn place(counter: u64) -> usize {
-        (counter / BLOCK % BLOCKS as u64) as usize
+        (counter / REPLAY_BLOCK_BITS % BLOCKS as u64) as usize
     }
 }
 
 /// The bit of a counter in its block.
 fn bit(counter: u64) -> u64 {
-    1 << (counter % BLOCK)
+    1 << (counter % REPLAY_BLOCK_BITS)
 }
 
 #[cfg(test)]
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     fn follow<const BLOCKS: usize>(first: u64, steps: &[(bool, u64)]) -> Result<(), TestCaseError> {
-        let (mut window, mut seen) = (Window::<BLOCKS>::seen_below(first), BTreeSet::new());
+        let (mut window, mut seen) = (ReplayWindow::<BLOCKS>::seen_below(first), BTreeSet::new());
         for (forward, step) in steps {
             let next = window.next();
             let counter = if *forward { next.saturating_add(*step) } else { next - step.min(&next) };
             let is_new = counter >= first && !seen.contains(&counter);
-            let fresh = is_new && u128::from(counter) + u128::from(Window::<BLOCKS>::SIZE) >= next.into();
+            let fresh = is_new && u128::from(counter) + u128::from(ReplayWindow::<BLOCKS>::SIZE) >= next.into();
             prop_assert_eq!(window.is_fresh(counter), fresh, "{} at {}", counter, next);
             prop_assert_eq!(window.mark(counter), fresh);
             prop_assert!(!window.is_fresh(counter));
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn what_is_asked_is_not_marked() {
-        let mut window = Window::<3>::seen_below(0);
+        let mut window = ReplayWindow::<3>::seen_below(0);
         for counter in [0, 127, 128, u64::MAX] {
             assert!(window.is_fresh(counter) && window.is_fresh(counter), "{counter}");
             assert!(window.mark(counter) && !window.mark(counter), "{counter}");
@@ -110,12 +110,12 @@ mod tests {
 
     #[test]
     fn a_long_way_forward_leaves_no_old_bits() {
-        let mut window = Window::<3>::seen_below(0);
+        let mut window = ReplayWindow::<3>::seen_below(0);
         for counter in 0..192 {
             assert!(window.mark(counter));
         }
         assert!(window.mark(1_000));
-        for counter in 1_001 - Window::<3>::SIZE..1_000 {
+        for counter in 1_001 - ReplayWindow::<3>::SIZE..1_000 {
             assert!(window.mark(counter), "{counter}");
         }
     }

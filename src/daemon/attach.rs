@@ -12,9 +12,9 @@ use super::Control;
 use super::state::{State, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
-use crate::core::group::Group;
 use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
+use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use crate::dataplane::Answer;
 use crate::dataplane::tap::Tap;
@@ -225,7 +225,7 @@ impl Control {
         let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
-        self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
+        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
     }
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for

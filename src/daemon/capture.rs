@@ -6,7 +6,7 @@ use super::Control;
 use super::question::Question;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
-use crate::core::connections::Owner;
+use crate::core::connections::LocalEndpointKey;
 use crate::core::tables::{Id, Refusal};
 use crate::host::config::RemoteCapture;
 use crate::host::error::{Error, blocking};
@@ -41,7 +41,7 @@ impl Control {
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
         let (endpoint, attachment, _) = state.attached(&id).ok_or_else(gone)?;
         let network = state.host.tables.network_of(&endpoint).ok_or_else(gone)?;
-        let (owner, is_encrypted) = (Owner { vni: network.vni, mac: endpoint.mac }, network.encrypted());
+        let (owner, is_encrypted) = (LocalEndpointKey { vni: network.vni, mac: endpoint.mac }, network.encrypted());
         let by = by.map(|node| state.host.machine.name_of(&node));
         drop(state);
         let (host, captures) = (&self.options.name, &self.observer.captures);

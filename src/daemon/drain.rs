@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::health::set_standing;
 use super::state::{Shared, State, locked};
-use crate::core::balance::Standing;
+use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{EndpointRecord, Id};
@@ -45,7 +45,7 @@ impl Drains {
         if patience.is_zero() {
             return None;
         }
-        set_standing(&self.shared, id, Standing::Draining);
+        set_standing(&self.shared, id, BackendHealth::Draining);
         Some(patience)
     }
 

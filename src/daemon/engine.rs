@@ -15,7 +15,7 @@ use nix::net::if_::if_nametoindex;
 pub use self::gateway::WantedPort;
 use super::Control;
 use super::state::State;
-use crate::core::balance::Standing;
+use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{
@@ -67,7 +67,7 @@ pub struct Description {
     /// The container's id.
     pub container: String,
     /// The container's service, and the container's state there.
-    pub service: Option<(Id, Standing)>,
+    pub service: Option<(Id, BackendHealth)>,
 }
 
 impl Control {
@@ -245,7 +245,7 @@ impl Control {
         self.change(|state| {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
             if let Some(backing) = endpoint.service.clone() {
-                let service = Some(ServiceMembership { standing: Standing::Draining, ..backing });
+                let service = Some(ServiceMembership { standing: BackendHealth::Draining, ..backing });
                 state.host.publish_endpoint(self.now(), &EndpointRecord { service, ..endpoint });
             }
             Ok(())

@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 
 use super::state::{Shared, State};
 use crate::core::Now;
-use crate::core::balance::Standing;
-use crate::core::health::{Attempt, Tests};
+use crate::core::balance::BackendHealth;
+use crate::core::health::{HealthCheckAttempt, HealthScheduler};
 use crate::core::node::Sandbox;
 use crate::core::tables::{self, EndpointRecord, Id, Probe, ServiceMembership};
 use crate::host::error::blocking;
@@ -30,12 +30,12 @@ const NEVER: Duration = Duration::from_secs(1 << 20);
 /// Owned by a single task, so it needs no lock.
 pub(super) struct Health {
     shared: Arc<Shared>,
-    tests: Tests<Id>,
+    tests: HealthScheduler<Id>,
 }
 
 impl Health {
     pub(super) fn new(shared: Arc<Shared>) -> Health {
-        Health { shared, tests: Tests::default() }
+        Health { shared, tests: HealthScheduler::default() }
     }
 
     pub(super) async fn run(mut self) {
@@ -66,7 +66,7 @@ impl Health {
     }
 
     /// The local backends that have a health check, each with the check and its current state.
-    fn tested(&self) -> Vec<(Id, tables::Health, Standing)> {
+    fn tested(&self) -> Vec<(Id, tables::Health, BackendHealth)> {
         let state = self.shared.lock();
         let of =
             |(e, b): (&EndpointRecord, &ServiceMembership)| Some((e.id, health_of(&state, e, b)?.clone(), b.standing));
@@ -77,39 +77,40 @@ impl Health {
     fn free_untested(&self) {
         let free: Vec<Id> = {
             let state = self.shared.lock();
-            let waits = |b: &ServiceMembership| matches!(b.standing, Standing::Starting | Standing::Unhealthy);
+            let waits =
+                |b: &ServiceMembership| matches!(b.standing, BackendHealth::Starting | BackendHealth::Unhealthy);
             let untested = |e: &EndpointRecord, b: &ServiceMembership| health_of(&state, e, b).is_none();
             let free = backends_here(&state).filter(|(e, b)| waits(b) && untested(e, b));
             free.map(|(e, _)| e.id).collect()
         };
         for id in free {
-            set_standing(&self.shared, &id, Standing::Ready);
+            set_standing(&self.shared, &id, BackendHealth::Ready);
         }
     }
 
     /// Cancels the drains that the previous daemon left unfinished. The user must repeat the detach.
     fn forget_drains(&self) {
-        let drains = |b: &ServiceMembership| b.standing == Standing::Draining;
+        let drains = |b: &ServiceMembership| b.standing == BackendHealth::Draining;
         let draining: Vec<Id> =
             backends_here(&self.shared.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
         for id in draining {
-            self.shared.take_in(|state| stand(state, self.shared.now(), &id, Standing::Starting));
+            self.shared.take_in(|state| stand(state, self.shared.now(), &id, BackendHealth::Starting));
         }
     }
 }
 
 /// Publishes a local backend's state to the cluster.
-pub(super) fn set_standing(shared: &Shared, id: &Id, standing: Standing) {
+pub(super) fn set_standing(shared: &Shared, id: &Id, standing: BackendHealth) {
     shared.take_in(|state| {
         let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
         // A health check must not undo a drain.
-        if known.is_some_and(|backing| backing.standing != Standing::Draining) {
+        if known.is_some_and(|backing| backing.standing != BackendHealth::Draining) {
             stand(state, shared.now(), id, standing);
         }
     });
 }
 
-fn stand(state: &mut State, now: Now, id: &Id, standing: Standing) {
+fn stand(state: &mut State, now: Now, id: &Id, standing: BackendHealth) {
     let Some(mut endpoint) = state.endpoint_here(id).cloned() else { return };
     let Some(backing) = &mut endpoint.service else { return };
     let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
@@ -142,7 +143,7 @@ fn backends_here(state: &State) -> impl Iterator<Item = (&EndpointRecord, &Servi
 }
 
 /// Runs one probe. For HTTP, 2xx and 3xx count as healthy.
-async fn is_well(shared: &Shared, attempt: &Attempt<Id>) -> bool {
+async fn is_well(shared: &Shared, attempt: &HealthCheckAttempt<Id>) -> bool {
     let attached = shared.lock().attached(&attempt.backend);
     let Some((endpoint, place, _)) = attached else { return false };
     let Some(&ip) = endpoint.addresses.first() else { return false };

@@ -9,9 +9,9 @@ use std::thread;
 use super::Control;
 use super::attach::bind;
 use super::state::{Fault, State};
-use crate::core::group::Group;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
+use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
 use crate::dataplane::tap::Tap;
 use crate::host::error::Error;
@@ -138,7 +138,7 @@ impl Control {
             attachment.reason = reason.or(attachment.reason.take());
         }
         let port = bind(&mut state, &endpoint.id, &tap);
-        self.dataplane.add_port(port, Group::of(endpoint.mac), tap);
+        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
         drop(state);
         tracing::info!(endpoint = endpoint.name, "interface restored");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::state::State;
 use super::{Control, cluster, problems, seal};
 use crate::api;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::core::node::TapKind;
 use crate::dataplane::WorkerState;
 use crate::host::config::Mode;
@@ -20,7 +20,7 @@ impl Control {
             counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
         named.insert("endpoints_released".to_owned(), state.released);
         named.extend(self.dns.counters().map(|(name, n)| (name.to_owned(), n)));
-        let drops = Reason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
+        let drops = DropReason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);
         let uptime = self.started.elapsed().as_secs();
         let endpoints = state.endpoints_here().count();
         api::Status {

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use super::server::Socket;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
-use crate::core::ipam::Pool;
+use crate::core::ipam::IpamPool;
 use crate::core::tables::{Id, NetworkRecord, ServiceRecord};
 use crate::host::config::{Options, Settings};
 use crate::host::error::Error;
@@ -306,7 +306,7 @@ async fn services_that_name_one_address_say_which_has_it() {
         created: String::new(),
         vni: Vni::new(4096).unwrap(),
         mtu: None,
-        pools: vec![Pool { net, gateway, range: None }],
+        pools: vec![IpamPool { net, gateway, range: None }],
         allocator: Default::default(),
         internal: false,
         options: Default::default(),

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use super::tap::Tap;
-use crate::core::envelope::Envelope;
+use crate::core::envelope::FrameEnvelope;
 use crate::wire::coalesce::MAX_BIG_TCP_PACKET;
 use crate::wire::frame::{Net, View, protocol, tcp};
 use crate::wire::vnet::{Kind, Offload};
@@ -35,7 +35,7 @@ impl BigTcp {
 
 /// Sends the longest frame that a worker would write. The TAP's namespace must have no TCP sockets, and know the
 /// envelope's sender as a neighbour.
-pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
+pub(crate) fn probe(tap: &Tap, envelope: &FrameEnvelope) -> io::Result<()> {
     let refused = |why: &dyn std::fmt::Display| {
         io::Error::other(format!("a packet of {MAX_BIG_TCP_PACKET} bytes is refused: {why}"))
     };
@@ -50,7 +50,7 @@ pub(crate) fn probe(tap: &Tap, envelope: &Envelope) -> io::Result<()> {
 }
 
 /// Writes a super-frame with an IP packet of `len` bytes, and with sequence number 0. Returns the bytes of its payload.
-fn send(tap: &Tap, envelope: &Envelope, len: usize) -> io::Result<usize> {
+fn send(tap: &Tap, envelope: &FrameEnvelope, len: usize) -> io::Result<usize> {
     // No ACK flag: the RST for a segment with ACK acknowledges nothing.
     let mut header = [0; 20];
     // From port 9 to port 9 (discard), with a data offset of five words.
@@ -68,7 +68,7 @@ fn send(tap: &Tap, envelope: &Envelope, len: usize) -> io::Result<usize> {
 
 /// The acknowledgement number of the next RST to the envelope's sender. Skips other frames, such as MLD reports and the
 /// last RST of the previous probe.
-fn next_reset(tap: &Tap, envelope: &Envelope) -> io::Result<usize> {
+fn next_reset(tap: &Tap, envelope: &FrameEnvelope) -> io::Result<usize> {
     let mut slot = [0; 2048];
     loop {
         match poll(&mut [PollFd::new(tap.as_fd(), PollFlags::POLLIN)], RESET_TIMEOUT_MS) {

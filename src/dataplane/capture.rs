@@ -11,8 +11,8 @@ use std::time::SystemTime;
 use crossbeam::queue::SegQueue;
 
 use super::tap;
-use crate::core::connections::{Owner, Way};
-use crate::core::drops::Reason;
+use crate::core::connections::{LocalEndpointKey, TapDirection};
+use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
 
 /// Most bytes that wait for a capture's reader. Further frames are only counted.
@@ -25,9 +25,9 @@ pub struct Captured {
     /// When the worker had the frame.
     pub time: SystemTime,
     /// Whether the container has sent or received the frame.
-    pub way: Way,
+    pub way: TapDirection,
     /// Why the switch has dropped the frame.
-    pub dropped: Option<Reason>,
+    pub dropped: Option<DropReason>,
     /// The frame, which may be a super-frame with a partial checksum.
     pub frame: Vec<u8>,
 }
@@ -35,14 +35,14 @@ pub struct Captured {
 /// A queue from the workers to one reader. No worker waits for the reader.
 #[derive(Debug)]
 pub struct Capture {
-    owner: Owner,
+    owner: LocalEndpointKey,
     queue: SegQueue<Captured>,
     bytes: AtomicUsize,
     lost: AtomicU64,
 }
 
 impl Capture {
-    pub fn new(owner: Owner) -> Capture {
+    pub fn new(owner: LocalEndpointKey) -> Capture {
         Capture { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
     }
 
@@ -64,7 +64,7 @@ impl Capture {
         self.lost.swap(0, Relaxed)
     }
 
-    fn put(&self, way: Way, dropped: Option<Reason>, frame: &[IoSlice<'_>]) {
+    fn put(&self, way: TapDirection, dropped: Option<DropReason>, frame: &[IoSlice<'_>]) {
         if self.bytes.load(Relaxed) >= ROOM {
             self.lost.fetch_add(1, Relaxed);
             return;
@@ -97,7 +97,7 @@ impl Captures {
     /// Copies a frame to a container.
     #[cold]
     pub(super) fn received(&self, plan: &Plan, port: PortId, frame: &[IoSlice<'_>]) {
-        self.of(plan, port).for_each(|capture| capture.put(Way::Received, None, frame));
+        self.of(plan, port).for_each(|capture| capture.put(TapDirection::Received, None, frame));
     }
 
     /// Saves a container's frame until [`Captures::sent`] knows the verdict.
@@ -111,13 +111,13 @@ impl Captures {
 
     /// Queues the saved frame, with its drop reason.
     #[cold]
-    pub(super) fn sent(&self, plan: &Plan, port: PortId, dropped: Option<Reason>) {
+    pub(super) fn sent(&self, plan: &Plan, port: PortId, dropped: Option<DropReason>) {
         let frame = [IoSlice::new(&self.held)];
-        self.of(plan, port).for_each(|capture| capture.put(Way::Sent, dropped, &frame));
+        self.of(plan, port).for_each(|capture| capture.put(TapDirection::Sent, dropped, &frame));
     }
 
     fn of(&self, plan: &Plan, port: PortId) -> impl Iterator<Item = &Arc<Capture>> {
-        let owner = Owner::at(plan, port);
+        let owner = LocalEndpointKey::at(plan, port);
         self.all.iter().filter(move |capture| Some(capture.owner) == owner)
     }
 }
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn a_slow_reader_loses_the_latest_frames_and_hears_how_many() {
-        let capture = Capture::new(Owner { vni: Vni::new(7).unwrap(), mac: Mac([2; 6]) });
-        let put = |n: u8| capture.put(Way::Sent, None, &[IoSlice::new(&[n; (1 << 16) - OVERHEAD])]);
+        let capture = Capture::new(LocalEndpointKey { vni: Vni::new(7).unwrap(), mac: Mac([2; 6]) });
+        let put = |n: u8| capture.put(TapDirection::Sent, None, &[IoSlice::new(&[n; (1 << 16) - OVERHEAD])]);
         (0..200).for_each(put);
         assert_eq!((capture.take_lost(), capture.take_lost()), (72, 0));
         assert_eq!(capture.take(1).len(), 1);

@@ -20,12 +20,12 @@ use super::edge::Link;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::balance::SaveScope;
-use crate::core::connections::{Connection, Cursor, Report};
-use crate::core::edge::message::Full;
+use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSnapshot};
+use crate::core::edge::message::EdgeQuotaReached;
 use crate::core::plan::PortId;
 use crate::core::seal;
 use crate::core::switch::RefusedPacket;
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 use crate::wire::vxlan::Vni;
 
 /// The serialized flows and the TAPs that are left at the end.
@@ -45,7 +45,7 @@ pub enum Event {
     /// The edge process has ended.
     EdgeGone,
     /// The edge process refuses flows, or ends old ones early.
-    EdgeFull(Full),
+    EdgeFull(EdgeQuotaReached),
     /// A container's packets to the outside are dropped. At most one event for each container and
     /// reason every ten seconds.
     Refused(RefusedPacket),
@@ -74,9 +74,9 @@ pub(super) enum Command {
     /// Send other hosts' path probes to this channel.
     Probes(mpsc::Sender<Vec<u8>>),
     /// Send the reports about connections to this channel.
-    Reports(mpsc::Sender<Vec<Report>>),
+    Reports(mpsc::Sender<Vec<ConnectionReport>>),
     /// List the next page of connections.
-    Connections(Cursor, channel::Sender<(Vec<Connection>, Option<Cursor>)>),
+    Connections(ConnectionCursor, channel::Sender<(Vec<ConnectionSnapshot>, Option<ConnectionCursor>)>),
     /// Feed these captures, and no others.
     Capture(Vec<Arc<Capture>>),
     /// Coalesce TCP past 64 KiB in these address families.
@@ -86,7 +86,7 @@ pub(super) enum Command {
     /// Report the state of all sessions.
     Sessions(channel::Sender<Vec<seal::SessionReport>>),
     /// Report the traffic with each VTEP.
-    PeerTraffic(channel::Sender<Vec<(IpAddr, Traffic)>>),
+    PeerTraffic(channel::Sender<Vec<(IpAddr, TrafficTotals)>>),
     /// Count the open flows to these backends.
     Flows(Vni, Vec<IpAddr>, channel::Sender<u64>),
     /// Reset all flows to these backends.

@@ -6,8 +6,8 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-use crate::core::drops::Reason;
-use crate::core::edge::message::Shortage;
+use crate::core::drops::DropReason;
+use crate::core::edge::message::EdgeShortage;
 use crate::core::plan::PortId;
 use crate::core::switch::FlowTally;
 
@@ -34,8 +34,8 @@ impl Counter {
 /// Dropped frames by reason.
 #[derive(Debug)]
 struct Drops {
-    frames: [Counter; Reason::ALL.len()],
-    ports: [LatestPort; Reason::ALL.len()],
+    frames: [Counter; DropReason::ALL.len()],
+    ports: [LatestPort; DropReason::ALL.len()],
 }
 
 /// The last TAP that a worker has recorded, until the daemon takes it. Holds the port's number plus one; 0 is none.
@@ -204,34 +204,34 @@ counters! {
 }
 
 impl Counters {
-    pub(super) fn dropped(&self, reason: Reason) {
+    pub(super) fn dropped(&self, reason: DropReason) {
         self.dropped_many(reason, 1);
     }
 
     /// Counts a dropped frame from or to this TAP, so that a problem can name the container.
-    pub(super) fn dropped_at(&self, reason: Reason, port: PortId) {
+    pub(super) fn dropped_at(&self, reason: DropReason, port: PortId) {
         self.drops.ports[reason as usize].set(port);
         self.dropped(reason);
     }
 
     /// The latest TAP of [`Counters::dropped_at`] since the last call.
-    pub(super) fn take_dropping_port(&self, reason: Reason) -> Option<PortId> {
+    pub(super) fn take_dropping_port(&self, reason: DropReason) -> Option<PortId> {
         self.drops.ports[reason as usize].take()
     }
 
-    pub(super) fn of_shortage(&self, shortage: Shortage) -> &Counter {
+    pub(super) fn of_shortage(&self, shortage: EdgeShortage) -> &Counter {
         match shortage {
-            Shortage::Files => &self.outside_short_of_files,
-            Shortage::Ports => &self.outside_short_of_ports,
-            Shortage::Memory => &self.outside_short_of_memory,
-            Shortage::ReceiveBuffer => &self.outside_short_of_buffer,
-            Shortage::SendBuffer => &self.outside_short_of_send_buffer,
-            Shortage::Firewall => &self.outside_firewalled,
-            Shortage::RawSocket => &self.outside_short_of_raw_socket,
+            EdgeShortage::Files => &self.outside_short_of_files,
+            EdgeShortage::Ports => &self.outside_short_of_ports,
+            EdgeShortage::Memory => &self.outside_short_of_memory,
+            EdgeShortage::ReceiveBuffer => &self.outside_short_of_buffer,
+            EdgeShortage::SendBuffer => &self.outside_short_of_send_buffer,
+            EdgeShortage::Firewall => &self.outside_firewalled,
+            EdgeShortage::RawSocket => &self.outside_short_of_raw_socket,
         }
     }
 
-    pub(super) fn dropped_many(&self, reason: Reason, frames: usize) {
+    pub(super) fn dropped_many(&self, reason: DropReason, frames: usize) {
         self.drops.frames[reason as usize].add(frames);
     }
 
@@ -265,7 +265,7 @@ impl Counters {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     traffic: Vec<(&'static str, u64)>,
-    drops: [u64; Reason::ALL.len()],
+    drops: [u64; DropReason::ALL.len()],
 }
 
 impl Snapshot {
@@ -290,7 +290,7 @@ impl Snapshot {
     }
 
     /// Frames dropped for a reason.
-    pub fn drops(&self, reason: Reason) -> u64 {
+    pub fn drops(&self, reason: DropReason) -> u64 {
         self.drops[reason as usize]
     }
 }
@@ -304,13 +304,13 @@ mod tests {
         let counters = Counters::default();
         counters.tap_reads.add(2);
         counters.tap_reads.add(3);
-        counters.dropped(Reason::Stranger);
-        counters.dropped_many(Reason::TooBig, 7);
+        counters.dropped(DropReason::Stranger);
+        counters.dropped_many(DropReason::TooBig, 7);
         let snapshot = counters.snapshot(9);
         assert_eq!(snapshot.get("tap_reads"), 5);
         assert_eq!(snapshot.traffic().last(), Some(&("socket_overflow", 9)));
-        assert_eq!(snapshot.drops(Reason::Stranger), 1);
-        assert_eq!(snapshot.drops(Reason::TooBig), 7);
-        assert_eq!(snapshot.drops(Reason::Malformed), 0);
+        assert_eq!(snapshot.drops(DropReason::Stranger), 1);
+        assert_eq!(snapshot.drops(DropReason::TooBig), 7);
+        assert_eq!(snapshot.drops(DropReason::Malformed), 0);
     }
 }

@@ -20,7 +20,7 @@ use mio::{Interest, Poll, Registry, Token, Waker};
 use super::shard::Shard;
 use super::shared::Shared;
 use crate::core::Now;
-use crate::core::group::{Group, Roster};
+use crate::core::shard::{ShardId, ShardMap};
 
 /// Ends a worker. All other tokens are shard indices.
 pub(super) const STOP: Token = Token(usize::MAX);
@@ -50,7 +50,7 @@ pub(super) struct Crew {
     slots: Vec<CachePadded<Slot>>,
     members: Vec<CachePadded<Member>>,
     /// Workers never take this lock.
-    roster: Mutex<Roster>,
+    roster: Mutex<ShardMap>,
     mover: Unparker,
     moves: AtomicU64,
     ended: AtomicBool,
@@ -59,13 +59,13 @@ pub(super) struct Crew {
 impl Crew {
     /// Distributes the container shards over the workers, whose epolls are `polls`.
     pub(super) fn new(shared: Arc<Shared>, shards: Vec<Shard>, polls: &[Poll], mover: &Parker) -> io::Result<Crew> {
-        let roster = Roster::new(polls.len());
+        let roster = ShardMap::new(polls.len());
         let (mut members, mut slots) = (Vec::new(), Vec::new());
         for registry in polls.iter().map(Poll::registry) {
             let (poll, stop) = (registry.try_clone()?, Waker::new(registry, STOP)?);
             members.push(CachePadded::new(Member { poll, stop, turn: 0.into() }));
         }
-        for (group, shard) in Group::of_containers().zip(shards) {
+        for (group, shard) in ShardId::of_containers().zip(shards) {
             let worker = roster.worker(group, &vec![None; polls.len()]);
             let poll = shard.poll.registry().try_clone()?;
             let slot = Slot { shard: Mutex::new(Some(shard)), poll, worker: worker.into() };
@@ -76,12 +76,12 @@ impl Crew {
         Ok(Crew { shared, slots, members, roster, mover, moves: 0.into(), ended: false.into() })
     }
 
-    fn slot(&self, group: Group) -> &Slot {
+    fn slot(&self, group: ShardId) -> &Slot {
         &self.slots[group.index() - 1]
     }
 
     /// Lets a worker give a shard its turn, unless the shard has moved. Returns when the worker must call again.
-    pub(super) fn serve(&self, worker: usize, group: Group, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
+    pub(super) fn serve(&self, worker: usize, group: ShardId, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
         let (slot, member) = (self.slot(group), &self.members[worker]);
         let is_ours = || {
             fence(SeqCst);
@@ -121,12 +121,12 @@ impl Crew {
     }
 
     /// Edits the assignment, and moves each shard to its worker.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Roster)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut ShardMap)) {
         let mut roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut roster);
         let now = self.shared.now();
         let stuck: Vec<_> = self.members.iter().map(|member| member.held_up_by(now)).collect();
-        for group in Group::of_containers() {
+        for group in ShardId::of_containers() {
             let slot = self.slot(group);
             let (from, to) = (slot.worker.load(SeqCst), roster.worker(group, &stuck));
             // If epoll_ctl(2) fails for lack of memory, the shard stays where it is.
@@ -141,14 +141,14 @@ impl Crew {
     }
 
     /// The worker of a container shard, counted from 0.
-    pub(super) fn worker_of(&self, group: Group) -> usize {
+    pub(super) fn worker_of(&self, group: ShardId) -> usize {
         self.slot(group).worker.load(SeqCst)
     }
 
     /// The shards of each worker.
-    pub(super) fn groups(&self) -> Vec<Vec<Group>> {
+    pub(super) fn groups(&self) -> Vec<Vec<ShardId>> {
         let mut groups = vec![Vec::new(); self.members.len()];
-        Group::of_containers().for_each(|g| groups[self.worker_of(g)].push(g));
+        ShardId::of_containers().for_each(|g| groups[self.worker_of(g)].push(g));
         groups
     }
 
@@ -168,14 +168,14 @@ impl Crew {
 
 impl Member {
     /// Adds the shard's epoll to this worker's.
-    fn watch(&self, group: Group, slot: &Slot) -> io::Result<()> {
+    fn watch(&self, group: ShardId, slot: &Slot) -> io::Result<()> {
         let fd = slot.poll.as_raw_fd();
         self.poll.register(&mut SourceFd(&fd), Token(group.index()), Interest::READABLE)
     }
 
-    fn held_up_by(&self, now: Now) -> Option<Group> {
+    fn held_up_by(&self, now: Now) -> Option<ShardId> {
         let turn = self.turn.load(Relaxed);
         let is_late = turn != 0 && now >= Duration::from_micros(turn >> 4) + HELD_UP;
-        is_late.then(|| Group::numbered(turn as usize))
+        is_late.then(|| ShardId::numbered(turn as usize))
     }
 }

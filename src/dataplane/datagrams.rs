@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use super::sessions::Sessions;
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::drops::DropReason;
 use crate::core::seal::SealedRoute;
+use crate::core::shard::ShardId;
 use crate::core::switch::Encap;
 use crate::wire::gso::Split;
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -36,7 +36,7 @@ pub(super) struct Tunnel {
     pub(super) encap: Encap,
     pub(super) vtep: IpAddr,
     /// The shard that takes the frame, if the receiver has several workers.
-    pub(super) group: Group,
+    pub(super) group: ShardId,
 }
 
 /// The place and the route of encapsulated datagrams.
@@ -69,7 +69,7 @@ impl Datagrams {
     }
 
     /// Encapsulates a frame that needs no segmentation.
-    pub(super) fn frame(&mut self, now: Now, tunnel: Tunnel, frame: &[u8]) -> Result<Written, Reason> {
+    pub(super) fn frame(&mut self, now: Now, tunnel: Tunnel, frame: &[u8]) -> Result<Written, DropReason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + frame.len() + tail;
         let range = self.room(size);
@@ -81,12 +81,12 @@ impl Datagrams {
     }
 
     /// Segments a super-frame, and encapsulates each segment.
-    pub(super) fn segments(&mut self, now: Now, tunnel: Tunnel, split: &Split<'_>) -> Result<Written, Reason> {
+    pub(super) fn segments(&mut self, now: Now, tunnel: Tunnel, split: &Split<'_>) -> Result<Written, DropReason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + split.segment_len() + tail;
         let room = self.room(split.segments() * size);
         let mut end = room.start;
-        let mut last = Err(Reason::BadOffload);
+        let mut last = Err(DropReason::BadOffload);
         for (i, room) in self.memory[room.clone()].chunks_exact_mut(size).enumerate() {
             let len = split.write(i, &mut room[head..]);
             let datagram = &mut room[..head + len + tail];
@@ -121,7 +121,7 @@ fn finish(
     now: Now,
     tunnel: Tunnel,
     datagram: &mut [u8],
-) -> Result<Option<SealedRoute>, Reason> {
+) -> Result<Option<SealedRoute>, DropReason> {
     match tunnel.encap {
         Encap::Plain => {
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use socket2::Socket;
 
-use crate::core::edge::message::{self, Order, Report};
+use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 
 /// Bytes of orders that may wait while the edge process is busy. More orders are lost.
 const WAITING: usize = 1 << 20;
@@ -21,7 +21,7 @@ pub struct Link {
     waiting_bytes: usize,
     buffer: Vec<u8>,
     /// Reports that were already read from the socket.
-    early: Vec<Report>,
+    early: Vec<EdgeReport>,
 }
 
 impl Link {
@@ -29,9 +29,9 @@ impl Link {
     ///
     /// # Errors
     /// If the socket cannot be made non-blocking.
-    pub fn new(socket: Socket, early: Vec<Report>) -> io::Result<Link> {
+    pub fn new(socket: Socket, early: Vec<EdgeReport>) -> io::Result<Link> {
         socket.set_nonblocking(true)?;
-        let (waiting, buffer) = (VecDeque::new(), vec![0; message::MAX]);
+        let (waiting, buffer) = (VecDeque::new(), vec![0; message::MAX_EDGE_MESSAGE_LEN]);
         Ok(Link { socket, waiting, waiting_bytes: 0, buffer, early })
     }
 
@@ -40,12 +40,12 @@ impl Link {
     }
 
     /// Sends orders in sequence, in as few messages as possible. Returns the number of lost messages.
-    pub(super) fn send(&mut self, orders: &[Order]) -> usize {
+    pub(super) fn send(&mut self, orders: &[EdgeOrder]) -> usize {
         let (mut message, mut lost) = (Vec::new(), 0);
         for order in orders {
             let before = message.len();
             message::encode(order, &mut message);
-            if message.len() > message::MAX {
+            if message.len() > message::MAX_EDGE_MESSAGE_LEN {
                 let rest = message.split_off(before);
                 lost += usize::from(!self.put(std::mem::replace(&mut message, rest)));
             }
@@ -55,7 +55,7 @@ impl Link {
 
     /// Sends or queues a message. Returns `false` if the backlog is full.
     fn put(&mut self, message: Vec<u8>) -> bool {
-        if message.is_empty() || message.len() > message::MAX {
+        if message.is_empty() || message.len() > message::MAX_EDGE_MESSAGE_LEN {
             return true;
         }
         if self.waiting.is_empty() && self.socket.send(&message).is_ok() {
@@ -83,7 +83,7 @@ impl Link {
     ///
     /// # Errors
     /// If the edge process is gone.
-    pub(super) fn receive(&mut self) -> io::Result<Option<Vec<Report>>> {
+    pub(super) fn receive(&mut self) -> io::Result<Option<Vec<EdgeReport>>> {
         if !self.early.is_empty() {
             return Ok(Some(std::mem::take(&mut self.early)));
         }

@@ -14,10 +14,10 @@ use crossbeam::queue::SegQueue;
 use mio::{Poll, Token, Waker};
 
 use super::datagrams::Tunnel;
-use crate::core::connections::Key;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::connections::ConnectionKey;
+use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
+use crate::core::shard::ShardId;
 use crate::core::switch::FdbUpdate;
 use crate::wire::ecn::Ecn;
 use crate::wire::mac::Mac;
@@ -50,8 +50,8 @@ impl Address {
         plan.port(port).map(|(network, at)| Address { port, vni: network.vni, mac: at.mac })
     }
 
-    pub(super) fn group(&self) -> Group {
-        Group::of(self.mac)
+    pub(super) fn group(&self) -> ShardId {
+        ShardId::of(self.mac)
     }
 
     /// The TAP, if it still is the same container's.
@@ -74,7 +74,7 @@ pub(super) enum Label {
     /// Add an entry to the FDB. There is no frame.
     Lesson(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.
-    Dropped(Address, Key, Reason),
+    Dropped(Address, ConnectionKey, DropReason),
 }
 
 /// A batch's frames, in contiguous memory.
@@ -97,13 +97,13 @@ pub(super) struct Source(usize);
 
 impl Source {
     /// A shard's socket, mailbox and timers.
-    pub(super) fn group(group: Group) -> Source {
+    pub(super) fn group(group: ShardId) -> Source {
         Source(group.index())
     }
 
     /// A TAP.
     pub(super) fn port(port: PortId) -> Source {
-        Source(Group::COUNT + port.0 as usize % (QUEUES - Group::COUNT))
+        Source(ShardId::COUNT + port.0 as usize % (QUEUES - ShardId::COUNT))
     }
 }
 

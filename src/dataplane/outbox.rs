@@ -22,12 +22,12 @@ use super::sender::Sender;
 use super::tap::Tap;
 use super::udp::{SENDERS, VXLAN_PORT, WAYS};
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::plan::{Network, Plan, PortId};
+use crate::core::drops::DropReason;
+use crate::core::plan::{NetworkPlan, Plan, PortId};
 use crate::core::seal::SealedRoute;
+use crate::core::shard::ShardId;
 use crate::core::switch::Encap;
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::wire::ecn::Ecn;
 use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
 use crate::wire::gso::Split;
@@ -54,7 +54,7 @@ pub(super) struct OutFrame<'a> {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
     /// The shard that takes the frame at a host with several workers.
-    pub(super) group: Group,
+    pub(super) group: ShardId,
     /// The TAP that the frame was read from. `None` for locally generated frames.
     pub(super) port: Option<PortId>,
     pub(super) len: usize,
@@ -80,7 +80,7 @@ pub(super) struct Outbox {
     pub(super) datagrams: Datagrams,
     pub(super) peers: PeerTraffic,
     /// The outbox's shard. `None` on a host with one worker.
-    group: Option<Group>,
+    group: Option<ShardId>,
     hash: FixedState,
     /// Holds the frames as they were read.
     pub(super) memory: Vec<u8>,
@@ -142,7 +142,7 @@ struct Ready {
 }
 
 impl Outbox {
-    pub(super) fn new(sender: Sender, datagrams: Datagrams, group: Option<Group>, seed: u64) -> Outbox {
+    pub(super) fn new(sender: Sender, datagrams: Datagrams, group: Option<ShardId>, seed: u64) -> Outbox {
         Outbox {
             group,
             sender,
@@ -261,7 +261,7 @@ impl Outbox {
             let most = self.sender.most(first.to.ip(), size, now);
             let last = at + run(&ready[at..], most) - 1;
             let bytes = first.bytes.start..ready[last].bytes.end;
-            let volume = Volume::new(last + 1 - at, bytes.len());
+            let volume = TrafficVolume::new(last + 1 - at, bytes.len());
             self.peers.count_sent(self.queue[first.queued].tunnel.vtep, volume);
             messages.push(Message {
                 sender: first.sender,
@@ -330,10 +330,10 @@ impl Outbox {
         out: &OutFrame<'_>,
         gso: Gso,
         vtep: IpAddr,
-    ) -> Result<GsoBatch, (Reason, usize)> {
+    ) -> Result<GsoBatch, (DropReason, usize)> {
         let OutFrame { len, view, port, .. } = *out;
         let frame = &self.memory[start..start + len];
-        let mut split = Split::new(frame, view, gso).ok_or((Reason::BadOffload, 1))?;
+        let mut split = Split::new(frame, view, gso).ok_or((DropReason::BadOffload, 1))?;
         if plan.takes_partial_checksums(out.vni, vtep) {
             split = split.with_partial_checksums();
         }
@@ -356,7 +356,7 @@ impl Outbox {
         self.gso_batches.sort_by_key(|t| (t.sender, t.hash, t.tunnel.vtep));
         let mut messages = Vec::with_capacity(self.gso_batches.len());
         for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, fragments, .. } in &self.gso_batches {
-            let volume = Volume::new(bytes.len().div_ceil(size), bytes.len());
+            let volume = TrafficVolume::new(bytes.len().div_ceil(size), bytes.len());
             self.peers.count_sent(tunnel.vtep, volume);
             let most = self.sender.most(to.ip(), size, now) * size;
             for first in bytes.clone().step_by(most) {
@@ -388,7 +388,7 @@ impl Outbox {
 impl<'a> OutFrame<'a> {
     /// `frame` is as the switch has left it, and may have another destination than `view`.
     pub(super) fn new(
-        network: &Network,
+        network: &NetworkPlan,
         port: Option<PortId>,
         frame: &[u8],
         view: &'a View,
@@ -408,12 +408,12 @@ impl<'a> OutFrame<'a> {
 fn check(
     plan: &Plan,
     datagrams: &Datagrams,
-    group: Option<Group>,
+    group: Option<ShardId>,
     tunnel: Tunnel,
     written: Written,
     frames: usize,
-) -> Result<Written, Reason> {
-    let (group, frames) = (group.unwrap_or(Group::COMMON), frames as u64);
+) -> Result<Written, DropReason> {
+    let (group, frames) = (group.unwrap_or(ShardId::COMMON), frames as u64);
     match tunnel.encap {
         Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(group, frames))),
         Encap::Plain => {
@@ -421,7 +421,7 @@ fn check(
             let ledger = vxlan::peek(first).and_then(|vni| plan.ledger(vni));
             if let Some(ledger) = ledger {
                 ledger.count_clear_sent(group, frames);
-                return Err(Reason::ClearLeaving);
+                return Err(DropReason::ClearLeaving);
             }
         }
     }
@@ -461,10 +461,10 @@ fn needs_fragments(view: &View, len: usize) -> bool {
 /// small, and can only leave as one message if they share a source port.
 ///
 /// A host with several workers names the receiving shard, `to`, by the source port.
-fn sender_of(hash: u64, view: &View, to: Option<Group>) -> usize {
+fn sender_of(hash: u64, view: &View, to: Option<ShardId>) -> usize {
     let ports = if view.protocol == protocol::TCP { SENDERS } else { SHARED };
     let way = (hash % ports as u64) as usize;
-    to.map_or(way, |group| way % WAYS * Group::COUNT + group.index())
+    to.map_or(way, |group| way % WAYS * ShardId::COUNT + group.index())
 }
 
 /// [`View::flow`] packed into two words, which are hashed with one multiplication. Flows may collide.

@@ -2,31 +2,31 @@
 
 use std::net::IpAddr;
 
-use crate::core::map::{Map, map};
-use crate::core::traffic::{Traffic, Volume};
+use crate::core::map::{SeededMap, map};
+use crate::core::traffic::{TrafficTotals, TrafficVolume};
 
 /// Most VTEPs in the table. Beyond the limit, counting starts anew: a member that keeps changing
 /// its address must not fill the memory.
 const MOST: usize = 10_000;
 
 /// One for each shard.
-pub(super) struct PeerTraffic(Map<IpAddr, Traffic>);
+pub(super) struct PeerTraffic(SeededMap<IpAddr, TrafficTotals>);
 
 impl PeerTraffic {
     pub(super) fn new(seed: u64) -> PeerTraffic {
         PeerTraffic(map(seed))
     }
 
-    pub(super) fn count_sent(&mut self, to: IpAddr, volume: Volume) {
+    pub(super) fn count_sent(&mut self, to: IpAddr, volume: TrafficVolume) {
         self.of(to).sent += volume;
     }
 
     /// Call this for admitted VTEPs only, or strangers could fill the table.
-    pub(super) fn count_received(&mut self, from: IpAddr, volume: Volume) {
+    pub(super) fn count_received(&mut self, from: IpAddr, volume: TrafficVolume) {
         self.of(from).received += volume;
     }
 
-    fn of(&mut self, vtep: IpAddr) -> &mut Traffic {
+    fn of(&mut self, vtep: IpAddr) -> &mut TrafficTotals {
         if self.0.len() >= MOST && !self.0.contains_key(&vtep) {
             self.0.clear();
         }
@@ -34,7 +34,7 @@ impl PeerTraffic {
     }
 
     /// All VTEPs with their traffic, in no order.
-    pub(super) fn read(&self) -> Vec<(IpAddr, Traffic)> {
+    pub(super) fn read(&self) -> Vec<(IpAddr, TrafficTotals)> {
         self.0.iter().map(|(vtep, traffic)| (*vtep, *traffic)).collect()
     }
 }
@@ -50,10 +50,10 @@ mod tests {
         let mut peers = PeerTraffic::new(1);
         let vtep = |n: usize| IpAddr::from(Ipv4Addr::from_bits(n as u32));
         for n in 0..=MOST {
-            peers.count_sent(vtep(n), Volume::new(1, 100));
+            peers.count_sent(vtep(n), TrafficVolume::new(1, 100));
         }
-        peers.count_received(vtep(MOST), Volume::new(2, 80));
-        let traffic = Traffic { sent: Volume::new(1, 100), received: Volume::new(2, 80) };
+        peers.count_received(vtep(MOST), TrafficVolume::new(2, 80));
+        let traffic = TrafficTotals { sent: TrafficVolume::new(1, 100), received: TrafficVolume::new(2, 80) };
         assert_eq!(peers.read(), [(vtep(MOST), traffic)]);
     }
 }

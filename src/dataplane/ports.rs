@@ -15,11 +15,11 @@ use super::post::Post;
 use super::stalls::{Stalls, Stopwatch};
 use super::tap::{self, Tap};
 use crate::core::Now;
-use crate::core::connections::{Connections, Passage, Way};
-use crate::core::drops::Reason;
+use crate::core::connections::{ConnectionTable, ObservedFrame, TapDirection};
+use crate::core::drops::DropReason;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::wire::coalesce;
 use crate::wire::frame::{Net, View};
 use crate::wire::gso::{MAX_HEADERS, Split};
@@ -68,14 +68,14 @@ pub(super) struct Ports {
     /// How long writes take.
     pub(super) watch: Stopwatch,
     /// The connections of the TAPs' containers.
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionTable,
     pub(super) captures: Captures,
     pub(super) big_tcp: BigTcp,
     counters: Arc<Counters>,
 }
 
 impl Ports {
-    pub(super) fn new(post: Post, connections: Connections, counters: Arc<Counters>) -> Ports {
+    pub(super) fn new(post: Post, connections: ConnectionTable, counters: Arc<Counters>) -> Ports {
         let (watch, captures) = (Stopwatch::default(), Captures::default());
         let big_tcp = BigTcp::default();
         Ports { ports: Vec::new(), post, watch, connections, captures, big_tcp, counters }
@@ -178,7 +178,7 @@ impl Ports {
         let slice = |piece: &Range<usize>| IoSlice::new(&memory[piece.clone()]);
         let slices = &pieces.iter().map(slice).collect::<Vec<_>>();
         let end = pieces.iter().map(Range::len).sum::<usize>();
-        self.observe(now, id, slices, view, Volume::new(slices.len(), end - view.payload));
+        self.observe(now, id, slices, view, TrafficVolume::new(slices.len(), end - view.payload));
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.post.deliver(id, slices, *offload);
@@ -193,10 +193,10 @@ impl Ports {
 
     /// Counts and captures a frame to a TAP of this shard. The first iovec has the headers.
     #[inline(always)]
-    fn observe(&mut self, now: Now, port: PortId, pieces: &[IoSlice<'_>], view: &View, volume: Volume) {
+    fn observe(&mut self, now: Now, port: PortId, pieces: &[IoSlice<'_>], view: &View, volume: TrafficVolume) {
         let (Some(_), [frame, ..]) = (self.tap(port), pieces) else { return };
         let plan = &self.post.plan;
-        self.connections.count(plan, now, Passage { port, way: Way::Received, frame, view, volume });
+        self.connections.count(plan, now, ObservedFrame { port, way: TapDirection::Received, frame, view, volume });
         if self.captures.are_on() {
             self.captures.received(plan, port, pieces);
         }
@@ -205,9 +205,9 @@ impl Ports {
 
 /// The packets that a frame stands for, and their bytes without headers.
 #[inline(always)]
-pub(super) fn payload(view: &View, offload: &Offload) -> Volume {
+pub(super) fn payload(view: &View, offload: &Offload) -> TrafficVolume {
     let bytes = view.end - view.payload;
-    Volume::new(offload.gso.map_or(1, |gso| bytes.div_ceil(usize::from(gso.size))), bytes)
+    TrafficVolume::new(offload.gso.map_or(1, |gso| bytes.div_ceil(usize::from(gso.size))), bytes)
 }
 
 impl Port {
@@ -265,7 +265,7 @@ impl Port {
 
     fn write_split(&self, counters: &Counters, frame: &[u8], view: &View, gso: Gso) {
         let Some(split) = Split::new(frame, view, gso) else {
-            return counters.dropped(Reason::BadOffload);
+            return counters.dropped(DropReason::BadOffload);
         };
         let mut headers = [0; MAX_HEADERS];
         for i in 0..split.segments() {
@@ -295,7 +295,7 @@ fn count(counters: &Counters, port: PortId, bytes: usize, result: &io::Result<()
             counters.tap_writes.add(1);
             counters.tap_write_bytes.add(bytes);
         }
-        Err(_) => counters.dropped_at(Reason::TapRefused, port),
+        Err(_) => counters.dropped_at(DropReason::TapRefused, port),
     }
 }
 

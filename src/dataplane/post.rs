@@ -11,9 +11,9 @@ use bytes::BytesMut;
 use super::counters::Counters;
 use super::mailbox::{Address, Label, Parcel, Source};
 use super::shared::Shared;
-use crate::core::drops::Reason;
-use crate::core::group::{ByGroup, Group};
+use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
+use crate::core::shard::{PerShard, ShardId};
 use crate::wire::vnet::Offload;
 
 /// Bytes of a buffer: two of the longest frames fit.
@@ -27,13 +27,13 @@ const KEPT: usize = 64;
 #[derive(Default)]
 pub(super) struct Drafts {
     /// By the receiving shard.
-    parcels: ByGroup<Parcel>,
+    parcels: PerShard<Parcel>,
     /// Blocks that have been sent, the oldest first. A block is free again when its receiver has dropped the frames.
     sent: VecDeque<BytesMut>,
 }
 
 pub(super) struct Post {
-    group: Group,
+    group: ShardId,
     shared: Arc<Shared>,
     counters: Arc<Counters>,
     /// The shard's current plan.
@@ -46,7 +46,7 @@ pub(super) struct Post {
 }
 
 impl Post {
-    pub(super) fn new(group: Group, shared: Arc<Shared>, counters: Arc<Counters>) -> Post {
+    pub(super) fn new(group: ShardId, shared: Arc<Shared>, counters: Arc<Counters>) -> Post {
         let (plan, source) = (shared.plan.load_full(), Source::group(group));
         Post { group, shared, counters, plan, source, drafts: Box::default(), begun: 0 }
     }
@@ -56,12 +56,12 @@ impl Post {
         let is_elsewhere = |to: &Address| self.shared.is_grouped() && to.group() != self.group;
         match Address::of(&self.plan, port).filter(is_elsewhere) {
             Some(to) => self.put(to.group(), Label::ToPort(to, offload), frame),
-            None => self.counters.dropped(Reason::TapRefused),
+            None => self.counters.dropped(DropReason::TapRefused),
         }
     }
 
     /// Queues a frame for another shard.
-    pub(super) fn put(&mut self, to: Group, label: Label, frame: &[IoSlice<'_>]) {
+    pub(super) fn put(&mut self, to: ShardId, label: Label, frame: &[IoSlice<'_>]) {
         let len = frame.iter().map(|piece| piece.len()).sum();
         if self.drafts.parcels[to.index()].bytes.len() + len > BLOCK {
             self.send(to);
@@ -80,12 +80,12 @@ impl Post {
     /// Ends the batch.
     pub(super) fn flush(&mut self) {
         while self.begun != 0 {
-            self.send(Group::numbered(self.begun.trailing_zeros() as usize));
+            self.send(ShardId::numbered(self.begun.trailing_zeros() as usize));
         }
         self.source = Source::group(self.group);
     }
 
-    fn send(&mut self, to: Group) {
+    fn send(&mut self, to: ShardId) {
         self.begun &= !(1 << to.index());
         let Drafts { parcels, sent } = &mut *self.drafts;
         let (draft, mailbox) = (&mut parcels[to.index()], self.shared.mailbox(to));
@@ -95,7 +95,7 @@ impl Post {
             let labels = draft.labels.iter().copied().collect();
             mailbox.put(self.source, Parcel { labels, bytes: pack(&mut draft.bytes, sent) });
         } else {
-            self.counters.dropped_many(Reason::WorkerBusy, draft.labels.len());
+            self.counters.dropped_many(DropReason::WorkerBusy, draft.labels.len());
         }
         draft.labels.clear();
         draft.bytes.clear();

@@ -12,7 +12,7 @@ use super::mmsg::{self, Message};
 use super::source_ports::SourcePorts;
 use super::udp::{self, VXLAN_PORT};
 use crate::core::Now;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::wire::ecn::Ecn;
 
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
@@ -71,7 +71,7 @@ impl Sender {
     }
 
     /// Counts frames that cannot be sent.
-    pub(super) fn dropped(&self, reason: Reason, frames: usize) {
+    pub(super) fn dropped(&self, reason: DropReason, frames: usize) {
         self.counters.dropped_many(reason, frames);
     }
 
@@ -128,12 +128,12 @@ impl Sender {
             return self.send_alone(now, message, error);
         }
         let reason = reason(error);
-        if reason == Reason::TooBig && message.fragments && self.send_in_fragments(message) {
+        if reason == DropReason::TooBig && message.fragments && self.send_in_fragments(message) {
             return Vec::new();
         }
         self.counters.dropped_many(reason, message.datagrams());
         match reason {
-            Reason::TooBig => (message.first..message.first + message.datagrams()).collect(),
+            DropReason::TooBig => (message.first..message.first + message.datagrams()).collect(),
             _ => Vec::new(),
         }
     }
@@ -187,11 +187,11 @@ fn is_about_segmentation(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE))
 }
 
-fn reason(error: &io::Error) -> Reason {
+fn reason(error: &io::Error) -> DropReason {
     match error.raw_os_error() {
-        Some(libc::EMSGSIZE) => Reason::TooBig,
-        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => Reason::UnderlayFull,
-        _ => Reason::UnderlayUnreachable,
+        Some(libc::EMSGSIZE) => DropReason::TooBig,
+        Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM) => DropReason::UnderlayFull,
+        _ => DropReason::UnderlayUnreachable,
     }
 }
 
@@ -251,7 +251,7 @@ mod tests {
         assert!(send(&mut lab, to).is_empty());
         let snapshot = lab.counters.snapshot(0);
         assert_eq!(snapshot.get("udp_sends"), 0);
-        assert_eq!(snapshot.drops(Reason::UnderlayUnreachable), 3);
+        assert_eq!(snapshot.drops(DropReason::UnderlayUnreachable), 3);
         assert_eq!(lab.sender.most(to.ip(), 100, Duration::ZERO), MAX_SEGMENTS);
         assert!(lab.report.lock().unwrap().is_none());
     }

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::drops::DropReason;
 use crate::core::seal::{OpenedFrame, Seal, SealedRoute, ShardSeal};
+use crate::core::shard::ShardId;
 use crate::wire::sealed::{self, Header};
 use crate::wire::vxlan::Vni;
 
@@ -19,10 +19,10 @@ impl Sessions {
     pub(super) fn seal(
         &mut self,
         now: Now,
-        to: (IpAddr, Group),
+        to: (IpAddr, ShardId),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<SealedRoute, Reason> {
+    ) -> Result<SealedRoute, DropReason> {
         match self {
             Sessions::Common(seal) => seal.seal(now, to, vni, datagram),
             Sessions::OfGroup(seal) => seal.seal(now, to, vni, datagram),
@@ -35,12 +35,12 @@ impl Sessions {
         now: Now,
         source: SocketAddr,
         datagram: &mut [u8],
-    ) -> Result<Option<OpenedFrame>, Reason> {
+    ) -> Result<Option<OpenedFrame>, DropReason> {
         match self {
             Sessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),
             Sessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),
             Sessions::OfGroup(seal) => {
-                let header = Header::parse(datagram).ok_or(Reason::SealedMalformed)?;
+                let header = Header::parse(datagram).ok_or(DropReason::SealedMalformed)?;
                 seal.open(now, source, &header, datagram)
             }
         }

@@ -28,7 +28,7 @@ use super::mailbox::BELL;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::Now;
-use crate::core::connections::Report;
+use crate::core::connections::ConnectionReport;
 use crate::core::plan::{Plan, PortId};
 
 /// The receiving socket.
@@ -56,7 +56,7 @@ pub(super) struct Shard {
     listener: Option<channel::Sender<Vec<u8>>>,
     resolver: Option<mpsc::Sender<(PortId, Vec<u8>)>>,
     prober: Option<mpsc::Sender<Vec<u8>>>,
-    observer: Option<mpsc::Sender<Vec<Report>>>,
+    observer: Option<mpsc::Sender<Vec<ConnectionReport>>>,
 }
 
 impl Shard {

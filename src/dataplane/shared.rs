@@ -14,9 +14,9 @@ use super::heartbeat::Heartbeat;
 use super::mailbox::Mailbox;
 use crate::core::Now;
 use crate::core::connections::RecordCount;
-use crate::core::group::{ByGroup, Group};
 use crate::core::plan::Plan;
 use crate::core::seal::{SealUsage, SessionKeyring};
+use crate::core::shard::{PerShard, ShardId};
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const REPORTS: usize = 64;
@@ -30,8 +30,8 @@ pub(super) struct Shared {
     pub(super) usage: ArrayQueue<SealUsage>,
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
-    pub(super) loads: ByGroup<CachePadded<Load>>,
-    pub(super) heartbeats: ByGroup<CachePadded<Heartbeat>>,
+    pub(super) loads: PerShard<CachePadded<Load>>,
+    pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
     pub(super) records: RecordCount,
 }
 
@@ -61,16 +61,16 @@ impl Shared {
         self.mailboxes.len() > 1
     }
 
-    pub(super) fn groups(&self) -> impl Iterator<Item = Group> + use<> {
-        Group::all().take(self.mailboxes.len())
+    pub(super) fn groups(&self) -> impl Iterator<Item = ShardId> + use<> {
+        ShardId::all().take(self.mailboxes.len())
     }
 
     /// Panics for a shard that this host does not have.
-    pub(super) fn mailbox(&self, group: Group) -> &Mailbox {
+    pub(super) fn mailbox(&self, group: ShardId) -> &Mailbox {
         &self.mailboxes[group.index()]
     }
 
-    pub(super) fn is_stalled(&self, group: Group) -> bool {
+    pub(super) fn is_stalled(&self, group: ShardId) -> bool {
         self.heartbeats[group.index()].is_stalled()
     }
 
@@ -80,7 +80,7 @@ impl Shared {
     }
 
     /// The time that each shard has taken in the last whole second.
-    pub(super) fn last_loads(&self) -> ByGroup<Duration> {
+    pub(super) fn last_loads(&self) -> PerShard<Duration> {
         let second = self.now().as_secs().wrapping_sub(1);
         self.loads.each_ref().map(|load| load.of(second))
     }

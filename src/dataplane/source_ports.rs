@@ -17,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 use socket2::Socket;
 
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 
 /// Where ports are taken from, the best first. RFC 7348 section 5 recommends the dynamic range of RFC 6335, all of
 /// which coturn publishes. The second is the rest of Linux's ephemeral range. Servers listen below that.
@@ -110,9 +110,9 @@ impl SourcePorts {
 fn candidates(range: &RangeInclusive<u16>, index: usize, start: usize) -> impl Iterator<Item = u16> + use<> {
     // Odd, so it reaches each of 1,024 ports. Large, so a few steps leave a range that another program has.
     const STRIDE: usize = 633;
-    let first = usize::from(*range.start()) + Group::numbered(index).index();
-    let count = range.len() / Group::COUNT;
-    (0..count).map(move |n| (first + (start % count + n * STRIDE) % count * Group::COUNT) as u16)
+    let first = usize::from(*range.start()) + ShardId::numbered(index).index();
+    let count = range.len() / ShardId::COUNT;
+    (0..count).map(move |n| (first + (start % count + n * STRIDE) % count * ShardId::COUNT) as u16)
 }
 
 fn reserved_ports() -> Vec<RangeInclusive<u16>> {

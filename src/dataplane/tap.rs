@@ -17,7 +17,7 @@ use super::budget::Budget;
 use super::fallback::Feature;
 use super::packet;
 use crate::core::Now;
-use crate::core::guest::Guest;
+use crate::core::guest::GuestNat;
 use crate::core::node::TapKind;
 use crate::wire::vnet;
 
@@ -27,7 +27,7 @@ pub struct Tap {
     kind: TapKind,
     device: Device,
     budget: Option<Budget>,
-    guest: Option<Guest>,
+    guest: Option<GuestNat>,
     /// Frames that were read ahead, and that their batch has left.
     unread: RefCell<VecDeque<Vec<u8>>>,
 }
@@ -116,7 +116,7 @@ impl Tap {
     }
 
     /// Translates the addresses of a VM that was restored from a snapshot.
-    pub fn translate(self, guest: Guest) -> Tap {
+    pub fn translate(self, guest: GuestNat) -> Tap {
         Tap { guest: Some(guest), ..self }
     }
 

@@ -19,7 +19,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::fallback::Feature;
 use super::source_ports::SourcePorts;
 use super::steering;
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 
 /// How many source ports a host with one worker uses.
 pub(super) const SENDERS: usize = 16;
@@ -62,7 +62,7 @@ impl Underlay {
             .inspect_err(|e| Feature::UdpGro.note_missing(e))
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
-        let count = if grouped { WAYS * Group::COUNT } else { SENDERS };
+        let count = if grouped { WAYS * ShardId::COUNT } else { SENDERS };
         let senders = SourcePorts::bind(vtep, seed, count, sender);
         let prober = Arc::new(SourcePorts::bind(vtep, !seed, 1, prober));
         let receivers = receivers.into_iter().map(Arc::new).collect();
@@ -76,7 +76,7 @@ fn bind_receivers(at: SocketAddr, grouped: bool) -> io::Result<Vec<Socket>> {
     if grouped {
         receivers[0].set_reuse_port(true)?;
         let bound = receivers[0].local_addr()?;
-        for _ in Group::of_containers() {
+        for _ in ShardId::of_containers() {
             let next = unbound(at)?;
             next.set_reuse_port(true)?;
             next.bind(&bound)?;
@@ -316,7 +316,7 @@ mod tests {
         use crate::wire::sealed::{self, Header};
         for here in [HERE, std::net::Ipv6Addr::LOCALHOST.into()] {
             let Underlay { receivers, senders, .. } = Underlay::bind(here, 0, 8, true).unwrap();
-            let arrives = |sender: &Socket, datagram: &[u8], at: Group| {
+            let arrives = |sender: &Socket, datagram: &[u8], at: ShardId| {
                 let receiver = &receivers[at.index()];
                 receiver.set_nonblocking(false).unwrap();
                 receiver.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -324,14 +324,14 @@ mod tests {
                 let got = receiver.recv(&mut [std::mem::MaybeUninit::uninit(); 64]);
                 assert_eq!(got.ok(), Some(datagram.len()), "{datagram:?} at {at:?}");
             };
-            for n in 0..WAYS * Group::COUNT {
+            for n in 0..WAYS * ShardId::COUNT {
                 let sender = &senders.with(n, &receivers[0], Socket::try_clone).unwrap();
-                arrives(sender, &[8, 0, 0, 0, 0, 0, 1, 0], Group::numbered(n));
+                arrives(sender, &[8, 0, 0, 0, 0, 0, 1, 0], ShardId::numbered(n));
                 let header = Header { lane: (n * 37) as u8, index: 1_000_003 * n as u32, counter: 0 };
                 arrives(sender, &header.bytes(), crate::core::seal::opener(&header));
-                arrives(sender, &[sealed::INITIATION; 9], Group::COMMON);
-                arrives(sender, &[sealed::PROBE; 10], Group::COMMON);
-                arrives(sender, &[], Group::COMMON);
+                arrives(sender, &[sealed::INITIATION; 9], ShardId::COMMON);
+                arrives(sender, &[sealed::PROBE; 10], ShardId::COMMON);
+                arrives(sender, &[], ShardId::COMMON);
             }
         }
     }

@@ -14,7 +14,7 @@ use super::forwarder::Buffers;
 use super::shard::Shard;
 use super::shared::Shared;
 use crate::core::Now;
-use crate::core::group::{ByGroup, Group};
+use crate::core::shard::{PerShard, ShardId};
 
 /// Most events of one epoll_wait(2).
 const EVENTS: usize = 256;
@@ -60,9 +60,9 @@ pub(super) fn start_crew(
 /// Gives a worker's shards their turns.
 fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
     let mut waiting = Waiting::new(crew.shared.clone());
-    let mut due: ByGroup<Option<Now>> = Default::default();
+    let mut due: PerShard<Option<Now>> = Default::default();
     while waiting.wait(due.into_iter().flatten().min(), &mut poll) {
-        let mut woken: ByGroup<bool> = Default::default();
+        let mut woken: PerShard<bool> = Default::default();
         for event in &waiting.polled {
             match event.token() {
                 STOP => return,
@@ -70,7 +70,7 @@ fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
             }
         }
         let now = crew.shared.now();
-        for (group, due) in Group::all().zip(&mut due) {
+        for (group, due) in ShardId::all().zip(&mut due) {
             if due.is_some_and(|due| due <= now) {
                 *due = crew.serve(number, group, |shard| {
                     if woken[group.index()] {

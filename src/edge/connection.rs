@@ -11,9 +11,9 @@ use super::handover_socket::ago;
 use super::keepalive::Pulse;
 use super::relay::{End, Tools, Way};
 use super::socket::reset_at_close;
-use crate::core::edge::Flow;
-use crate::core::edge::handover::{self, Stage};
-use crate::core::edge::message::Origin;
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::handover::{self, ProxyStage};
+use crate::core::edge::message::EdgeFlowOrigin;
 
 /// How long the container may take to complete its handshake, after the server outside has accepted.
 const ARRIVAL: Duration = Duration::from_secs(30);
@@ -36,8 +36,8 @@ pub(super) enum Outcome {
 
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) origin: Origin,
-    pub(super) stage: Stage,
+    pub(super) origin: EdgeFlowOrigin,
+    pub(super) stage: ProxyStage,
     pub(super) outer: End,
     pub(super) inner: Option<End>,
     /// From the container to the outside, and back.
@@ -48,24 +48,30 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(origin: Origin, stage: Stage, outer: End, inner: Option<End>, now: Instant) -> Connection {
+    pub(super) fn new(
+        origin: EdgeFlowOrigin,
+        stage: ProxyStage,
+        outer: End,
+        inner: Option<End>,
+        now: Instant,
+    ) -> Connection {
         Connection { origin, stage, outer, inner, ways: Default::default(), since: now, pulse: Pulse::new(now) }
     }
 
     /// Takes the accepted inner socket of an egress connection.
     pub(super) fn arrived(&mut self, inner: End) {
         self.inner = Some(inner);
-        self.stage = Stage::Open;
+        self.stage = ProxyStage::Open;
     }
 
     /// Whether it has waited too long for the container.
     pub(super) fn is_late(&self, now: Instant) -> bool {
-        self.stage == Stage::Awaiting && now.saturating_duration_since(self.since) > ARRIVAL
+        self.stage == ProxyStage::Awaiting && now.saturating_duration_since(self.since) > ARRIVAL
     }
 
     /// Mirrors the container's TCP keepalives on the outer socket.
     pub(super) fn keep_alive(&mut self, now: Instant) {
-        if let Some(inner) = self.inner.as_ref().filter(|_| self.stage == Stage::Open) {
+        if let Some(inner) = self.inner.as_ref().filter(|_| self.stage == ProxyStage::Open) {
             self.pulse.follow(&inner.socket, &self.outer.socket, now);
         }
     }
@@ -82,24 +88,24 @@ impl Connection {
         self.pulse.has_data();
         let failed = event.is_error();
         match self.stage {
-            Stage::Reaching if failed => {
+            ProxyStage::Reaching if failed => {
                 let error = sockopt::socket_error(&end.socket);
                 Outcome::Unreachable(error.ok().and_then(|e| e.err()).unwrap_or(Errno::TIMEDOUT))
             }
-            Stage::Reaching if end.writable => {
-                (self.stage, self.since) = (Stage::Awaiting, now);
+            ProxyStage::Reaching if end.writable => {
+                (self.stage, self.since) = (ProxyStage::Awaiting, now);
                 Outcome::Reached
             }
-            Stage::Calling if inside && end.writable && !failed => {
-                self.stage = Stage::Open;
+            ProxyStage::Calling if inside && end.writable && !failed => {
+                self.stage = ProxyStage::Open;
                 self.run(tools)
             }
             // Data that arrived before the RST is relayed first.
-            Stage::Open if failed => {
+            ProxyStage::Open if failed => {
                 while self.run(tools) == Outcome::Again {}
                 Outcome::Reset
             }
-            Stage::Open => self.run(tools),
+            ProxyStage::Open => self.run(tools),
             _ if failed => Outcome::Reset,
             _ => Outcome::Waits,
         }
@@ -126,24 +132,24 @@ impl Connection {
     }
 
     /// Describes the connection for the new process, and lists its descriptors.
-    pub(super) fn give(&self, flow: Flow, now: Instant) -> (handover::Connection, Vec<BorrowedFd<'_>>) {
+    pub(super) fn give(&self, flow: EdgeFlowId, now: Instant) -> (handover::HandoverConnection, Vec<BorrowedFd<'_>>) {
         let inner = self.inner.as_ref().map(|end| end.socket.as_fd());
         let mut descriptors: Vec<_> = [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
         let ways = self.ways.each_ref().map(|way| way.give(&mut descriptors));
         let Connection { origin, stage, .. } = *self;
         let age = now.saturating_duration_since(self.since);
         let inner = inner.is_some();
-        (handover::Connection { flow, origin, stage, age, inner, ways }, descriptors)
+        (handover::HandoverConnection { flow, origin, stage, age, inner, ways }, descriptors)
     }
 
     /// Takes a connection from the old process. `None` if a descriptor is missing.
     pub(super) fn take(
-        given: handover::Connection,
+        given: handover::HandoverConnection,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
         now: Instant,
         tools: &mut Tools,
     ) -> Option<Connection> {
-        let handover::Connection { origin, stage, age, inner, ways, .. } = given;
+        let handover::HandoverConnection { origin, stage, age, inner, ways, .. } = given;
         // epoll reports a socket's present readiness when it is registered.
         let mut end = || {
             let socket = descriptors.next()?;

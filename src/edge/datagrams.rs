@@ -19,10 +19,10 @@ use super::returned::next_error;
 use super::shared::Shared;
 use super::shares::{Counted, Shares, Side, User};
 use super::socket::address;
-use crate::core::edge::handover::{self, Item, Owner};
-use crate::core::edge::message::{Container, Origin, Placement, Report, Shortage};
-use crate::core::edge::{Flow, PORT};
-use crate::core::map::{Map, map};
+use crate::core::edge::handover::{self, HandoverItem, UdpSocketOwner};
+use crate::core::edge::message::{ContainerSocket, EdgeFlowOrigin, EdgeReport, EdgeShortage, IngressMapping};
+use crate::core::edge::{EDGE_FLOW_PORT, EdgeFlowId};
+use crate::core::map::{SeededMap, map};
 
 /// The idle timeout of a flow.
 const IDLE: Duration = Duration::from_secs(300);
@@ -34,9 +34,9 @@ const TFTP: u16 = 69;
 
 #[derive(Debug)]
 pub(super) struct Datagrams {
-    flows: Map<Flow, Remote>,
+    flows: SeededMap<EdgeFlowId, Remote>,
     /// Flows by outer socket, peer, and the local address that the peer sends to.
-    peers: Map<(u32, SocketAddr, Option<IpAddr>), Flow>,
+    peers: SeededMap<(u32, SocketAddr, Option<IpAddr>), EdgeFlowId>,
     /// UDP flows take no descriptors, so they have another quota than TCP connections.
     pub(super) shares: Shares,
     pub(super) ports: Ports,
@@ -47,7 +47,7 @@ pub(super) struct Datagrams {
 /// The outside end of a flow.
 #[derive(Debug)]
 struct Remote {
-    origin: Origin,
+    origin: EdgeFlowOrigin,
     port: u32,
     way: Way,
     last: Instant,
@@ -62,14 +62,14 @@ impl Datagrams {
     }
 
     /// Starts an egress flow.
-    pub(super) fn relay(&mut self, flow: Flow, from: Container, to: SocketAddr, shared: &mut Shared) {
+    pub(super) fn relay(&mut self, flow: EdgeFlowId, from: ContainerSocket, to: SocketAddr, shared: &mut Shared) {
         let port = self.ports.of_container(from, to.is_ipv6(), shared);
-        let Some(port) = port else { return shared.link.tell(&Report::Ended { flow }) };
-        let origin = Origin::Container { from, to, udp: true };
+        let Some(port) = port else { return shared.link.tell(&EdgeReport::Ended { flow }) };
+        let origin = EdgeFlowOrigin::Container { from, to, udp: true };
         self.add(flow, origin, port, Way { to, source: None, hop_limit: None }, shared);
     }
 
-    fn add(&mut self, flow: Flow, origin: Origin, port: u32, way: Way, shared: &mut Shared) {
+    fn add(&mut self, flow: EdgeFlowId, origin: EdgeFlowOrigin, port: u32, way: Way, shared: &mut Shared) {
         let user = User::of(&origin);
         // Held first: an eviction must not close the socket.
         self.ports.hold(port);
@@ -78,7 +78,7 @@ impl Datagrams {
             if self.shares.add(user).is_err() {
                 self.ports.release(port, shared);
                 shared.numbers.ended(flow, shared.now);
-                return shared.link.tell(&Report::Ended { flow });
+                return shared.link.tell(&EdgeReport::Ended { flow });
             }
         }
         self.shares.opened(user);
@@ -105,18 +105,18 @@ impl Datagrams {
 
     /// Whether the flow of a container's datagram is known.
     pub(super) fn knows(&self, arrival: &Arrival<'_>) -> bool {
-        Flow::at(arrival.from.ip()).is_some_and(|flow| self.flows.contains_key(&flow))
+        EdgeFlowId::at(arrival.from.ip()).is_some_and(|flow| self.flows.contains_key(&flow))
     }
 
     /// Sends out what containers have sent.
     pub(super) fn send_out(&mut self, arrivals: &[Arrival<'_>], shared: &mut Shared) {
         for group in groups(arrivals) {
-            let Some(flow) = Flow::at(group[0].from.ip()) else { continue };
+            let Some(flow) = EdgeFlowId::at(group[0].from.ip()) else { continue };
             let Some(remote) = self.flows.get_mut(&flow) else { continue };
             let Some(port) = self.ports.get(remote.port) else { continue };
             remote.last = shared.now;
             // Traceroute sets the TTL of a request, never of a reply.
-            let counts = matches!(remote.origin, Origin::Container { .. });
+            let counts = matches!(remote.origin, EdgeFlowOrigin::Container { .. });
             let hop_limit = group[0].hop_limit.filter(|_| counts);
             let SendResult { sent, lost, error } =
                 send(&port.socket, group, Way { hop_limit, ..remote.way }, self.joined);
@@ -124,15 +124,15 @@ impl Datagrams {
             match error.map(|error| Errno::from_raw_os_error(error as i32)) {
                 // A container's socket gets its port with the first send, which fails with EAGAIN if none is free.
                 Some(Errno::AGAIN) if address(&port.socket).is_some_and(|at| at.port() == 0) => {
-                    shared.shortages.note(Shortage::Ports);
+                    shared.shortages.note(EdgeShortage::Ports);
                 }
                 Some(Errno::AGAIN | Errno::NOBUFS | Errno::NOMEM) => shared.shortages.note_unsent(lost),
                 // Netfilter has dropped the datagram.
-                Some(Errno::PERM) => shared.shortages.note(Shortage::Firewall),
+                Some(Errno::PERM) => shared.shortages.note(EdgeShortage::Firewall),
                 // The host has no route. That is normal for IPv6, and the container gets the ICMP error of a router.
                 Some(error @ (Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS)) => {
                     let from = remote.way.to.ip().to_canonical();
-                    shared.link.tell(&Report::Error { flow, from, failure: of_errno(error) });
+                    shared.link.tell(&EdgeReport::Error { flow, from, failure: of_errno(error) });
                 }
                 // EMSGSIZE also reaches the error queue, with the path MTU.
                 _ => {}
@@ -150,7 +150,7 @@ impl Datagrams {
             remote.last = shared.now;
             remote.answered |= remote.way.to.port() == 53;
             let v6 = self.ports.get(port).is_some_and(|port| port.v6);
-            let to = SocketAddr::new(flow.address(v6), PORT);
+            let to = SocketAddr::new(flow.address(v6), EDGE_FLOW_PORT);
             if let Some(socket) = inside.get(usize::from(v6)) {
                 let way = Way { to, source: None, hop_limit: None };
                 send(socket, group, way, self.joined);
@@ -159,35 +159,35 @@ impl Datagrams {
     }
 
     /// The flow of a datagram from outside. A client of a published port gets a new one.
-    fn flow_from(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<Flow> {
+    fn flow_from(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<EdgeFlowId> {
         let known = self.peers.get(&(port, arrival.from, arrival.called));
         if let Some(flow) = known {
             return Some(*flow);
         }
-        let Owner::Listener(listener) = self.ports.get(port)?.owner else {
+        let UdpSocketOwner::Listener(listener) = self.ports.get(port)?.owner else {
             return self.tftp_transfer(port, arrival, shared);
         };
         let called = arrival.called?.to_canonical();
         let flow = shared.numbers.choose(shared.now)?;
         let client = SocketAddr::new(arrival.from.ip().to_canonical(), arrival.from.port());
-        shared.link.tell(&Report::Incoming { flow, listener, client, called });
+        shared.link.tell(&EdgeReport::Incoming { flow, listener, client, called });
         // The daemon must have the report before the datagram arrives.
         shared.link.flush(true);
         let way = Way { to: arrival.from, source: arrival.called, hop_limit: None };
-        let origin = Origin::Client { client, listener, placed: None, udp: true };
+        let origin = EdgeFlowOrigin::Client { client, listener, placed: None, udp: true };
         self.add(flow, origin, port, way, shared);
         Some(flow)
     }
 
     /// Starts a flow for a TFTP server to which a container has sent a request. Such a server replies from a new port
     /// (RFC 1350).
-    fn tftp_transfer(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<Flow> {
+    fn tftp_transfer(&mut self, port: u32, arrival: &Arrival<'_>, shared: &mut Shared) -> Option<EdgeFlowId> {
         let to = arrival.from;
         let request = self.peers.get(&(port, SocketAddr::new(to.ip(), TFTP), None))?;
-        let Origin::Container { from, .. } = self.flows.get(request)?.origin else { return None };
+        let EdgeFlowOrigin::Container { from, .. } = self.flows.get(request)?.origin else { return None };
         let flow = shared.numbers.choose(shared.now)?;
-        let origin = Origin::Container { from, to, udp: true };
-        shared.link.tell(&Report::Known { flow, origin });
+        let origin = EdgeFlowOrigin::Container { from, to, udp: true };
+        shared.link.tell(&EdgeReport::Known { flow, origin });
         // The daemon must have the report before the datagram arrives.
         shared.link.flush(true);
         self.add(flow, origin, port, Way { to, source: None, hop_limit: None }, shared);
@@ -201,7 +201,7 @@ impl Datagrams {
             let Some(returned) = returned else { continue };
             if let Some(flow) = self.peers.get(&(port, returned.to, returned.source)) {
                 let (from, failure) = (returned.from, returned.failure);
-                shared.link.tell(&Report::Error { flow: *flow, from, failure });
+                shared.link.tell(&EdgeReport::Error { flow: *flow, from, failure });
             }
         }
     }
@@ -210,20 +210,20 @@ impl Datagrams {
     pub(super) fn unlisten(&mut self, listener: u32, shared: &mut Shared) {
         let Some(port) = self.ports.listener(listener) else { return };
         let flows = self.flows.iter().filter(|(_, remote)| remote.port == port);
-        let flows: Vec<Flow> = flows.map(|(flow, _)| *flow).collect();
+        let flows: Vec<EdgeFlowId> = flows.map(|(flow, _)| *flow).collect();
         flows.into_iter().for_each(|flow| self.end(flow, shared));
         self.ports.close(port, shared);
     }
 
     /// Ends a flow if it exists.
-    pub(super) fn end(&mut self, flow: Flow, shared: &mut Shared) {
+    pub(super) fn end(&mut self, flow: EdgeFlowId, shared: &mut Shared) {
         if self.remove(flow, shared) {
-            shared.link.tell(&Report::Ended { flow });
+            shared.link.tell(&EdgeReport::Ended { flow });
         }
     }
 
     /// Forgets a flow without a report. Returns whether there was one.
-    pub(super) fn remove(&mut self, flow: Flow, shared: &mut Shared) -> bool {
+    pub(super) fn remove(&mut self, flow: EdgeFlowId, shared: &mut Shared) -> bool {
         let Some(Remote { origin, port, way, .. }) = self.flows.remove(&flow) else { return false };
         let key = (port, way.to, way.source);
         if self.peers.get(&key) == Some(&flow) {
@@ -242,14 +242,14 @@ impl Datagrams {
             shared.now.saturating_duration_since(remote.last) > limit
         };
         let idle = self.flows.iter().filter(|(_, remote)| idle(remote));
-        let idle: Vec<Flow> = idle.map(|(flow, _)| *flow).collect();
+        let idle: Vec<EdgeFlowId> = idle.map(|(flow, _)| *flow).collect();
         idle.into_iter().for_each(|flow| self.end(flow, shared));
     }
 
     /// Stores the backend that the daemon has chosen for an ingress flow, for the next daemon.
-    pub(super) fn place(&mut self, flow: Flow, at: Placement) {
+    pub(super) fn place(&mut self, flow: EdgeFlowId, at: IngressMapping) {
         let remote = self.flows.get_mut(&flow);
-        if let Some(Origin::Client { placed, .. }) = remote.map(|remote| &mut remote.origin) {
+        if let Some(EdgeFlowOrigin::Client { placed, .. }) = remote.map(|remote| &mut remote.origin) {
             *placed = Some(at);
         }
     }
@@ -257,7 +257,7 @@ impl Datagrams {
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         self.ports.tell_known(shared);
         for (flow, remote) in &self.flows {
-            shared.link.tell(&Report::Known { flow: *flow, origin: remote.origin });
+            shared.link.tell(&EdgeReport::Known { flow: *flow, origin: remote.origin });
         }
     }
 
@@ -266,12 +266,12 @@ impl Datagrams {
         self.ports.give(line)?;
         let flows = self.flows.iter().map(|(flow, remote)| remote.give(*flow, now));
         let flows: Vec<_> = flows.collect();
-        flows.chunks(GIVEN).try_for_each(|some| line.give(&Item::Datagrams(some.to_vec()), &[]))
+        flows.chunks(GIVEN).try_for_each(|some| line.give(&HandoverItem::Datagrams(some.to_vec()), &[]))
     }
 
     /// Takes a flow from the old process.
-    pub(super) fn take(&mut self, given: handover::Datagrams, shared: &mut Shared) {
-        let handover::Datagrams { flow, origin, port, to, source, idle, answered } = given;
+    pub(super) fn take(&mut self, given: handover::HandoverUdpFlow, shared: &mut Shared) {
+        let handover::HandoverUdpFlow { flow, origin, port, to, source, idle, answered } = given;
         self.ports.hold(port);
         self.shares.keep(User::of(&origin), false);
         shared.numbers.take(flow);
@@ -287,10 +287,10 @@ impl Datagrams {
 }
 
 impl Remote {
-    fn give(&self, flow: Flow, now: Instant) -> handover::Datagrams {
+    fn give(&self, flow: EdgeFlowId, now: Instant) -> handover::HandoverUdpFlow {
         let Remote { origin, port, way, last, answered } = *self;
         let Way { to, source, .. } = way;
         let idle = now.saturating_duration_since(last);
-        handover::Datagrams { flow, origin, port, to, source, idle, answered }
+        handover::HandoverUdpFlow { flow, origin, port, to, source, idle, answered }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use smoltcp::wire::Icmpv4Packet;
 
 use super::failure;
-use crate::core::edge::message::Failure;
+use crate::core::edge::message::EgressFailure;
 
 const HEADER: usize = 8;
 
@@ -13,7 +13,7 @@ const HEADER: usize = 8;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Heard<'a> {
     Answer { identifier: u16, sequence: u16, payload: &'a [u8] },
-    Error { identifier: u16, to: IpAddr, failure: Failure },
+    Error { identifier: u16, to: IpAddr, failure: EgressFailure },
 }
 
 /// An echo request. The kernel completes the checksum of an ICMPv6 message.
@@ -95,7 +95,7 @@ mod tests {
             assert_eq!(parse(v6, &received(v6, &answer)), Some(heard));
             let error = [if v6 { 2 } else { 3 }, if v6 { 0 } else { 4 }, 0, 0, 0, 0, 5, 120];
             let error = received(v6, &[&error[..], &header(v6, to), &request].concat());
-            let failure = Failure::TooBig(1400);
+            let failure = EgressFailure::TooBig(1400);
             assert_eq!(parse(v6, &error), Some(Heard::Error { identifier: 7, to, failure }));
             for length in 0..error.len() {
                 // A truncated message must not panic.

@@ -8,14 +8,14 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::handover_socket::{Line, wrong};
 use super::state::Edge;
-use crate::core::edge::handover::{Item, READY, TAKEN};
+use crate::core::edge::handover::{HANDOVER_READY, HANDOVER_TAKEN, HandoverItem};
 
 impl Edge {
     /// Gives everything to the new process. Returns `false` if this process has to continue.
     pub(super) fn hand_over(&mut self, next: OwnedFd) -> bool {
         self.shared.link.hang_up();
         let given = Line::new(next).and_then(|mut line| {
-            line.hear(READY)?;
+            line.hear(HANDOVER_READY)?;
             self.give(&line)?;
             line.wait_taken()
         });
@@ -31,41 +31,41 @@ impl Edge {
         let sockets = inside.flat_map(|i| [i.listener.as_fd(), i.datagrams.as_fd()]);
         let own = [link.namespace.as_fd(), link.listener.as_fd()];
         let descriptors: Vec<_> = own.into_iter().chain(sockets).collect();
-        line.give(&Item::Process { next: self.shared.numbers.next() }, &descriptors)?;
+        line.give(&HandoverItem::Process { next: self.shared.numbers.next() }, &descriptors)?;
         self.listeners.give(line)?;
         self.datagrams.give(line, self.shared.now)?;
         self.tcp.give(line, self.shared.now)?;
-        line.give(&Item::End, &[])
+        line.give(&HandoverItem::End, &[])
     }
 
     /// Takes over everything from the old process. The old process then ends.
     pub(super) fn take_over(&mut self, line: &mut Line) -> io::Result<()> {
         loop {
             let (item, descriptors) = line.take()?;
-            if item == Item::End {
-                return line.say(TAKEN);
+            if item == HandoverItem::End {
+                return line.say(HANDOVER_TAKEN);
             }
             self.take(item, descriptors).ok_or_else(wrong)?;
         }
     }
 
-    fn take(&mut self, item: Item, descriptors: Vec<OwnedFd>) -> Option<()> {
+    fn take(&mut self, item: HandoverItem, descriptors: Vec<OwnedFd>) -> Option<()> {
         let shared = &mut self.shared;
         let mut descriptors = descriptors.into_iter();
         match item {
-            Item::Listener { listener, v6 } => {
+            HandoverItem::Listener { listener, v6 } => {
                 self.listeners.open(listener, descriptors.next()?, v6, shared);
             }
-            Item::Port { port, owner, v6 } => {
+            HandoverItem::Port { port, owner, v6 } => {
                 self.datagrams.ports.take(port, descriptors.next()?, owner, v6, shared)?;
             }
-            Item::Datagrams(flows) => {
+            HandoverItem::Datagrams(flows) => {
                 flows.into_iter().for_each(|flow| self.datagrams.take(flow, shared));
             }
-            Item::Connection(connection) => {
+            HandoverItem::Connection(connection) => {
                 self.tcp.take_over(*connection, &mut descriptors, shared)?;
             }
-            Item::Process { .. } | Item::End => return None,
+            HandoverItem::Process { .. } | HandoverItem::End => return None,
         }
         Some(())
     }

@@ -8,7 +8,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
 
 use super::socket;
-use crate::core::edge::handover::{Item, TAKEN};
+use crate::core::edge::handover::{HANDOVER_TAKEN, HandoverItem};
 use crate::core::edge::message::{decode, encode};
 
 /// SO_RCVTIMEO and SO_SNDTIMEO. The connections stand still while one process waits for the other.
@@ -30,19 +30,19 @@ impl Line {
         Ok(Line { socket, buffer: vec![0; LONGEST] })
     }
 
-    pub(super) fn give(&self, item: &Item, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(super) fn give(&self, item: &HandoverItem, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut message = Vec::new();
         encode(item, &mut message);
         Ok(socket::send(&self.socket, &message, descriptors)?)
     }
 
-    pub(super) fn take(&mut self) -> io::Result<(Item, Vec<OwnedFd>)> {
+    pub(super) fn take(&mut self) -> io::Result<(HandoverItem, Vec<OwnedFd>)> {
         let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
         let item = decode(&self.buffer[..length]).next();
         Ok((item.ok_or_else(wrong)?, descriptors))
     }
 
-    /// Sends [`READY`](crate::core::edge::handover::READY) or [`TAKEN`].
+    /// Sends [`HANDOVER_READY`](crate::core::edge::handover::HANDOVER_READY) or [`HANDOVER_TAKEN`].
     pub(super) fn say(&self, word: &[u8]) -> io::Result<()> {
         send(&self.socket, word, SendFlags::NOSIGNAL)?;
         Ok(())
@@ -56,12 +56,12 @@ impl Line {
         }
     }
 
-    /// Waits for [`TAKEN`].
+    /// Waits for [`HANDOVER_TAKEN`].
     pub(super) fn wait_taken(&mut self) -> io::Result<()> {
-        self.hear(TAKEN).or_else(|_| {
+        self.hear(HANDOVER_TAKEN).or_else(|_| {
             // After this call, the new process cannot send. Its answer may have arrived just before.
             shutdown(&self.socket, Shutdown::Both)?;
-            self.hear(TAKEN)
+            self.hear(HANDOVER_TAKEN)
         })
     }
 }

@@ -19,7 +19,7 @@ use rustix::net::{SocketType, bind, listen, sockopt};
 
 use super::process::{Identity, drop_privileges};
 use super::socket;
-use crate::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, PORT};
+use crate::core::edge::{EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE_V6};
 
 /// Sockets that are passed between threads at once: the supplying thread wakes up once for each batch.
 const BATCH: usize = 32;
@@ -120,9 +120,9 @@ fn share_clock() {
 }
 
 fn sockets(address: IpAddr) -> io::Result<Sockets> {
-    let listener = bound(address, PORT, SocketType::STREAM)?;
+    let listener = bound(address, EDGE_FLOW_PORT, SocketType::STREAM)?;
     listen(&listener, 4096)?;
-    let datagrams = bound(address, PORT, SocketType::DGRAM)?;
+    let datagrams = bound(address, EDGE_FLOW_PORT, SocketType::DGRAM)?;
     match address {
         IpAddr::V4(_) => setsockopt(&datagrams, Ipv4RecvTtl, &true)?,
         IpAddr::V6(_) => setsockopt(&datagrams, Ipv6RecvHopLimit, &true)?,
@@ -140,7 +140,7 @@ fn sockets(address: IpAddr) -> io::Result<Sockets> {
 /// Makes sockets until the receiver of the channel is gone.
 fn supply(address: IpAddr, batches: &SyncSender<Vec<OwnedFd>>) {
     loop {
-        let sockets = (0..BATCH).map(|_| bound(address, CALLING_PORT, SocketType::STREAM));
+        let sockets = (0..BATCH).map(|_| bound(address, EDGE_INGRESS_SOURCE_PORT, SocketType::STREAM));
         let Ok(batch) = sockets.collect() else {
             // There are no descriptors for the moment.
             thread::sleep(Duration::from_millis(100));

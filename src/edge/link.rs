@@ -15,7 +15,7 @@ use rustix::net::{
 };
 
 use super::socket::{self, FLAGS};
-use crate::core::edge::message::{MAX, Order, Report, decode, encode};
+use crate::core::edge::message::{EdgeOrder, EdgeReport, MAX_EDGE_MESSAGE_LEN, decode, encode};
 
 /// The most queued messages for a daemon that does not read. Above this, the connection is closed: the next one begins
 /// with a full report.
@@ -63,7 +63,7 @@ impl Link {
             message: Vec::new(),
             urgent: false,
             unsent: VecDeque::new(),
-            buffer: vec![0; MAX],
+            buffer: vec![0; MAX_EDGE_MESSAGE_LEN],
         }
     }
 
@@ -88,15 +88,15 @@ impl Link {
     }
 
     /// Adds a report to the next message. Without a daemon it is forgotten.
-    pub(super) fn tell(&mut self, report: &Report) {
+    pub(super) fn tell(&mut self, report: &EdgeReport) {
         if self.daemon.is_none() {
             return;
         }
         // Nobody waits for the end of a flow. Deferring it saves the daemon one wake-up for each connection.
-        self.urgent |= !matches!(report, Report::Ended { .. });
+        self.urgent |= !matches!(report, EdgeReport::Ended { .. });
         let before = self.message.len();
         encode(report, &mut self.message);
-        if self.message.len() > MAX {
+        if self.message.len() > MAX_EDGE_MESSAGE_LEN {
             let last = self.message.split_off(before);
             self.unsent.push_back(std::mem::replace(&mut self.message, last));
         }
@@ -104,7 +104,7 @@ impl Link {
 
     /// As [`Link::tell`], for a report that version 0.1 does not have: the report is alone in its
     /// message.
-    pub(super) fn tell_alone(&mut self, report: &Report) {
+    pub(super) fn tell_alone(&mut self, report: &EdgeReport) {
         if self.daemon.is_none() {
             return;
         }
@@ -141,7 +141,7 @@ impl Link {
 
     /// The orders of the next message, with the socket that came with them. `None` when there
     /// is no message; a daemon that has closed the connection is forgotten.
-    pub(super) fn read(&mut self) -> Option<(Vec<Order>, Option<OwnedFd>)> {
+    pub(super) fn read(&mut self) -> Option<(Vec<EdgeOrder>, Option<OwnedFd>)> {
         match socket::receive(self.daemon.as_ref()?, &mut self.buffer) {
             Ok((length @ 1.., sockets)) => Some((decode(&self.buffer[..length]).collect(), sockets.into_iter().next())),
             Err(Errno::AGAIN) => None,
@@ -157,8 +157,8 @@ impl Link {
 /// Sends the first report with the edge's namespace.
 fn greet(daemon: &OwnedFd, namespace: &File) -> io::Result<()> {
     let mut message = Vec::new();
-    encode(&Report::Hello, &mut message);
+    encode(&EdgeReport::Hello, &mut message);
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    encode(&Report::Program { version }, &mut message);
+    encode(&EdgeReport::Program { version }, &mut message);
     Ok(socket::send(daemon, &message, &[namespace.as_fd()])?)
 }

@@ -15,9 +15,9 @@ use super::shared::{Shared, Source};
 use super::shortages::Shortages;
 use super::socket;
 use super::tcp::{Client, Tcp};
-use crate::core::edge::handover::Item;
-use crate::core::edge::message::Report;
-use crate::core::map::{Map, map};
+use crate::core::edge::handover::HandoverItem;
+use crate::core::edge::message::EdgeReport;
+use crate::core::map::{SeededMap, map};
 
 /// The number of clients that a listener accepts before the next listener has its turn.
 const TURN: usize = 64;
@@ -39,7 +39,7 @@ struct Listener {
 
 #[derive(Debug)]
 pub(super) struct Listeners {
-    all: Map<u32, Listener>,
+    all: SeededMap<u32, Listener>,
     /// The listeners that are ready. There can be thousands of others.
     ready: BTreeSet<u32>,
 }
@@ -118,7 +118,7 @@ impl Listeners {
 
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         for (listener, Listener { at, .. }) in &self.all {
-            let report = Report::Listening { listener: *listener, udp: false, at: *at };
+            let report = EdgeReport::Listening { listener: *listener, udp: false, at: *at };
             shared.link.tell(&report);
         }
     }
@@ -126,7 +126,7 @@ impl Listeners {
     /// Gives all listeners to the new process.
     pub(super) fn give(&self, line: &Line) -> io::Result<()> {
         self.all.iter().try_for_each(|(listener, Listener { socket, v6, .. })| {
-            line.give(&Item::Listener { listener: *listener, v6: *v6 }, &[socket.as_fd()])
+            line.give(&HandoverItem::Listener { listener: *listener, v6: *v6 }, &[socket.as_fd()])
         })
     }
 }
@@ -172,7 +172,7 @@ mod tests {
     use mio::{Events, Poll};
 
     use super::*;
-    use crate::core::edge::message::Shortage;
+    use crate::core::edge::message::EdgeShortage;
     use crate::edge::link::Link;
     use crate::edge::numbers::Numbers;
     use crate::edge::shares::Shares;
@@ -195,10 +195,10 @@ mod tests {
         shared.watch(&socket, Source::Daemons).unwrap();
         let mut listeners = Listeners::new(1);
         listeners.open(7, socket.into(), false, &mut shared);
-        assert_eq!(shared.shortages.take(), [Shortage::Memory]);
+        assert_eq!(shared.shortages.take(), [EdgeShortage::Memory]);
         let _client = TcpStream::connect(at).unwrap();
         shared.retry_unwatched();
-        assert_eq!(shared.shortages.take(), [Shortage::Memory]);
+        assert_eq!(shared.shortages.take(), [EdgeShortage::Memory]);
 
         poll.registry().deregister(&mut SourceFd(&fd)).unwrap();
         shared.retry_unwatched();

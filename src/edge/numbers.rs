@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::core::edge::{FLOWS, Flow, INCOMING};
-use crate::core::map::{Map, map};
+use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW, FLOW_ID_LIMIT};
+use crate::core::map::{SeededMap, map};
 
 /// Ids that are quarantined together. The time at which a flow ended is kept for each block only.
 const BLOCK: u32 = 1 << 14;
-const BLOCKS: usize = ((FLOWS - INCOMING) / BLOCK) as usize;
+const BLOCKS: usize = ((FLOW_ID_LIMIT - FIRST_INGRESS_FLOW) / BLOCK) as usize;
 /// The quarantine: packets of an ended flow may still be in flight for so long.
 const REST: Duration = Duration::from_secs(60);
 
@@ -15,20 +15,20 @@ const REST: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Numbers {
     next: u32,
-    used: Map<Flow, ()>,
+    used: SeededMap<EdgeFlowId, ()>,
     ended: [Option<Instant>; BLOCKS],
 }
 
 impl Numbers {
     /// `next` is the id at which the previous process has stopped.
     pub(super) fn new(seed: u64, next: Option<u32>) -> Numbers {
-        let next = next.map_or(INCOMING, |next| next.clamp(INCOMING, FLOWS - 1));
+        let next = next.map_or(FIRST_INGRESS_FLOW, |next| next.clamp(FIRST_INGRESS_FLOW, FLOW_ID_LIMIT - 1));
         Numbers { next, used: map(seed), ended: [None; BLOCKS] }
     }
 
     /// A free id. `None` if all are in use or quarantined.
-    pub(super) fn choose(&mut self, now: Instant) -> Option<Flow> {
-        let mut tries = FLOWS - INCOMING;
+    pub(super) fn choose(&mut self, now: Instant) -> Option<EdgeFlowId> {
+        let mut tries = FLOW_ID_LIMIT - FIRST_INGRESS_FLOW;
         while tries > 0 {
             let number = self.next;
             let rests = |ended: Instant| now.saturating_duration_since(ended) < REST;
@@ -39,8 +39,8 @@ impl Numbers {
             }
             self.advance(1);
             tries -= 1;
-            if self.used.insert(Flow(number), ()).is_none() {
-                return Some(Flow(number));
+            if self.used.insert(EdgeFlowId(number), ()).is_none() {
+                return Some(EdgeFlowId(number));
             }
         }
         None
@@ -52,21 +52,21 @@ impl Numbers {
     }
 
     /// Marks the id of an inherited flow as used.
-    pub(super) fn take(&mut self, flow: Flow) {
-        if (INCOMING..FLOWS).contains(&flow.0) {
+    pub(super) fn take(&mut self, flow: EdgeFlowId) {
+        if (FIRST_INGRESS_FLOW..FLOW_ID_LIMIT).contains(&flow.0) {
             self.used.insert(flow, ());
         }
     }
 
     fn advance(&mut self, by: u32) {
         self.next += by;
-        if self.next >= FLOWS {
-            self.next = INCOMING;
+        if self.next >= FLOW_ID_LIMIT {
+            self.next = FIRST_INGRESS_FLOW;
         }
     }
 
     /// Frees an id into quarantine. Egress ids, which the daemon allocates, are ignored.
-    pub(super) fn ended(&mut self, flow: Flow, now: Instant) {
+    pub(super) fn ended(&mut self, flow: EdgeFlowId, now: Instant) {
         if self.used.remove(&flow).is_none() {
             return;
         }
@@ -79,7 +79,7 @@ impl Numbers {
 }
 
 fn block(number: u32) -> usize {
-    ((number - INCOMING) / BLOCK) as usize
+    ((number - FIRST_INGRESS_FLOW) / BLOCK) as usize
 }
 
 #[cfg(test)]
@@ -90,34 +90,35 @@ mod tests {
     fn a_number_in_use_is_not_given_again() {
         let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
         let first = numbers.choose(start).unwrap();
-        assert_eq!(first, Flow(INCOMING));
-        for _ in INCOMING + 1..FLOWS {
+        assert_eq!(first, EdgeFlowId(FIRST_INGRESS_FLOW));
+        for _ in FIRST_INGRESS_FLOW + 1..FLOW_ID_LIMIT {
             let flow = numbers.choose(start).unwrap();
             numbers.ended(flow, start);
         }
-        assert_eq!(numbers.choose(start + REST), Some(Flow(INCOMING + 1)));
+        assert_eq!(numbers.choose(start + REST), Some(EdgeFlowId(FIRST_INGRESS_FLOW + 1)));
     }
 
     #[test]
     fn a_number_rests_for_a_minute_after_its_flow() {
         let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
-        for number in INCOMING..FLOWS {
-            assert_eq!(numbers.choose(start), Some(Flow(number)));
-            numbers.ended(Flow(number), start);
+        for number in FIRST_INGRESS_FLOW..FLOW_ID_LIMIT {
+            assert_eq!(numbers.choose(start), Some(EdgeFlowId(number)));
+            numbers.ended(EdgeFlowId(number), start);
         }
         assert_eq!(numbers.choose(start + REST / 2), None);
-        assert_eq!(numbers.choose(start + REST), Some(Flow(INCOMING)));
+        assert_eq!(numbers.choose(start + REST), Some(EdgeFlowId(FIRST_INGRESS_FLOW)));
     }
 
     #[test]
     fn numbers_beside_an_old_flow_rest_with_it() {
         let (mut numbers, start) = (Numbers::new(1, None), Instant::now());
-        let flows: Vec<Flow> = (INCOMING..FLOWS).filter_map(|_| numbers.choose(start)).collect();
+        let flows: Vec<EdgeFlowId> =
+            (FIRST_INGRESS_FLOW..FLOW_ID_LIMIT).filter_map(|_| numbers.choose(start)).collect();
         let (old, others) = flows.split_last().unwrap();
         others.iter().for_each(|flow| numbers.ended(*flow, start));
         let later = start + REST;
         let mut given = std::iter::from_fn(|| numbers.choose(later));
-        assert_eq!(given.nth(others.len() + 1 - BLOCK as usize), Some(Flow(FLOWS - BLOCK)));
+        assert_eq!(given.nth(others.len() + 1 - BLOCK as usize), Some(EdgeFlowId(FLOW_ID_LIMIT - BLOCK)));
         numbers.ended(*old, later);
         assert_eq!(numbers.choose(later), None, "the other blocks are in use");
     }

@@ -4,8 +4,8 @@ use std::os::fd::OwnedFd;
 
 use super::ping::Request;
 use super::state::Edge;
-use crate::core::edge::Flow;
-use crate::core::edge::message::{Order, Report};
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::{EdgeOrder, EdgeReport};
 
 impl Edge {
     /// Accepts a new daemon, and reports all listeners and flows to it.
@@ -22,11 +22,11 @@ impl Edge {
             return shared.link.hang_up();
         }
         let flows = self.datagrams.shares.most().try_into().unwrap_or(u32::MAX);
-        shared.link.tell_alone(&Report::Room { flows });
+        shared.link.tell_alone(&EdgeReport::Room { flows });
         self.listeners.tell_known(shared);
         self.datagrams.tell_known(shared);
         self.tcp.tell_known(shared);
-        shared.link.tell(&Report::Complete);
+        shared.link.tell(&EdgeReport::Complete);
     }
 
     /// Executes the orders that have arrived.
@@ -36,26 +36,26 @@ impl Edge {
         }
     }
 
-    fn follow(&mut self, order: Order, socket: &mut Option<OwnedFd>) {
+    fn follow(&mut self, order: EdgeOrder, socket: &mut Option<OwnedFd>) {
         let shared = &mut self.shared;
         match order {
-            Order::Connect { flow, from, to } => {
+            EdgeOrder::Connect { flow, from, to } => {
                 self.forget(flow);
                 self.tcp.connect(flow, from, to, &mut self.shared);
             }
-            Order::Relay { flow, from, to } => {
+            EdgeOrder::Relay { flow, from, to } => {
                 self.forget(flow);
                 self.datagrams.relay(flow, from, to, &mut self.shared);
             }
-            Order::Ping { flow, to, ttl, sequence, payload } => {
+            EdgeOrder::Ping { flow, to, ttl, sequence, payload } => {
                 self.pings.ask(flow, &Request { to, ttl, sequence, payload }, shared);
             }
-            Order::End { flow } => {
+            EdgeOrder::End { flow } => {
                 self.tcp.end(flow, shared);
                 self.datagrams.end(flow, shared);
                 self.pings.end(flow, shared);
             }
-            Order::Listen { listener, udp, v6 } => match socket.take() {
+            EdgeOrder::Listen { listener, udp, v6 } => match socket.take() {
                 Some(socket) if udp => {
                     self.datagrams.unlisten(listener, shared);
                     self.datagrams.ports.listen(listener, socket, v6, shared);
@@ -63,22 +63,22 @@ impl Edge {
                 Some(socket) => self.listeners.open(listener, socket, v6, shared),
                 None => tracing::warn!("no socket came with listener {listener}"),
             },
-            Order::Unlisten { listener } => {
+            EdgeOrder::Unlisten { listener } => {
                 self.listeners.close(listener, shared);
                 self.datagrams.unlisten(listener, shared);
             }
-            Order::Placed { flow, at } => {
+            EdgeOrder::Placed { flow, at } => {
                 self.tcp.place(flow, at);
                 self.datagrams.place(flow, at);
             }
-            Order::Stop => self.stopped = true,
-            Order::HandOver => self.next = socket.take(),
-            Order::UdpGso { enabled } => self.datagrams.joined = enabled,
+            EdgeOrder::Stop => self.stopped = true,
+            EdgeOrder::HandOver => self.next = socket.take(),
+            EdgeOrder::UdpGso { enabled } => self.datagrams.joined = enabled,
         }
     }
 
     /// Closes an old flow whose id the daemon reuses.
-    fn forget(&mut self, flow: Flow) {
+    fn forget(&mut self, flow: EdgeFlowId) {
         self.tcp.remove(flow, true, &mut self.shared);
         self.datagrams.remove(flow, &mut self.shared);
         self.pings.remove(flow);

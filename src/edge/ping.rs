@@ -9,9 +9,9 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use super::echo::{self, Heard};
 use super::shared::Shared;
-use crate::core::edge::Flow;
-use crate::core::edge::message::{Report, Shortage};
-use crate::core::map::{Map, map};
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::{EdgeReport, EdgeShortage};
+use crate::core::map::{SeededMap, map};
 
 /// The idle timeout of a flow.
 const IDLE: Duration = Duration::from_secs(30);
@@ -22,8 +22,8 @@ const MOST: usize = 1024;
 pub(super) struct Pings {
     /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are without CAP_NET_RAW.
     pub(super) sockets: Vec<Socket>,
-    flows: Map<Flow, Pinger>,
-    identifiers: Map<u16, Flow>,
+    flows: SeededMap<EdgeFlowId, Pinger>,
+    identifiers: SeededMap<u16, EdgeFlowId>,
     /// The next ICMP identifier to try.
     next: u16,
 }
@@ -84,15 +84,15 @@ impl Pings {
         Pings { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16 }
     }
 
-    pub(super) fn ask(&mut self, flow: Flow, request: &Request, shared: &mut Shared) {
+    pub(super) fn ask(&mut self, flow: EdgeFlowId, request: &Request, shared: &mut Shared) {
         let v6 = request.to.is_ipv6();
         let identifier = self.identifier(flow, request.to, shared.now);
         let socket = self.sockets.get(usize::from(v6));
         let Some((identifier, socket)) = identifier.zip(socket) else {
             if self.sockets.is_empty() {
-                shared.shortages.note(Shortage::RawSocket);
+                shared.shortages.note(EdgeShortage::RawSocket);
             }
-            return shared.link.tell(&Report::Ended { flow });
+            return shared.link.tell(&EdgeReport::Ended { flow });
         };
         let ttl = u32::from(request.ttl);
         let ready = if v6 { socket.set_unicast_hops_v6(ttl) } else { socket.set_ttl_v4(ttl) };
@@ -102,12 +102,12 @@ impl Pings {
         let errno = sent.err().as_ref().and_then(rustix::io::Errno::from_io_error);
         if let Some(errno) = errno.filter(|e| *e != rustix::io::Errno::AGAIN) {
             let failure = super::failure::of_errno(errno);
-            shared.link.tell(&Report::Error { flow, from: request.to, failure });
+            shared.link.tell(&EdgeReport::Error { flow, from: request.to, failure });
         }
     }
 
     /// The ICMP identifier of a flow.
-    fn identifier(&mut self, flow: Flow, to: IpAddr, now: Instant) -> Option<u16> {
+    fn identifier(&mut self, flow: EdgeFlowId, to: IpAddr, now: Instant) -> Option<u16> {
         if let Some(pinger) = self.flows.get_mut(&flow) {
             (pinger.to, pinger.last) = (to, now);
             return Some(pinger.identifier);
@@ -144,7 +144,7 @@ impl Pings {
     }
 
     /// Makes a report. Returns `None` if another program of this host sent the request.
-    fn report(&self, heard: &Heard<'_>, from: IpAddr) -> Option<Report> {
+    fn report(&self, heard: &Heard<'_>, from: IpAddr) -> Option<EdgeReport> {
         let (identifier, to) = match heard {
             Heard::Answer { identifier, .. } => (identifier, from),
             Heard::Error { identifier, to, .. } => (identifier, *to),
@@ -153,21 +153,21 @@ impl Pings {
         self.flows.get(&flow).filter(|pinger| pinger.to == to)?;
         Some(match heard {
             Heard::Answer { sequence, payload, .. } => {
-                Report::Echoed { flow, sequence: *sequence, payload: payload.to_vec() }
+                EdgeReport::Echoed { flow, sequence: *sequence, payload: payload.to_vec() }
             }
-            Heard::Error { failure, .. } => Report::Error { flow, from, failure: *failure },
+            Heard::Error { failure, .. } => EdgeReport::Error { flow, from, failure: *failure },
         })
     }
 
     /// Ends a flow if it exists.
-    pub(super) fn end(&mut self, flow: Flow, shared: &mut Shared) {
+    pub(super) fn end(&mut self, flow: EdgeFlowId, shared: &mut Shared) {
         if self.remove(flow) {
-            shared.link.tell(&Report::Ended { flow });
+            shared.link.tell(&EdgeReport::Ended { flow });
         }
     }
 
     /// Forgets a flow without a report. Returns whether there was one.
-    pub(super) fn remove(&mut self, flow: Flow) -> bool {
+    pub(super) fn remove(&mut self, flow: EdgeFlowId) -> bool {
         let pinger = self.flows.remove(&flow);
         pinger.is_some_and(|pinger| self.identifiers.remove(&pinger.identifier).is_some())
     }
@@ -176,7 +176,7 @@ impl Pings {
     pub(super) fn sweep(&mut self, shared: &mut Shared) {
         let idle = |pinger: &Pinger| shared.now.saturating_duration_since(pinger.last) > IDLE;
         let idle = self.flows.iter().filter(|(_, pinger)| idle(pinger));
-        let idle: Vec<Flow> = idle.map(|(flow, _)| *flow).collect();
+        let idle: Vec<EdgeFlowId> = idle.map(|(flow, _)| *flow).collect();
         idle.into_iter().for_each(|flow| self.end(flow, shared));
     }
 }

@@ -11,25 +11,25 @@ use super::handover_socket::Line;
 use super::shared::{Shared, Source};
 use super::shares::User;
 use super::socket::{self, address};
-use crate::core::edge::handover::{Item, Owner};
-use crate::core::edge::message::{Container, Report};
-use crate::core::map::{Map, map};
+use crate::core::edge::handover::{HandoverItem, UdpSocketOwner};
+use crate::core::edge::message::{ContainerSocket, EdgeReport};
+use crate::core::map::{SeededMap, map};
 
 /// All outer UDP sockets, by sequential numbers.
 #[derive(Debug)]
 pub(super) struct Ports {
-    ports: Map<u32, Port>,
+    ports: SeededMap<u32, Port>,
     /// The sockets of containers' ports.
-    containers: Map<Container, u32>,
+    containers: SeededMap<ContainerSocket, u32>,
     /// The sockets of published ports, by listener.
-    listeners: Map<u32, u32>,
+    listeners: SeededMap<u32, u32>,
     next: u32,
 }
 
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) socket: OwnedFd,
-    pub(super) owner: Owner,
+    pub(super) owner: UdpSocketOwner,
     /// Whether the container's side has IPv6 addresses.
     pub(super) v6: bool,
     flows: usize,
@@ -46,7 +46,7 @@ impl Ports {
 
     /// The socket of a container's port, opened if there is none. `None` if the container is over its quota, or the
     /// kernel refuses.
-    pub(super) fn of_container(&mut self, from: Container, v6: bool, shared: &mut Shared) -> Option<u32> {
+    pub(super) fn of_container(&mut self, from: ContainerSocket, v6: bool, shared: &mut Shared) -> Option<u32> {
         if let Some(number) = self.containers.get(&from) {
             return Some(*number);
         }
@@ -54,7 +54,7 @@ impl Ports {
         shared.shares.add(user).ok()?;
         shared.shares.opened(user);
         let socket = socket::open(v6, SocketType::DGRAM).inspect_err(|e| shared.shortages.note_error(*e)).ok();
-        let port = socket.map(|socket| Port { socket, owner: Owner::Container(from), v6, flows: 0 });
+        let port = socket.map(|socket| Port { socket, owner: UdpSocketOwner::Container(from), v6, flows: 0 });
         let number = port.and_then(|port| self.open(port, v6, shared));
         if number.is_none() {
             shared.shares.remove(user, false);
@@ -67,14 +67,14 @@ impl Ports {
         let Some(at) = address(&socket) else {
             return tracing::warn!("listener {listener} is not an IP socket");
         };
-        let port = Port { socket, owner: Owner::Listener(listener), v6, flows: 0 };
+        let port = Port { socket, owner: UdpSocketOwner::Listener(listener), v6, flows: 0 };
         self.open(port, at.is_ipv6(), shared);
     }
 
     /// Gives a new socket its options and its number. `outside_v6` is the socket's own family.
     fn open(&mut self, port: Port, outside_v6: bool, shared: &mut Shared) -> Option<u32> {
         let number = self.next;
-        let is_published = matches!(port.owner, Owner::Listener(_));
+        let is_published = matches!(port.owner, UdpSocketOwner::Listener(_));
         if let Err(e) = prepare(&port.socket, outside_v6, is_published) {
             tracing::warn!("cannot set the options of a UDP socket: {e}");
             return None;
@@ -90,8 +90,8 @@ impl Ports {
 
     fn insert(&mut self, number: u32, port: Port) {
         match port.owner {
-            Owner::Container(container) => self.containers.insert(container, number),
-            Owner::Listener(listener) => self.listeners.insert(listener, number),
+            UdpSocketOwner::Container(container) => self.containers.insert(container, number),
+            UdpSocketOwner::Listener(listener) => self.listeners.insert(listener, number),
         };
         self.ports.insert(number, port);
     }
@@ -116,7 +116,7 @@ impl Ports {
     pub(super) fn release(&mut self, number: u32, shared: &mut Shared) {
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.flows -= 1;
-        if let (0, Owner::Container(container)) = (port.flows, port.owner) {
+        if let (0, UdpSocketOwner::Container(container)) = (port.flows, port.owner) {
             self.containers.remove(&container);
             self.ports.remove(&number);
             shared.shares.remove(User::Container(container.at.ip()), false);
@@ -126,7 +126,7 @@ impl Ports {
     /// Closes a published port, which no flow uses any more.
     pub(super) fn close(&mut self, number: u32, shared: &mut Shared) {
         if let Some(port) = self.ports.remove(&number) {
-            if let Owner::Listener(listener) = port.owner {
+            if let UdpSocketOwner::Listener(listener) = port.owner {
                 self.listeners.remove(&listener);
             }
             shared.unwatch(&port.socket);
@@ -136,7 +136,7 @@ impl Ports {
     /// Gives all sockets to the new process.
     pub(super) fn give(&self, line: &Line) -> io::Result<()> {
         self.ports.iter().try_for_each(|(number, Port { socket, owner, v6, .. })| {
-            let item = Item::Port { port: *number, owner: *owner, v6: *v6 };
+            let item = HandoverItem::Port { port: *number, owner: *owner, v6: *v6 };
             line.give(&item, &[socket.as_fd()])
         })
     }
@@ -146,12 +146,12 @@ impl Ports {
         &mut self,
         number: u32,
         socket: OwnedFd,
-        owner: Owner,
+        owner: UdpSocketOwner,
         v6: bool,
         shared: &mut Shared,
     ) -> Option<()> {
         shared.watch(&socket, Source::Port(number)).ok()?;
-        if let Owner::Container(container) = owner {
+        if let UdpSocketOwner::Container(container) = owner {
             shared.shares.keep(User::Container(container.at.ip()), false);
         }
         self.next = self.next.max(number.wrapping_add(1));
@@ -161,8 +161,8 @@ impl Ports {
 
     pub(super) fn tell_known(&self, shared: &mut Shared) {
         for port in self.ports.values() {
-            if let (Owner::Listener(listener), Some(at)) = (port.owner, address(&port.socket)) {
-                shared.link.tell(&Report::Listening { listener, udp: true, at });
+            if let (UdpSocketOwner::Listener(listener), Some(at)) = (port.owner, address(&port.socket)) {
+                shared.link.tell(&EdgeReport::Listening { listener, udp: true, at });
             }
         }
     }

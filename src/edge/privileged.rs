@@ -9,7 +9,7 @@ use super::handover_socket::{Line, wrong};
 use super::inside::{self, Inside};
 use super::link::Link;
 use super::process::Identity;
-use crate::core::edge::handover::{Item, READY};
+use crate::core::edge::handover::{HANDOVER_READY, HandoverItem};
 
 pub(super) struct Place {
     /// The socket at which daemons connect.
@@ -29,10 +29,11 @@ impl Place {
 
     /// Inherits the sockets and the namespace of the old process.
     pub(super) fn take_over(line: &mut Line, user: Identity) -> io::Result<Place> {
-        line.say(READY)?;
+        line.say(HANDOVER_READY)?;
         let (item, descriptors) = line.take()?;
         let mut descriptors = descriptors.into_iter();
-        let (Item::Process { next }, Some(namespace), Some(daemons)) = (item, descriptors.next(), descriptors.next())
+        let (HandoverItem::Process { next }, Some(namespace), Some(daemons)) =
+            (item, descriptors.next(), descriptors.next())
         else {
             return Err(wrong());
         };

@@ -111,28 +111,28 @@ impl Way {
     }
 
     /// Describes this direction for the new process, and adds its descriptors.
-    pub(super) fn give<'a>(&'a self, descriptors: &mut Vec<BorrowedFd<'a>>) -> handover::Way {
+    pub(super) fn give<'a>(&'a self, descriptors: &mut Vec<BorrowedFd<'a>>) -> handover::HandoverDirection {
         let rest = match &self.rest {
-            Rest::None => handover::Rest::Bytes(Vec::new()),
-            Rest::Bytes(bytes, done) => handover::Rest::Bytes(bytes[*done..].to_vec()),
+            Rest::None => handover::UnsentBytes::Bytes(Vec::new()),
+            Rest::Bytes(bytes, done) => handover::UnsentBytes::Bytes(bytes[*done..].to_vec()),
             Rest::Pipe(pipe, length) => {
                 descriptors.extend([pipe.read.as_fd(), pipe.write.as_fd()]);
-                handover::Rest::Pipe(*length as u32)
+                handover::UnsentBytes::Pipe(*length as u32)
             }
         };
-        handover::Way { over: self.over, rest }
+        handover::HandoverDirection { over: self.over, rest }
     }
 
     /// Takes a direction from the old process. `None` if a descriptor is missing.
     pub(super) fn take(
-        handover::Way { over, rest }: handover::Way,
+        handover::HandoverDirection { over, rest }: handover::HandoverDirection,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
         pipes: &mut Pipes,
     ) -> Option<Way> {
         let rest = match rest {
-            handover::Rest::Bytes(bytes) if bytes.is_empty() => Rest::None,
-            handover::Rest::Bytes(bytes) => Rest::Bytes(bytes, 0),
-            handover::Rest::Pipe(length) => {
+            handover::UnsentBytes::Bytes(bytes) if bytes.is_empty() => Rest::None,
+            handover::UnsentBytes::Bytes(bytes) => Rest::Bytes(bytes, 0),
+            handover::UnsentBytes::Pipe(length) => {
                 let (read, write) = (descriptors.next()?, descriptors.next()?);
                 Rest::Pipe(pipes.adopt(Pipe { read, write }), length as usize)
             }

@@ -10,7 +10,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg};
 
 use super::failure;
 use super::inbox::address;
-use crate::core::edge::message::Failure;
+use crate::core::edge::message::EgressFailure;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Returned {
@@ -20,7 +20,7 @@ pub(super) struct Returned {
     pub(super) source: Option<IpAddr>,
     /// The sender of the error.
     pub(super) from: IpAddr,
-    pub(super) failure: Failure,
+    pub(super) failure: EgressFailure,
 }
 
 /// Takes the next error from a socket's queue. `Ok(None)` is one that is not passed on to containers.
@@ -57,11 +57,11 @@ pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
     Ok(failure.map(|failure| Returned { to, source, from, failure }))
 }
 
-fn meaning(error: &libc::sock_extended_err) -> Option<Failure> {
+fn meaning(error: &libc::sock_extended_err) -> Option<EgressFailure> {
     let of_icmp = |v6| failure::of_icmp(v6, error.ee_type, error.ee_code, error.ee_info);
     match error.ee_origin {
         libc::SO_EE_ORIGIN_LOCAL if error.ee_errno == libc::EMSGSIZE as u32 => {
-            Some(Failure::TooBig(error.ee_info.min(u32::from(u16::MAX)) as u16))
+            Some(EgressFailure::TooBig(error.ee_info.min(u32::from(u16::MAX)) as u16))
         }
         libc::SO_EE_ORIGIN_ICMP => of_icmp(false),
         libc::SO_EE_ORIGIN_ICMP6 => of_icmp(true),

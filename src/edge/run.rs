@@ -10,7 +10,7 @@ use mio::event::Event;
 use super::inbox::{BATCH, Inbox};
 use super::shared::{Shared, Source};
 use super::state::Edge;
-use crate::core::edge::message::{Full, Report};
+use crate::core::edge::message::{EdgeQuotaReached, EdgeReport};
 
 /// How often timeouts are checked.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const LISTENING: Duration = Duration::from_secs(60);
 const TURN: usize = 4;
 
 impl Edge {
-    /// Runs until [`Order::Stop`](crate::core::edge::message::Order::Stop), a handover, or the idle timeout.
+    /// Runs until [`EdgeOrder::Stop`](crate::core::edge::message::EdgeOrder::Stop), a handover, or the idle timeout.
     pub(super) fn run(mut self) -> io::Result<()> {
         self.watch()?;
         let mut events = Events::with_capacity(1024);
@@ -129,7 +129,7 @@ impl Edge {
             let inside: Vec<&OwnedFd> = self.inside.iter().map(|i| &i.datagrams).collect();
             self.datagrams.send_in(number, &arrivals, &inside, &mut self.shared);
         } else {
-            // A datagram comes by the TAP, and can overtake its `Order::Relay`.
+            // A datagram comes by the TAP, and can overtake its `EdgeOrder::Relay`.
             if !arrivals.iter().all(|arrival| self.datagrams.knows(arrival)) {
                 self.obey();
             }
@@ -146,7 +146,7 @@ impl Edge {
         self.shared.retry_unwatched();
         self.tell_full();
         for shortage in self.shared.shortages.take() {
-            self.shared.link.tell_alone(&Report::Shortage(shortage));
+            self.shared.link.tell_alone(&EdgeReport::Shortage(shortage));
         }
         for inside in &self.inside {
             self.tcp.arrive(&inside.listener, &mut self.shared);
@@ -159,7 +159,7 @@ impl Edge {
         for (shares, udp) in [(shares, false), (&mut self.datagrams.shares, true)] {
             let most = shares.most().try_into().unwrap_or(u32::MAX);
             for by in shares.greediest() {
-                link.tell_alone(&Report::Full(Full { by, most, udp }));
+                link.tell_alone(&EdgeReport::Full(EdgeQuotaReached { by, most, udp }));
             }
         }
     }

@@ -11,8 +11,8 @@ use super::link::Link;
 use super::numbers::Numbers;
 use super::shares::Shares;
 use super::shortages::Shortages;
-use crate::core::edge::Flow;
-use crate::core::edge::message::Shortage;
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::EdgeShortage;
 
 /// The socket that an epoll event belongs to. Its token has the kind in the upper 32 bits, and a number in the lower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub(super) enum Source {
     /// The daemon's listener of this number.
     Listener(u32),
     /// A connection's socket outside.
-    Outer(Flow),
+    Outer(EdgeFlowId),
     /// A connection's socket in the edge's namespace.
-    Inner(Flow),
+    Inner(EdgeFlowId),
     /// Datagrams from containers, over IPv4 (0) or IPv6 (1).
     Datagrams(usize),
     /// Datagrams at a socket outside.
@@ -60,8 +60,8 @@ impl Source {
             1 => Source::Daemon,
             2 => Source::Arrivals(number as usize),
             3 => Source::Listener(number),
-            4 => Source::Outer(Flow(number)),
-            5 => Source::Inner(Flow(number)),
+            4 => Source::Outer(EdgeFlowId(number)),
+            5 => Source::Inner(EdgeFlowId(number)),
             6 => Source::Datagrams(number as usize),
             7 => Source::Port(number),
             _ => Source::Icmp(number as usize),
@@ -88,7 +88,7 @@ impl Shared {
     pub(super) fn watch(&mut self, descriptor: &impl AsRawFd, source: Source) -> io::Result<()> {
         let all = Interest::READABLE | Interest::WRITABLE | Interest::PRIORITY;
         let registered = self.registry.register(&mut SourceFd(&descriptor.as_raw_fd()), source.token(), all);
-        registered.inspect_err(|_| self.shortages.note(Shortage::Memory))
+        registered.inspect_err(|_| self.shortages.note(EdgeShortage::Memory))
     }
 
     /// As [`Shared::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing it
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_token_names_its_source() {
-        let flow = Flow(u32::MAX);
+        let flow = EdgeFlowId(u32::MAX);
         let one = [Source::Daemons, Source::Daemon, Source::Arrivals(1), Source::Listener(7)];
         let more = [Source::Outer(flow), Source::Inner(flow), Source::Datagrams(1)];
         let sources = one.into_iter().chain(more).chain([Source::Port(9), Source::Icmp(1)]);

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::core::edge::message::{Origin, Sharer};
-use crate::core::map::{Map, map};
+use crate::core::edge::message::{EdgeFlowOrigin, EdgeQuotaOwner};
+use crate::core::map::{SeededMap, map};
 
 /// One user may have this many times as many flows as there are free slots, so some always remain for others.
 const GREED: usize = 3;
@@ -14,7 +14,7 @@ pub(super) struct Shares {
     most: usize,
     /// Flows of all containers, and of all clients.
     count: [usize; 2],
-    of: Map<Counted, Share>,
+    of: SeededMap<Counted, Share>,
     /// Whether a container or a client was refused since the last [`Shares::greediest`].
     refused: [bool; 2],
 }
@@ -40,7 +40,7 @@ pub(super) enum User {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Counted {
     /// A container or a published port.
-    Here(Sharer),
+    Here(EdgeQuotaOwner),
     /// A client outside. An IPv6 client is a whole /64.
     Client(IpAddr),
 }
@@ -52,10 +52,10 @@ struct Share {
 }
 
 impl User {
-    pub(super) fn of(origin: &Origin) -> User {
+    pub(super) fn of(origin: &EdgeFlowOrigin) -> User {
         match origin {
-            Origin::Container { from, .. } => User::Container(from.at.ip()),
-            Origin::Client { client, listener, .. } => User::Client(client.ip(), *listener),
+            EdgeFlowOrigin::Container { from, .. } => User::Container(from.at.ip()),
+            EdgeFlowOrigin::Client { client, listener, .. } => User::Client(client.ip(), *listener),
         }
     }
 
@@ -69,8 +69,8 @@ impl User {
     /// All quotas that the flow is charged to.
     pub(super) fn counted(self) -> impl Iterator<Item = Counted> {
         let (here, client) = match self {
-            User::Container(ip) => (Sharer::Container(ip), None),
-            User::Client(ip, listener) => (Sharer::Listener(listener), Some(subnet(ip))),
+            User::Container(ip) => (EdgeQuotaOwner::Container(ip), None),
+            User::Client(ip, listener) => (EdgeQuotaOwner::Listener(listener), Some(subnet(ip))),
         };
         [Some(Counted::Here(here)), client.map(Counted::Client)].into_iter().flatten()
     }
@@ -95,7 +95,7 @@ impl Shares {
 
     /// Whether a published port may have one more client.
     pub(super) fn takes_client(&mut self, listener: u32) -> bool {
-        let takes = self.takes(Side::Client, Counted::Here(Sharer::Listener(listener)));
+        let takes = self.takes(Side::Client, Counted::Here(EdgeQuotaOwner::Listener(listener)));
         self.refused[Side::Client as usize] |= !takes;
         takes
     }
@@ -156,13 +156,14 @@ impl Shares {
     }
 
     /// If somebody was refused since the last call: those who have the most flows, on either side.
-    pub(super) fn greediest(&mut self) -> Vec<Sharer> {
+    pub(super) fn greediest(&mut self) -> Vec<EdgeQuotaOwner> {
         let [container, client] = std::mem::take(&mut self.refused);
         let here = self.of.iter().filter_map(|(who, share)| match who {
             Counted::Here(who) => Some((share.flows, *who)),
             Counted::Client(_) => None,
         });
-        let (containers, ports): (Vec<_>, Vec<_>) = here.partition(|(_, who)| matches!(who, Sharer::Container(_)));
+        let (containers, ports): (Vec<_>, Vec<_>) =
+            here.partition(|(_, who)| matches!(who, EdgeQuotaOwner::Container(_)));
         let sides = [(container, containers), (client, ports)].into_iter();
         let refused = sides.filter(|(refused, _)| *refused);
         refused.filter_map(|(_, all)| Some(all.into_iter().max_by_key(|(flows, _)| *flows)?.1)).collect()
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(count(&mut shares, container(3), true), 83);
         assert_eq!(count(&mut shares, container(4), true), 21);
         assert!(count(&mut shares, container(5), true) > 0);
-        assert_eq!(shares.greediest(), [Sharer::Container([10, 1, 0, 3].into())]);
+        assert_eq!(shares.greediest(), [EdgeQuotaOwner::Container([10, 1, 0, 3].into())]);
         assert_eq!(shares.greediest(), []);
     }
 
@@ -228,7 +229,7 @@ mod tests {
         let clients = (0..200).filter(|n| shares.add(client(&format!("192.0.2.{n}"), 1)).is_ok());
         assert_eq!(clients.count(), 90);
         assert!(!shares.takes_client(1) && shares.takes_client(2));
-        assert_eq!(shares.greediest(), [Sharer::Listener(1)]);
+        assert_eq!(shares.greediest(), [EdgeQuotaOwner::Listener(1)]);
         assert!(shares.add(client("192.0.2.1", 2)).is_ok());
     }
 

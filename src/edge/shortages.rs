@@ -6,11 +6,11 @@ use mio::Token;
 use rustix::io::Errno;
 
 use crate::core::bounds::is_overload;
-use crate::core::edge::message::Shortage;
+use crate::core::edge::message::EdgeShortage;
 
 #[derive(Debug, Default)]
 pub(super) struct Shortages {
-    found: Vec<Shortage>,
+    found: Vec<EdgeShortage>,
     /// UDP sockets that have ever dropped a message and were read lately, by their tokens.
     overflows: BTreeMap<Token, Overflow>,
     /// Datagrams to the outside in this second: those that left, and those that met a full send buffer or qdisc.
@@ -26,7 +26,7 @@ struct Overflow {
 }
 
 impl Shortages {
-    pub(super) fn note(&mut self, shortage: Shortage) {
+    pub(super) fn note(&mut self, shortage: EdgeShortage) {
         if !self.found.contains(&shortage) {
             self.found.push(shortage);
         }
@@ -35,10 +35,10 @@ impl Shortages {
     /// Notes the errno of `socket`, `connect`, `accept` or `epoll_ctl`, if this host is its cause.
     pub(super) fn note_error(&mut self, error: Errno) {
         match error {
-            Errno::MFILE | Errno::NFILE => self.note(Shortage::Files),
-            Errno::ADDRNOTAVAIL | Errno::ADDRINUSE => self.note(Shortage::Ports),
+            Errno::MFILE | Errno::NFILE => self.note(EdgeShortage::Files),
+            Errno::ADDRNOTAVAIL | Errno::ADDRINUSE => self.note(EdgeShortage::Ports),
             // ENOSPC: fs.epoll.max_user_watches.
-            Errno::NOMEM | Errno::NOBUFS | Errno::NOSPC => self.note(Shortage::Memory),
+            Errno::NOMEM | Errno::NOBUFS | Errno::NOSPC => self.note(EdgeShortage::Memory),
             _ => {}
         }
     }
@@ -61,9 +61,9 @@ impl Shortages {
         self.unsent += datagrams as u64;
     }
 
-    pub(super) fn take(&mut self) -> Vec<Shortage> {
+    pub(super) fn take(&mut self) -> Vec<EdgeShortage> {
         if is_overload(std::mem::take(&mut self.unsent), std::mem::take(&mut self.sent)) {
-            self.note(Shortage::SendBuffer);
+            self.note(EdgeShortage::SendBuffer);
         }
         self.overflows.retain(|_, overflow| overflow.received > 0);
         let mut overflows = false;
@@ -72,7 +72,7 @@ impl Shortages {
             (drops.0, *received) = (drops.1, 0);
         }
         if overflows {
-            self.note(Shortage::ReceiveBuffer);
+            self.note(EdgeShortage::ReceiveBuffer);
         }
         std::mem::take(&mut self.found)
     }

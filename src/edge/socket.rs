@@ -12,7 +12,7 @@ use rustix::net::{
     SendFlags, SocketFlags, SocketType, getsockname, recvmsg, sendmsg, socket_with, sockopt,
 };
 
-use crate::core::edge::handover::DESCRIPTORS;
+use crate::core::edge::handover::MAX_HANDOVER_FDS;
 
 /// The flags of new and of accepted sockets.
 pub(super) const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
@@ -29,7 +29,7 @@ pub(super) fn address(socket: &OwnedFd) -> Option<SocketAddr> {
 
 /// Sends a message with descriptors to another process.
 pub(super) fn send(socket: &OwnedFd, message: &[u8], descriptors: &[BorrowedFd<'_>]) -> Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_HANDOVER_FDS))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !descriptors.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(descriptors));
@@ -40,7 +40,7 @@ pub(super) fn send(socket: &OwnedFd, message: &[u8], descriptors: &[BorrowedFd<'
 
 /// Receives a message of another process. Returns the message's length, and its descriptors.
 pub(super) fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_HANDOVER_FDS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut pieces = [IoSliceMut::new(buffer)];
     let flags = RecvFlags::CMSG_CLOEXEC;

@@ -22,7 +22,7 @@ pub(super) struct Edge {
     pub(super) inbox: Inbox,
     pub(super) pings: Pings,
     pub(super) shared: Shared,
-    /// Set by `Order::Stop`.
+    /// Set by `EdgeOrder::Stop`.
     pub(super) stopped: bool,
     /// A socket to the new process, which takes over.
     pub(super) next: Option<OwnedFd>,

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::netlink::{Link, Netlink, Setup, has_ipv6};
 use super::netns::Namespace;
-use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::node::TapKind;
 use crate::dataplane::big_tcp::{self, BigTcp};
 use crate::dataplane::fallback::Feature;
@@ -53,6 +53,6 @@ fn probe_family(netlink: &Netlink, link: &Link, tap: &Tap, [own, sender]: [IpAdd
         netlink.add_local_route(link, own);
     }
     netlink.add_neighbour(link, sender, SENDER_MAC)?;
-    let envelope = Envelope { from: (SENDER_MAC, sender), to: (MAC, own), hop_limit: HOP_LIMIT };
+    let envelope = FrameEnvelope { from: (SENDER_MAC, sender), to: (MAC, own), hop_limit: DEFAULT_HOP_LIMIT };
     big_tcp::probe(tap, &envelope)
 }

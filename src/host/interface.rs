@@ -15,7 +15,7 @@ use super::config::Mode;
 use super::error::{Error, failed};
 use super::netlink::{Link, Netlink, Setup};
 use super::netns;
-use crate::core::guest::{Guest, GuestAddress};
+use crate::core::guest::{GuestAddress, GuestNat};
 use crate::core::node::{Attachment, TapKind, interface_exists};
 use crate::core::tables::EndpointRecord;
 use crate::dataplane::fallback::Feature;
@@ -57,7 +57,7 @@ impl Made {
             IpAddr::V6(_) => None,
         });
         match attachment.guest.zip(own) {
-            Some((inside, own)) => Made { tap: self.tap.translate(Guest::new(inside, own)), ..self },
+            Some((inside, own)) => Made { tap: self.tap.translate(GuestNat::new(inside, own)), ..self },
             None => self,
         }
     }

@@ -19,7 +19,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{Pid, getppid, mkdtemp};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use crate::core::edge::message::{self, Order};
+use crate::core::edge::message::{self, EdgeOrder};
 
 /// How long an edge process may take to exit.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -145,7 +145,7 @@ impl Drop for Held {
 /// Stops the edge processes of all hosts with data in this directory; killing the daemons leaves them running.
 fn stop_edges(directory: &Path) {
     let mut stop = Vec::new();
-    message::encode(&Order::Stop, &mut stop);
+    message::encode(&EdgeOrder::Stop, &mut stop);
     for host in fs::read_dir(directory).into_iter().flatten().flatten() {
         let ended = || {
             let edge = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;

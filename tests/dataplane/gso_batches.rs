@@ -44,7 +44,7 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
     let twin = |vni, port| {
         let ports = vec![lab.containers[1].port(port)];
         let remotes = vec![lab.containers[0].remote(from)];
-        network(vni, Spec { mtu: 1430, ports, remotes, ..Spec::default() })
+        network(vni, NetworkPlanSpec { mtu: 1430, ports, remotes, ..NetworkPlanSpec::default() })
     };
     lab.plans[1].store(Plan::new(SEED, vtep, [twin(5000, 7), twin(5001, 8)]).into());
     let at = SocketAddr::new(lab.containers[1].v4, PORT);
@@ -86,12 +86,12 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
     assert_eq!(counters.get("udp_gro_receives"), 1, "it came as one message");
     wait_until("something was joined", || lab.count(1, "tap_super_writes") > 0);
     for reason in [
-        Reason::TapRefused,
-        Reason::UnknownVni,
-        Reason::SpoofedMac,
-        Reason::SpoofedIp,
-        Reason::NotHere,
-        Reason::InnerMalformed,
+        DropReason::TapRefused,
+        DropReason::UnknownVni,
+        DropReason::SpoofedMac,
+        DropReason::SpoofedIp,
+        DropReason::NotHere,
+        DropReason::InnerMalformed,
     ] {
         // Another worker may count it.
         wait_until(reason.name(), || lab.planes[1].counters().drops(reason) == 1);

@@ -17,10 +17,10 @@ impl Local {
         let vtep = IpAddr::from([127, 0, 0, 1]);
         let containers = [Container::new(2), Container::new(3)];
         let ports = vec![containers[0].port(0), containers[1].port(1)];
-        let plan = plan(vtep, Spec { mtu: 1450, ports, ..Spec::default() });
+        let plan = plan(vtep, NetworkPlanSpec { mtu: 1450, ports, ..NetworkPlanSpec::default() });
         let (plane, events) = start(&host, vtep, true, CipherSuite::ChaCha20Poly1305, plan);
         for ((container, kind), id) in containers.iter().zip(kinds).zip(0..) {
-            plane.add_port(PortId(id), Group::of(container.mac), container.tap(kind, 1450));
+            plane.add_port(PortId(id), ShardId::of(container.mac), container.tap(kind, 1450));
         }
         Local { plane, containers, _events: events, _host: host }
     }

@@ -27,13 +27,13 @@ use arc_swap::ArcSwap;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrIn, sendmsg};
 use tokio::sync::mpsc::Receiver;
-use vxmesh::core::drops::Reason;
-use vxmesh::core::group::Group;
-use vxmesh::core::ledger::Ledger;
+use vxmesh::core::drops::DropReason;
+use vxmesh::core::ledger::EncryptionCounters;
 use vxmesh::core::node::TapKind;
-use vxmesh::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet};
+use vxmesh::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet};
 use vxmesh::core::seal::CipherOffer;
 use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
+use vxmesh::core::shard::ShardId;
 use vxmesh::dataplane::tap::Tap;
 use vxmesh::dataplane::{Config, Dataplane, Event};
 use vxmesh::lab::custody::until;
@@ -164,24 +164,24 @@ impl Container {
         tap
     }
 
-    fn port(&self, id: u32) -> Port {
-        Port { id: PortId(id), mac: self.mac, addresses: vec![self.v4, self.v6], machine: false }
+    fn port(&self, id: u32) -> LocalPort {
+        LocalPort { id: PortId(id), mac: self.mac, addresses: vec![self.v4, self.v6], machine: false }
     }
 
-    fn remote(&self, vtep: IpAddr) -> Remote {
-        Remote { mac: self.mac, addresses: vec![self.v4, self.v6], vtep }
+    fn remote(&self, vtep: IpAddr) -> RemoteEndpoint {
+        RemoteEndpoint { mac: self.mac, addresses: vec![self.v4, self.v6], vtep }
     }
 }
 
-fn plan(vtep: IpAddr, spec: Spec) -> Arc<ArcSwap<Plan>> {
+fn plan(vtep: IpAddr, spec: NetworkPlanSpec) -> Arc<ArcSwap<Plan>> {
     Arc::new(ArcSwap::from_pointee(Plan::new(SEED, vtep, [network(5000, spec)])))
 }
 
-fn network(vni: u32, spec: Spec) -> Arc<Network> {
-    let subnet = |net: &str, ip: &str| Subnet { net: net.parse().unwrap(), gateway: ip.parse().unwrap() };
+fn network(vni: u32, spec: NetworkPlanSpec) -> Arc<NetworkPlan> {
+    let subnet = |net: &str, ip: &str| RoutedSubnet { net: net.parse().unwrap(), gateway: ip.parse().unwrap() };
     let subnets = vec![subnet("10.50.0.0/24", "10.50.0.1"), subnet("fd50::/64", "fd50::1")];
-    let spec = Spec { subnets, ..spec };
-    Arc::new(Network::new(SEED, Vni::new(vni).unwrap(), spec))
+    let spec = NetworkPlanSpec { subnets, ..spec };
+    Arc::new(NetworkPlan::new(SEED, Vni::new(vni).unwrap(), spec))
 }
 
 fn start(
@@ -224,7 +224,7 @@ impl Lab {
         kinds: [TapKind; 2],
         gso: bool,
         mtu: u16,
-        sealed: Option<(CipherSuite, Arc<Ledger>)>,
+        sealed: Option<(CipherSuite, Arc<EncryptionCounters>)>,
     ) -> Lab {
         let hosts = [Netns::new("host"), Netns::new("host")];
         ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", hosts[0].0, hosts[1].0));
@@ -239,11 +239,11 @@ impl Lab {
             let ports = vec![containers[me].port(7)];
             let remotes = vec![containers[1 - me].remote(vteps[1 - me])];
             let encrypted = sealed.as_ref().map(|(_, ledger)| ledger.clone());
-            let spec = Spec { mtu, ports, remotes, encrypted, ..Spec::default() };
+            let spec = NetworkPlanSpec { mtu, ports, remotes, encrypted, ..NetworkPlanSpec::default() };
             let plan = plan(vteps[me], spec);
             let suite = sealed.as_ref().map_or(CipherSuite::ChaCha20Poly1305, |(suite, _)| *suite);
             let (plane, events) = start(&hosts[me], vteps[me], gso, suite, plan.clone());
-            plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(kinds[me], mtu));
+            plane.add_port(PortId(7), ShardId::of(containers[me].mac), containers[me].tap(kinds[me], mtu));
             (plane, plan, events)
         };
         let ((a, plan_a, heard_a), (b, plan_b, heard_b)) = (side(0), side(1));
@@ -405,7 +405,7 @@ fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
     let [a, b] = &lab.containers;
     transfer(&a.netns, &b.netns, b.v4, 4 << 20);
     transfer(&b.netns, &a.netns, a.v6, 4 << 20);
-    assert!(lab.planes[0].counters().drops(Reason::TooBig) > 0);
+    assert!(lab.planes[0].counters().drops(DropReason::TooBig) > 0);
     let (_, routes) = a.netns.command(&format!("ip route get {}", b.v4));
     assert!(routes.contains("mtu 1350"), "{routes}");
     // The path MTU was the cause, and not segmentation, which stays in use.
@@ -430,7 +430,7 @@ fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
     });
     let counters = lab.planes[0].counters();
     assert!(counters.get("tap_super_reads") > 0);
-    assert!(counters.drops(Reason::TooBig) >= 3);
+    assert!(counters.drops(DropReason::TooBig) >= 3);
 }
 
 /// The container asks only once, so only the new plan can cause the answer.
@@ -442,12 +442,12 @@ fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
     let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     let [a, b] = &lab.containers;
     let (knowing, to) = (lab.plans[0].load_full(), SocketAddr::new(b.v4, 9000));
-    let spec = Spec { mtu: 1430, ports: vec![a.port(7)], ..Spec::default() };
+    let spec = NetworkPlanSpec { mtu: 1430, ports: vec![a.port(7)], ..NetworkPlanSpec::default() };
     let ignorant = Arc::new(Plan::new(SEED, "192.0.2.1".parse().unwrap(), [network(5000, spec)]));
     let (ok, said) = a.netns.command("sysctl -w net.ipv4.neigh.eth0.retrans_time_ms=600000");
     assert!(ok, "{said}");
     let socket = a.netns.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    let unanswered = || lab.planes[0].counters().drops(Reason::UnknownNeighbour);
+    let unanswered = || lab.planes[0].counters().drops(DropReason::UnknownNeighbour);
     let publish = |plan: &Arc<Plan>| {
         lab.plans[0].store(plan.clone());
         lab.planes[0].replan();
@@ -488,7 +488,7 @@ fn a_removed_port_is_closed_and_its_number_free() {
     // Closing the last descriptor removes the device.
     drop(lab.planes[0].remove_port(PortId(7)));
     a.netns.wait_gone("eth0");
-    lab.planes[0].add_port(PortId(7), Group::of(a.mac), a.tap(TapKind::Plain, 1430));
+    lab.planes[0].add_port(PortId(7), ShardId::of(a.mac), a.tap(TapKind::Plain, 1430));
     a.netns.ping(b.v4);
 }
 

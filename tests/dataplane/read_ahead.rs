@@ -11,9 +11,9 @@ const DATAGRAMS: u16 = 2000;
 fn burst() -> u64 {
     let (host, here) = (Netns::new("host"), IpAddr::from([127, 0, 0, 1]));
     let [a, b] = [2, 17].map(Container::new);
-    let spec = Spec { mtu: 1450, ports: vec![a.port(2), b.port(3)], ..Spec::default() };
+    let spec = NetworkPlanSpec { mtu: 1450, ports: vec![a.port(2), b.port(3)], ..NetworkPlanSpec::default() };
     let (plane, _events) = start(&host, here, true, CipherSuite::Aes256Gcm, plan(here, spec));
-    plane.add_port(PortId(3), Group::of(b.mac), b.tap(TapKind::Plain, 1450));
+    plane.add_port(PortId(3), ShardId::of(b.mac), b.tap(TapKind::Plain, 1450));
     let tap = a.tap(TapKind::Fast, 1450);
     a.netns.ip("link set eth0 txqueuelen 4000");
     a.netns.ip(&format!("neigh add {} lladdr {} dev eth0", b.v4, b.mac));
@@ -24,7 +24,7 @@ fn burst() -> u64 {
     for n in 0..DATAGRAMS {
         sender.send_to(&datagram(n), (b.v4, 7)).unwrap();
     }
-    plane.add_port(PortId(2), Group::of(a.mac), tap);
+    plane.add_port(PortId(2), ShardId::of(a.mac), tap);
     let mut got = [0; 1500];
     for n in 0..DATAGRAMS {
         let len = until(SOON, || receiver.recv(&mut got).ok()).unwrap();

@@ -14,7 +14,7 @@ const MTU: u16 = 1424;
 
 struct Sealed {
     lab: Lab,
-    ledger: Arc<Ledger>,
+    ledger: Arc<EncryptionCounters>,
 }
 
 /// The configuration of a host, with its own keys and the other host.
@@ -38,7 +38,7 @@ pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
 
 impl Sealed {
     fn new(suite: CipherSuite, kinds: [TapKind; 2], gso: bool) -> Sealed {
-        let ledger = Arc::new(Ledger::default());
+        let ledger = Arc::new(EncryptionCounters::default());
         let lab = Lab::of(VTEPS, kinds, gso, MTU, Some((suite, ledger.clone())));
         let sealed = Sealed { lab, ledger };
         sealed.use_key(1);
@@ -79,13 +79,13 @@ impl Sealed {
     /// containers' kernels send by themselves are dropped for other reasons, and do not count.
     fn lost(&self) -> u64 {
         let reasons = [
-            Reason::NoSession,
-            Reason::SealedMalformed,
-            Reason::SealedUnknownKey,
-            Reason::SealedLane,
-            Reason::SealedForged,
-            Reason::SealedReplay,
-            Reason::SealedExpired,
+            DropReason::NoSession,
+            DropReason::SealedMalformed,
+            DropReason::SealedUnknownKey,
+            DropReason::SealedLane,
+            DropReason::SealedForged,
+            DropReason::SealedReplay,
+            DropReason::SealedExpired,
         ];
         let of = |plane: &Dataplane| {
             let counters = plane.counters();
@@ -99,7 +99,7 @@ impl Sealed {
         assert!(reading.sealed > 0 && reading.opened > 0, "{reading:?}");
         assert_eq!((reading.clear_sent, reading.clear_accepted), (0, 0));
         let [a, b] = [0, 1].map(|me| self.lab.planes[me].counters());
-        for reason in [Reason::ClearOnEncrypted, Reason::ClearLeaving, Reason::SealedForged] {
+        for reason in [DropReason::ClearOnEncrypted, DropReason::ClearLeaving, DropReason::SealedForged] {
             assert_eq!(a.drops(reason) + b.drops(reason), 0, "{}", reason.name());
         }
     }

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use vxmesh::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
+use vxmesh::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
 
 use super::*;
 
@@ -35,7 +35,7 @@ impl World {
         let side = |me: usize| {
             let suite = CipherSuite::ChaCha20Poly1305;
             let (plane, events) = start(&hosts[me], vteps[me], true, suite, plans[me].clone());
-            plane.add_port(PortId(7), Group::of(containers[me].mac), containers[me].tap(TapKind::Fast, 1450));
+            plane.add_port(PortId(7), ShardId::of(containers[me].mac), containers[me].tap(TapKind::Fast, 1450));
             (plane, events)
         };
         let ((first, heard), (second, also)) = (side(0), side(1));
@@ -55,7 +55,7 @@ impl World {
             let of = |at: &usize| {
                 let Container { v4, v6, .. } = containers[*at];
                 let ip = if ip.is_ipv4() { v4 } else { v6 };
-                Backend { ip, weight: 1, standing: Standing::Ready }
+                VipBackend { ip, weight: 1, standing: BackendHealth::Ready }
             };
             let (scheduler, affinity) = (Scheduler::RoundRobin, None);
             let backends = backends.iter().map(of).collect();
@@ -64,7 +64,7 @@ impl World {
         let ports = vec![containers[me].port(7)];
         let remotes = vec![containers[1 - me].remote(vteps[1 - me])];
         let vips = vec![vip(V4), vip(V6)];
-        plan(vteps[me], Spec { mtu: 1450, ports, remotes, vips, ..Spec::default() })
+        plan(vteps[me], NetworkPlanSpec { mtu: 1450, ports, remotes, vips, ..NetworkPlanSpec::default() })
     }
 
     /// The number of open flows on the first host.
@@ -213,7 +213,7 @@ fn connections_are_shared_out_reset_and_refused() {
     // The client is refused at once, and does not wait for a timeout.
     let refused = b.netns.run(|| connect(&format!("{V4}:5002")).map(|_| ()).map_err(|e| e.kind()));
     assert_eq!(refused, Err(ErrorKind::ConnectionRefused));
-    assert!(world.planes[1].counters().drops(Reason::NoBackend) > 0);
+    assert!(world.planes[1].counters().drops(DropReason::NoBackend) > 0);
 }
 
 #[test]

@@ -16,7 +16,7 @@ struct Busy {
 }
 
 impl Busy {
-    fn new(encrypted: Option<Arc<Ledger>>) -> Busy {
+    fn new(encrypted: Option<Arc<EncryptionCounters>>) -> Busy {
         WORKERS.set(3);
         let suite = encrypted.clone().map(|ledger| (CipherSuite::Aes256Gcm, ledger));
         let lab = Lab::of(VTEPS, [TapKind::Fast; 2], true, MTU, suite);
@@ -27,11 +27,17 @@ impl Busy {
         for me in [0, 1] {
             let ports = (7..).zip(&hosts[me]).map(|(id, container)| container.port(id)).collect();
             let remotes = hosts[1 - me].iter().map(|far| far.remote(vteps[1 - me])).collect();
-            let spec = Spec { mtu: MTU, ports, remotes, encrypted: encrypted.clone(), ..Spec::default() };
+            let spec = NetworkPlanSpec {
+                mtu: MTU,
+                ports,
+                remotes,
+                encrypted: encrypted.clone(),
+                ..NetworkPlanSpec::default()
+            };
             lab.plans[me].store(plan(vteps[me], spec).load_full());
             for (id, container) in (7..).zip(&hosts[me]).skip(1) {
                 let tap = container.tap(TapKind::Fast, MTU);
-                lab.planes[me].add_port(PortId(id), Group::of(container.mac), tap);
+                lab.planes[me].add_port(PortId(id), ShardId::of(container.mac), tap);
             }
         }
         Busy { lab, more }
@@ -85,7 +91,7 @@ impl Drop for Raise<'_> {
 /// Gives each group to the next worker, some hundred times a second.
 fn shuffle(planes: &[Dataplane], enough: &AtomicBool) {
     for round in (0..).take_while(|_| !enough.load(Ordering::Relaxed)) {
-        for group in Group::of_containers() {
+        for group in ShardId::of_containers() {
             planes.iter().for_each(|plane| plane.assign(group, group.index() + round));
         }
         thread::sleep(Duration::from_millis(3));
@@ -108,8 +114,8 @@ fn no_sealed_frame_is_lost_or_overtaken_while_groups_move_and_keys_change() {
     busy.use_key(1);
     busy.exercise(|key| busy.use_key(key));
     for counters in busy.lab.planes.iter().map(Dataplane::counters) {
-        let of_keys = |reason: &&Reason| reason.name().starts_with("sealed") || **reason == Reason::NoSession;
-        for reason in Reason::ALL.iter().filter(of_keys) {
+        let of_keys = |reason: &&DropReason| reason.name().starts_with("sealed") || **reason == DropReason::NoSession;
+        for reason in DropReason::ALL.iter().filter(of_keys) {
             assert_eq!(counters.drops(*reason), 0, "{reason:?}");
         }
     }

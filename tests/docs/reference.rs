@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use clap::{Arg, Command, CommandFactory};
 use vxmesh::cli::Cli;
-use vxmesh::core::drops::Reason;
+use vxmesh::core::drops::DropReason;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const UPDATE: &str = "VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference";
@@ -146,7 +146,7 @@ fn the_drop_reasons_are_up_to_date() {
         [monitoring.md](../monitoring.md#limits-and-dropped-traffic) says which become a problem in `status`.\n\n\
         | reason | |\n| --- | --- |\n"
         .to_owned();
-    let mut reasons = Reason::ALL.to_vec();
+    let mut reasons = DropReason::ALL.to_vec();
     reasons.sort_by_key(|reason| reason.name());
     for reason in reasons {
         writeln!(page, "| `{}` | {} |", reason.name(), cell(reason.explain())).unwrap();

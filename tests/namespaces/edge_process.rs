@@ -13,8 +13,10 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::{RecvFlags, recv};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
-use vxmesh::core::edge::message::{Failure, Full, Order, Origin, Placement, Report};
-use vxmesh::core::edge::{CALLING_PORT, EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
+use vxmesh::core::edge::message::{
+    EdgeFlowOrigin, EdgeOrder, EdgeQuotaReached, EdgeReport, EgressFailure, IngressMapping,
+};
+use vxmesh::core::edge::{EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE_V6, EdgeFlowId, FIRST_INGRESS_FLOW};
 
 use crate::common::edge::{EdgeLab, HOST, OUTSIDE, bound, container};
 use crate::common::netns::{Netns, cable};
@@ -25,14 +27,14 @@ const EDGE: [IpAddr; 2] = [IpAddr::V4(EDGE_V4), IpAddr::V6(EDGE_V6)];
 
 /// Both ends of a connection through the edge.
 struct Pair {
-    flow: Flow,
+    flow: EdgeFlowId,
     inside: TcpStream,
     outside: TcpStream,
 }
 
 impl Pair {
     /// Opens a connection from a container.
-    fn out(lab: &mut EdgeLab, flow: Flow, family: usize) -> Pair {
+    fn out(lab: &mut EdgeLab, flow: EdgeFlowId, family: usize) -> Pair {
         let server = lab.server(family);
         let inside = lab.connect(flow, server.local_addr().unwrap());
         Pair::new(flow, inside, server.accept().unwrap().0)
@@ -45,14 +47,14 @@ impl Pair {
         let (inside, edge) = container.accept().unwrap();
         // The switch needs the report before the container's first packet.
         let heard = lab.daemon.heard();
-        let [Report::Incoming { flow, .. }] = heard[..] else { panic!("{heard:?}") };
-        assert!(flow.0 >= INCOMING);
-        assert_eq!(edge.port(), CALLING_PORT);
+        let [EdgeReport::Incoming { flow, .. }] = heard[..] else { panic!("{heard:?}") };
+        assert!(flow.0 >= FIRST_INGRESS_FLOW);
+        assert_eq!(edge.port(), EDGE_INGRESS_SOURCE_PORT);
         assert_eq!(inside.local_addr().unwrap().ip(), flow.address(family == 1));
         Pair::new(flow, inside, outside)
     }
 
-    fn new(flow: Flow, inside: TcpStream, outside: TcpStream) -> Pair {
+    fn new(flow: EdgeFlowId, inside: TcpStream, outside: TcpStream) -> Pair {
         for stream in [&inside, &outside] {
             stream.set_read_timeout(Some(SOON)).unwrap();
             stream.set_write_timeout(Some(SOON)).unwrap();
@@ -62,7 +64,7 @@ impl Pair {
 
     /// Opens a connection for each direction and family.
     fn all(lab: &mut EdgeLab) -> Vec<Pair> {
-        let mut pairs = vec![Pair::out(lab, Flow(1), 0), Pair::out(lab, Flow(2), 1)];
+        let mut pairs = vec![Pair::out(lab, EdgeFlowId(1), 0), Pair::out(lab, EdgeFlowId(2), 1)];
         pairs.extend([Pair::into(lab, 1, 0), Pair::into(lab, 2, 1)]);
         pairs
     }
@@ -130,7 +132,7 @@ fn bytes_go_both_ways_and_each_side_ends_alone() {
         say(&mut last, &mut first, "more, after the other side has ended");
         drop(last);
         assert_eq!(first.read(&mut [0; 9]).unwrap(), 0);
-        lab.daemon.expect(&Report::Ended { flow: pair.flow });
+        lab.daemon.expect(&EdgeReport::Ended { flow: pair.flow });
     }
 }
 
@@ -179,7 +181,7 @@ fn resets_pass_both_ways() {
             };
             reset(first);
             assert!(is_reset(&mut last), "{i}");
-            lab.daemon.expect(&Report::Ended { flow: pair.flow });
+            lab.daemon.expect(&EdgeReport::Ended { flow: pair.flow });
         }
     }
 }
@@ -217,18 +219,18 @@ fn the_reason_of_a_failure_is_true() {
     let is_closed = |at: &SocketAddr| lab.host.enter(|| TcpStream::connect(at).is_err());
     wait_until("the servers are closed", || closed.iter().all(is_closed));
     let cases = [
-        (closed[0], Failure::Refused),
-        (closed[1], Failure::Refused),
-        ("203.0.113.1:80".parse().unwrap(), Failure::NoNetwork),
-        ("[2001:db8:99::1]:80".parse().unwrap(), Failure::NoNetwork),
-        ("198.51.100.8:80".parse().unwrap(), Failure::NoHost),
-        ("198.51.100.9:80".parse().unwrap(), Failure::Silence),
-        ("192.0.2.1:80".parse().unwrap(), Failure::Prohibited),
+        (closed[0], EgressFailure::Refused),
+        (closed[1], EgressFailure::Refused),
+        ("203.0.113.1:80".parse().unwrap(), EgressFailure::NoNetwork),
+        ("[2001:db8:99::1]:80".parse().unwrap(), EgressFailure::NoNetwork),
+        ("198.51.100.8:80".parse().unwrap(), EgressFailure::NoHost),
+        ("198.51.100.9:80".parse().unwrap(), EgressFailure::Silence),
+        ("192.0.2.1:80".parse().unwrap(), EgressFailure::Prohibited),
     ];
     for (i, (to, failure)) in cases.into_iter().enumerate() {
-        let flow = Flow(i as u32);
-        lab.daemon.order(&Order::Connect { flow, from: container(flow), to });
-        lab.daemon.expect(&Report::Failed { flow, failure });
+        let flow = EdgeFlowId(i as u32);
+        lab.daemon.order(&EdgeOrder::Connect { flow, from: container(flow), to });
+        lab.daemon.expect(&EdgeReport::Failed { flow, failure });
     }
 }
 
@@ -241,13 +243,13 @@ fn a_client_is_reset_when_the_container_refuses() {
         drop(container);
         let mut client = lab.outside.enter(|| TcpStream::connect(at).unwrap());
         let local = client.local_addr().unwrap();
-        let Report::Incoming { flow, listener, client: seen, called } = lab.daemon.next() else {
+        let EdgeReport::Incoming { flow, listener, client: seen, called } = lab.daemon.next() else {
             panic!("no client");
         };
         assert_eq!((listener, seen), (family as u32, local));
         assert_eq!(called, host.parse::<IpAddr>().unwrap());
         assert!(is_reset(&mut client));
-        lab.daemon.expect(&Report::Ended { flow });
+        lab.daemon.expect(&EdgeReport::Ended { flow });
     }
 }
 
@@ -311,7 +313,7 @@ fn a_thousand_connections_live_side_by_side() {
     let to = server.local_addr().unwrap();
     let mut held: Vec<_> = (0..1000)
         .map(|i| {
-            let inside = lab.connect(Flow(i), to);
+            let inside = lab.connect(EdgeFlowId(i), to);
             (inside, server.accept().unwrap().0)
         })
         .collect();
@@ -319,7 +321,7 @@ fn a_thousand_connections_live_side_by_side() {
         say(inside, outside, &format!("question {i}"));
         say(outside, inside, &format!("answer {i}"));
     }
-    let known = lab.renew().into_iter().filter(|report| matches!(report, Report::Known { .. }));
+    let known = lab.renew().into_iter().filter(|report| matches!(report, EdgeReport::Known { .. }));
     assert_eq!(known.count(), held.len());
     for (inside, outside) in &mut held {
         say(inside, outside, "one more question");
@@ -327,7 +329,7 @@ fn a_thousand_connections_live_side_by_side() {
     drop(held);
     let mut ended = 0;
     lab.daemon.until(|report| {
-        ended += u32::from(matches!(report, Report::Ended { .. }));
+        ended += u32::from(matches!(report, EdgeReport::Ended { .. }));
         ended == 1000
     });
     // Some spare sockets and pipes stay open for reuse.
@@ -341,8 +343,8 @@ fn connections_outlive_the_daemon() {
     let mut pairs = Pair::all(&mut lab);
     let client = "203.0.113.9:999".parse().unwrap();
     let backend = "10.1.0.9".parse().unwrap();
-    let at = Placement { client, service: container(Flow(9)), backend };
-    lab.daemon.order(&Order::Placed { flow: pairs[2].flow, at });
+    let at = IngressMapping { client, service: container(EdgeFlowId(9)), backend };
+    lab.daemon.order(&EdgeOrder::Placed { flow: pairs[2].flow, at });
     let mut ends = Vec::new();
     for pair in &mut pairs {
         ends.push((pair.inside.try_clone().unwrap(), pair.outside.try_clone().unwrap()));
@@ -361,18 +363,18 @@ fn connections_outlive_the_daemon() {
             let origin = match i {
                 0 | 1 => {
                     let to = pair.outside.local_addr().unwrap();
-                    Origin::Container { from: container(pair.flow), to, udp: false }
+                    EdgeFlowOrigin::Container { from: container(pair.flow), to, udp: false }
                 }
                 _ => {
                     let placed = (i == 2).then_some(at);
                     let (client, listener) = (clients[i - 2], i as u32 - 1);
-                    Origin::Client { client, listener, placed, udp: false }
+                    EdgeFlowOrigin::Client { client, listener, placed, udp: false }
                 }
             };
-            let report = Report::Known { flow: pair.flow, origin };
+            let report = EdgeReport::Known { flow: pair.flow, origin };
             assert_eq!(known.iter().filter(|r| **r == report).count(), 2, "{report:?}: {known:?}");
         }
-        let listeners = known.iter().filter(|r| matches!(r, Report::Listening { .. }));
+        let listeners = known.iter().filter(|r| matches!(r, EdgeReport::Listening { .. }));
         assert_eq!(listeners.count(), 4);
     });
     for pair in &mut pairs {
@@ -386,13 +388,13 @@ fn a_new_process_takes_over_all_connections() {
     let mut lab = EdgeLab::new();
     let mut pairs = Pair::all(&mut lab);
     // One side has ended already, and says so only once.
-    let mut half = Pair::out(&mut lab, Flow(3), 0);
+    let mut half = Pair::out(&mut lab, EdgeFlowId(3), 0);
     half.inside.shutdown(Shutdown::Write).unwrap();
     assert_eq!(half.outside.read(&mut [0; 9]).unwrap(), 0);
     // Nobody reads, so bytes wait in the process.
-    let mut full = Pair::out(&mut lab, Flow(4), 0);
+    let mut full = Pair::out(&mut lab, EdgeFlowId(4), 0);
     let waiting = fill(&mut full.inside);
-    let datagrams = udp(&mut lab, Flow(5));
+    let datagrams = udp(&mut lab, EdgeFlowId(5));
     let ends = pairs.iter().map(|pair| (pair.inside.try_clone(), pair.outside.try_clone()));
     let ends: Vec<_> = ends.map(|(from, to)| (from.unwrap(), to.unwrap())).collect();
     let bytes = 200 << 20;
@@ -403,7 +405,7 @@ fn a_new_process_takes_over_all_connections() {
         }
         for _ in 0..2 {
             let known = lab.renew();
-            let flows = known.iter().filter(|report| matches!(report, Report::Known { .. }));
+            let flows = known.iter().filter(|report| matches!(report, EdgeReport::Known { .. }));
             assert_eq!(flows.count(), pairs.len() + 3, "{known:?}");
         }
     });
@@ -416,15 +418,15 @@ fn a_new_process_takes_over_all_connections() {
     inside.send(b"a question").unwrap();
     assert_eq!(hear(&outside).0, b"a question");
     // New flows of both sides.
-    let mut later = [Pair::out(&mut lab, Flow(6), 1), Pair::into(&mut lab, 9, 0)];
+    let mut later = [Pair::out(&mut lab, EdgeFlowId(6), 1), Pair::into(&mut lab, 9, 0)];
     later.iter_mut().for_each(|pair| say(&mut pair.inside, &mut pair.outside, "a question"));
 }
 
 /// Opens a flow of datagrams from a container to a peer outside.
-fn udp(lab: &mut EdgeLab, flow: Flow) -> (UdpSocket, UdpSocket) {
+fn udp(lab: &mut EdgeLab, flow: EdgeFlowId) -> (UdpSocket, UdpSocket) {
     let outside = peer(lab, 0);
     let to = outside.local_addr().unwrap();
-    lab.daemon.order(&Order::Relay { flow, from: container(flow), to });
+    lab.daemon.order(&EdgeOrder::Relay { flow, from: container(flow), to });
     let inside = port(lab, flow, 0);
     inside.send(b"the first").unwrap();
     assert_eq!(hear(&outside).0, b"the first");
@@ -474,7 +476,7 @@ fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
     let mut lab = EdgeLab::new();
     for family in 0..2 {
         let pair = match family {
-            0 => Pair::out(&mut lab, Flow(1), family),
+            0 => Pair::out(&mut lab, EdgeFlowId(1), family),
             _ => Pair::into(&mut lab, 1, family),
         };
         wait_until("the host sends keepalives every two minutes", || {
@@ -486,7 +488,7 @@ fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
         wait_until("the host does as the container", || keepalive(&lab.host).is_some_and(|seconds| seconds <= 2));
         let flow = pair.flow;
         drop(pair);
-        lab.daemon.expect(&Report::Ended { flow });
+        lab.daemon.expect(&EdgeReport::Ended { flow });
     }
 }
 
@@ -495,7 +497,7 @@ fn an_order_of_a_later_version_harms_no_others() {
     need!(root());
     let mut lab = EdgeLab::new();
     lab.daemon.send(&[99, 1, 2, 3]);
-    let mut pair = Pair::out(&mut lab, Flow(1), 0);
+    let mut pair = Pair::out(&mut lab, EdgeFlowId(1), 0);
     say(&mut pair.inside, &mut pair.outside, "a question");
 }
 
@@ -503,13 +505,13 @@ fn an_order_of_a_later_version_harms_no_others() {
 fn a_process_that_nobody_relieves_goes_on() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pair = Pair::out(&mut lab, Flow(1), 0);
+    let mut pair = Pair::out(&mut lab, EdgeFlowId(1), 0);
     let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
     drop(taken);
-    lab.daemon.order_with(&Order::HandOver, given.as_fd());
+    lab.daemon.order_with(&EdgeOrder::HandOver, given.as_fd());
     lab.daemon.wait_end();
     let known = lab.reconnect();
-    assert!(matches!(known[..], [Report::Known { flow: Flow(1), .. }]), "{known:?}");
+    assert!(matches!(known[..], [EdgeReport::Known { flow: EdgeFlowId(1), .. }]), "{known:?}");
     say(&mut pair.inside, &mut pair.outside, "a question");
     say(&mut pair.outside, &mut pair.inside, "an answer");
 }
@@ -526,24 +528,24 @@ fn send(stream: &mut TcpStream, bytes: u64) {
 fn the_daemon_ends_flows_and_the_process() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pair = Pair::out(&mut lab, Flow(5), 0);
-    lab.daemon.order(&Order::End { flow: Flow(5) });
+    let mut pair = Pair::out(&mut lab, EdgeFlowId(5), 0);
+    lab.daemon.order(&EdgeOrder::End { flow: EdgeFlowId(5) });
     assert!(is_reset(&mut pair.inside) && is_reset(&mut pair.outside));
-    lab.daemon.expect(&Report::Ended { flow: Flow(5) });
+    lab.daemon.expect(&EdgeReport::Ended { flow: EdgeFlowId(5) });
     let (at, _container) = lab.publish(3, 0);
-    lab.daemon.order(&Order::Unlisten { listener: 3 });
+    lab.daemon.order(&EdgeOrder::Unlisten { listener: 3 });
     wait_until("the port is closed", || {
         lab.outside.enter(|| TcpStream::connect(at)).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
     });
-    lab.daemon.order(&Order::Stop);
+    lab.daemon.order(&EdgeOrder::Stop);
     wait_until("the process ends", || lab.has_ended());
 }
 
 /// Opens a container's UDP port at the flow's address. `family` is 0 for IPv4 and 1 for IPv6.
-fn port(lab: &EdgeLab, flow: Flow, family: usize) -> UdpSocket {
-    let at = SocketAddr::new(flow.address(family == 1), PORT);
+fn port(lab: &EdgeLab, flow: EdgeFlowId, family: usize) -> UdpSocket {
+    let at = SocketAddr::new(flow.address(family == 1), EDGE_FLOW_PORT);
     let socket = lab.containers.enter(|| UdpSocket::from(bound(at, Type::DGRAM)));
-    socket.connect((EDGE[family], PORT)).unwrap();
+    socket.connect((EDGE[family], EDGE_FLOW_PORT)).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
     socket
 }
@@ -567,11 +569,11 @@ fn a_port_of_udp_looks_the_same_to_all_peers() {
     let mut lab = EdgeLab::new();
     for family in 0..2 {
         let peers = [peer(&lab, family), peer(&lab, family)];
-        let flows = [Flow(2 * family as u32), Flow(2 * family as u32 + 1)];
-        let from = container(Flow(family as u32));
+        let flows = [EdgeFlowId(2 * family as u32), EdgeFlowId(2 * family as u32 + 1)];
+        let from = container(EdgeFlowId(family as u32));
         for (flow, peer) in flows.iter().zip(&peers) {
             let to = peer.local_addr().unwrap();
-            lab.daemon.order(&Order::Relay { flow: *flow, from, to });
+            lab.daemon.order(&EdgeOrder::Relay { flow: *flow, from, to });
         }
         let inside = flows.map(|flow| port(&lab, flow, family));
         let mut seen = Vec::new();
@@ -591,8 +593,8 @@ fn a_port_of_udp_looks_the_same_to_all_peers() {
         peer(&lab, family).send_to(b"a stranger", seen[0]).unwrap();
         peers[1].send_to(b"a friend", seen[0]).unwrap();
         assert_eq!(hear(&inside[1]).0, b"a friend");
-        lab.daemon.order(&Order::End { flow: flows[0] });
-        lab.daemon.expect(&Report::Ended { flow: flows[0] });
+        lab.daemon.order(&EdgeOrder::End { flow: flows[0] });
+        lab.daemon.expect(&EdgeReport::Ended { flow: flows[0] });
     }
 }
 
@@ -611,7 +613,7 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             _ => setsockopt(&published, sockopt::Ipv4PacketInfo, &true).unwrap(),
         }
         let number = published.local_addr().unwrap().port();
-        lab.daemon.order_with(&Order::Listen { listener, udp: true, v6: family == 1 }, published.as_fd());
+        lab.daemon.order_with(&EdgeOrder::Listen { listener, udp: true, v6: family == 1 }, published.as_fd());
         drop(published);
         // The answer must leave from the address that was asked, not the first one.
         let called = ["198.51.100.77", "2001:db8:51::77"][family];
@@ -622,7 +624,7 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             let client = peer(&lab, family);
             client.connect((called, number)).unwrap();
             client.send(b"a question").unwrap();
-            let Report::Incoming { flow, listener: at, client: who, called: ip } = lab.daemon.next() else {
+            let EdgeReport::Incoming { flow, listener: at, client: who, called: ip } = lab.daemon.next() else {
                 panic!("no client")
             };
             assert_eq!((at, who), (listener, client.local_addr().unwrap()));
@@ -634,9 +636,9 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             inside.send(b"an answer").unwrap();
             assert_eq!(hear(&client).0, b"an answer");
         }
-        lab.daemon.order(&Order::Unlisten { listener });
-        lab.daemon.until(|report| matches!(report, Report::Ended { .. }));
-        lab.daemon.until(|report| matches!(report, Report::Ended { .. }));
+        lab.daemon.order(&EdgeOrder::Unlisten { listener });
+        lab.daemon.until(|report| matches!(report, EdgeReport::Ended { .. }));
+        lab.daemon.until(|report| matches!(report, EdgeReport::Ended { .. }));
     }
 }
 
@@ -674,11 +676,11 @@ fn errors_of_udp_name_who_sent_them() {
     for family in 0..2 {
         let [near, far] = [OUTSIDE[family], FAR[family]].map(|ip| ip.parse::<IpAddr>().unwrap());
         // Hop limits of the container, and the expected errors.
-        let cases = [(64, far, Failure::Refused), (1, near, Failure::HopLimit)];
+        let cases = [(64, far, EgressFailure::Refused), (1, near, EgressFailure::HopLimit)];
         for (i, (hops, who, failure)) in cases.into_iter().enumerate() {
-            let flow = Flow(2 * family as u32 + i as u32);
+            let flow = EdgeFlowId(2 * family as u32 + i as u32);
             let to = SocketAddr::new(far, 33434);
-            lab.daemon.order(&Order::Relay { flow, from: container(flow), to });
+            lab.daemon.order(&EdgeOrder::Relay { flow, from: container(flow), to });
             let inside = port(&lab, flow, family);
             let socket = SockRef::from(&inside);
             if family == 0 {
@@ -687,7 +689,7 @@ fn errors_of_udp_name_who_sent_them() {
                 socket.set_unicast_hops_v6(hops).unwrap();
             }
             inside.send(b"is anybody there?").unwrap();
-            lab.daemon.expect(&Report::Error { flow, from: who, failure });
+            lab.daemon.expect(&EdgeReport::Error { flow, from: who, failure });
         }
     }
 }
@@ -698,16 +700,16 @@ fn echo_requests_are_answered() {
     let mut lab = EdgeLab::new();
     let _far = far_host(&lab);
     for family in 0..2 {
-        let flow = Flow(family as u32);
+        let flow = EdgeFlowId(family as u32);
         let [near, to] = [OUTSIDE[family], FAR[family]].map(|ip| ip.parse::<IpAddr>().unwrap());
         let payload = b"payload".to_vec();
         for sequence in [1, 2] {
             let payload = payload.clone();
-            lab.daemon.order(&Order::Ping { flow, to, ttl: 64, sequence, payload: payload.clone() });
-            lab.daemon.expect(&Report::Echoed { flow, sequence, payload });
+            lab.daemon.order(&EdgeOrder::Ping { flow, to, ttl: 64, sequence, payload: payload.clone() });
+            lab.daemon.expect(&EdgeReport::Echoed { flow, sequence, payload });
         }
-        lab.daemon.order(&Order::Ping { flow, to, ttl: 1, sequence: 3, payload });
-        lab.daemon.expect(&Report::Error { flow, from: near, failure: Failure::HopLimit });
+        lab.daemon.order(&EdgeOrder::Ping { flow, to, ttl: 1, sequence: 3, payload });
+        lab.daemon.expect(&EdgeReport::Error { flow, from: near, failure: EgressFailure::HopLimit });
     }
 }
 
@@ -718,11 +720,11 @@ fn one_container_takes_no_connections_from_another() {
     let mac = lab.outside.run("cat /sys/class/net/eth0/address");
     lab.host.ip(&format!("neigh add 198.51.100.9 lladdr {} dev eth0", mac.trim()));
     // No host answers there, so the connections stay half-open.
-    let (to, from) = ("198.51.100.9:80".parse().unwrap(), container(Flow(1)));
-    let mut flows = (100..).map(Flow);
-    let refused = |report: &Report| matches!(report, Report::Failed { failure, .. } if *failure == Failure::Silence);
+    let (to, from) = ("198.51.100.9:80".parse().unwrap(), container(EdgeFlowId(1)));
+    let mut flows = (100..).map(EdgeFlowId);
+    let refused = |report: &EdgeReport| matches!(report, EdgeReport::Failed { failure, .. } if *failure == EgressFailure::Silence);
     for flow in flows.by_ref() {
-        lab.daemon.order(&Order::Connect { flow, from, to });
+        lab.daemon.order(&EdgeOrder::Connect { flow, from, to });
         if flow.0 % 64 == 0 && lab.daemon.heard().iter().any(refused) {
             break;
         }
@@ -730,27 +732,27 @@ fn one_container_takes_no_connections_from_another() {
     }
     let server = lab.server(0);
     let to = server.local_addr().unwrap();
-    let flow = Flow(1 << 20);
-    lab.daemon.order(&Order::Connect { flow, from: container(flow), to });
-    lab.daemon.until(|report| *report == Report::Connected { flow });
+    let flow = EdgeFlowId(1 << 20);
+    lab.daemon.order(&EdgeOrder::Connect { flow, from: container(flow), to });
+    lab.daemon.until(|report| *report == EdgeReport::Connected { flow });
 }
 
 #[test]
 fn the_oldest_datagram_flows_make_room_for_new_ones() {
     need!(root());
     let mut lab = EdgeLab::with_memory(32 << 10);
-    let (peer, from) = (peer(&lab, 0), container(Flow(1)));
+    let (peer, from) = (peer(&lab, 0), container(EdgeFlowId(1)));
     let to = peer.local_addr().unwrap();
-    let last = (1..).map(Flow).find(|flow| {
+    let last = (1..).map(EdgeFlowId).find(|flow| {
         // Only the port differs. No server is there, but each port has its own flow.
         let to = SocketAddr::new(to.ip(), 1 + (flow.0 % 60_000) as u16);
-        lab.daemon.order(&Order::Relay { flow: *flow, from, to });
+        lab.daemon.order(&EdgeOrder::Relay { flow: *flow, from, to });
         assert!(flow.0 < 1 << 18, "no limit");
-        let is_full = |report: &Report| matches!(report, Report::Full(Full { udp: true, .. }));
+        let is_full = |report: &EdgeReport| matches!(report, EdgeReport::Full(EdgeQuotaReached { udp: true, .. }));
         flow.0 % 64 == 0 && lab.daemon.heard().iter().any(is_full)
     });
-    let flow = Flow(last.unwrap().0 + 1);
-    lab.daemon.order(&Order::Relay { flow, from, to });
+    let flow = EdgeFlowId(last.unwrap().0 + 1);
+    lab.daemon.order(&EdgeOrder::Relay { flow, from, to });
     let inside = port(&lab, flow, 0);
     inside.send(b"there is room").unwrap();
     assert_eq!(hear(&peer).0, b"there is room");

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use vxmesh_fuzz::core::envelope::Envelope;
+use vxmesh_fuzz::core::envelope::FrameEnvelope;
 use vxmesh_fuzz::switch::{REPAIR, addresses, mac};
 use vxmesh_fuzz::wire::frame::protocol;
 use vxmesh_fuzz::wire::mac::Mac;
@@ -29,8 +29,8 @@ fn step(sender: u8, frame: &[u8]) -> Vec<u8> {
     [&[sender | REPAIR][..], &(frame.len() as u16).to_be_bytes(), frame].concat()
 }
 
-fn envelope(from: IpAddr, to: (Mac, IpAddr)) -> Envelope {
-    Envelope { from: (mac(2), from), to, hop_limit: 255 }
+fn envelope(from: IpAddr, to: (Mac, IpAddr)) -> FrameEnvelope {
+    FrameEnvelope { from: (mac(2), from), to, hop_limit: 255 }
 }
 
 fn icmp(from: IpAddr, to: (Mac, IpAddr), message: &[u8]) -> Vec<u8> {

@@ -16,9 +16,11 @@ use vxmesh_fuzz::core::cluster::secret::identity::NodeIdentity;
 use vxmesh_fuzz::core::cluster::secret::noise::{self, RpcHandshake};
 use vxmesh_fuzz::core::cluster::secret::token::{ClusterTag, JoinToken};
 use vxmesh_fuzz::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
-use vxmesh_fuzz::core::edge::Flow;
-use vxmesh_fuzz::core::edge::handover::{Connection, Datagrams, Item, Owner, Rest, Stage, Way};
-use vxmesh_fuzz::core::edge::message::{Container, Origin, encode};
+use vxmesh_fuzz::core::edge::EdgeFlowId;
+use vxmesh_fuzz::core::edge::handover::{
+    HandoverConnection, HandoverDirection, HandoverItem, HandoverUdpFlow, ProxyStage, UdpSocketOwner, UnsentBytes,
+};
+use vxmesh_fuzz::core::edge::message::{ContainerSocket, EdgeFlowOrigin, encode};
 use vxmesh_fuzz::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh_fuzz::core::seal::lane::{LANES_PER_ROW, LaneSender};
 use vxmesh_fuzz::core::tables::Id;
@@ -74,20 +76,21 @@ fn edge() -> io::Result<()> {
 }
 
 fn handover() -> io::Result<()> {
-    let from = Container { vni: 7, at: ([10, 0, 0, 2], 5000).into() };
-    let (flow, to) = (Flow(3), ([198, 51, 100, 1], 53).into());
-    let (origin, time) = (Origin::Container { from, to, udp: false }, Duration::from_secs(5));
-    let ways = [Rest::Bytes(vec![1, 2]), Rest::Pipe(9)].map(|rest| Way { over: false, rest });
-    let datagrams = Datagrams { flow, origin, port: 1, to, source: None, idle: time, answered: true };
-    let connection = Connection { flow, origin, stage: Stage::Open, age: time, inner: true, ways };
+    let from = ContainerSocket { vni: 7, at: ([10, 0, 0, 2], 5000).into() };
+    let (flow, to) = (EdgeFlowId(3), ([198, 51, 100, 1], 53).into());
+    let (origin, time) = (EdgeFlowOrigin::Container { from, to, udp: false }, Duration::from_secs(5));
+    let ways =
+        [UnsentBytes::Bytes(vec![1, 2]), UnsentBytes::Pipe(9)].map(|rest| HandoverDirection { over: false, rest });
+    let datagrams = HandoverUdpFlow { flow, origin, port: 1, to, source: None, idle: time, answered: true };
+    let connection = HandoverConnection { flow, origin, stage: ProxyStage::Open, age: time, inner: true, ways };
     let mut message = Vec::new();
     for item in [
-        Item::Process { next: 500 },
-        Item::Listener { listener: 1, v6: true },
-        Item::Port { port: 1, owner: Owner::Container(from), v6: false },
-        Item::Datagrams(vec![datagrams]),
-        Item::Connection(Box::new(connection)),
-        Item::End,
+        HandoverItem::Process { next: 500 },
+        HandoverItem::Listener { listener: 1, v6: true },
+        HandoverItem::Port { port: 1, owner: UdpSocketOwner::Container(from), v6: false },
+        HandoverItem::Datagrams(vec![datagrams]),
+        HandoverItem::Connection(Box::new(connection)),
+        HandoverItem::End,
     ] {
         encode(&item, &mut message);
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::map::{self, Map};
+use crate::core::map::{self, SeededMap};
 use crate::wire::vxlan::Vni;
 
 /// The maximum number of pairs of client and service that are remembered.
@@ -18,7 +18,7 @@ pub(super) type AffinityKey = (Vni, IpAddr, IpAddr);
 /// A bounded table. Clients are containers of this host, so an attacker cannot choose their number.
 /// Beyond the limit, a client's flows go to any backend.
 pub(super) struct AffinityTable {
-    backends: Map<AffinityKey, (IpAddr, Now)>,
+    backends: SeededMap<AffinityKey, (IpAddr, Now)>,
     swept: Now,
 }
 

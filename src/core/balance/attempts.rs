@@ -8,8 +8,8 @@ use foldhash::fast::FixedState;
 
 use super::flow::ConntrackEntry;
 use crate::core::Now;
-use crate::core::conntrack::Tuple;
-use crate::core::map::{self, Map};
+use crate::core::conntrack::FlowTuple;
+use crate::core::map::{self, SeededMap};
 use crate::wire::vxlan::Vni;
 
 /// Flows whose first packet is remembered. At the highest rate of one container, they last for 50 ms.
@@ -24,7 +24,7 @@ const MAX_BACKOFF_PORTS: usize = 4096;
 
 /// A new flow, until a backend accepts the flow.
 pub(super) struct FlowAttempt {
-    flow: Tuple,
+    flow: FlowTuple,
     at: Now,
     first: FirstPacket,
     /// Backends that have refused it.
@@ -54,7 +54,7 @@ impl FlowAttempts {
     }
 
     /// Records a flow's first packet. `message` begins with the transport header.
-    pub(super) fn begin(&mut self, flow: Tuple, at: Now, message: &[u8], tcp: bool) {
+    pub(super) fn begin(&mut self, flow: FlowTuple, at: Now, message: &[u8], tcp: bool) {
         let first = match tcp {
             true => {
                 let (mut header, len) = ([0; MAX_TCP_HEADER_LEN], message.len().min(MAX_TCP_HEADER_LEN));
@@ -103,7 +103,7 @@ impl FlowAttempts {
 }
 
 /// The end of the backoff for each backend port that has refused a flow.
-pub(super) struct BackendBackoff(Map<(Vni, u8, SocketAddr), Now>);
+pub(super) struct BackendBackoff(SeededMap<(Vni, u8, SocketAddr), Now>);
 
 impl BackendBackoff {
     pub(super) fn new(seed: u64) -> BackendBackoff {

@@ -12,25 +12,25 @@ use super::fragments::FragmentTracker;
 use super::slab::FlowIndex;
 use crate::core::Now;
 use crate::core::bounds;
-use crate::core::conntrack::{Sender, Tuple};
-use crate::core::limit::{Limiter, Rate};
-use crate::core::map::{self, Map};
-use crate::core::plan::schedule::{mix, stir};
-use crate::core::plan::{Network, PortId};
+use crate::core::conntrack::{FlowSide, FlowTuple};
+use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::map::{self, SeededMap};
+use crate::core::plan::schedule::{hash_ip, mix};
+use crate::core::plan::{NetworkPlan, PortId};
 use crate::wire::vxlan::Vni;
 
 const CONNTRACK_LIMIT: usize = bounds::MAX_FLOWS;
 
 /// The rate limit for a container's new flows. A busy proxy opens some thousand flows a second. A SYN flood would keep
 /// the workers of both hosts from other packets.
-const NEW_FLOW_LIMIT: Rate = Rate::per_second(bounds::NEW_FLOW_RATE, 10_000);
+const NEW_FLOW_LIMIT: TokenRate = TokenRate::per_second(bounds::NEW_FLOW_RATE, 10_000);
 
 /// The rate limit for a container's connections that are picked up in mid-stream. The others wait for their next
 /// segment.
-const FLOW_PICKUP_LIMIT: Rate = Rate::per_second(1000, 10_000);
+const FLOW_PICKUP_LIMIT: TokenRate = TokenRate::per_second(1000, 10_000);
 
 /// The rate limit for a container's flows that are retried at another backend. Beyond it, the client gets the refusal.
-const BACKEND_RETRY_LIMIT: Rate = Rate::per_second(5000, 1000);
+const BACKEND_RETRY_LIMIT: TokenRate = TokenRate::per_second(5000, 1000);
 
 /// The translation of a first fragment, which the later ones get too.
 #[derive(Clone, Copy)]
@@ -71,18 +71,18 @@ pub struct Balancer {
     pub(super) flows: Conntrack,
     pub(super) fragments: FragmentTracker<FragmentTranslation>,
     pub(super) affinity: AffinityTable,
-    pub(super) openings: Limiter<PortId>,
-    pub(super) pickups: Limiter<PortId>,
+    pub(super) openings: KeyedRateLimiter<PortId>,
+    pub(super) pickups: KeyedRateLimiter<PortId>,
     pub(super) attempts: FlowAttempts,
     pub(super) backoff: BackendBackoff,
-    pub(super) retries: Limiter<Option<PortId>>,
-    pub(super) services: Map<(Vni, IpAddr), SchedulerState>,
+    pub(super) retries: KeyedRateLimiter<Option<PortId>>,
+    pub(super) services: SeededMap<(Vni, IpAddr), SchedulerState>,
     pub(super) seed: u64,
     /// After a restart, the time until which the plan may be incomplete.
     pub(super) grace: Option<Now>,
     /// Saved flows of external clients. The edge process reports those that are still open, and the rest is then
     /// dropped.
-    pub(super) unadopted: Map<Tuple, ConntrackEntry>,
+    pub(super) unadopted: SeededMap<FlowTuple, ConntrackEntry>,
     pub(super) sweep: ConntrackSweep,
 }
 
@@ -93,11 +93,11 @@ impl Balancer {
             flows: Conntrack::new(seed, CONNTRACK_LIMIT),
             fragments: FragmentTracker::new(seed),
             affinity: AffinityTable::new(seed),
-            openings: Limiter::new(seed, NEW_FLOW_LIMIT),
-            pickups: Limiter::new(seed, FLOW_PICKUP_LIMIT),
+            openings: KeyedRateLimiter::new(seed, NEW_FLOW_LIMIT),
+            pickups: KeyedRateLimiter::new(seed, FLOW_PICKUP_LIMIT),
             attempts: FlowAttempts::new(seed),
             backoff: BackendBackoff::new(seed),
-            retries: Limiter::new(seed, BACKEND_RETRY_LIMIT),
+            retries: KeyedRateLimiter::new(seed, BACKEND_RETRY_LIMIT),
             services: map::map(seed),
             seed,
             grace: None,
@@ -114,7 +114,7 @@ impl Balancer {
 
     /// Whether packets on this network may belong to a flow.
     #[inline]
-    pub fn is_busy(&self, network: &Network) -> bool {
+    pub fn is_busy(&self, network: &NetworkPlan) -> bool {
         self.flows.len() > 0 && (network.has_servers() || self.grace.is_some())
     }
 
@@ -129,14 +129,14 @@ impl Balancer {
 
     /// Looks up a packet's flow and sender, and removes the flow if it has expired. `opens`: the packet begins a
     /// connection, and so does not belong to a closed one.
-    pub(super) fn live_flow(&mut self, tuple: &Tuple, opens: bool, now: Now) -> Option<(FlowIndex, Sender)> {
+    pub(super) fn live_flow(&mut self, tuple: &FlowTuple, opens: bool, now: Now) -> Option<(FlowIndex, FlowSide)> {
         let (id, sender) = self.flows.find(tuple)?;
         let flow = self.flows.get(id)?;
         if flow.is_expired(now) {
             self.expire(id);
             return None;
         }
-        if sender == Sender::Client && opens && flow.state.is_closed() {
+        if sender == FlowSide::Client && opens && flow.state.is_closed() {
             match flow.state.is_time_wait() {
                 true => self.flows.retire(id),
                 false => drop(self.flows.remove(id)),
@@ -148,29 +148,29 @@ impl Balancer {
 
     /// Whether this 5-tuple belongs to a TCP connection that is not closed.
     pub fn is_taken(&self, vni: Vni, protocol: u8, ends: SocketPair, now: Now) -> bool {
-        let found = self.flows.find(&Tuple::between(vni, protocol, ends));
+        let found = self.flows.find(&FlowTuple::between(vni, protocol, ends));
         let flow = found.and_then(|(id, _)| self.flows.get(id));
         flow.is_some_and(|flow| !flow.state.is_closed() && !flow.is_expired(now) && flow.is_tcp())
     }
 
     /// Removes the flow that has this 5-tuple in either direction.
     pub fn make_room(&mut self, vni: Vni, protocol: u8, ends: SocketPair) {
-        if let Some((id, _)) = self.flows.find(&Tuple::between(vni, protocol, ends)) {
+        if let Some((id, _)) = self.flows.find(&FlowTuple::between(vni, protocol, ends)) {
             self.expire(id);
         }
     }
 
     /// The backend of a client's flow to a virtual IP, or to a host's published port.
     pub fn backend_of(&self, vni: Vni, protocol: u8, (client, called): SocketPair) -> Option<IpAddr> {
-        let (id, sender) = self.flows.find(&Tuple::between(vni, protocol, (client, called)))?;
-        let flow = self.flows.get(id).filter(|_| sender == Sender::Client)?;
+        let (id, sender) = self.flows.find(&FlowTuple::between(vni, protocol, (client, called)))?;
+        let flow = self.flows.get(id).filter(|_| sender == FlowSide::Client)?;
         Some(flow.backend()).filter(|backend| *backend != called.ip())
     }
 
     /// The state of a virtual IP. From now on, [`Balancer::replan`] looks for its changes.
     pub(super) fn scheduler_state(&mut self, key: (Vni, IpAddr), version: u64) -> &mut SchedulerState {
         let seed = mix(self.seed ^ u64::from(key.0.get()));
-        self.services.entry(key).or_insert(SchedulerState { version, turn: stir(seed, key.1) })
+        self.services.entry(key).or_insert(SchedulerState { version, turn: hash_ip(seed, key.1) })
     }
 
     pub(super) fn expire(&mut self, id: FlowIndex) {

@@ -7,17 +7,17 @@ use super::conntrack::ConntrackFull;
 use super::context::{DnatRoute, OriginalDestination, PacketContext};
 use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
-use crate::core::conntrack::{Segment, Sender};
-use crate::core::drops::Reason;
-use crate::core::plan::schedule::{mix, stir};
-use crate::core::plan::{Backend, Neighbor, Network, PortId, Scheduler, Target, Vip};
+use crate::core::conntrack::{FlowSide, TcpSegment};
+use crate::core::drops::DropReason;
+use crate::core::plan::schedule::{hash_ip, mix};
+use crate::core::plan::{ForwardTarget, Neighbor, NetworkPlan, PortId, Scheduler, Vip, VipBackend};
 
 /// The maximum number of backends that are tried for a new flow.
 const MAX_SCHEDULING_TRIES: usize = 256;
 
 /// A flow that needs a backend.
 pub(super) struct NewFlow<'a> {
-    pub(super) network: &'a Network,
+    pub(super) network: &'a NetworkPlan,
     pub(super) now: Now,
     pub(super) called: OriginalDestination<'a>,
     pub(super) opening: &'a FlowOrigin,
@@ -33,29 +33,29 @@ impl Balancer {
         called: OriginalDestination,
         port: PortId,
         ports: (u16, u16),
-        segment: Option<&Segment>,
-    ) -> Result<DnatRoute, Reason> {
+        segment: Option<&TcpSegment>,
+    ) -> Result<DnatRoute, DropReason> {
         let PacketContext { network, now, .. } = context;
         if segment.is_some_and(|segment| !segment.opens()) {
-            return Err(Reason::NoFlow);
+            return Err(DropReason::NoFlow);
         }
         if called.service.is_some_and(|(_, vip)| vip.is_down()) {
-            return Err(Reason::NoBackend);
+            return Err(DropReason::NoBackend);
         }
         if !self.openings.take(port, now, 1) {
-            return Err(Reason::FlowRate);
+            return Err(DropReason::FlowRate);
         }
         let opening = &context.opening(port, ports);
         self.begin(&NewFlow { network, now, called, opening, refused: &[] }, segment)
     }
 
     /// Begins a flow to a backend that has not refused it.
-    pub(super) fn begin(&mut self, new: &NewFlow, segment: Option<&Segment>) -> Result<DnatRoute, Reason> {
+    pub(super) fn begin(&mut self, new: &NewFlow, segment: Option<&TcpSegment>) -> Result<DnatRoute, DropReason> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let (flow, neighbor) = self.choose(new)?;
         let (ends, hairpin) = (flow.to_backend(), flow.is_hairpin());
-        let id = self.flows.insert(flow, now).map_err(|ConntrackFull| Reason::FlowTableFull)?;
-        self.flows.see(id, Sender::Client, segment, now);
+        let id = self.flows.insert(flow, now).map_err(|ConntrackFull| DropReason::FlowTableFull)?;
+        self.flows.see(id, FlowSide::Client, segment, now);
         let service = called.service.map(|(_, vip)| vip);
         if let Some((vip, timeout)) = service.and_then(|vip| Some((vip, vip.affinity?))) {
             self.affinity.note((network.vni, vip.ip, opening.client), ends.1.ip(), now, timeout);
@@ -64,7 +64,7 @@ impl Balancer {
     }
 
     /// Chooses a backend, and the source port that it sees.
-    fn choose(&mut self, new: &NewFlow) -> Result<(ConntrackEntry, Neighbor), Reason> {
+    fn choose(&mut self, new: &NewFlow) -> Result<(ConntrackEntry, Neighbor), DropReason> {
         let NewFlow { network, now, called, opening, refused } = *new;
         let to = called.behind.unwrap_or(SocketAddr::new(opening.called, opening.ports.1));
         let service = called.service.map(|(_, vip)| vip);
@@ -90,7 +90,7 @@ impl Balancer {
         avoided.sort_unstable();
         let mut avoided = avoided.into_iter();
         let chosen = avoided.find_map(|at| self.flow_to(new, at.1, &mut clash));
-        chosen.ok_or(if clash { Reason::FlowClash } else { Reason::NoBackend })
+        chosen.ok_or(if clash { DropReason::FlowClash } else { DropReason::NoBackend })
     }
 
     /// A flow to this backend. `None` if the backend is gone, or no source port is free. `clash` says that an earlier
@@ -98,7 +98,7 @@ impl Balancer {
     fn flow_to(&mut self, new: &NewFlow, backend: SocketAddr, clash: &mut bool) -> Option<(ConntrackEntry, Neighbor)> {
         let NewFlow { network, now, called, opening, .. } = *new;
         let neighbor = network.neighbor(backend.ip()).copied()?;
-        let hairpin = opening.port.is_some_and(|port| neighbor.target == Target::Port(port));
+        let hairpin = opening.port.is_some_and(|port| neighbor.target == ForwardTarget::Port(port));
         let version = called.service.map_or(0, |(version, _)| version);
         let flow = ConntrackEntry::new(opening, backend, version, now);
         let mut flow = flow.of_kind(hairpin, called.service.map(|(_, vip)| vip.ip));
@@ -119,12 +119,12 @@ impl Balancer {
             // all hosts.
             let flow = u64::from(ports.0) << 32 | u64::from(ports.1) << 8 | u64::from(protocol);
             let flow = if vip.affinity.is_some() { 0 } else { flow };
-            return (None, mix(stir(0, client) ^ flow));
+            return (None, mix(hash_ip(0, client) ^ flow));
         }
         service.turn = service.turn.wrapping_add(1);
         let place = service.turn;
         let own = vip.affinity.and_then(|_| self.affinity.find(&(vni, vip.ip, client), now));
-        let own = own.filter(|ip| vip.backend(*ip).is_some_and(Backend::is_usable));
+        let own = own.filter(|ip| vip.backend(*ip).is_some_and(VipBackend::is_usable));
         if own.is_some() || vip.scheduler != Scheduler::LeastConn {
             return (own, place);
         }

@@ -17,10 +17,10 @@ use super::flow::ConntrackEntry;
 use super::load::{BackendLoads, HostBackendLoads};
 use super::slab::{FlowIndex, FlowSlab};
 use crate::core::Now;
-use crate::core::conntrack::{Phase, Segment, Sender, SharedFlowKeys, Tuple};
-use crate::core::group::Group;
+use crate::core::conntrack::{FlowSide, FlowTuple, SharedFlowKeys, TcpPhase, TcpSegment};
 use crate::core::plan::schedule::mix;
 use crate::core::plan::{Neighbor, PortId};
+use crate::core::shard::ShardId;
 use crate::wire::vxlan::Vni;
 
 const CONNTRACK_INDEX_TABLES: usize = 256;
@@ -112,11 +112,11 @@ impl Conntrack {
     }
 
     /// The flow that a packet belongs to, and who sent the packet.
-    pub(super) fn find(&self, tuple: &Tuple) -> Option<(FlowIndex, Sender)> {
+    pub(super) fn find(&self, tuple: &FlowTuple) -> Option<(FlowIndex, FlowSide)> {
         let hash = self.hasher.hash_one(tuple);
         let shard = &self.index[shard_of(hash)];
         let entry = *shard.find(hash, |entry| tuple_of(&self.flows, *entry) == Some(*tuple))?;
-        Some((entry >> 1, if entry & 1 == 0 { Sender::Client } else { Sender::Server }))
+        Some((entry >> 1, if entry & 1 == 0 { FlowSide::Client } else { FlowSide::Server }))
     }
 
     pub(super) fn get(&self, id: FlowIndex) -> Option<&ConntrackEntry> {
@@ -138,12 +138,12 @@ impl Conntrack {
     }
 
     /// Updates a flow's state and timer with a packet.
-    pub(super) fn see(&mut self, id: FlowIndex, sender: Sender, segment: Option<&Segment>, now: Now) {
+    pub(super) fn see(&mut self, id: FlowIndex, sender: FlowSide, segment: Option<&TcpSegment>, now: Now) {
         let Some(flow) = self.flows.get_mut(id) else { return };
         let closed = flow.state.is_closed();
         match sender {
-            Sender::Client => flow.sent_by_client(segment, now),
-            Sender::Server => flow.sent_by_backend(segment, now),
+            FlowSide::Client => flow.sent_by_client(segment, now),
+            FlowSide::Server => flow.sent_by_backend(segment, now),
         }
         if !closed && flow.state.is_closed() {
             let load = flow.load();
@@ -177,7 +177,7 @@ impl Conntrack {
     /// Inserts a flow whose tuples are free. If the table is full, a less valuable flow is evicted.
     pub(super) fn insert(&mut self, mut flow: ConntrackEntry, now: Now) -> Result<FlowIndex, ConntrackFull> {
         self.count = self.count.wrapping_add(1);
-        if self.len() >= self.limit / Group::COUNT && self.of_host.total.load(Relaxed) >= self.limit {
+        if self.len() >= self.limit / ShardId::COUNT && self.of_host.total.load(Relaxed) >= self.limit {
             let victim = self.victim(flow.port(), now).ok_or(ConntrackFull)?;
             self.evict(victim, now);
         }
@@ -203,7 +203,7 @@ impl Conntrack {
         Ok(id)
     }
 
-    fn add_to_index(&mut self, tuple: &Tuple, entry: u32) {
+    fn add_to_index(&mut self, tuple: &FlowTuple, entry: u32) {
         let (flows, hasher) = (&self.flows, &self.hasher);
         let hash = hasher.hash_one(tuple);
         // Every entry has a flow, so the 0 is never used.
@@ -240,7 +240,7 @@ impl Conntrack {
     }
 
     /// Removes an entry from the index, if it is there.
-    fn remove_from_index(&mut self, tuple: &Tuple, entry: u32) {
+    fn remove_from_index(&mut self, tuple: &FlowTuple, entry: u32) {
         let hash = self.hasher.hash_one(tuple);
         let shard = &mut self.index[shard_of(hash)];
         if let Ok(found) = shard.find_entry(hash, |e| *e == entry) {
@@ -304,11 +304,11 @@ impl Conntrack {
         };
         let rank = |flow: &ConntrackEntry| match flow.state.phase() {
             _ if flow.is_expired(now) => 0,
-            Phase::Closed => 0,
+            TcpPhase::Closed => 0,
             _ if greedy(flow.port()) && flow.state.is_half_open() => 1,
-            Phase::Opening | Phase::Answered => 2,
+            TcpPhase::Opening | TcpPhase::Answered => 2,
             _ if greedy(flow.port()) => 3,
-            Phase::Open => 4,
+            TcpPhase::Open => 4,
         };
         let worst = if greedy(port) { 3 } else { 4 };
         let start = mix(self.count.into());
@@ -334,7 +334,7 @@ fn shard_of(hash: u64) -> usize {
     (hash >> 48) as usize % CONNTRACK_INDEX_TABLES
 }
 
-fn tuple_of(flows: &FlowSlab, entry: u32) -> Option<Tuple> {
+fn tuple_of(flows: &FlowSlab, entry: u32) -> Option<FlowTuple> {
     let flow = flows.get(entry >> 1)?;
     Some(if entry & 1 == 0 { flow.original_tuple() } else { flow.reply_tuple() })
 }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use super::flow::FlowOrigin;
 use super::fragments::FragmentKey;
 use crate::core::Now;
-use crate::core::conntrack::Tuple;
-use crate::core::plan::{Neighbor, Network, PortId, Target, Vip};
+use crate::core::conntrack::FlowTuple;
+use crate::core::plan::{ForwardTarget, Neighbor, NetworkPlan, PortId, Vip};
 use crate::wire::frame::Piece;
 use crate::wire::vxlan::Vni;
 
@@ -33,7 +33,7 @@ pub enum DnatRoute {
 /// The packet's network, addresses and time.
 #[derive(Clone, Copy)]
 pub struct PacketContext<'a> {
-    pub network: &'a Network,
+    pub network: &'a NetworkPlan,
     pub now: Now,
     /// Source and destination address.
     pub addresses: (IpAddr, IpAddr),
@@ -42,8 +42,8 @@ pub struct PacketContext<'a> {
 
 impl PacketContext<'_> {
     #[inline]
-    pub(super) fn tuple(&self, ports: (u16, u16)) -> Tuple {
-        Tuple::new(self.network.vni, self.protocol, self.addresses, ports)
+    pub(super) fn tuple(&self, ports: (u16, u16)) -> FlowTuple {
+        FlowTuple::new(self.network.vni, self.protocol, self.addresses, ports)
     }
 
     /// The client's side of a flow that the container at `port` begins with the packet.
@@ -62,7 +62,7 @@ impl PacketContext<'_> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GeneratedFrame {
     pub vni: Vni,
-    pub target: Target,
+    pub target: ForwardTarget,
     /// With complete checksums.
     pub frame: Vec<u8>,
 }

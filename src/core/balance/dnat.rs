@@ -6,8 +6,8 @@ use super::balancer::{Balancer, FragmentTranslation};
 use super::context::{DnatRoute, OriginalDestination, PacketContext, SocketPair};
 use super::packet::TransportPacket;
 use super::sweep::FlowFate;
-use crate::core::conntrack::{Segment, Sender, Tuple};
-use crate::core::drops::Reason;
+use crate::core::conntrack::{FlowSide, FlowTuple, TcpSegment};
+use crate::core::drops::DropReason;
 use crate::core::plan::PortId;
 use crate::wire::frame::Piece;
 use crate::wire::quote::Quote;
@@ -25,20 +25,20 @@ impl Balancer {
         called: OriginalDestination,
         port: PortId,
         packet: &TransportPacket,
-    ) -> Result<DnatRoute, Reason> {
+    ) -> Result<DnatRoute, DropReason> {
         let (ports, segment, piece) = match packet {
             TransportPacket::Headed { ports, segment, piece } => (*ports, segment.as_ref(), *piece),
             TransportPacket::Later(piece) => return self.route_later_fragment(context, *piece),
-            TransportPacket::Short => return Err(Reason::Malformed),
-            TransportPacket::Other => return Err(Reason::VipTransport),
+            TransportPacket::Short => return Err(DropReason::Malformed),
+            TransportPacket::Other => return Err(DropReason::VipTransport),
         };
         if ports.0 == 0 || ports.1 == 0 {
-            return Err(Reason::PortZero);
+            return Err(DropReason::PortZero);
         }
         let tuple = context.tuple(ports);
         let version = called.service.map_or(0, |(version, _)| version);
         let mut route = self.route_known_flow(context, version, port, &tuple, segment)?;
-        let opens = segment.is_some_and(Segment::opens);
+        let opens = segment.is_some_and(TcpSegment::opens);
         let behind = called.behind.filter(|_| route.is_none() && !opens);
         if behind.is_some_and(|to| self.upgrade_saved_flow(context, to, ports)) {
             route = self.route_known_flow(context, version, port, &tuple, segment)?;
@@ -60,14 +60,14 @@ impl Balancer {
         context: PacketContext,
         version: u64,
         port: PortId,
-        tuple: &Tuple,
-        segment: Option<&Segment>,
-    ) -> Result<Option<DnatRoute>, Reason> {
+        tuple: &FlowTuple,
+        segment: Option<&TcpSegment>,
+    ) -> Result<Option<DnatRoute>, DropReason> {
         let PacketContext { network, now, .. } = context;
-        let opens = segment.is_some_and(Segment::opens);
+        let opens = segment.is_some_and(TcpSegment::opens);
         let Some((id, sender)) = self.live_flow(tuple, opens, now) else { return Ok(None) };
         let Some(flow) = self.flows.get(id) else { return Ok(None) };
-        if sender == Sender::Server {
+        if sender == FlowSide::Server {
             let ends = flow.to_client();
             self.flows.see(id, sender, segment, now);
             return Ok(Some(DnatRoute::Back(ends)));
@@ -81,18 +81,18 @@ impl Balancer {
                 FlowFate::Keep(version) => {
                     self.flows.confirm(id, version, neighbor, Some(port));
                 }
-                FlowFate::Wait => return Err(Reason::BackendGone),
+                FlowFate::Wait => return Err(DropReason::BackendGone),
                 FlowFate::Forget => {
                     self.flows.remove(id);
                     return Ok(None);
                 }
                 FlowFate::Reset => {
                     self.reset_flow(network, id);
-                    return Err(Reason::BackendGone);
+                    return Err(DropReason::BackendGone);
                 }
             }
         }
-        let Some(neighbor) = neighbor else { return Err(Reason::BackendGone) };
+        let Some(neighbor) = neighbor else { return Err(DropReason::BackendGone) };
         self.flows.see(id, sender, segment, now);
         Ok(Some(if hairpin { DnatRoute::Back(ends) } else { DnatRoute::Backend(neighbor, ends) }))
     }
@@ -112,22 +112,22 @@ impl Balancer {
             TransportPacket::Short | TransportPacket::Other => return None,
         };
         let (id, sender) = self.live_flow(&context.tuple(ports), false, now)?;
-        let ends = self.flows.get(id).filter(|_| sender == Sender::Server)?.to_client();
+        let ends = self.flows.get(id).filter(|_| sender == FlowSide::Server)?.to_client();
         if segment.is_some_and(|segment| !segment.syn() && self.yield_port(context, id, segment)) {
             return None;
         }
-        self.flows.see(id, Sender::Server, segment, now);
+        self.flows.see(id, FlowSide::Server, segment, now);
         if let Some(piece) = piece {
             self.fragments.note(addresses.1, context.key(piece), FragmentTranslation::In(ends), now);
         }
         Some(ends)
     }
 
-    fn route_later_fragment(&mut self, context: PacketContext, piece: Piece) -> Result<DnatRoute, Reason> {
+    fn route_later_fragment(&mut self, context: PacketContext, piece: Piece) -> Result<DnatRoute, DropReason> {
         let client = context.addresses.0;
         match self.fragments.find(client, &context.key(piece), context.now) {
             Some(FragmentTranslation::Out(route)) => Ok(route),
-            Some(FragmentTranslation::In(_)) | None => Err(Reason::LostFragment),
+            Some(FragmentTranslation::In(_)) | None => Err(DropReason::LostFragment),
         }
     }
 
@@ -135,7 +135,7 @@ impl Balancer {
     /// flow has the virtual IP behind it. Returns whether there was one.
     fn upgrade_saved_flow(&mut self, context: PacketContext, to: SocketAddr, ports: (u16, u16)) -> bool {
         let PacketContext { network, now, addresses: (client, called), protocol } = context;
-        let tuple = Tuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
+        let tuple = FlowTuple::new(network.vni, protocol, (client, to.ip()), (ports.0, to.port()));
         let saved = self.flows.find(&tuple).and_then(|(id, _)| Some((id, self.flows.get(id)?)));
         let unheard = saved.filter(|(_, flow)| flow.port().is_none() && flow.called() == to.ip());
         let flow = unheard.map(|(id, _)| id).and_then(|id| self.flows.remove(id));
@@ -148,15 +148,15 @@ impl Balancer {
         let (id, sender) = self.flows.find(&answer_to(vni, quote))?;
         let flow = self.flows.get(id)?;
         let (source, destination) = match sender {
-            Sender::Client => flow.to_backend(),
-            Sender::Server => flow.to_client(),
+            FlowSide::Client => flow.to_backend(),
+            FlowSide::Server => flow.to_client(),
         };
         Some((destination, source))
     }
 }
 
 /// The tuple of a reply to the quoted packet.
-fn answer_to(vni: Vni, quote: &Quote) -> Tuple {
+fn answer_to(vni: Vni, quote: &Quote) -> FlowTuple {
     let (source, destination) = quote.ports;
-    Tuple::new(vni, quote.protocol, (quote.destination, quote.source), (destination, source))
+    FlowTuple::new(vni, quote.protocol, (quote.destination, quote.source), (destination, source))
 }

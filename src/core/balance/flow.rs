@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::core::Now;
-use crate::core::conntrack::{Address, Phase, Segment, Sender, TcpState, Timeouts, Tuple};
+use crate::core::conntrack::{ConntrackTimeouts, FlowSide, FlowTuple, PackedIp, TcpPhase, TcpSegment, TcpState};
 use crate::core::plan::{Neighbor, PortId};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
@@ -24,10 +24,10 @@ const SYN_ACK_WINDOW: u32 = 1 << 20;
 /// There may be a million flows, so every byte counts.
 #[derive(Clone)]
 pub(super) struct ConntrackEntry {
-    client: Address,
+    client: PackedIp,
     /// The destination before DNAT: a virtual IP, a host, or the backend itself.
-    called: Address,
-    backend: Address,
+    called: PackedIp,
+    backend: PackedIp,
     /// The [`super::Vip::version`] at the last check of the backend. After a restart, 0 until the
     /// first check.
     pub(super) version: u64,
@@ -77,7 +77,7 @@ pub(super) struct SavedFlow {
     pub(super) backend: IpAddr,
     pub(super) protocol: u8,
     pub(super) ports: (u16, u16),
-    pub(super) phase: Phase,
+    pub(super) phase: TcpPhase,
     pub(super) marks: u8,
     pub(super) sequence: (u32, u32, u32),
     pub(super) age: u32,
@@ -192,15 +192,15 @@ impl ConntrackEntry {
     }
 
     /// The client's SYN, if the backend has not answered it.
-    pub(super) fn syn(&self) -> Option<Segment> {
+    pub(super) fn syn(&self) -> Option<TcpSegment> {
         let unanswered = self.is_tcp() && self.state.is_opening();
-        unanswered.then(|| Segment::opening(self.client_next.wrapping_sub(1)))
+        unanswered.then(|| TcpSegment::opening(self.client_next.wrapping_sub(1)))
     }
 
     /// Whether a backend's segment answers the client's SYN for another connection with the same
     /// ports: a challenge ACK (RFC 5961 section 4).
     #[inline]
-    pub(super) fn is_challenged_by(&self, segment: &Segment) -> bool {
+    pub(super) fn is_challenged_by(&self, segment: &TcpSegment) -> bool {
         // A flow that was saved during its handshake stays in SYN_SENT, but its client sends ACKs.
         let only_syns = self.state.is_opening() && self.client_ack == 0;
         let distance = segment.acknowledged.wrapping_sub(self.client_next) as i32;
@@ -242,14 +242,14 @@ impl ConntrackEntry {
     }
 
     /// The tuple of the original direction, before DNAT.
-    pub(super) fn original_tuple(&self) -> Tuple {
-        Tuple::of(self.vni, self.protocol, (self.client, self.called), self.ports)
+    pub(super) fn original_tuple(&self) -> FlowTuple {
+        FlowTuple::of(self.vni, self.protocol, (self.client, self.called), self.ports)
     }
 
     /// The tuple of the reply direction, before reverse NAT.
-    pub(super) fn reply_tuple(&self) -> Tuple {
+    pub(super) fn reply_tuple(&self) -> FlowTuple {
         let to = if self.is_hairpin() { self.called } else { self.client };
-        Tuple::of(self.vni, self.protocol, (self.backend, to), (self.inner.1, self.inner.0))
+        FlowTuple::of(self.vni, self.protocol, (self.backend, to), (self.inner.1, self.inner.0))
     }
 
     pub(super) fn is_tcp(&self) -> bool {
@@ -273,7 +273,7 @@ impl ConntrackEntry {
     }
 
     pub(super) fn is_expired(&self, now: Now) -> bool {
-        u64::from(self.age(now)) > Timeouts::BALANCER.of(self.is_tcp(), self.state).as_secs()
+        u64::from(self.age(now)) > ConntrackTimeouts::BALANCER.of(self.is_tcp(), self.state).as_secs()
     }
 
     /// Sequence and acknowledgement number of a reset that the client accepts.
@@ -290,7 +290,7 @@ impl ConntrackEntry {
         }
     }
 
-    pub(super) fn sent_by_client(&mut self, segment: Option<&Segment>, now: Now) {
+    pub(super) fn sent_by_client(&mut self, segment: Option<&TcpSegment>, now: Now) {
         self.seen = seconds(now);
         let Some(segment) = segment else { return };
         if self.state.is_opening() || later(segment.end(), self.client_next) {
@@ -299,10 +299,10 @@ impl ConntrackEntry {
         if segment.ack() && (self.state.is_half_open() || later(segment.acknowledged, self.client_ack)) {
             self.client_ack = segment.acknowledged;
         }
-        self.state.see(Sender::Client, segment);
+        self.state.see(FlowSide::Client, segment);
     }
 
-    pub(super) fn sent_by_backend(&mut self, segment: Option<&Segment>, now: Now) {
+    pub(super) fn sent_by_backend(&mut self, segment: Option<&TcpSegment>, now: Now) {
         self.seen = seconds(now);
         self.heard = self.seen;
         let Some(segment) = segment else {
@@ -314,7 +314,7 @@ impl ConntrackEntry {
         if segment.ack() {
             self.backend_ack = segment.acknowledged;
         }
-        self.state.see(Sender::Server, segment);
+        self.state.see(FlowSide::Server, segment);
     }
 
     /// The flow for the next daemon. `edge` is the TAP by which external clients enter.

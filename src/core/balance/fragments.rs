@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::plan::schedule::stir;
+use crate::core::plan::schedule::hash_ip;
 use crate::wire::vxlan::Vni;
 
 /// How long later fragments may arrive: the default of Linux's `net.ipv4.ipfrag_time`.
@@ -61,7 +61,7 @@ impl<T: Copy> FragmentTracker<T> {
     }
 
     fn bucket(&mut self, client: IpAddr) -> &mut VecDeque<FirstFragment<T>> {
-        let at = stir(self.seed, client) as usize % FRAGMENT_BUCKETS;
+        let at = hash_ip(self.seed, client) as usize % FRAGMENT_BUCKETS;
         &mut self.buckets[at]
     }
 }

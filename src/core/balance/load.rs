@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use crate::core::ipam;
-use crate::core::map::{self, Map};
+use crate::core::map::{self, SeededMap};
 use crate::core::plan::schedule::mix;
 use crate::wire::vxlan::Vni;
 
@@ -29,7 +29,7 @@ impl HostBackendLoads {
 
 /// One shard's view of the backends' loads.
 pub(super) struct BackendLoads {
-    own: Map<BackendKey, u32>,
+    own: SeededMap<BackendKey, u32>,
     /// `None` if this is the only shard.
     pub(super) shared: Option<HostBackendLoads>,
 }

@@ -61,5 +61,5 @@ pub use packet::TransportPacket;
 pub use refused::{BackendRefusal, RetriedFlow};
 pub use saved::{SaveScope, deal_saved, join_saved};
 
-pub use super::conntrack::Segment;
-pub use super::plan::{Backend, Scheduler, Standing, Vip, VipSpec};
+pub use super::conntrack::TcpSegment;
+pub use super::plan::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};

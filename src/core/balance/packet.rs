@@ -1,6 +1,6 @@
 //! Reads the parts of a packet that balancing needs: ports, TCP flags and numbers, fragments.
 
-use crate::core::conntrack::Segment;
+use crate::core::conntrack::TcpSegment;
 use crate::wire::frame::{Net, Piece, View, protocol};
 
 /// A packet as balancing needs it.
@@ -11,7 +11,7 @@ pub enum TransportPacket {
         /// Source and destination port.
         ports: (u16, u16),
         /// The TCP header; `None` for other transports.
-        segment: Option<Segment>,
+        segment: Option<TcpSegment>,
         /// The IP fragment's position; `None` for a whole packet.
         piece: Option<Piece>,
     },
@@ -42,7 +42,7 @@ impl TransportPacket {
         };
         let port = |at: usize| u16::from_be_bytes([transport[at], transport[at + 1]]);
         let segment = match view.protocol {
-            protocol::TCP => Segment::read(transport, view.end.saturating_sub(view.payload)),
+            protocol::TCP => TcpSegment::read(transport, view.end.saturating_sub(view.payload)),
             _ => None,
         };
         TransportPacket::Headed { ports: (port(0), port(2)), segment, piece }

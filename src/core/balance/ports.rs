@@ -8,9 +8,9 @@ use super::flow::{ConntrackEntry, FlowOrigin};
 use super::packet::TransportPacket;
 use super::slab::FlowIndex;
 use crate::core::Now;
-use crate::core::conntrack::{Segment, Sender};
+use crate::core::conntrack::{FlowSide, TcpSegment};
 use crate::core::plan::schedule::mix;
-use crate::core::plan::{PortId, Target};
+use crate::core::plan::{ForwardTarget, PortId};
 use crate::wire::frame::protocol;
 
 /// The maximum number of ports that are tried if the client's own is taken.
@@ -27,9 +27,9 @@ impl Balancer {
     pub fn direct(&mut self, context: PacketContext, port: PortId, packet: &TransportPacket) -> Option<SocketPair> {
         let PacketContext { network, now, addresses, .. } = context;
         let TransportPacket::Headed { ports, segment, .. } = packet else { return None };
-        let opens = segment.as_ref().is_none_or(Segment::opens);
+        let opens = segment.as_ref().is_none_or(TcpSegment::opens);
         if let Some((id, sender)) = self.live_flow(&context.tuple(*ports), opens, now) {
-            let ends = self.flows.get(id).filter(|_| sender == Sender::Client)?.to_backend();
+            let ends = self.flows.get(id).filter(|_| sender == FlowSide::Client)?.to_backend();
             self.flows.see(id, sender, segment.as_ref(), now);
             return Some(ends);
         }
@@ -45,7 +45,7 @@ impl Balancer {
         if let Some(segment) = segment.filter(|segment| !segment.rst() && !is_reply)
             && let Some(id) = self.pick_up(&context.opening(port, *ports), now)
         {
-            self.flows.see(id, Sender::Client, Some(&segment), now);
+            self.flows.see(id, FlowSide::Client, Some(&segment), now);
         }
         None
     }
@@ -65,12 +65,12 @@ impl Balancer {
 
     /// Handles a challenge ACK, which shows that an untracked connection has the source port of a container's new flow.
     /// The flow is removed, and the retransmitted SYN gets another port. Returns whether the segment was such an ACK.
-    pub(super) fn yield_port(&mut self, context: PacketContext, id: FlowIndex, segment: &Segment) -> bool {
+    pub(super) fn yield_port(&mut self, context: PacketContext, id: FlowIndex, segment: &TcpSegment) -> bool {
         let challenged = |flow: &&ConntrackEntry| flow.is_challenged_by(segment) && !flow.is_hairpin();
         let Some(flow) = self.flows.get(id).filter(challenged) else { return false };
         // External clients get another port from `edge::handshakes`.
         let client = context.network.neighbor(flow.client()).map(|client| client.target);
-        let Some(port) = flow.port().filter(|port| client == Some(Target::Port(*port))) else {
+        let Some(port) = flow.port().filter(|port| client == Some(ForwardTarget::Port(*port))) else {
             return false;
         };
         let (client, server) = flow.to_backend();
@@ -89,7 +89,7 @@ impl Balancer {
         context: PacketContext,
         port: PortId,
         ports: (u16, u16),
-        segment: Option<&Segment>,
+        segment: Option<&TcpSegment>,
     ) -> Option<SocketPair> {
         let PacketContext { now, addresses: (_, called), protocol, .. } = context;
         let opening = context.opening(port, ports);
@@ -102,7 +102,7 @@ impl Balancer {
         }
         let ends = flow.to_backend();
         let id = self.flows.insert(flow, now).ok()?;
-        self.flows.see(id, Sender::Client, segment, now);
+        self.flows.see(id, FlowSide::Client, segment, now);
         Some(ends)
     }
 

@@ -13,9 +13,9 @@ use super::flow::ConntrackEntry;
 use super::packet::TransportPacket;
 use super::sweep::service;
 use crate::core::Now;
-use crate::core::conntrack::{Sender, Tuple};
-use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::plan::{Network, Target, Vip};
+use crate::core::conntrack::{FlowSide, FlowTuple};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::plan::{ForwardTarget, NetworkPlan, Vip};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::mss;
 use crate::wire::quote::Quote;
@@ -93,12 +93,12 @@ impl Balancer {
     }
 
     /// Retries a refused flow at another backend. `None` if the client must get the refusal.
-    pub fn move_on(&mut self, network: &Network, refused: &BackendRefusal, now: Now) -> Option<RetriedFlow> {
-        let tuple = Tuple::between(network.vni, refused.protocol, refused.ends);
+    pub fn move_on(&mut self, network: &NetworkPlan, refused: &BackendRefusal, now: Now) -> Option<RetriedFlow> {
+        let tuple = FlowTuple::between(network.vni, refused.protocol, refused.ends);
         let (id, sender) = self.live_flow(&tuple, false, now)?;
         let flow = self.flows.get(id).filter(|flow| refused.concerns(flow))?;
         let vip = network.versioned_vip(service(network, flow)?.ip)?;
-        if sender != Sender::Server || !self.retries.take(flow.port(), now, 1) {
+        if sender != FlowSide::Server || !self.retries.take(flow.port(), now, 1) {
             return None;
         }
         let made = self.flows.stats.made;
@@ -122,7 +122,7 @@ impl Balancer {
 
     fn try_another(
         &mut self,
-        network: &Network,
+        network: &NetworkPlan,
         vip: (u64, &Vip),
         flow: &ConntrackEntry,
         refused: &[IpAddr],
@@ -139,7 +139,7 @@ impl Balancer {
 }
 
 /// Writes the client's SYN or datagram for another backend. `message` has the transport's header.
-fn write(network: &Network, flow: &ConntrackEntry, route: DnatRoute, message: &[u8]) -> Option<GeneratedFrame> {
+fn write(network: &NetworkPlan, flow: &ConntrackEntry, route: DnatRoute, message: &[u8]) -> Option<GeneratedFrame> {
     let client = network.client(flow.client(), flow.port())?;
     let (mac, to, (source, destination)) = match route {
         DnatRoute::Backend(backend, ends) => (client.mac, backend, ends),
@@ -152,10 +152,10 @@ fn write(network: &Network, flow: &ConntrackEntry, route: DnatRoute, message: &[
     message[2..4].copy_from_slice(&destination.port().to_be_bytes());
     message[sum_at..sum_at + 2].fill(0);
     let (from, receiver) = ((mac, source.ip()), (to.mac, destination.ip()));
-    let envelope = Envelope { from, to: receiver, hop_limit: HOP_LIMIT };
+    let envelope = FrameEnvelope { from, to: receiver, hop_limit: DEFAULT_HOP_LIMIT };
     let mut frame = Vec::new();
     envelope.write(&mut frame, flow.protocol, &[&message], sum_at);
-    if let Target::Vtep(vtep) = to.target
+    if let ForwardTarget::Vtep(vtep) = to.target
         && network.mtu_to(vtep) < network.mtu
         && let Ok(view) = View::parse(&frame)
     {

@@ -1,7 +1,7 @@
 //! Writes TCP resets and bare ACKs on behalf of a connection's other end.
 
 use super::context::SocketPair;
-use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
@@ -18,6 +18,6 @@ pub fn write(out: &mut Vec<u8>, macs: (Mac, Mac), (from, to): SocketPair, number
     tcp[4..8].copy_from_slice(&sequence.to_be_bytes());
     tcp[8..12].copy_from_slice(&acknowledged.to_be_bytes());
     tcp[12..14].copy_from_slice(&[5 << 4, flags]);
-    let envelope = Envelope { from: (macs.0, from.ip()), to: (macs.1, to.ip()), hop_limit: HOP_LIMIT };
+    let envelope = FrameEnvelope { from: (macs.0, from.ip()), to: (macs.1, to.ip()), hop_limit: DEFAULT_HOP_LIMIT };
     envelope.write(out, protocol::TCP, &[&tcp], 16);
 }

@@ -13,10 +13,10 @@ use super::balancer::Balancer;
 use super::context::SocketPair;
 use super::flow::{ConntrackEntry, FlowOrigin, SavedFlow, SavedFlowWithPorts};
 use crate::core::Now;
-use crate::core::conntrack::{Sender, Tuple};
-use crate::core::group::{ByGroup, Group};
+use crate::core::conntrack::{FlowSide, FlowTuple};
 use crate::core::map;
 use crate::core::plan::PortId;
+use crate::core::shard::{PerShard, ShardId};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
@@ -127,15 +127,15 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
 
 /// Splits saved flows by the shards of their clients; the common shard gets the return paths. Also returns whether all
 /// flows could be read.
-pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (ByGroup<Vec<u8>>, bool) {
+pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (PerShard<Vec<u8>>, bool) {
     let SavedSections { flows, return_paths, is_damaged } = read(bytes);
-    let mut dealt: ByGroup<Vec<SavedFlowWithPorts>> = Default::default();
+    let mut dealt: PerShard<Vec<SavedFlowWithPorts>> = Default::default();
     for flow in flows {
-        let shard = flow.client().map_or(Group::COMMON, |(vni, client)| group_of(vni, client));
+        let shard = flow.client().map_or(ShardId::COMMON, |(vni, client)| group_of(vni, client));
         dealt[shard.index()].push(flow);
     }
     let part = |at: usize| {
-        let return_paths = if at == Group::COMMON.index() { return_paths } else { &[] };
+        let return_paths = if at == ShardId::COMMON.index() { return_paths } else { &[] };
         write(&mut std::mem::take(&mut dealt[at]).into_iter(), return_paths)
     };
     (std::array::from_fn(part), !is_damaged)
@@ -213,8 +213,8 @@ impl Balancer {
     /// Closes an external client's connection when the edge process reports its end. After a restart, the packets alone
     /// do not show the end, because one side's FIN may have passed before.
     pub fn close(&mut self, vni: Vni, ends: SocketPair) {
-        let tuple = Tuple::between(vni, protocol::TCP, ends);
-        if let Some((id, Sender::Client)) = self.flows.find(&tuple) {
+        let tuple = FlowTuple::between(vni, protocol::TCP, ends);
+        if let Some((id, FlowSide::Client)) = self.flows.find(&tuple) {
             self.flows.close(id);
         }
     }

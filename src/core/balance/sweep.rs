@@ -11,7 +11,7 @@ use super::flow::ConntrackEntry;
 use super::reset;
 use super::slab::FlowIndex;
 use crate::core::Now;
-use crate::core::plan::{Backend, Network, Plan, Standing, Target, Vip};
+use crate::core::plan::{BackendHealth, ForwardTarget, NetworkPlan, Plan, Vip, VipBackend};
 use crate::wire::frame::tcp::{ACK, RST};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -61,7 +61,7 @@ impl Balancer {
     }
 
     /// Decides the fate of a flow with the current plan. `again`: the client has retransmitted its SYN.
-    pub(super) fn fate(&self, network: Option<&Network>, flow: &ConntrackEntry, now: Now, again: bool) -> FlowFate {
+    pub(super) fn fate(&self, network: Option<&NetworkPlan>, flow: &ConntrackEntry, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
             return FlowFate::Keep(0);
@@ -173,7 +173,7 @@ impl Balancer {
         let network = plan.network(flow.vni);
         let abandoned = flow.port().is_some_and(|port| {
             let client = network.and_then(|network| network.client(flow.client(), Some(port)));
-            client.is_none_or(|client| client.target != Target::Port(port))
+            client.is_none_or(|client| client.target != ForwardTarget::Port(port))
         });
         if abandoned {
             self.flows.remove(id);
@@ -208,7 +208,7 @@ impl Balancer {
     }
 
     /// Removes a flow, and sends each end an RST on behalf of the other.
-    pub(super) fn reset_flow(&mut self, network: &Network, id: FlowIndex) {
+    pub(super) fn reset_flow(&mut self, network: &NetworkPlan, id: FlowIndex) {
         let Some(flow) = self.flows.remove(id) else { return };
         self.flows.stats.reset += 1;
         let client = network.client(flow.client(), flow.port());
@@ -227,7 +227,7 @@ impl Balancer {
     fn notify(
         &mut self,
         flow: &ConntrackEntry,
-        target: Target,
+        target: ForwardTarget,
         macs: (Mac, Mac),
         ends: SocketPair,
         (sequence, acknowledged): (u32, u32),
@@ -239,7 +239,7 @@ impl Balancer {
 }
 
 /// The service behind the flow's original destination: a virtual IP, or a host's published port.
-pub(super) fn service<'a>(network: &'a Network, flow: &ConntrackEntry) -> Option<&'a Arc<Vip>> {
+pub(super) fn service<'a>(network: &'a NetworkPlan, flow: &ConntrackEntry) -> Option<&'a Arc<Vip>> {
     network.vip(flow.called()).or_else(|| {
         let called = SocketAddr::new(flow.called(), flow.ports().1);
         let ingress = network.exit.as_ref()?.binding(called, flow.protocol)?;
@@ -248,16 +248,16 @@ pub(super) fn service<'a>(network: &'a Network, flow: &ConntrackEntry) -> Option
 }
 
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.
-fn fate_with_backend(flow: &ConntrackEntry, vip: &Vip, backend: &Backend, now: Now, again: bool) -> FlowFate {
+fn fate_with_backend(flow: &ConntrackEntry, vip: &Vip, backend: &VipBackend, now: Now, again: bool) -> FlowFate {
     let connected = flow.has_connection();
     let unanswered = flow.state.is_opening() && !backend.is_usable();
     match backend.standing {
-        Standing::Unhealthy if !connected => FlowFate::Forget,
-        Standing::Silent if !flow.is_tcp() && !flow.is_answered(now) => FlowFate::Forget,
+        BackendHealth::Unhealthy if !connected => FlowFate::Forget,
+        BackendHealth::Silent if !flow.is_tcp() && !flow.is_answered(now) => FlowFate::Forget,
         _ if unanswered && again => FlowFate::Forget,
         // `Keep` with the flow's old version makes the next packet decide again: by then the flow
         // may have timed out, or the client may have sent a new SYN.
-        Standing::Silent if !connected => FlowFate::Keep(flow.version),
+        BackendHealth::Silent if !connected => FlowFate::Keep(flow.version),
         _ if unanswered => FlowFate::Keep(flow.version),
         _ => FlowFate::Keep(vip.version),
     }

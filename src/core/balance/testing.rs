@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
-use crate::core::drops::Reason;
-use crate::core::plan::{Network, Plan, Port, PortId, Remote, Spec, Subnet, Target};
+use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
+use crate::core::drops::DropReason;
+use crate::core::plan::{
+    ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
+};
 use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::wire::checksum;
 use crate::wire::frame::View;
@@ -37,8 +39,8 @@ fn vtep(n: u8) -> IpAddr {
     [192, 0, 2, n].into()
 }
 
-fn home(n: u8) -> Target {
-    if n < MODEL_LOCAL_ENDPOINTS { Target::Port(PortId(n.into())) } else { Target::Vtep(vtep(n)) }
+fn home(n: u8) -> ForwardTarget {
+    if n < MODEL_LOCAL_ENDPOINTS { ForwardTarget::Port(PortId(n.into())) } else { ForwardTarget::Vtep(vtep(n)) }
 }
 
 fn vni() -> Vni {
@@ -215,7 +217,7 @@ struct BalancerModel {
     now: Now,
     version: u64,
     /// For each of two services, the weight and state of each endpoint.
-    services: [[Option<(u16, Standing)>; MODEL_ENDPOINTS as usize]; 2],
+    services: [[Option<(u16, BackendHealth)>; MODEL_ENDPOINTS as usize]; 2],
     flows: Vec<ModelFlow>,
     grace: Now,
     /// Whether the switch is about to look at all flows.
@@ -232,7 +234,7 @@ pub fn run(input: &[u8]) {
         plan: Plan::new(1, vtep(1), []),
         now: Duration::from_secs(10_000),
         version: 0,
-        services: [[Some((1, Standing::Ready)); MODEL_ENDPOINTS as usize]; 2],
+        services: [[Some((1, BackendHealth::Ready)); MODEL_ENDPOINTS as usize]; 2],
         flows: Vec::new(),
         grace: Now::ZERO,
         changed: false,
@@ -258,11 +260,11 @@ pub fn run(input: &[u8]) {
             5 => world.now += Duration::from_secs(MODEL_TIME_STEPS[usize::from(a) % MODEL_TIME_STEPS.len()]),
             6 => {
                 let standing = match b % 8 {
-                    0..=2 => Some((u16::from(b >> 4), Standing::Ready)),
-                    3 => Some((1, Standing::Silent)),
-                    4 => Some((1, Standing::Starting)),
-                    5 => Some((1, Standing::Unhealthy)),
-                    6 => Some((1, Standing::Draining)),
+                    0..=2 => Some((u16::from(b >> 4), BackendHealth::Ready)),
+                    3 => Some((1, BackendHealth::Silent)),
+                    4 => Some((1, BackendHealth::Starting)),
+                    5 => Some((1, BackendHealth::Unhealthy)),
+                    6 => Some((1, BackendHealth::Draining)),
                     _ => None,
                 };
                 world.services[usize::from(a & 1)][usize::from(a >> 1 & 3)] = standing;
@@ -280,8 +282,8 @@ pub fn run(input: &[u8]) {
 impl BalancerModel {
     fn vip(&self, v6: bool, service: u8, scheduler: Scheduler) -> Arc<Vip> {
         let standing = self.services[usize::from(service)].iter().zip(0..);
-        let backend = |(standing, n): (&Option<(u16, Standing)>, u8)| {
-            standing.map(|(weight, standing)| Backend { ip: ip(v6, n), weight, standing })
+        let backend = |(standing, n): (&Option<(u16, BackendHealth)>, u8)| {
+            standing.map(|(weight, standing)| VipBackend { ip: ip(v6, n), weight, standing })
         };
         let (ip, version, backends) = (ip(v6, 100 + service), self.version, standing.filter_map(backend).collect());
         Arc::new(Vip::new(VipSpec { ip, version, scheduler, affinity: None, backends }))
@@ -290,19 +292,19 @@ impl BalancerModel {
     fn replan(&mut self, scheduler: Scheduler) {
         self.version += 1;
         let addresses = |n| vec![ip(false, n), ip(true, n)];
-        let port = |n: u8| Port { id: PortId(n.into()), mac: mac(n), addresses: addresses(n), machine: false };
-        let remote = |n| Remote { mac: mac(n), addresses: addresses(n), vtep: vtep(n) };
-        let subnet = |net: &str, v6| Subnet { net: net.parse().expect("a subnet"), gateway: ip(v6, 99) };
+        let port = |n: u8| LocalPort { id: PortId(n.into()), mac: mac(n), addresses: addresses(n), machine: false };
+        let remote = |n| RemoteEndpoint { mac: mac(n), addresses: addresses(n), vtep: vtep(n) };
+        let subnet = |net: &str, v6| RoutedSubnet { net: net.parse().expect("a subnet"), gateway: ip(v6, 99) };
         let vips = [(false, 0), (false, 1), (true, 0), (true, 1)];
-        let spec = Spec {
+        let spec = NetworkPlanSpec {
             mtu: 1450,
             subnets: vec![subnet("10.0.0.0/24", false), subnet("fd00::/64", true)],
             ports: (0..MODEL_LOCAL_ENDPOINTS).map(port).collect(),
             remotes: (MODEL_LOCAL_ENDPOINTS..MODEL_ENDPOINTS).map(remote).collect(),
             vips: vips.map(|(v6, service)| self.vip(v6, service, scheduler)).into(),
-            ..Spec::default()
+            ..NetworkPlanSpec::default()
         };
-        self.plan = Plan::new(1, vtep(1), [Arc::new(Network::new(1, vni(), spec))]);
+        self.plan = Plan::new(1, vtep(1), [Arc::new(NetworkPlan::new(1, vni(), spec))]);
         self.switch.replan(&self.plan, self.now);
         self.changed = true;
     }
@@ -313,7 +315,7 @@ impl BalancerModel {
 
     fn usable(&self, vip: u8, backend: u8) -> bool {
         let standing = self.services[usize::from(vip - 100)][usize::from(backend)];
-        matches!(standing, Some((1.., Standing::Ready)))
+        matches!(standing, Some((1.., BackendHealth::Ready)))
     }
 
     fn fate(&self, flow: &ModelFlow, again: bool) -> ModelFate {
@@ -328,8 +330,8 @@ impl BalancerModel {
             None if opening && !down => ModelFate::Forget,
             None if flow.tcp && flow.phase != ModelPhase::Closed => ModelFate::Reset,
             None => ModelFate::Forget,
-            Some((_, Standing::Unhealthy)) if !flow.tcp => ModelFate::Forget,
-            Some((_, Standing::Silent)) if !flow.tcp => {
+            Some((_, BackendHealth::Unhealthy)) if !flow.tcp => ModelFate::Forget,
+            Some((_, BackendHealth::Silent)) if !flow.tcp => {
                 let recent = self.now.as_secs() - flow.heard <= 30;
                 if recent && !opening { ModelFate::Keep } else { ModelFate::Forget }
             }
@@ -344,7 +346,7 @@ impl BalancerModel {
             return false;
         }
         let standing = self.services[usize::from(flow.vip - 100)][usize::from(flow.backend)];
-        let silent = matches!(standing, Some((_, Standing::Silent)));
+        let silent = matches!(standing, Some((_, BackendHealth::Silent)));
         let opening = flow.phase == ModelPhase::Opening;
         (silent && !flow.tcp) || (opening && !self.usable(flow.vip, flow.backend))
     }
@@ -357,8 +359,8 @@ impl BalancerModel {
         let offload = if packet.partial { Offload::partial(kind, &view) } else { Offload::NONE };
         let (plan, now) = (&self.plan, self.now);
         let verdict = match home(packet.from) {
-            Target::Port(port) => self.switch.from_port(plan, now, port, &mut frame, &view, &offload),
-            Target::Vtep(vtep) => {
+            ForwardTarget::Port(port) => self.switch.from_port(plan, now, port, &mut frame, &view, &offload),
+            ForwardTarget::Vtep(vtep) => {
                 let admitted = Switch::admit(plan, vtep, vni(), Encap::Plain).expect("a member");
                 self.switch.from_vtep(plan, now, admitted, &mut frame, &view)
             }
@@ -372,7 +374,7 @@ impl BalancerModel {
         let (verdict, frame) = self.hand_in(&packet, router);
         let now = self.now;
         if packet.ports.0 == 0 || packet.ports.1 == 0 {
-            return assert_eq!(verdict, FrameVerdict::Drop(Reason::PortZero));
+            return assert_eq!(verdict, FrameVerdict::Drop(DropReason::PortZero));
         }
         self.flows.retain(|f| !(f.expired(now) && (f.called(&packet) || f.is(&packet, f.reply()))));
         let opens = packet.tcp && packet.flags & 0x17 == 2;
@@ -395,11 +397,11 @@ impl BalancerModel {
                     flow.hear(true, &packet, now);
                     return self.assert_called(&packet, &self.flows[at], verdict, &frame);
                 }
-                ModelFate::Wait => return assert_eq!(verdict, FrameVerdict::Drop(Reason::BackendGone)),
+                ModelFate::Wait => return assert_eq!(verdict, FrameVerdict::Drop(DropReason::BackendGone)),
                 ModelFate::Reset => {
                     self.flows.remove(at);
                     assert_eq!(self.switch.notices(&self.plan).len(), 2);
-                    return assert_eq!(verdict, FrameVerdict::Drop(Reason::BackendGone));
+                    return assert_eq!(verdict, FrameVerdict::Drop(DropReason::BackendGone));
                 }
                 ModelFate::Forget => drop(self.flows.remove(at)),
             }
@@ -456,8 +458,8 @@ impl BalancerModel {
     /// Checks a packet that belongs to no flow.
     fn open(&mut self, packet: &TestPacket, verdict: FrameVerdict, frame: &[u8]) {
         if packet.tcp && packet.flags & 0x17 != 2 {
-            let answered = if packet.flags & 4 == 0 { Some(Reason::NoFlow) } else { None };
-            let want = answered.map_or(FrameVerdict::Drop(Reason::NoFlow), |r| FrameVerdict::Reply(Some(r)));
+            let answered = if packet.flags & 4 == 0 { Some(DropReason::NoFlow) } else { None };
+            let want = answered.map_or(FrameVerdict::Drop(DropReason::NoFlow), |r| FrameVerdict::Reply(Some(r)));
             return assert_eq!(verdict, want);
         }
         let now = self.now;
@@ -469,10 +471,10 @@ impl BalancerModel {
         let good: Vec<&ModelFlow> = all.iter().filter(|flow| !clashes(flow)).collect();
         if good.is_empty() {
             match (all.is_empty(), verdict) {
-                (false, FrameVerdict::Drop(Reason::FlowClash)) => {}
-                (true, FrameVerdict::Reply(Some(Reason::NoBackend))) => {}
+                (false, FrameVerdict::Drop(DropReason::FlowClash)) => {}
+                (true, FrameVerdict::Reply(Some(DropReason::NoBackend))) => {}
                 // The switch limits the rate of ICMP errors.
-                (true, FrameVerdict::Drop(Reason::NoBackend)) if !packet.tcp => {}
+                (true, FrameVerdict::Drop(DropReason::NoBackend)) if !packet.tcp => {}
                 _ => panic!("{verdict:?} where there is no backend: {all:?}"),
             }
             return;

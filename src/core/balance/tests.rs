@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::conntrack::{Conntrack, ConntrackFull};
 use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
-use crate::core::conntrack::{Segment, Sender};
+use crate::core::conntrack::{FlowSide, TcpSegment};
 use crate::core::plan::PortId;
 use crate::wire::vxlan::Vni;
 
@@ -31,7 +31,7 @@ fn flow(port: u32, protocol: u8, n: u32) -> ConntrackEntry {
 
 fn opened(flows: &mut Conntrack, port: u32, n: u32) -> Option<u32> {
     let id = flows.insert(flow(port, 17, n), NOW).ok()?;
-    flows.see(id, Sender::Server, None, NOW);
+    flows.see(id, FlowSide::Server, None, NOW);
     Some(id)
 }
 
@@ -58,7 +58,7 @@ fn a_million_idle_flows_fit_into_200_mb() {
     assert!((100_000_000..170_000_000).contains(&bytes), "{bytes}");
     for n in 0..1 << 20 {
         let (id, sender) = flows.find(&flow(n >> 14, 17, n).reply_tuple()).unwrap();
-        assert_eq!(sender, Sender::Server);
+        assert_eq!(sender, FlowSide::Server);
         flows.remove(id).unwrap();
     }
     assert!(flows.bytes() < 1_000_000, "{} bytes are left", flows.bytes());
@@ -100,11 +100,11 @@ fn established_flows_of_one_do_not_push_out_anothers() {
 #[test]
 fn what_is_closed_goes_first() {
     let mut flows = Conntrack::new(1, 100);
-    let rst = Segment { flags: 4, sequence: 0, acknowledged: 0, len: 0 };
+    let rst = TcpSegment { flags: 4, sequence: 0, acknowledged: 0, len: 0 };
     for n in 0..100 {
         let id = opened(&mut flows, 1, n).unwrap();
         if n % 2 == 0 {
-            flows.see(id, Sender::Client, Some(&rst), NOW);
+            flows.see(id, FlowSide::Client, Some(&rst), NOW);
         }
     }
     assert_eq!(flows.live(vni(), [10, 3, 0, 0].into()), 50);
@@ -120,7 +120,7 @@ fn the_oldest_of_equals_goes() {
     let mut flows = Conntrack::new(1, 32);
     for n in 0..32 {
         let id = opened(&mut flows, 1, n).unwrap();
-        flows.see(id, Sender::Client, None, NOW + Duration::from_secs(u64::from(n != 7)));
+        flows.see(id, FlowSide::Client, None, NOW + Duration::from_secs(u64::from(n != 7)));
     }
     // The victim is chosen from a random sample, which nearly always has the oldest flow.
     opened(&mut flows, 1, 100);

@@ -3,29 +3,29 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::plan::schedule::mix;
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::quote::Quote;
 
 /// A packet's direction at its container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum TapDirection {
     /// From the container.
     Sent,
     /// To the container.
     Received,
 }
 
-impl Way {
-    pub(super) fn back(self) -> Way {
-        if self == Way::Sent { Way::Received } else { Way::Sent }
+impl TapDirection {
+    pub(super) fn back(self) -> TapDirection {
+        if self == TapDirection::Sent { TapDirection::Received } else { TapDirection::Sent }
     }
 }
 
 /// A packet's meaning for its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sign {
+pub(super) enum ConnectionEvent {
     Syn,
     /// A SYN-ACK, or an ICMP echo reply.
     Accept,
@@ -41,40 +41,44 @@ pub(super) enum Sign {
     Unreachable,
 }
 
-impl Sign {
+impl ConnectionEvent {
     /// Whether such a packet gets a record if it has none. The last acknowledgements of an ended connection do not.
-    pub(super) fn can_begin(self, volume: Volume) -> bool {
+    pub(super) fn can_begin(self, volume: TrafficVolume) -> bool {
         match self {
-            Sign::Syn | Sign::Accept | Sign::Datagram => true,
-            Sign::Segment | Sign::Fin => volume.bytes > 0,
-            Sign::Reset | Sign::PortClosed | Sign::Unreachable => false,
+            ConnectionEvent::Syn | ConnectionEvent::Accept | ConnectionEvent::Datagram => true,
+            ConnectionEvent::Segment | ConnectionEvent::Fin => volume.bytes > 0,
+            ConnectionEvent::Reset | ConnectionEvent::PortClosed | ConnectionEvent::Unreachable => false,
         }
     }
 }
 
-/// The bit in [`Key::rest`] that stands for IPv6.
-const V6: u64 = 1 << 40;
+/// The bit in [`ConnectionKey::rest`] that stands for IPv6.
+const KEY_IPV6_BIT: u64 = 1 << 40;
 
 /// A connection's 5-tuple, with the container's end first. The words keep their bytes in wire order. The identifier of
 /// an ICMP echo stands for both ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct ConnectionKey {
     /// IPv4 has both addresses in the first number.
     addresses: [u64; 4],
     /// Ports, protocol and family.
     rest: u64,
 }
 
-impl Key {
+impl ConnectionKey {
     /// The key of a packet. `None` for later fragments, and for packets that belong to no connection.
-    pub fn of(way: Way, frame: &[u8], view: &View) -> Option<Key> {
-        Key::read(way, frame, view).map(|(key, _)| key)
+    pub fn of(direction: TapDirection, frame: &[u8], view: &View) -> Option<ConnectionKey> {
+        ConnectionKey::read(direction, frame, view).map(|(key, _)| key)
     }
 
     /// The key of a whole UDP datagram, or of a TCP segment that neither opens nor closes. Both addresses together have
     /// `LEN` bytes.
     #[inline(always)]
-    pub(super) fn of_plain<const LEN: usize>(way: Way, frame: &[u8], view: &View) -> Option<Key> {
+    pub(super) fn of_plain<const LEN: usize>(
+        direction: TapDirection,
+        frame: &[u8],
+        view: &View,
+    ) -> Option<ConnectionKey> {
         // Only whole packets of TCP and UDP have a header before the payload.
         let header = frame.get(view.l4..view.payload)?;
         let ports = *header.first_chunk()?;
@@ -83,43 +87,48 @@ impl Key {
             return None;
         }
         let at = View::L3 + if LEN == 8 { 12 } else { 8 };
-        Some(Key::new(way, view.protocol, frame.get(at..at + LEN)?, ports))
+        Some(ConnectionKey::new(direction, view.protocol, frame.get(at..at + LEN)?, ports))
     }
 
-    /// As [`Key::of`], with the packet's meaning.
-    pub(super) fn read(way: Way, frame: &[u8], view: &View) -> Option<(Key, Sign)> {
+    /// As [`ConnectionKey::of`], with the packet's meaning.
+    pub(super) fn read(direction: TapDirection, frame: &[u8], view: &View) -> Option<(ConnectionKey, ConnectionEvent)> {
         if view.is_later_fragment(frame) || !matches!(view.net, Net::V4 | Net::V6) {
             return None;
         }
         let header = frame.get(view.l4..view.end.min(frame.len()))?;
         let (ports, sign) = match view.protocol {
             protocol::TCP => (*header.first_chunk()?, sign_of(*header.get(FLAGS)?)),
-            protocol::UDP | protocol::SCTP => (*header.first_chunk()?, Sign::Datagram),
-            protocol::ICMP | protocol::ICMPV6 => return Key::of_icmp(way, frame, view, header),
-            _ => ([0; 4], Sign::Datagram),
+            protocol::UDP | protocol::SCTP => (*header.first_chunk()?, ConnectionEvent::Datagram),
+            protocol::ICMP | protocol::ICMPV6 => return ConnectionKey::of_icmp(direction, frame, view, header),
+            _ => ([0; 4], ConnectionEvent::Datagram),
         };
-        Some((Key::new(way, view.protocol, view.addresses(frame), ports), sign))
+        Some((ConnectionKey::new(direction, view.protocol, view.addresses(frame), ports), sign))
     }
 
     /// The key of a fragment whose ports are unknown.
-    pub(super) fn without_ports(way: Way, frame: &[u8], view: &View) -> Key {
-        Key::new(way, view.protocol, view.addresses(frame), [0; 4])
+    pub(super) fn without_ports(direction: TapDirection, frame: &[u8], view: &View) -> ConnectionKey {
+        ConnectionKey::new(direction, view.protocol, view.addresses(frame), [0; 4])
     }
 
     /// An ICMP echo counts as a connection. An error belongs to the connection of the packet that it quotes.
-    fn of_icmp(way: Way, frame: &[u8], view: &View, header: &[u8]) -> Option<(Key, Sign)> {
+    fn of_icmp(
+        direction: TapDirection,
+        frame: &[u8],
+        view: &View,
+        header: &[u8],
+    ) -> Option<(ConnectionKey, ConnectionEvent)> {
         let [kind, code, _, _, a, b, ..] = *header.first_chunk::<8>()?;
         let sign = match (view.net, kind, code) {
-            (Net::V4, 8, _) | (Net::V6, 128, _) => Sign::Datagram,
-            (Net::V4, 0, _) | (Net::V6, 129, _) => Sign::Accept,
-            (Net::V4, 3, 2 | 3) | (Net::V6, 1, 4) => Sign::PortClosed,
+            (Net::V4, 8, _) | (Net::V6, 128, _) => ConnectionEvent::Datagram,
+            (Net::V4, 0, _) | (Net::V6, 129, _) => ConnectionEvent::Accept,
+            (Net::V4, 3, 2 | 3) | (Net::V6, 1, 4) => ConnectionEvent::PortClosed,
             // "Fragmentation needed" is part of path MTU discovery, and no failure.
             (Net::V4, 3, 4) => return None,
-            (Net::V4, 3, _) | (Net::V6, 1, _) => Sign::Unreachable,
+            (Net::V4, 3, _) | (Net::V6, 1, _) => ConnectionEvent::Unreachable,
             _ => return None,
         };
-        if matches!(sign, Sign::Datagram | Sign::Accept) {
-            return Some((Key::new(way, view.protocol, view.addresses(frame), [a, b, a, b]), sign));
+        if matches!(sign, ConnectionEvent::Datagram | ConnectionEvent::Accept) {
+            return Some((ConnectionKey::new(direction, view.protocol, view.addresses(frame), [a, b, a, b]), sign));
         }
         let quote = Quote::read(frame, view)?;
         let addresses = if view.net == Net::V4 { 12..20 } else { 8..40 };
@@ -129,32 +138,32 @@ impl Key {
             _ => [0; 4],
         };
         let addresses = frame.get(quote.l3..)?.get(addresses)?;
-        Some((Key::new(way.back(), quote.protocol, addresses, ports), sign))
+        Some((ConnectionKey::new(direction.back(), quote.protocol, addresses, ports), sign))
     }
 
     /// `addresses` has 8 or 32 bytes. Both it and `ports` begin with the source.
     #[inline(always)]
-    fn new(way: Way, protocol: u8, addresses: &[u8], ports: [u8; 4]) -> Key {
-        let is_received = u32::from(way == Way::Received);
+    fn new(direction: TapDirection, protocol: u8, addresses: &[u8], ports: [u8; 4]) -> ConnectionKey {
+        let is_received = u32::from(direction == TapDirection::Received);
         let ports = u32::from_ne_bytes(ports).rotate_left(16 * is_received);
         let rest = u64::from(protocol) << 32 | u64::from(ports);
         match addresses.as_chunks::<8>().0 {
             [a, b, c, d] => {
-                let ordered = if way == Way::Sent { [a, b, c, d] } else { [c, d, a, b] };
-                Key { addresses: ordered.map(|part| u64::from_ne_bytes(*part)), rest: rest | V6 }
+                let ordered = if direction == TapDirection::Sent { [a, b, c, d] } else { [c, d, a, b] };
+                ConnectionKey { addresses: ordered.map(|part| u64::from_ne_bytes(*part)), rest: rest | KEY_IPV6_BIT }
             }
             both => {
                 let both = both.first().map_or(0, |both| u64::from_ne_bytes(*both));
-                Key { addresses: [both.rotate_left(32 * is_received), 0, 0, 0], rest }
+                ConnectionKey { addresses: [both.rotate_left(32 * is_received), 0, 0, 0], rest }
             }
         }
     }
 
     /// As `==`, and faster for IPv4.
     #[inline(always)]
-    pub(super) fn is(&self, other: &Key) -> bool {
+    pub(super) fn is(&self, other: &ConnectionKey) -> bool {
         let ([a, b, c, d], [e, f, g, h]) = (self.addresses, other.addresses);
-        self.rest == other.rest && a == e && (self.rest & V6 == 0 || b == f && c == g && d == h)
+        self.rest == other.rest && a == e && (self.rest & KEY_IPV6_BIT == 0 || b == f && c == g && d == h)
     }
 
     /// The IP protocol number.
@@ -166,7 +175,7 @@ impl Key {
     pub fn ends(&self) -> (SocketAddr, SocketAddr) {
         let bytes = self.addresses.map(u64::to_ne_bytes);
         let (own, peer): (IpAddr, IpAddr) = match (bytes, bytes.as_flattened().as_chunks::<16>().0) {
-            (_, [own, peer]) if self.rest & V6 != 0 => ((*own).into(), (*peer).into()),
+            (_, [own, peer]) if self.rest & KEY_IPV6_BIT != 0 => ((*own).into(), (*peer).into()),
             ([[a, b, c, d, e, f, g, h], ..], _) => ([a, b, c, d].into(), [e, f, g, h].into()),
         };
         let [a, b, c, d] = (self.rest as u32).to_ne_bytes();
@@ -174,31 +183,31 @@ impl Key {
     }
 }
 
-fn sign_of(flags: u8) -> Sign {
+fn sign_of(flags: u8) -> ConnectionEvent {
     match flags {
-        _ if flags & RST != 0 => Sign::Reset,
-        _ if flags & (SYN | ACK) == SYN => Sign::Syn,
-        _ if flags & SYN != 0 => Sign::Accept,
-        _ if flags & FIN != 0 => Sign::Fin,
-        _ => Sign::Segment,
+        _ if flags & RST != 0 => ConnectionEvent::Reset,
+        _ if flags & (SYN | ACK) == SYN => ConnectionEvent::Syn,
+        _ if flags & SYN != 0 => ConnectionEvent::Accept,
+        _ if flags & FIN != 0 => ConnectionEvent::Fin,
+        _ => ConnectionEvent::Segment,
     }
 }
 
 /// Hashes keys as foldhash does. Both factors of each product have a secret here, because containers choose all
 /// bits of IPv6 addresses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hasher([u64; 4]);
+pub(super) struct ConnectionHasher([u64; 4]);
 
-impl Hasher {
-    pub(super) fn new(seed: u64) -> Hasher {
-        Hasher([1, 2, 3, 4].map(|n| mix(seed ^ mix(n))))
+impl ConnectionHasher {
+    pub(super) fn new(seed: u64) -> ConnectionHasher {
+        ConnectionHasher([1, 2, 3, 4].map(|n| mix(seed ^ mix(n))))
     }
 
     #[inline(always)]
-    pub(super) fn of(&self, Key { addresses: [a, b, c, d], rest }: &Key) -> u64 {
+    pub(super) fn of(&self, ConnectionKey { addresses: [a, b, c, d], rest }: &ConnectionKey) -> u64 {
         let [one, two, three, four] = self.0;
         let hash = fold(a ^ one, rest ^ two);
-        if rest & V6 == 0 { hash } else { fold(fold(hash ^ b, c ^ three) ^ one, d ^ four) }
+        if rest & KEY_IPV6_BIT == 0 { hash } else { fold(fold(hash ^ b, c ^ three) ^ one, d ^ four) }
     }
 }
 

@@ -13,14 +13,14 @@
 //!
 //! # Contracts
 //!
-//! * A [`Passage`]'s `view` must have the offsets of its `frame`. The addresses in the view may be out of date.
-//! * Call [`Connections::sweep`] when [`Connections::due`] says so, and [`Connections::close`] when a TAP is removed.
-//!   Both produce reports for [`Connections::take_reports`].
+//! * A [`ObservedFrame`]'s `view` must have the offsets of its `frame`. The addresses in the view may be out of date.
+//! * Call [`ConnectionTable::sweep`] when [`ConnectionTable::due`] says so, and [`ConnectionTable::close`] when a TAP is removed.
+//!   Both produce reports for [`ConnectionTable::take_reports`].
 //!
 //! # Bounds
 //!
-//! A container has at most [`MOST_OF_CONTAINER`] records, and the host [`MOST_OF_HOST`]. Each container may always have
-//! [`GUARANTEED`]. Packets without a record still count for their container.
+//! A container has at most [`MAX_RECORDS_PER_CONTAINER`] records, and the host [`MAX_RECORDS_PER_HOST`]. Each container may always have
+//! [`GUARANTEED_RECORDS`]. Packets without a record still count for their container.
 
 mod account;
 mod key;
@@ -34,39 +34,42 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::Now;
-use super::drops::Reason;
+use super::drops::DropReason;
 use super::plan::{Plan, PortId};
-use super::traffic::Volume;
+use super::traffic::TrafficVolume;
 use crate::wire::frame::{Net, View};
-pub use account::Backends;
-use account::{Account, SHARDS};
-use key::{Hasher, Sign};
-pub use key::{Key, Way};
-use record::Record;
-pub use report::{Connection, Link, Outcome, Owner, Report, Share, Stage};
+pub use account::BackendLookup;
+use account::{ContainerAccount, TABLES_PER_ACCOUNT};
+use key::{ConnectionEvent, ConnectionHasher};
+pub use key::{ConnectionKey, TapDirection};
+use record::ConnectionRecord;
+pub use report::{
+    ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
+    TrafficLink,
+};
 
 /// The maximum number of records of one container. Its tables then take 18 MB.
-pub const MOST_OF_CONTAINER: usize = 110_000;
+pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
 /// The maximum number of records of all containers, beside the guaranteed ones.
-pub const MOST_OF_HOST: usize = 250_000;
+pub const MAX_RECORDS_PER_HOST: usize = 250_000;
 /// Records that a container may have even if the host's table is full.
-pub const GUARANTEED: usize = 1024;
+pub const GUARANTEED_RECORDS: usize = 1024;
 
 /// The time between two sweeps.
-const INTERVAL: Duration = Duration::from_secs(1);
+const RECORD_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many records, a sweep or a listing yields to frames.
-const STEP: usize = 2048;
+const RECORDS_PER_STEP: usize = 2048;
 
 /// A frame on its way from or to a container.
 #[derive(Clone, Copy, Debug)]
-pub struct Passage<'a> {
+pub struct ObservedFrame<'a> {
     pub port: PortId,
-    pub way: Way,
+    pub way: TapDirection,
     /// The frame, at least up to its payload.
     pub frame: &'a [u8],
     pub view: &'a View,
     /// The packets that the frame stands for, and their bytes without headers.
-    pub volume: Volume,
+    pub volume: TrafficVolume,
 }
 
 /// The number of records of all shards.
@@ -75,56 +78,56 @@ pub struct RecordCount(Arc<AtomicUsize>);
 
 /// A position in the table, for work that takes several steps. The default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cursor(usize);
+pub struct ConnectionCursor(usize);
 
 /// The connections of a shard's containers.
-pub struct Connections {
+pub struct ConnectionTable {
     seed: u64,
-    hasher: Hasher,
+    hasher: ConnectionHasher,
     /// Indexed by `PortId`.
-    accounts: Vec<Option<Box<Account>>>,
+    accounts: Vec<Option<Box<ContainerAccount>>>,
     of_host: RecordCount,
     /// When the present or the next sweep begins. `None` while there is nothing to sweep.
     next: Option<Now>,
     /// When the sweep before began.
     swept: Now,
-    cursor: Cursor,
-    reports: Vec<Report>,
+    cursor: ConnectionCursor,
+    reports: Vec<ConnectionReport>,
 }
 
-impl Connections {
+impl ConnectionTable {
     /// `seed` keys the hash tables. All shards of a host share `of_host`.
-    pub fn new(seed: u64, of_host: RecordCount) -> Connections {
-        Connections {
+    pub fn new(seed: u64, of_host: RecordCount) -> ConnectionTable {
+        ConnectionTable {
             seed,
-            hasher: Hasher::new(seed),
+            hasher: ConnectionHasher::new(seed),
             accounts: Vec::new(),
             of_host,
             next: None,
             swept: Now::ZERO,
-            cursor: Cursor::default(),
+            cursor: ConnectionCursor::default(),
             reports: Vec::new(),
         }
     }
 
     /// Counts a frame. Ignores TAPs that belong to no container.
     #[inline(always)] // each caller has a constant direction
-    pub fn count(&mut self, plan: &Plan, now: Now, passage: Passage) {
-        let Passage { port, way, frame, view, volume } = passage;
+    pub fn count(&mut self, plan: &Plan, now: Now, passage: ObservedFrame) {
+        let ObservedFrame { port, way: direction, frame, view, volume } = passage;
         // Each family gets code of its own, without further branches.
         let known = match view.net {
-            Net::V4 => self.find(port, Key::of_plain::<8>(way, frame, view)),
-            Net::V6 => self.find(port, Key::of_plain::<32>(way, frame, view)),
+            Net::V4 => self.find(port, ConnectionKey::of_plain::<8>(direction, frame, view)),
+            Net::V6 => self.find(port, ConnectionKey::of_plain::<32>(direction, frame, view)),
             Net::Arp | Net::Other => None,
         };
         match known {
-            Some(record) => record.add(way, volume, now),
-            None => self.count_slowly(plan, now, (port, way), frame, view, volume),
+            Some(record) => record.add(direction, volume, now),
+            None => self.count_slowly(plan, now, (port, direction), frame, view, volume),
         }
     }
 
     #[inline(always)]
-    fn find(&mut self, port: PortId, key: Option<Key>) -> Option<&mut Record> {
+    fn find(&mut self, port: PortId, key: Option<ConnectionKey>) -> Option<&mut ConnectionRecord> {
         let (account, key) = (self.accounts.get_mut(port.0 as usize)?.as_mut()?, key?);
         account.find(self.hasher.of(&key), key)
     }
@@ -135,73 +138,73 @@ impl Connections {
         &mut self,
         plan: &Plan,
         now: Now,
-        (port, way): (PortId, Way),
+        (port, direction): (PortId, TapDirection),
         frame: &[u8],
         view: &View,
-        volume: Volume,
+        volume: TrafficVolume,
     ) {
-        let Connections { accounts, seed, hasher, of_host: RecordCount(of_host), .. } = self;
+        let ConnectionTable { accounts, seed, hasher, of_host: RecordCount(of_host), .. } = self;
         let Some(account) = account_at(accounts, plan, port, *seed) else { return };
-        let Some((key, sign)) = account.read(way, frame, view) else { return };
+        let Some((key, sign)) = account.read(direction, frame, view) else { return };
         let known = account.find(hasher.of(&key), key);
-        let replaces = known.as_ref().is_some_and(|known| sign == Sign::Syn && known.is_closed());
+        let replaces = known.as_ref().is_some_and(|known| sign == ConnectionEvent::Syn && known.is_closed());
         match known {
-            Some(record) if !replaces => return record.see(way, sign, volume, now),
+            Some(record) if !replaces => return record.see(direction, sign, volume, now),
             _ if !sign.can_begin(volume) => return,
             _ => {}
         }
-        let is_full = account.len() >= MOST_OF_CONTAINER || of_host.load(Relaxed) >= MOST_OF_HOST;
-        if is_full && account.len() >= GUARANTEED && !replaces {
-            return account.count_unrecorded(way, volume);
+        let is_full = account.len() >= MAX_RECORDS_PER_CONTAINER || of_host.load(Relaxed) >= MAX_RECORDS_PER_HOST;
+        if is_full && account.len() >= GUARANTEED_RECORDS && !replaces {
+            return account.count_unrecorded(direction, volume);
         }
-        let mut record = Record::new(key, way, sign, now);
-        record.see(way, sign, volume, now);
+        let mut record = ConnectionRecord::new(key, direction, sign, now);
+        record.see(direction, sign, volume, now);
         if account.insert(hasher, record, now) {
             of_host.fetch_add(1, Relaxed);
         }
         if self.next.is_none() {
-            (self.swept, self.next) = (now, Some(now + INTERVAL));
+            (self.swept, self.next) = (now, Some(now + RECORD_SWEEP_INTERVAL));
         }
     }
 
     /// Records that the switch has dropped the last packet that a container has sent with this key.
-    pub fn note_drop(&mut self, port: PortId, key: &Key, reason: Reason) {
+    pub fn note_drop(&mut self, port: PortId, key: &ConnectionKey, reason: DropReason) {
         if let Some(record) = self.find(port, Some(*key)) {
             record.note_drop(reason);
         }
     }
 
-    /// When to call [`Connections::sweep`] next.
+    /// When to call [`ConnectionTable::sweep`] next.
     pub fn due(&self) -> Option<Now> {
         self.next
     }
 
     /// Takes the next step of a sweep. A sweep collects new traffic, and removes ended records.
-    pub fn sweep(&mut self, now: Now, backends: Backends) {
+    pub fn sweep(&mut self, now: Now, backends: BackendLookup) {
         let Some(began) = self.next.filter(|next| *next <= now) else { return };
-        let began = if self.cursor == Cursor::default() { now } else { began };
+        let began = if self.cursor == ConnectionCursor::default() { now } else { began };
         let mut seen = 0;
-        while let Some(place) = self.accounts.get_mut(self.cursor.0 / SHARDS) {
-            if seen >= STEP {
+        while let Some(place) = self.accounts.get_mut(self.cursor.0 / TABLES_PER_ACCOUNT) {
+            if seen >= RECORDS_PER_STEP {
                 return self.next = Some(began);
             }
-            let shard = self.cursor.0 % SHARDS;
-            self.cursor.0 += if place.is_some() { 1 } else { SHARDS - shard };
+            let shard = self.cursor.0 % TABLES_PER_ACCOUNT;
+            self.cursor.0 += if place.is_some() { 1 } else { TABLES_PER_ACCOUNT - shard };
             let Some(account) = place else { continue };
             let before = account.len();
             seen += account.sweep(shard, &self.hasher, now, backends);
             self.of_host.0.fetch_sub(before - account.len(), Relaxed);
-            if shard == SHARDS - 1 {
+            if shard == TABLES_PER_ACCOUNT - 1 {
                 self.reports.extend(account.take_report(began - self.swept));
             }
         }
         let is_idle = self.accounts.iter().flatten().all(|account| account.is_idle());
-        (self.swept, self.cursor) = (began, Cursor::default());
-        self.next = (!is_idle).then_some(began + INTERVAL);
+        (self.swept, self.cursor) = (began, ConnectionCursor::default());
+        self.next = (!is_idle).then_some(began + RECORD_SWEEP_INTERVAL);
     }
 
     /// Ends all connections of a container, before its `PortId` is reused.
-    pub fn close(&mut self, port: PortId, now: Now, backends: Backends) {
+    pub fn close(&mut self, port: PortId, now: Now, backends: BackendLookup) {
         let Some(account) = self.accounts.get_mut(port.0 as usize).and_then(Option::take) else {
             return;
         };
@@ -210,22 +213,27 @@ impl Connections {
     }
 
     /// Takes the reports since the last call. There are none in the middle of a sweep.
-    pub fn take_reports(&mut self) -> Vec<Report> {
-        match self.cursor == Cursor::default() {
+    pub fn take_reports(&mut self) -> Vec<ConnectionReport> {
+        match self.cursor == ConnectionCursor::default() {
             true => std::mem::take(&mut self.reports),
             false => Vec::new(),
         }
     }
 
     /// Lists some connections from a cursor on. Also returns the cursor for the next call.
-    pub fn list(&self, Cursor(from): Cursor, now: Now, backends: Backends) -> (Vec<Connection>, Option<Cursor>) {
+    pub fn list(
+        &self,
+        ConnectionCursor(from): ConnectionCursor,
+        now: Now,
+        backends: BackendLookup,
+    ) -> (Vec<ConnectionSnapshot>, Option<ConnectionCursor>) {
         let mut listed = Vec::new();
-        for at in from..self.accounts.len() * SHARDS {
-            if listed.len() >= STEP {
-                return (listed, Some(Cursor(at)));
+        for at in from..self.accounts.len() * TABLES_PER_ACCOUNT {
+            if listed.len() >= RECORDS_PER_STEP {
+                return (listed, Some(ConnectionCursor(at)));
             }
-            if let Some(account) = &self.accounts[at / SHARDS] {
-                listed.extend(account.list(at % SHARDS, now, backends));
+            if let Some(account) = &self.accounts[at / TABLES_PER_ACCOUNT] {
+                listed.extend(account.list(at % TABLES_PER_ACCOUNT, now, backends));
             }
         }
         (listed, None)
@@ -234,16 +242,16 @@ impl Connections {
 
 /// Finds or creates a container's account.
 fn account_at<'a>(
-    accounts: &'a mut Vec<Option<Box<Account>>>,
+    accounts: &'a mut Vec<Option<Box<ContainerAccount>>>,
     plan: &Plan,
     port: PortId,
     seed: u64,
-) -> Option<&'a mut Account> {
+) -> Option<&'a mut ContainerAccount> {
     let at = port.0 as usize;
     if accounts.get(at).is_none_or(Option::is_none) {
-        let owner = Owner::at(plan, port)?;
+        let owner = LocalEndpointKey::at(plan, port)?;
         accounts.resize_with(accounts.len().max(at + 1), || None);
-        accounts[at] = Some(Box::new(Account::new(owner, seed)));
+        accounts[at] = Some(Box::new(ContainerAccount::new(owner, seed)));
     }
     accounts[at].as_deref_mut()
 }

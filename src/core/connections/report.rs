@@ -4,34 +4,34 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 use crate::wire::mac::Mac;
 use crate::wire::protocol::Protocol;
 use crate::wire::vxlan::Vni;
 
 /// A local endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Owner {
+pub struct LocalEndpointKey {
     pub vni: Vni,
     pub mac: Mac,
 }
 
-impl Owner {
+impl LocalEndpointKey {
     /// The container that has a TAP.
-    pub fn at(plan: &Plan, port: PortId) -> Option<Owner> {
-        plan.port(port).map(|(network, port)| Owner { vni: network.vni, mac: port.mac })
+    pub fn at(plan: &Plan, port: PortId) -> Option<LocalEndpointKey> {
+        plan.port(port).map(|(network, port)| LocalEndpointKey { vni: network.vni, mac: port.mac })
     }
 }
 
 /// The result of a connection's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum ConnectionOutcome {
     /// The packets pass.
     Forwarded,
     /// The switch has dropped the container's last packet.
-    Dropped(Reason),
+    Dropped(DropReason),
     /// The peer has answered with RST or ICMP port unreachable.
     Refused,
     /// A router or a firewall has sent ICMP destination unreachable.
@@ -41,7 +41,7 @@ pub enum Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum ConnectionStage {
     Open,
     Ended,
     /// The connection has timed out, without a packet since it was reported as open.
@@ -50,8 +50,8 @@ pub enum Stage {
 
 /// A connection from its container's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Connection {
-    pub owner: Owner,
+pub struct ConnectionSnapshot {
+    pub owner: LocalEndpointKey,
     /// The IP protocol number.
     pub protocol: u8,
     /// The container's end.
@@ -62,32 +62,32 @@ pub struct Connection {
     pub backend: Option<IpAddr>,
     /// Whether the container is the client.
     pub outgoing: bool,
-    pub outcome: Outcome,
-    pub stage: Stage,
+    pub outcome: ConnectionOutcome,
+    pub stage: ConnectionStage,
     /// Packets, and their bytes without headers.
-    pub traffic: Traffic,
+    pub traffic: TrafficTotals,
     /// The time of the first packet.
     pub began: Now,
     /// The time of the last packet.
     pub last: Now,
 }
 
-impl Connection {
+impl ConnectionSnapshot {
     /// The link that the connection belongs to.
-    pub fn link(&self) -> Link {
-        let Connection { protocol, backend, outgoing, outcome, .. } = *self;
+    pub fn link(&self) -> TrafficLink {
+        let ConnectionSnapshot { protocol, backend, outgoing, outcome, .. } = *self;
         let server = if outgoing { self.peer } else { self.own };
         let port = Protocol::numbered(protocol).map_or(0, |_| server.port());
-        Link { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome }
+        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome }
     }
 }
 
 /// All connections of a container that differ only in the client's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Link {
+pub struct TrafficLink {
     /// The other end. `None` stands for all that have no link of their own; protocol and port are 0 then.
     pub peer: Option<IpAddr>,
-    /// As [`Connection::backend`].
+    /// As [`ConnectionSnapshot::backend`].
     pub backend: Option<IpAddr>,
     /// Whether the container is the client.
     pub outgoing: bool,
@@ -95,44 +95,44 @@ pub struct Link {
     pub protocol: u8,
     /// The server's port, or 0.
     pub port: u16,
-    pub outcome: Outcome,
+    pub outcome: ConnectionOutcome,
 }
 
-impl Link {
+impl TrafficLink {
     /// The common link for all remaining traffic.
-    pub fn of_others(outgoing: bool, outcome: Outcome) -> Link {
-        Link { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
+    pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
+        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
     }
 }
 
 /// A link's traffic in some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Share {
+pub struct LinkTraffic {
     /// Packets, and their bytes without headers.
-    pub traffic: Traffic,
+    pub traffic: TrafficTotals,
     /// New connections.
     pub connections: u64,
 }
 
-/// With this many links in a container's report, further small ones count as [`Link::of_others`].
-const LINKS: usize = 256;
-const HEAVY_LINKS: usize = 1024;
+/// With this many links in a container's report, further small ones count as [`TrafficLink::of_others`].
+const MAX_SMALL_LINKS: usize = 256;
+const MAX_HEAVY_LINKS: usize = 1024;
 /// A share with this many bytes is not small.
-const HEAVY: u64 = 64 << 10;
+const HEAVY_LINK_BYTES: u64 = 64 << 10;
 
-impl Share {
+impl LinkTraffic {
     /// Whether this traffic gets a link of its own, when its container has `links` already. A crowd of small clients
     /// must hide neither a large one nor a refusal.
-    pub fn deserves_link(&self, outcome: Outcome, links: usize) -> bool {
-        match self.traffic.bytes() >= HEAVY {
-            true => links < HEAVY_LINKS,
-            false => links < LINKS || outcome != Outcome::Forwarded && links < 2 * LINKS,
+    pub fn deserves_link(&self, outcome: ConnectionOutcome, links: usize) -> bool {
+        match self.traffic.bytes() >= HEAVY_LINK_BYTES {
+            true => links < MAX_HEAVY_LINKS,
+            false => links < MAX_SMALL_LINKS || outcome != ConnectionOutcome::Forwarded && links < 2 * MAX_SMALL_LINKS,
         }
     }
 }
 
-impl std::ops::AddAssign for Share {
-    fn add_assign(&mut self, more: Share) {
+impl std::ops::AddAssign for LinkTraffic {
+    fn add_assign(&mut self, more: LinkTraffic) {
         self.traffic += more.traffic;
         self.connections += more.connections;
     }
@@ -140,14 +140,14 @@ impl std::ops::AddAssign for Share {
 
 /// A container's news since the report before.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    pub owner: Owner,
+pub struct ConnectionReport {
+    pub owner: LocalEndpointKey,
     /// The time that the report covers. Zero in the last report of a container.
     pub span: Duration,
     /// All traffic, in no order.
-    pub links: Vec<(Link, Share)>,
+    pub links: Vec<(TrafficLink, LinkTraffic)>,
     /// Ended connections, and open ones at the age of two seconds.
-    pub connections: Vec<Connection>,
+    pub connections: Vec<ConnectionSnapshot>,
     /// Ended connections that are not in `connections`, because there were too many.
     pub left_out: u64,
     /// Packets that have got no record, because the table was full.

@@ -4,16 +4,16 @@
 //!
 //! | table | tracks | key | state | timeouts |
 //! | --- | --- | --- | --- | --- |
-//! | `balance::conntrack` | DNAT to a service's backends | `Tuple` | `TcpState` | `Timeouts::BALANCER` |
-//! | `edge::flows` | egress and ingress NAT | [`Ends`] | the edge's socket | `NAT_CLOSED_TIMEOUT` |
-//! | `edge::return_paths` | where a client's replies go | [`Ends`] | `TcpState` | `Timeouts::RETURN_PATHS` |
-//! | `edge::handshakes` | unanswered ingress SYNs | [`Ends`] | the SYN's number | `INGRESS_SYN_TIMEOUT` |
-//! | `connections` | counters for `top` and `flows` | its own | `TcpState` | `Timeouts::ACCOUNTING` |
+//! | `balance::conntrack` | DNAT to a service's backends | `FlowTuple` | `TcpState` | `ConntrackTimeouts::BALANCER` |
+//! | `edge::flows` | egress and ingress NAT | [`FlowKey`] | the edge's socket | `NAT_CLOSED_TIMEOUT` |
+//! | `edge::return_paths` | where a client's replies go | [`FlowKey`] | `TcpState` | `ConntrackTimeouts::RETURN_PATHS` |
+//! | `edge::handshakes` | unanswered ingress SYNs | [`FlowKey`] | the SYN's number | `INGRESS_SYN_TIMEOUT` |
+//! | `connections` | counters for `top` and `flows` | its own | `TcpState` | `ConntrackTimeouts::ACCOUNTING` |
 //!
 //! # Where the tables differ
 //!
-//! * **Keys.** [`Ends`] is the same for both directions of a flow. The balancer rewrites addresses and ports, so it
-//!   indexes each direction by a `Tuple`, as Linux does with its original and reply tuples. `connections` sees every
+//! * **Keys.** [`FlowKey`] is the same for both directions of a flow. The balancer rewrites addresses and ports, so it
+//!   indexes each direction by a `FlowTuple`, as Linux does with its original and reply tuples. `connections` sees every
 //!   packet of every container: its key keeps the bytes in wire order, and needs no VNI, since each container has
 //!   its own table.
 //! * **The handshake.** Only the balancer follows all three steps, because it evicts half-open flows first and moves
@@ -30,9 +30,9 @@ mod shared;
 mod tcp;
 mod timeouts;
 
-pub use key::Ends;
-pub(crate) use key::{Address, Tuple};
+pub use key::FlowKey;
+pub(crate) use key::{FlowTuple, PackedIp};
 pub(crate) use shared::SharedFlowKeys;
-pub use tcp::Segment;
-pub(crate) use tcp::{Phase, Sender, TcpState};
-pub(crate) use timeouts::{INGRESS_SYN_TIMEOUT, NAT_CLOSED_TIMEOUT, Timeouts};
+pub use tcp::TcpSegment;
+pub(crate) use tcp::{FlowSide, TcpPhase, TcpState};
+pub(crate) use timeouts::{ConntrackTimeouts, INGRESS_SYN_TIMEOUT, NAT_CLOSED_TIMEOUT};

@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::key::Ends;
-use crate::core::map::{self, Map};
+use super::key::FlowKey;
+use crate::core::map::{self, SeededMap};
 
 /// A set that all clones share. Each call takes a lock, so the packets of an established flow should not need one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SharedFlowKeys(Arc<Mutex<Map<Ends, ()>>>);
+pub(crate) struct SharedFlowKeys(Arc<Mutex<SeededMap<FlowKey, ()>>>);
 
 impl SharedFlowKeys {
     /// Keys the hash, unless the set is in use. Containers choose the flow keys, and must not make them collide.
@@ -18,19 +18,19 @@ impl SharedFlowKeys {
         }
     }
 
-    pub(crate) fn insert(&self, key: Ends) {
+    pub(crate) fn insert(&self, key: FlowKey) {
         self.lock().insert(key, ());
     }
 
-    pub(crate) fn remove(&self, key: &Ends) {
+    pub(crate) fn remove(&self, key: &FlowKey) {
         self.lock().remove(key);
     }
 
-    pub(crate) fn contains(&self, key: &Ends) -> bool {
+    pub(crate) fn contains(&self, key: &FlowKey) -> bool {
         self.lock().contains_key(key)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Map<Ends, ()>> {
+    fn lock(&self) -> MutexGuard<'_, SeededMap<FlowKey, ()>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,7 +6,7 @@ use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 
 /// The fields of a TCP header that conntrack reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Segment {
+pub struct TcpSegment {
     pub flags: u8,
     pub sequence: u32,
     pub acknowledged: u32,
@@ -14,17 +14,17 @@ pub struct Segment {
     pub len: u32,
 }
 
-impl Segment {
-    pub(crate) fn read(tcp: &[u8], len: usize) -> Option<Segment> {
+impl TcpSegment {
+    pub(crate) fn read(tcp: &[u8], len: usize) -> Option<TcpSegment> {
         let header = tcp.first_chunk::<20>()?;
         let number = |at: usize| u32::from_be_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let (sequence, acknowledged) = (number(4), number(8));
-        Some(Segment { flags: header[FLAGS], sequence, acknowledged, len: len as u32 })
+        Some(TcpSegment { flags: header[FLAGS], sequence, acknowledged, len: len as u32 })
     }
 
     /// A SYN with this sequence number.
-    pub(crate) fn opening(sequence: u32) -> Segment {
-        Segment { flags: SYN, sequence, acknowledged: 0, len: 0 }
+    pub(crate) fn opening(sequence: u32) -> TcpSegment {
+        TcpSegment { flags: SYN, sequence, acknowledged: 0, len: 0 }
     }
 
     /// Whether this is a SYN without ACK, RST or FIN.
@@ -69,14 +69,14 @@ impl Segment {
 
 /// The end of a connection that has sent a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sender {
+pub(crate) enum FlowSide {
     Client,
     Server,
 }
 
 /// A [`TcpState`] without its FINs. Saved flows contain it, so the variants are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Phase {
+pub(crate) enum TcpPhase {
     /// SYN_SENT: the server has not answered.
     Opening,
     /// SYN_RECV: the server has sent its SYN-ACK.
@@ -110,12 +110,12 @@ impl TcpState {
     pub(crate) const FIN_MASK: u8 = BOTH_FINS;
 
     /// The inverse of [`TcpState::phase`] and [`TcpState::fins`]. Ignores the other bits of `fins`.
-    pub(crate) fn restore(phase: Phase, fins: u8) -> TcpState {
+    pub(crate) fn restore(phase: TcpPhase, fins: u8) -> TcpState {
         let mut state = match phase {
-            Phase::Opening => TcpState::SYN_SENT,
-            Phase::Answered => TcpState::SYN_RECV,
-            Phase::Open => TcpState::ESTABLISHED,
-            Phase::Closed => TcpState(TcpState::ESTABLISHED.0 | TCP_CLOSED),
+            TcpPhase::Opening => TcpState::SYN_SENT,
+            TcpPhase::Answered => TcpState::SYN_RECV,
+            TcpPhase::Open => TcpState::ESTABLISHED,
+            TcpPhase::Closed => TcpState(TcpState::ESTABLISHED.0 | TCP_CLOSED),
         };
         state.add_fins(fins & BOTH_FINS);
         state
@@ -123,10 +123,10 @@ impl TcpState {
 
     /// Advances the state by a segment.
     #[inline]
-    pub(crate) fn see(&mut self, sender: Sender, segment: &Segment) {
+    pub(crate) fn see(&mut self, sender: FlowSide, segment: &TcpSegment) {
         match (sender, segment.flags & (SYN | ACK)) {
-            (Sender::Client, ACK) if self.is_answered() => self.0 |= HANDSHAKE_DONE,
-            (Sender::Server, flags) if flags == SYN | ACK => self.0 |= SYN_ACK_SEEN,
+            (FlowSide::Client, ACK) if self.is_answered() => self.0 |= HANDSHAKE_DONE,
+            (FlowSide::Server, flags) if flags == SYN | ACK => self.0 |= SYN_ACK_SEEN,
             _ => {}
         }
         if segment.fin() {
@@ -138,8 +138,8 @@ impl TcpState {
     }
 
     #[inline]
-    pub(crate) fn see_fin(&mut self, sender: Sender) {
-        self.add_fins(if sender == Sender::Client { CLIENT_FIN } else { SERVER_FIN });
+    pub(crate) fn see_fin(&mut self, sender: FlowSide) {
+        self.add_fins(if sender == FlowSide::Client { CLIENT_FIN } else { SERVER_FIN });
     }
 
     #[inline]
@@ -162,12 +162,12 @@ impl TcpState {
         self.0 |= TCP_CLOSED;
     }
 
-    pub(crate) fn phase(self) -> Phase {
+    pub(crate) fn phase(self) -> TcpPhase {
         match self.is_half_open() {
-            true if self.is_answered() => Phase::Answered,
-            true => Phase::Opening,
-            false if self.is_closed() => Phase::Closed,
-            false => Phase::Open,
+            true if self.is_answered() => TcpPhase::Answered,
+            true => TcpPhase::Opening,
+            false if self.is_closed() => TcpPhase::Closed,
+            false => TcpPhase::Open,
         }
     }
 
@@ -216,14 +216,14 @@ impl TcpState {
 
 #[cfg(test)]
 mod tests {
-    use super::Sender::{Client, Server};
+    use super::FlowSide::{Client, Server};
     use super::*;
 
-    const HANDSHAKE: [(Sender, u8); 3] = [(Client, SYN), (Server, SYN | ACK), (Client, ACK)];
+    const HANDSHAKE: [(FlowSide, u8); 3] = [(Client, SYN), (Server, SYN | ACK), (Client, ACK)];
 
-    fn after(mut state: TcpState, segments: &[(Sender, u8)]) -> TcpState {
+    fn after(mut state: TcpState, segments: &[(FlowSide, u8)]) -> TcpState {
         for &(sender, flags) in segments {
-            state.see(sender, &Segment { flags, sequence: 0, acknowledged: 0, len: 0 });
+            state.see(sender, &TcpSegment { flags, sequence: 0, acknowledged: 0, len: 0 });
         }
         state
     }
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn the_handshake_needs_its_three_steps_in_order() {
         let phases = [1, 2, 3].map(|steps| after(TcpState::SYN_SENT, &HANDSHAKE[..steps]).phase());
-        assert_eq!(phases, [Phase::Opening, Phase::Answered, Phase::Open]);
+        assert_eq!(phases, [TcpPhase::Opening, TcpPhase::Answered, TcpPhase::Open]);
         let strays = [(Client, ACK), (Client, SYN | ACK), (Server, ACK), (Server, SYN)];
         assert_eq!(after(TcpState::SYN_SENT, &strays), TcpState::SYN_SENT);
     }
@@ -249,12 +249,12 @@ mod tests {
     fn a_refused_connection_stays_closed_and_unanswered() {
         let refused = after(TcpState::SYN_SENT, &[(Server, RST | ACK)]);
         assert!(!refused.is_answered() && !refused.is_opening() && !refused.is_half_open());
-        assert_eq!(after(refused, &HANDSHAKE).phase(), Phase::Closed);
+        assert_eq!(after(refused, &HANDSHAKE).phase(), TcpPhase::Closed);
     }
 
     #[test]
     fn the_saved_form_keeps_the_phase_and_the_fins() {
-        for phase in [Phase::Opening, Phase::Answered, Phase::Open, Phase::Closed] {
+        for phase in [TcpPhase::Opening, TcpPhase::Answered, TcpPhase::Open, TcpPhase::Closed] {
             for (sender, fins) in [(Client, 1), (Server, 2)] {
                 let state = after(TcpState::restore(phase, !TcpState::FIN_MASK), &[(sender, FIN)]);
                 assert_eq!((state.phase(), state.fins()), (phase, fins));

@@ -17,7 +17,7 @@ pub(crate) const NAT_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const INGRESS_SYN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a table keeps an idle flow, by the flow's state.
-pub(crate) struct Timeouts {
+pub(crate) struct ConntrackTimeouts {
     half_open: Duration,
     /// `None` if a FIN of only one side leaves the timeout as it is.
     half_closed: Option<Duration>,
@@ -26,8 +26,8 @@ pub(crate) struct Timeouts {
     datagram: Duration,
 }
 
-impl Timeouts {
-    pub(crate) const BALANCER: Timeouts = Timeouts {
+impl ConntrackTimeouts {
+    pub(crate) const BALANCER: ConntrackTimeouts = ConntrackTimeouts {
         half_open: TCP_TRANSITORY_TIMEOUT,
         half_closed: None,
         // The side that closes first stays in TIME-WAIT for one minute (Linux, FreeBSD) or two (Windows), and may
@@ -36,9 +36,10 @@ impl Timeouts {
         datagram: NAT_UDP_TIMEOUT,
     };
 
-    pub(crate) const RETURN_PATHS: Timeouts = Timeouts { closed: NAT_CLOSED_TIMEOUT, ..Timeouts::BALANCER };
+    pub(crate) const RETURN_PATHS: ConntrackTimeouts =
+        ConntrackTimeouts { closed: NAT_CLOSED_TIMEOUT, ..ConntrackTimeouts::BALANCER };
 
-    pub(crate) const ACCOUNTING: Timeouts = Timeouts {
+    pub(crate) const ACCOUNTING: ConntrackTimeouts = ConntrackTimeouts {
         // Linux retransmits a SYN after 1 to 16 seconds at first.
         half_open: Duration::from_secs(30),
         half_closed: Some(Duration::from_secs(2 * 60)),

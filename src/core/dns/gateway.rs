@@ -1,7 +1,7 @@
 //! DNS at a network's gateway address, for VMs and processes of the host, which cannot use the resolver at
 //! 127.0.0.11. Queries and answers are whole frames with UDP datagrams. An answer never exceeds the network's MTU.
 
-use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::{View, protocol};
 
 const GATEWAY_DNS_PORT: u16 = 53;
@@ -35,7 +35,8 @@ pub fn room(view: &View, mtu: u16) -> u16 {
 /// a datagram can be.
 pub fn answer(view: &View, message: &[u8]) -> Option<Vec<u8>> {
     let (to, from) = view.ports;
-    let envelope = Envelope { from: (view.dst, view.destination), to: (view.src, view.source), hop_limit: HOP_LIMIT };
+    let envelope =
+        FrameEnvelope { from: (view.dst, view.destination), to: (view.src, view.source), hop_limit: DEFAULT_HOP_LIMIT };
     let mut frame = Vec::new();
     envelope.write_datagram(&mut frame, (from, to), message);
     (!frame.is_empty()).then_some(frame)

@@ -4,23 +4,23 @@ use std::collections::VecDeque;
 use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 
-use super::{Flow, INCOMING};
+use super::{EdgeFlowId, FIRST_INGRESS_FLOW};
 use crate::core::Now;
-pub use crate::core::conntrack::Ends;
+pub use crate::core::conntrack::FlowKey;
 use crate::core::conntrack::{NAT_CLOSED_TIMEOUT, SharedFlowKeys};
-use crate::core::map::{self, Map};
+use crate::core::map::{self, SeededMap};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
 /// The limit of egress flows until the edge process reports its capacity. Version 0.1 never does.
-const MOST: usize = 8192;
+const DEFAULT_MAX_EGRESS_FLOWS: usize = 8192;
 
 /// Source ports that are tried for a client whose own is taken.
-pub(super) const TRIES: usize = 64;
+pub(super) const MAX_CLIENT_PORT_TRIES: usize = 64;
 
 /// The state of a flow's sockets in the edge process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum NatFlowPhase {
     /// The edge is connecting to the server. This frame, the container's SYN, is held until then.
     Connecting(Vec<u8>),
     /// An external client has connected, and its first packet has not gone to a container yet.
@@ -32,10 +32,10 @@ pub enum Phase {
     Lost(Now),
 }
 
-impl Phase {
+impl NatFlowPhase {
     fn end(&self) -> Option<Now> {
         match self {
-            Phase::Ended(at) | Phase::Lost(at) => Some(*at),
+            NatFlowPhase::Ended(at) | NatFlowPhase::Lost(at) => Some(*at),
             _ => None,
         }
     }
@@ -47,7 +47,7 @@ impl Phase {
 
 /// Counters of egress (`out_`) and ingress (`in_`) flows by TCP and UDP, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct NatStats {
     pub out_tcp: u64,
     pub out_udp: u64,
     pub out_refused: u64,
@@ -60,69 +60,69 @@ pub struct Stats {
 
 /// Egress or ingress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Begun {
-    Here,
-    Outside,
+enum NatDirection {
+    Egress,
+    Ingress,
 }
 
-impl Flow {
-    fn begun(self) -> Begun {
-        if self.0 < INCOMING { Begun::Here } else { Begun::Outside }
+impl EdgeFlowId {
+    fn direction(self) -> NatDirection {
+        if self.0 < FIRST_INGRESS_FLOW { NatDirection::Egress } else { NatDirection::Ingress }
     }
 }
 
 /// A client's network, protocol and address.
-pub(super) type Client = (Vni, u8, SocketAddr);
+pub(super) type ExternalClientKey = (Vni, u8, SocketAddr);
 
-pub(super) fn client_of(ends: &Ends) -> Client {
-    (ends.vni, ends.protocol, ends.outside)
+pub(super) fn client_of(flow_key: &FlowKey) -> ExternalClientKey {
+    (flow_key.vni, flow_key.protocol, flow_key.outside)
 }
 
 #[derive(Debug)]
-struct Entry {
-    ends: Ends,
-    phase: Phase,
+struct NatEntry {
+    flow_key: FlowKey,
+    phase: NatFlowPhase,
     /// The sequence number of the last ICMP echo request.
     sequence: u16,
 }
 
 /// A bounded table of flows.
 #[derive(Debug)]
-pub struct Flows {
-    entries: Map<Flow, Entry>,
-    by_ends: Map<Ends, Flow>,
+pub struct NatTable {
+    entries: SeededMap<EdgeFlowId, NatEntry>,
+    by_ends: SeededMap<FlowKey, EdgeFlowId>,
     /// The limit of egress flows. The edge process limits ingress flows.
-    most: usize,
+    max_egress_flows: usize,
     /// The number of live egress and ingress flows of each container or virtual IP.
-    live: Map<(Vni, IpAddr, Begun), usize>,
+    live: SeededMap<(Vni, IpAddr, NatDirection), usize>,
     /// The number of live egress flows.
-    begun_here: usize,
+    egress_flows: usize,
     /// The number of live flows of each external client.
-    clients: Map<Client, usize>,
+    clients: SeededMap<ExternalClientKey, usize>,
     /// Flows by the time of their end. Some have been removed since.
-    ended: VecDeque<(Now, Flow)>,
-    /// Flows in [`Phase::Lost`].
+    ended: VecDeque<(Now, EdgeFlowId)>,
+    /// Flows in [`NatFlowPhase::Lost`].
     lost: usize,
     next: u32,
-    stats: Stats,
+    stats: NatStats,
     /// `None` with one worker.
     udp_egress: Option<SharedFlowKeys>,
 }
 
-impl Flows {
+impl NatTable {
     /// `seed` keys the hash tables.
-    pub fn new(seed: u64) -> Flows {
-        Flows {
+    pub fn new(seed: u64) -> NatTable {
+        NatTable {
             entries: map::map(seed),
             by_ends: map::map(seed),
-            most: MOST,
+            max_egress_flows: DEFAULT_MAX_EGRESS_FLOWS,
             live: map::map(seed),
-            begun_here: 0,
+            egress_flows: 0,
             clients: map::map(seed),
             ended: VecDeque::new(),
             lost: 0,
             next: 0,
-            stats: Stats::default(),
+            stats: NatStats::default(),
             udp_egress: None,
         }
     }
@@ -133,20 +133,22 @@ impl Flows {
     }
 
     /// Whether any shard's table has a live UDP egress flow with this key. Takes a lock.
-    pub(crate) fn is_shared_udp_egress(&self, ends: &Ends) -> bool {
-        self.udp_egress.as_ref().is_some_and(|keys| keys.contains(ends))
+    pub(crate) fn is_shared_udp_egress(&self, flow_key: &FlowKey) -> bool {
+        self.udp_egress.as_ref().is_some_and(|keys| keys.contains(flow_key))
     }
 
     /// The shared set, if a flow of this kind belongs in it.
-    fn shared_keys(&self, flow: Flow, ends: &Ends) -> Option<&SharedFlowKeys> {
-        self.udp_egress.as_ref().filter(|_| ends.protocol == protocol::UDP && flow.begun() == Begun::Here)
+    fn shared_keys(&self, flow: EdgeFlowId, flow_key: &FlowKey) -> Option<&SharedFlowKeys> {
+        self.udp_egress
+            .as_ref()
+            .filter(|_| flow_key.protocol == protocol::UDP && flow.direction() == NatDirection::Egress)
     }
 
     /// Handles the exit of the edge process. Returns the TCP connections that are lost. All other flows are removed,
     /// because their next packet begins a new one.
-    pub fn lose_all(&mut self, now: Now) -> Vec<Flow> {
-        let lost = self.live_flows(Entry::is_connected);
-        lost.iter().for_each(|flow| self.finish(*flow, Phase::Lost(now), now));
+    pub fn lose_all(&mut self, now: Now) -> Vec<EdgeFlowId> {
+        let lost = self.live_flows(NatEntry::is_connected);
+        lost.iter().for_each(|flow| self.finish(*flow, NatFlowPhase::Lost(now), now));
         self.forget_live();
         lost
     }
@@ -156,147 +158,147 @@ impl Flows {
         self.live_flows(|_| true).into_iter().for_each(|flow| self.remove(flow));
     }
 
-    fn live_flows(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Flow> {
+    fn live_flows(&self, is_wanted: impl Fn(&NatEntry) -> bool) -> Vec<EdgeFlowId> {
         let found = self.entries.iter().filter(|(_, entry)| is_live(entry) && is_wanted(entry));
         found.map(|(flow, _)| *flow).collect()
     }
 
     /// Whether the edge process has lost a flow.
-    pub fn is_lost(&self, flow: Flow) -> bool {
-        self.lost > 0 && self.get(flow).is_some_and(|(_, phase)| matches!(phase, Phase::Lost(_)))
+    pub fn is_lost(&self, flow: EdgeFlowId) -> bool {
+        self.lost > 0 && self.get(flow).is_some_and(|(_, phase)| matches!(phase, NatFlowPhase::Lost(_)))
     }
 
     /// Sets the limit of egress flows.
-    pub fn set_most(&mut self, most: usize) {
+    pub fn set_most(&mut self, max: usize) {
         // `free_number` must find a free id after a few tries.
-        self.most = most.min(INCOMING as usize / 2);
+        self.max_egress_flows = max.min(FIRST_INGRESS_FLOW as usize / 2);
     }
 
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> NatStats {
         self.stats
     }
 
     /// Counts a refused egress connection.
-    pub fn refuse(&mut self, ends: &Ends) {
-        self.stats.out_refused += u64::from(ends.is_connection());
+    pub fn refuse(&mut self, flow_key: &FlowKey) {
+        self.stats.out_refused += u64::from(flow_key.is_connection());
     }
 
-    pub fn find(&self, ends: &Ends) -> Option<Flow> {
-        self.by_ends.get(ends).copied()
+    pub fn find(&self, flow_key: &FlowKey) -> Option<EdgeFlowId> {
+        self.by_ends.get(flow_key).copied()
     }
 
-    pub fn is_live(&self, ends: &Ends) -> bool {
-        let entry = self.find(ends).and_then(|flow| self.entries.get(&flow));
+    pub fn is_live(&self, flow_key: &FlowKey) -> bool {
+        let entry = self.find(flow_key).and_then(|flow| self.entries.get(&flow));
         entry.is_some_and(is_live)
     }
 
     /// Whether the external end has a live ingress flow, to any container.
-    pub fn has_client(&self, ends: &Ends) -> bool {
-        self.clients.contains_key(&client_of(ends))
+    pub fn has_client(&self, flow_key: &FlowKey) -> bool {
+        self.clients.contains_key(&client_of(flow_key))
     }
 
-    pub fn get(&self, flow: Flow) -> Option<(&Ends, &Phase)> {
-        self.entries.get(&flow).map(|entry| (&entry.ends, &entry.phase))
+    pub fn get(&self, flow: EdgeFlowId) -> Option<(&FlowKey, &NatFlowPhase)> {
+        self.entries.get(&flow).map(|entry| (&entry.flow_key, &entry.phase))
     }
 
-    pub fn ends(&self, flow: Flow) -> Option<Ends> {
-        self.entries.get(&flow).map(|entry| entry.ends)
+    pub fn ends(&self, flow: EdgeFlowId) -> Option<FlowKey> {
+        self.entries.get(&flow).map(|entry| entry.flow_key)
     }
 
     /// Records the sequence number of an echo request, for the quote in a later ICMP error.
-    pub fn asked(&mut self, flow: Flow, sequence: u16) {
+    pub fn asked(&mut self, flow: EdgeFlowId, sequence: u16) {
         if let Some(entry) = self.entries.get_mut(&flow) {
             entry.sequence = sequence;
         }
     }
 
     /// The sequence number of the last ICMP echo request.
-    pub fn sequence(&self, flow: Flow) -> u16 {
+    pub fn sequence(&self, flow: EdgeFlowId) -> u16 {
         self.entries.get(&flow).map_or(0, |entry| entry.sequence)
     }
 
     /// Creates an egress flow. `None` if the container already has as many flows as are still free, so that there
     /// always is room for another container.
-    pub fn open(&mut self, ends: Ends, phase: Phase) -> Option<Flow> {
-        let own = (ends.vni, ends.inside.ip(), Begun::Here);
+    pub fn open(&mut self, flow_key: FlowKey, phase: NatFlowPhase) -> Option<EdgeFlowId> {
+        let own = (flow_key.vni, flow_key.inside.ip(), NatDirection::Egress);
         let own = self.live.get(&own).copied().unwrap_or(0);
-        if own >= self.most.saturating_sub(self.begun_here) {
-            self.refuse(&ends);
+        if own >= self.max_egress_flows.saturating_sub(self.egress_flows) {
+            self.refuse(&flow_key);
             return None;
         }
-        match ends.protocol {
+        match flow_key.protocol {
             protocol::TCP => self.stats.out_tcp += 1,
             protocol::UDP => self.stats.out_udp += 1,
             _ => {}
         }
         let flow = self.free_number();
-        self.insert(flow, ends, phase);
+        self.insert(flow, flow_key, phase);
         Some(flow)
     }
 
-    fn free_number(&mut self) -> Flow {
+    fn free_number(&mut self) -> EdgeFlowId {
         // At most half of the numbers are in use.
         loop {
-            self.next = (self.next + 1) % INCOMING;
-            if !self.entries.contains_key(&Flow(self.next)) {
-                return Flow(self.next);
+            self.next = (self.next + 1) % FIRST_INGRESS_FLOW;
+            if !self.entries.contains_key(&EdgeFlowId(self.next)) {
+                return EdgeFlowId(self.next);
             }
         }
     }
 
     /// Inserts a flow that has an id already. Replaces flows with the same id or key.
-    pub fn insert(&mut self, flow: Flow, ends: Ends, phase: Phase) {
+    pub fn insert(&mut self, flow: EdgeFlowId, flow_key: FlowKey, phase: NatFlowPhase) {
         self.remove(flow);
-        if ends.inside.is_ipv4() != ends.outside.is_ipv4() {
+        if flow_key.inside.is_ipv4() != flow_key.outside.is_ipv4() {
             return; // no packet has such ends
         }
-        if let Some(before) = self.find(&ends) {
+        if let Some(before) = self.find(&flow_key) {
             self.remove(before);
         }
-        self.entries.insert(flow, Entry { ends, phase, sequence: 0 });
-        self.by_ends.insert(ends, flow);
-        if let Some(keys) = self.shared_keys(flow, &ends) {
-            keys.insert(ends);
+        self.entries.insert(flow, NatEntry { flow_key, phase, sequence: 0 });
+        self.by_ends.insert(flow_key, flow);
+        if let Some(keys) = self.shared_keys(flow, &flow_key) {
+            keys.insert(flow_key);
         }
-        self.stats.open += u64::from(ends.is_connection());
-        let begun = flow.begun();
-        *self.live.entry((ends.vni, ends.inside.ip(), begun)).or_default() += 1;
+        self.stats.open += u64::from(flow_key.is_connection());
+        let begun = flow.direction();
+        *self.live.entry((flow_key.vni, flow_key.inside.ip(), begun)).or_default() += 1;
         match begun {
-            Begun::Here => self.begun_here += 1,
-            Begun::Outside => *self.clients.entry(client_of(&ends)).or_default() += 1,
+            NatDirection::Egress => self.egress_flows += 1,
+            NatDirection::Ingress => *self.clients.entry(client_of(&flow_key)).or_default() += 1,
         }
     }
 
     /// The edge has connected to the server: returns the SYN that was held.
-    pub fn connected(&mut self, flow: Flow) -> Option<Vec<u8>> {
+    pub fn connected(&mut self, flow: EdgeFlowId) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&flow)?;
-        let Phase::Connecting(syn) = &mut entry.phase else { return None };
+        let NatFlowPhase::Connecting(syn) = &mut entry.phase else { return None };
         let syn = std::mem::take(syn);
-        entry.phase = Phase::Open;
+        entry.phase = NatFlowPhase::Open;
         Some(syn)
     }
 
     /// Records that an ingress flow's packet has gone to a container. Returns whether that is news. With `anew`, the
     /// packet is a retransmitted SYN, which may have reached another container.
-    pub fn placed(&mut self, flow: Flow, anew: bool) -> bool {
+    pub fn placed(&mut self, flow: EdgeFlowId, anew: bool) -> bool {
         let Some(entry) = self.entries.get_mut(&flow) else { return false };
         match entry.phase {
-            Phase::Called => {
-                entry.phase = Phase::Open;
+            NatFlowPhase::Called => {
+                entry.phase = NatFlowPhase::Open;
                 true
             }
-            _ => anew && flow.0 >= INCOMING,
+            _ => anew && flow.0 >= FIRST_INGRESS_FLOW,
         }
     }
 
     /// Creates an ingress flow. If a live flow has the same key, or `is_taken` says so, the client's source port is
     /// translated. `false` if none of the next ports is free.
-    pub fn call(&mut self, flow: Flow, ends: Ends, is_taken: impl Fn(&Ends) -> bool) -> bool {
-        if !self.name(flow, ends, is_taken) {
+    pub fn call(&mut self, flow: EdgeFlowId, flow_key: FlowKey, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
+        if !self.allocate_client_port(flow, flow_key, is_taken) {
             self.stats.in_refused += 1;
             return false;
         }
-        match ends.protocol {
+        match flow_key.protocol {
             protocol::TCP => self.stats.in_tcp += 1,
             _ => self.stats.in_udp += 1,
         }
@@ -304,77 +306,82 @@ impl Flows {
     }
 
     /// Translates the source port of an ingress flow anew, because the container has a connection with the present one.
-    pub fn rename(&mut self, flow: Flow, is_taken: impl Fn(&Ends) -> bool) -> bool {
-        self.ends(flow).is_some_and(|ends| self.name(flow, ends, is_taken))
+    pub fn rename(&mut self, flow: EdgeFlowId, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
+        self.ends(flow).is_some_and(|flow_key| self.allocate_client_port(flow, flow_key, is_taken))
     }
 
-    fn name(&mut self, flow: Flow, mut ends: Ends, is_taken: impl Fn(&Ends) -> bool) -> bool {
-        for _ in 0..TRIES {
-            if !self.is_live(&ends) && !is_taken(&ends) {
-                self.insert(flow, ends, Phase::Called);
+    fn allocate_client_port(
+        &mut self,
+        flow: EdgeFlowId,
+        mut flow_key: FlowKey,
+        is_taken: impl Fn(&FlowKey) -> bool,
+    ) -> bool {
+        for _ in 0..MAX_CLIENT_PORT_TRIES {
+            if !self.is_live(&flow_key) && !is_taken(&flow_key) {
+                self.insert(flow, flow_key, NatFlowPhase::Called);
                 return true;
             }
-            let port = ends.outside.port().checked_add(1).unwrap_or(1024);
-            ends.outside.set_port(port);
+            let port = flow_key.outside.port().checked_add(1).unwrap_or(1024);
+            flow_key.outside.set_port(port);
         }
         false
     }
 
     /// The flows of containers and virtual IPs for which `is_there` returns false.
-    pub fn stranded(&self, is_there: impl Fn(Vni, IpAddr) -> bool) -> Vec<Flow> {
+    pub fn stranded(&self, is_there: impl Fn(Vni, IpAddr) -> bool) -> Vec<EdgeFlowId> {
         // There are far fewer containers than flows.
         if self.live.keys().all(|(vni, ip, _)| is_there(*vni, *ip)) {
             return Vec::new();
         }
-        self.live_flows(|entry| !is_there(entry.ends.vni, entry.ends.inside.ip()))
+        self.live_flows(|entry| !is_there(entry.flow_key.vni, entry.flow_key.inside.ip()))
     }
 
     /// Marks a flow as ended. Egress UDP and ICMP flows are removed at once, so that the next packet begins a new one.
-    pub fn end(&mut self, flow: Flow, now: Now) {
+    pub fn end(&mut self, flow: EdgeFlowId, now: Now) {
         match self.entries.get(&flow) {
-            Some(entry) if flow.0 < INCOMING && entry.ends.protocol != protocol::TCP => {
+            Some(entry) if flow.0 < FIRST_INGRESS_FLOW && entry.flow_key.protocol != protocol::TCP => {
                 self.remove(flow);
             }
-            Some(entry) if is_live(entry) => self.finish(flow, Phase::Ended(now), now),
+            Some(entry) if is_live(entry) => self.finish(flow, NatFlowPhase::Ended(now), now),
             _ => {}
         }
         self.forget_old(now);
     }
 
-    fn finish(&mut self, flow: Flow, phase: Phase, now: Now) {
+    fn finish(&mut self, flow: EdgeFlowId, phase: NatFlowPhase, now: Now) {
         let Some(entry) = self.entries.get_mut(&flow) else { return };
-        self.lost += usize::from(matches!(phase, Phase::Lost(_)));
+        self.lost += usize::from(matches!(phase, NatFlowPhase::Lost(_)));
         entry.phase = phase;
-        let ends = entry.ends;
+        let flow_key = entry.flow_key;
         self.ended.push_back((now, flow));
-        self.leave(flow, &ends);
+        self.release_live(flow, &flow_key);
     }
 
-    pub fn remove(&mut self, flow: Flow) {
+    pub fn remove(&mut self, flow: EdgeFlowId) {
         let Some(entry) = self.entries.remove(&flow) else { return };
-        self.by_ends.remove(&entry.ends);
-        self.lost -= usize::from(matches!(entry.phase, Phase::Lost(_)));
+        self.by_ends.remove(&entry.flow_key);
+        self.lost -= usize::from(matches!(entry.phase, NatFlowPhase::Lost(_)));
         if is_live(&entry) {
-            self.leave(flow, &entry.ends);
+            self.release_live(flow, &entry.flow_key);
         }
     }
 
-    fn leave(&mut self, flow: Flow, ends: &Ends) {
-        if let Some(keys) = self.shared_keys(flow, ends) {
-            keys.remove(ends);
+    fn release_live(&mut self, flow: EdgeFlowId, flow_key: &FlowKey) {
+        if let Some(keys) = self.shared_keys(flow, flow_key) {
+            keys.remove(flow_key);
         }
-        self.stats.open -= u64::from(ends.is_connection());
-        let begun = flow.begun();
-        count_down(&mut self.live, &(ends.vni, ends.inside.ip(), begun));
+        self.stats.open -= u64::from(flow_key.is_connection());
+        let begun = flow.direction();
+        count_down(&mut self.live, &(flow_key.vni, flow_key.inside.ip(), begun));
         match begun {
-            Begun::Here => self.begun_here -= 1,
-            Begun::Outside => count_down(&mut self.clients, &client_of(ends)),
+            NatDirection::Egress => self.egress_flows -= 1,
+            NatDirection::Ingress => count_down(&mut self.clients, &client_of(flow_key)),
         }
     }
 
     fn forget_old(&mut self, now: Now) {
         while let Some((ended, flow)) = self.ended.front().copied()
-            && (ended + NAT_CLOSED_TIMEOUT <= now || self.ended.len() > self.most)
+            && (ended + NAT_CLOSED_TIMEOUT <= now || self.ended.len() > self.max_egress_flows)
         {
             self.ended.pop_front();
             // The number may have been given to another flow.
@@ -385,7 +392,7 @@ impl Flows {
     }
 }
 
-fn count_down<K: Eq + Hash>(counts: &mut Map<K, usize>, key: &K) {
+fn count_down<K: Eq + Hash>(counts: &mut SeededMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {
@@ -394,14 +401,14 @@ fn count_down<K: Eq + Hash>(counts: &mut Map<K, usize>, key: &K) {
     }
 }
 
-fn is_live(entry: &Entry) -> bool {
+fn is_live(entry: &NatEntry) -> bool {
     !entry.phase.is_over()
 }
 
-impl Entry {
+impl NatEntry {
     /// Whether the container may have a TCP connection.
     fn is_connected(&self) -> bool {
-        self.ends.protocol == protocol::TCP && !matches!(self.phase, Phase::Connecting(_))
+        self.flow_key.protocol == protocol::TCP && !matches!(self.phase, NatFlowPhase::Connecting(_))
     }
 }
 
@@ -409,8 +416,8 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn ends(container: u8, port: u16) -> Ends {
-        Ends {
+    fn ends(container: u8, port: u16) -> FlowKey {
+        FlowKey {
             vni: Vni::new(7).unwrap(),
             protocol: 6,
             inside: SocketAddr::new([10, 0, 0, container].into(), port),
@@ -420,42 +427,42 @@ mod tests {
 
     #[test]
     fn one_container_leaves_room_for_others() {
-        let mut flows = Flows::new(1);
-        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
-        assert_eq!(opened.count(), MOST / 2);
-        let other = (0..=u16::MAX).filter(|port| flows.open(ends(2, *port), Phase::Open).is_some());
-        assert_eq!(other.count(), MOST / 4);
-        assert!(flows.open(ends(3, 1), Phase::Open).is_some());
+        let mut flows = NatTable::new(1);
+        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), NatFlowPhase::Open).is_some());
+        assert_eq!(opened.count(), DEFAULT_MAX_EGRESS_FLOWS / 2);
+        let other = (0..=u16::MAX).filter(|port| flows.open(ends(2, *port), NatFlowPhase::Open).is_some());
+        assert_eq!(other.count(), DEFAULT_MAX_EGRESS_FLOWS / 4);
+        assert!(flows.open(ends(3, 1), NatFlowPhase::Open).is_some());
     }
 
     #[test]
     fn clients_outside_take_no_room_from_containers() {
-        let mut flows = Flows::new(1);
-        for n in 0..2 * MOST as u32 {
+        let mut flows = NatTable::new(1);
+        for n in 0..2 * DEFAULT_MAX_EGRESS_FLOWS as u32 {
             let client = SocketAddr::new([192, 0, 2, (n >> 14) as u8].into(), n as u16);
-            let ends = Ends { outside: client, ..ends(1, 53) };
-            assert!(flows.call(Flow(INCOMING + n), ends, |_| false));
+            let flow_key = FlowKey { outside: client, ..ends(1, 53) };
+            assert!(flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + n), flow_key, |_| false));
         }
-        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), Phase::Open).is_some());
-        assert_eq!(opened.count(), MOST / 2);
-        flows.set_most(4 * MOST);
-        assert!(flows.open(ends(1, 9), Phase::Open).is_some());
+        let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), NatFlowPhase::Open).is_some());
+        assert_eq!(opened.count(), DEFAULT_MAX_EGRESS_FLOWS / 2);
+        flows.set_most(4 * DEFAULT_MAX_EGRESS_FLOWS);
+        assert!(flows.open(ends(1, 9), NatFlowPhase::Open).is_some());
     }
 
     #[test]
     fn a_flow_that_is_over_is_translated_a_little_longer_and_counts_no_more() {
-        let mut flows = Flows::new(1);
-        let first = flows.open(ends(1, 1), Phase::Open).unwrap();
+        let mut flows = NatTable::new(1);
+        let first = flows.open(ends(1, 1), NatFlowPhase::Open).unwrap();
         flows.end(first, Now::ZERO);
         flows.end(first, Now::ZERO);
         assert_eq!(flows.find(&ends(1, 1)), Some(first));
         assert!(flows.live.is_empty());
-        let second = flows.open(ends(1, 2), Phase::Open).unwrap();
+        let second = flows.open(ends(1, 2), NatFlowPhase::Open).unwrap();
         flows.end(second, NAT_CLOSED_TIMEOUT);
         assert_eq!(flows.find(&ends(1, 1)), None);
         assert_eq!(flows.find(&ends(1, 2)), Some(second));
         // The container uses the port again.
-        let third = flows.open(ends(1, 2), Phase::Open).unwrap();
+        let third = flows.open(ends(1, 2), NatFlowPhase::Open).unwrap();
         assert_eq!((flows.get(second), flows.find(&ends(1, 2))), (None, Some(third)));
         // Only the flow that ended is forgotten.
         flows.end(third, NAT_CLOSED_TIMEOUT * 3);
@@ -464,10 +471,10 @@ mod tests {
 
     #[test]
     fn flows_of_a_container_that_is_gone_are_found() {
-        let mut flows = Flows::new(1);
-        flows.open(ends(1, 1), Phase::Open).unwrap();
-        let gone = flows.open(ends(2, 1), Phase::Open).unwrap();
-        let ended = flows.open(ends(2, 2), Phase::Open).unwrap();
+        let mut flows = NatTable::new(1);
+        flows.open(ends(1, 1), NatFlowPhase::Open).unwrap();
+        let gone = flows.open(ends(2, 1), NatFlowPhase::Open).unwrap();
+        let ended = flows.open(ends(2, 2), NatFlowPhase::Open).unwrap();
         flows.end(ended, Now::ZERO);
         assert!(flows.stranded(|_, _| true).is_empty());
         assert_eq!(flows.stranded(|_, ip| ip == ends(1, 1).inside.ip()), [gone]);
@@ -475,51 +482,51 @@ mod tests {
 
     #[test]
     fn flows_without_end_take_bounded_memory() {
-        let mut flows = Flows::new(1);
+        let mut flows = NatTable::new(1);
         for n in 0..100_000 {
-            let flow = flows.open(ends((n >> 16) as u8, n as u16), Phase::Open).unwrap();
+            let flow = flows.open(ends((n >> 16) as u8, n as u16), NatFlowPhase::Open).unwrap();
             flows.end(flow, Now::ZERO);
         }
-        assert!(flows.entries.len() <= MOST + 1, "{}", flows.entries.len());
+        assert!(flows.entries.len() <= DEFAULT_MAX_EGRESS_FLOWS + 1, "{}", flows.entries.len());
         assert_eq!(flows.entries.len(), flows.by_ends.len());
     }
 
     #[test]
     fn clients_with_one_address_and_port_get_some_others() {
-        let mut flows = Flows::new(1);
-        let called = (0..1000).filter(|n| flows.call(Flow(INCOMING + n), ends(1, 1), |_| false));
-        assert_eq!(called.count(), TRIES);
+        let mut flows = NatTable::new(1);
+        let called = (0..1000).filter(|n| flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + n), ends(1, 1), |_| false));
+        assert_eq!(called.count(), MAX_CLIENT_PORT_TRIES);
     }
 
     #[test]
     fn connections_are_counted_and_pings_are_not() {
-        let mut flows = Flows::new(1);
-        let udp = Ends { protocol: protocol::UDP, ..ends(1, 1) };
-        let ping = Ends { protocol: protocol::ICMP, ..ends(1, 1) };
-        let tcp = flows.open(ends(1, 1), Phase::Open).unwrap();
-        flows.open(udp, Phase::Open).unwrap();
-        flows.open(ping, Phase::Open).unwrap();
+        let mut flows = NatTable::new(1);
+        let udp = FlowKey { protocol: protocol::UDP, ..ends(1, 1) };
+        let ping = FlowKey { protocol: protocol::ICMP, ..ends(1, 1) };
+        let tcp = flows.open(ends(1, 1), NatFlowPhase::Open).unwrap();
+        flows.open(udp, NatFlowPhase::Open).unwrap();
+        flows.open(ping, NatFlowPhase::Open).unwrap();
         flows.refuse(&ping);
         flows.refuse(&udp);
         // A flow of before the start is open, but not new.
-        flows.insert(Flow(INCOMING), ends(2, 1), Phase::Open);
-        assert!(flows.call(Flow(INCOMING + 1), ends(2, 2), |_| false));
-        let made = Stats { out_tcp: 1, out_udp: 1, out_refused: 1, in_tcp: 1, ..Stats::default() };
-        assert_eq!(flows.stats(), Stats { open: 4, ..made });
+        flows.insert(EdgeFlowId(FIRST_INGRESS_FLOW), ends(2, 1), NatFlowPhase::Open);
+        assert!(flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + 1), ends(2, 2), |_| false));
+        let made = NatStats { out_tcp: 1, out_udp: 1, out_refused: 1, in_tcp: 1, ..NatStats::default() };
+        assert_eq!(flows.stats(), NatStats { open: 4, ..made });
         flows.end(tcp, Now::ZERO);
         flows.remove(tcp);
-        flows.remove(Flow(INCOMING));
-        assert_eq!(flows.stats(), Stats { open: 2, ..made });
+        flows.remove(EdgeFlowId(FIRST_INGRESS_FLOW));
+        assert_eq!(flows.stats(), NatStats { open: 2, ..made });
         flows.lose_all(Now::ZERO);
         assert_eq!(flows.stats(), made);
     }
 
     #[test]
     fn the_syn_goes_on_once() {
-        let mut flows = Flows::new(1);
-        let flow = flows.open(ends(1, 1), Phase::Connecting(vec![7])).unwrap();
+        let mut flows = NatTable::new(1);
+        let flow = flows.open(ends(1, 1), NatFlowPhase::Connecting(vec![7])).unwrap();
         assert_eq!(flows.connected(flow), Some(vec![7]));
         assert_eq!(flows.connected(flow), None);
-        assert_eq!(flows.get(flow).unwrap().1, &Phase::Open);
+        assert_eq!(flows.get(flow).unwrap().1, &NatFlowPhase::Open);
     }
 }

@@ -1,9 +1,9 @@
 //! The handover protocol for upgrades: an old edge process passes its sockets (SCM_RIGHTS) and their state to a new
 //! one, over a pair of SOCK_SEQPACKET sockets:
 //!
-//! 1. The new process sends [`READY`].
-//! 2. The old process sends [`Item`]s, one a message, each with its descriptors.
-//! 3. The new process sends [`TAKEN`], and the old process ends. Without this answer, the old
+//! 1. The new process sends [`HANDOVER_READY`].
+//! 2. The old process sends [`HandoverItem`]s, one a message, each with its descriptors.
+//! 3. The new process sends [`HANDOVER_TAKEN`], and the old process ends. Without this answer, the old
 //!    process continues.
 //!
 //! Later versions read these messages. Variants are therefore only appended, and none is changed.
@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Flow;
-use super::message::{Container, Origin};
+use super::EdgeFlowId;
+use super::message::{ContainerSocket, EdgeFlowOrigin};
 
-pub const READY: &[u8] = &[1];
-pub const TAKEN: &[u8] = &[2];
+pub const HANDOVER_READY: &[u8] = &[1];
+pub const HANDOVER_TAKEN: &[u8] = &[2];
 /// The most descriptors in a message.
-pub const DESCRIPTORS: usize = 6;
+pub const MAX_HANDOVER_FDS: usize = 6;
 
 /// A part of what an edge process has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Item {
+pub enum HandoverItem {
     /// The first item. Its descriptors are the edge's network namespace, and the socket at which
     /// daemons connect. For each address family, the listener and the datagram socket in the
     /// namespace follow.
@@ -41,35 +41,35 @@ pub enum Item {
     },
     /// A UDP socket in the host's namespace.
     Port {
-        /// The socket's id, as in [`Datagrams::port`].
+        /// The socket's id, as in [`HandoverUdpFlow::port`].
         port: u32,
-        owner: Owner,
+        owner: UdpSocketOwner,
         /// Whether the container's side has IPv6.
         v6: bool,
     },
-    /// UDP flows. Their sockets come before, as [`Item::Port`].
-    Datagrams(Vec<Datagrams>),
+    /// UDP flows. Their sockets come before, as [`HandoverItem::Port`].
+    Datagrams(Vec<HandoverUdpFlow>),
     /// A TCP connection. Its descriptors are the socket in the host's namespace, the one in the edge's if there is one,
     /// and both ends of each direction's pipe, the reading one first.
-    Connection(Box<Connection>),
+    Connection(Box<HandoverConnection>),
     /// The last item.
     End,
 }
 
 /// The user of a UDP socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Owner {
+pub enum UdpSocketOwner {
     /// A container's port.
-    Container(Container),
+    Container(ContainerSocket),
     /// The number that the daemon gave to a published port.
     Listener(u32),
 }
 
 /// A UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Datagrams {
-    pub flow: Flow,
-    pub origin: Origin,
+pub struct HandoverUdpFlow {
+    pub flow: EdgeFlowId,
+    pub origin: EdgeFlowOrigin,
     /// The id of the socket in the host's namespace.
     pub port: u32,
     /// The external peer.
@@ -84,20 +84,20 @@ pub struct Datagrams {
 
 /// A TCP connection between a container and the outside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Connection {
-    pub flow: Flow,
-    pub origin: Origin,
-    pub stage: Stage,
+pub struct HandoverConnection {
+    pub flow: EdgeFlowId,
+    pub origin: EdgeFlowOrigin,
+    pub stage: ProxyStage,
     /// The time since the stage began.
     pub age: Duration,
     /// Whether there is a socket in the edge's namespace.
     pub inner: bool,
     /// From the container to the outside, and back.
-    pub ways: [Way; 2],
+    pub ways: [HandoverDirection; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
+pub enum ProxyStage {
     /// Egress: connecting to the server.
     Reaching,
     /// Egress: the server has accepted, and the container's own connection has not arrived yet.
@@ -110,15 +110,15 @@ pub enum Stage {
 
 /// One direction of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Way {
+pub struct HandoverDirection {
     /// Whether the reader has reached EOF.
     pub over: bool,
-    pub rest: Rest,
+    pub rest: UnsentBytes,
 }
 
 /// Bytes that were read and not written yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rest {
+pub enum UnsentBytes {
     /// These bytes, or none.
     Bytes(Vec<u8>),
     /// This many bytes in the direction's pipe.

@@ -7,74 +7,74 @@
 
 use std::time::Duration;
 
-use super::Flow;
+use super::EdgeFlowId;
 use crate::core::Now;
-use crate::core::conntrack::{Ends, INGRESS_SYN_TIMEOUT, Segment};
-use crate::core::map::{self, Map};
+use crate::core::conntrack::{FlowKey, INGRESS_SYN_TIMEOUT, TcpSegment};
+use crate::core::map::{self, SeededMap};
 
-const MOST: usize = 8192;
+const MAX_INGRESS_HANDSHAKES: usize = 8192;
 /// The minimum time between two searches for expired handshakes.
-const PURGE: Duration = Duration::from_secs(1);
+const HANDSHAKE_PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How far beyond the SYN an ACK still belongs to the new connection. A SYN may be retransmitted while the SYN-ACK is
 /// on its way. The container's next segment may then acknowledge the client's first bytes too.
-const FIRST_BYTES: u32 = 1 << 20;
+const FIRST_ACK_WINDOW: u32 = 1 << 20;
 
 #[derive(Debug)]
-struct Call {
+struct IngressHandshake {
     at: Now,
     /// The sequence number of the SYN. `None` if the container has a connection with this flow key already.
     syn: Option<u32>,
     /// `None` if the client entered at another host.
-    flow: Option<Flow>,
+    flow: Option<EdgeFlowId>,
 }
 
 /// A bounded table of handshakes, by the flow key that the container sees.
 #[derive(Debug)]
-pub struct Handshakes {
-    calls: Map<Ends, Call>,
+pub struct IngressHandshakes {
+    pending: SeededMap<FlowKey, IngressHandshake>,
     purged: Now,
 }
 
-impl Handshakes {
+impl IngressHandshakes {
     /// `seed` keys the hash table.
-    pub fn new(seed: u64) -> Handshakes {
-        Handshakes { calls: map::map(seed), purged: Now::ZERO }
+    pub fn new(seed: u64) -> IngressHandshakes {
+        IngressHandshakes { pending: map::map(seed), purged: Now::ZERO }
     }
 
     /// Records a client's SYN on its way to a container.
-    pub fn call(&mut self, ends: Ends, syn: &Segment, flow: Option<Flow>, now: Now) {
-        if now >= self.purged + PURGE {
+    pub fn call(&mut self, flow_key: FlowKey, syn: &TcpSegment, flow: Option<EdgeFlowId>, now: Now) {
+        if now >= self.purged + HANDSHAKE_PURGE_INTERVAL {
             self.purged = now;
-            self.calls.retain(|_, call| call.at + INGRESS_SYN_TIMEOUT > now);
+            self.pending.retain(|_, call| call.at + INGRESS_SYN_TIMEOUT > now);
         }
-        if self.calls.len() < MOST {
-            self.calls.insert(ends, Call { at: now, syn: Some(syn.sequence), flow });
+        if self.pending.len() < MAX_INGRESS_HANDSHAKES {
+            self.pending.insert(flow_key, IngressHandshake { at: now, syn: Some(syn.sequence), flow });
         }
     }
 
     /// Whether a container's segment belongs to an older connection than the handshake with its key. A segment that
     /// acknowledges the SYN removes the handshake.
-    pub fn is_strange(&mut self, ends: &Ends, segment: &Segment) -> bool {
-        if self.calls.is_empty() || segment.rst() {
+    pub fn is_strange(&mut self, flow_key: &FlowKey, segment: &TcpSegment) -> bool {
+        if self.pending.is_empty() || segment.rst() {
             return false;
         }
-        let Some(Call { syn: Some(syn), .. }) = self.calls.get(ends) else { return false };
+        let Some(IngressHandshake { syn: Some(syn), .. }) = self.pending.get(flow_key) else { return false };
         let bytes = segment.acknowledged.wrapping_sub(syn.wrapping_add(1));
-        if bytes < FIRST_BYTES {
-            self.calls.remove(ends);
+        if bytes < FIRST_ACK_WINDOW {
+            self.pending.remove(flow_key);
         }
-        bytes >= FIRST_BYTES
+        bytes >= FIRST_ACK_WINDOW
     }
 
     /// Marks the key as taken by an older connection. Returns the new client's flow.
-    pub fn give_up(&mut self, ends: &Ends) -> Option<Flow> {
-        let call = self.calls.get_mut(ends)?;
+    pub fn give_up(&mut self, flow_key: &FlowKey) -> Option<EdgeFlowId> {
+        let call = self.pending.get_mut(flow_key)?;
         call.syn = None;
         call.flow.take()
     }
 
     /// Whether the container has a connection with this flow key that this daemon does not know.
-    pub fn is_taken(&self, ends: &Ends) -> bool {
-        !self.calls.is_empty() && self.calls.get(ends).is_some_and(|call| call.syn.is_none())
+    pub fn is_taken(&self, flow_key: &FlowKey) -> bool {
+        !self.pending.is_empty() && self.pending.get(flow_key).is_some_and(|call| call.syn.is_none())
     }
 }

@@ -1,33 +1,33 @@
 //! The messages between the daemon and the edge process, over a SOCK_SEQPACKET socket.
 //!
-//! A message is one or several [`Order`]s (from the daemon) or [`Report`]s (from the edge),
+//! A message is one or several [`EdgeOrder`]s (from the daemon) or [`EdgeReport`]s (from the edge),
 //! one behind the other. After an upgrade a new daemon talks to the edge of the old one, so
 //! variants are only ever appended, and none is changed.
 //!
 //! A reader cannot read what follows an unknown variant in the same message. A variant that version
-//! 0.1 does not have is therefore alone in its message. The exception is [`Report::Program`], which
-//! follows [`Report::Hello`]: a daemon of 0.1 reads only the first report there.
+//! 0.1 does not have is therefore alone in its message. The exception is [`EdgeReport::Program`], which
+//! follows [`EdgeReport::Hello`]: a daemon of 0.1 reads only the first report there.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Flow;
+use super::EdgeFlowId;
 
 /// The largest message in bytes.
-pub const MAX: usize = 32 << 10;
+pub const MAX_EDGE_MESSAGE_LEN: usize = 32 << 10;
 
 /// An order of the daemon to the edge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
-    /// Connect by TCP. The answer is [`Report::Connected`] or [`Report::Failed`]; after the
+pub enum EdgeOrder {
+    /// Connect by TCP. The answer is [`EdgeReport::Connected`] or [`EdgeReport::Failed`]; after the
     /// first the container's connection arrives from the flow's address.
     Connect {
         /// Chosen by the daemon.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The container that connects.
-        from: Container,
+        from: ContainerSocket,
         /// The server outside.
         to: SocketAddr,
     },
@@ -35,16 +35,16 @@ pub enum Order {
     /// container address and port leave from one socket. There is no answer.
     Relay {
         /// Chosen by the daemon.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The container that sends.
-        from: Container,
+        from: ContainerSocket,
         /// The host outside.
         to: SocketAddr,
     },
-    /// Send an ICMP echo request. Answers are [`Report::Echoed`].
+    /// Send an ICMP echo request. Answers are [`EdgeReport::Echoed`].
     Ping {
         /// Chosen by the daemon.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The host outside.
         to: IpAddr,
         /// The hop limit that the request leaves with.
@@ -57,7 +57,7 @@ pub enum Order {
     /// End a flow in any phase.
     End {
         /// An id that either side has allocated.
-        flow: Flow,
+        flow: EdgeFlowId,
     },
     /// Accept connections or datagrams on the socket that comes with this message (SCM_RIGHTS), which has no other
     /// order in it.
@@ -72,15 +72,15 @@ pub enum Order {
     /// Close a listener. TCP connections go on; UDP flows end, since they use the listener's socket. An unknown
     /// listener is ignored, which the daemon's liveness probe relies on.
     Unlisten {
-        /// As in [`Order::Listen`].
+        /// As in [`EdgeOrder::Listen`].
         listener: u32,
     },
     /// The backend that the daemon has chosen for an ingress flow. The edge keeps this for the next daemon.
     Placed {
         /// Chosen by the edge.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The placement.
-        at: Placement,
+        at: IngressMapping,
     },
     /// End all flows, and the process.
     Stop,
@@ -98,7 +98,7 @@ pub enum Order {
 
 /// A container's side of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Container {
+pub struct ContainerSocket {
     /// The network's VNI.
     pub vni: u32,
     /// Address and port in the network.
@@ -107,37 +107,37 @@ pub struct Container {
 
 /// The NAT mapping of an ingress flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
+pub struct IngressMapping {
     /// The client as the container sees it.
     pub client: SocketAddr,
     /// The virtual IP or container that the published port leads to.
-    pub service: Container,
+    pub service: ContainerSocket,
     /// The backend's address.
     pub backend: IpAddr,
 }
 
 /// A report of the edge to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Report {
+pub enum EdgeReport {
     /// The first report of a connection. The edge's network namespace comes with it.
     Hello,
     /// The server outside has accepted.
     Connected {
-        /// Of [`Order::Connect`].
-        flow: Flow,
+        /// Of [`EdgeOrder::Connect`].
+        flow: EdgeFlowId,
     },
     /// There is no connection, and the flow is over.
     Failed {
-        /// Of [`Order::Connect`].
-        flow: Flow,
+        /// Of [`EdgeOrder::Connect`].
+        flow: EdgeFlowId,
         /// The reason.
-        failure: Failure,
+        failure: EgressFailure,
     },
     /// A client outside connects, or sends the first datagram. The edge's connection to the flow's
     /// address follows.
     Incoming {
         /// Chosen by the edge.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The listener to which the client has connected.
         listener: u32,
         /// The client's address.
@@ -145,19 +145,19 @@ pub enum Report {
         /// The host's address to which the client has connected.
         called: IpAddr,
     },
-    /// An ICMP error about a datagram of [`Order::Relay`] or an echo request.
+    /// An ICMP error about a datagram of [`EdgeOrder::Relay`] or an echo request.
     Error {
         /// The flow.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The sender of the error.
         from: IpAddr,
         /// The meaning of the error.
-        failure: Failure,
+        failure: EgressFailure,
     },
-    /// An echo reply to [`Order::Ping`].
+    /// An echo reply to [`EdgeOrder::Ping`].
     Echoed {
         /// The flow.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The ICMP sequence number.
         sequence: u16,
         /// The bytes after the ICMP header.
@@ -166,12 +166,12 @@ pub enum Report {
     /// The flow is over on both sides. The last packets may still be under way.
     Ended {
         /// An id that either side has allocated.
-        flow: Flow,
+        flow: EdgeFlowId,
     },
     /// A listener that the edge had before this daemon connected. Listeners and flows of before
-    /// come after [`Report::Hello`], and [`Report::Complete`] comes after them.
+    /// come after [`EdgeReport::Hello`], and [`EdgeReport::Complete`] comes after them.
     Listening {
-        /// As in [`Order::Listen`].
+        /// As in [`EdgeOrder::Listen`].
         listener: u32,
         /// Whether the socket is a UDP one.
         udp: bool,
@@ -182,9 +182,9 @@ pub enum Report {
     /// container.
     Known {
         /// The flow.
-        flow: Flow,
+        flow: EdgeFlowId,
         /// The flow's beginning.
-        origin: Origin,
+        origin: EdgeFlowOrigin,
     },
     /// All earlier listeners and flows have been reported.
     Complete,
@@ -193,7 +193,7 @@ pub enum Report {
         /// As `vxmesh --version` prints it.
         version: String,
     },
-    /// How many flows the edge can hold. Comes soon after [`Report::Hello`]. Version 0.1 does not
+    /// How many flows the edge can hold. Comes soon after [`EdgeReport::Hello`]. Version 0.1 does not
     /// send this report.
     Room {
         /// Flows of all protocols.
@@ -201,14 +201,14 @@ pub enum Report {
     },
     /// New flows are refused, because there are too many. Comes once a second at most. Version 0.1
     /// does not send this report.
-    Full(Full),
+    Full(EdgeQuotaReached),
     /// Flows have failed for lack of a resource. Comes once a second at most, from version 0.3 on.
-    Shortage(Shortage),
+    Shortage(EdgeShortage),
 }
 
 /// What the kernel has refused to the edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Shortage {
+pub enum EdgeShortage {
     /// File descriptors.
     Files,
     /// A source port or address.
@@ -227,9 +227,9 @@ pub enum Shortage {
 
 /// A flow quota of the edge that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Full {
+pub struct EdgeQuotaReached {
     /// The one who has the most flows.
-    pub by: Sharer,
+    pub by: EdgeQuotaOwner,
     /// How many there may be in all.
     pub most: u32,
     /// Whether it concerns UDP flows. The longest idle ones are then evicted.
@@ -238,7 +238,7 @@ pub struct Full {
 
 /// The owner of a flow quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Sharer {
+pub enum EdgeQuotaOwner {
     /// The container with this address.
     Container(IpAddr),
     /// The published port with this listener.
@@ -247,24 +247,24 @@ pub enum Sharer {
 
 /// How a flow began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Origin {
-    /// By [`Order::Connect`] (`udp: false`) or [`Order::Relay`].
+pub enum EdgeFlowOrigin {
+    /// By [`EdgeOrder::Connect`] (`udp: false`) or [`EdgeOrder::Relay`].
     Container {
         /// The container's side.
-        from: Container,
+        from: ContainerSocket,
         /// The address outside.
         to: SocketAddr,
         /// Whether it carries datagrams.
         udp: bool,
     },
-    /// With [`Report::Incoming`].
+    /// With [`EdgeReport::Incoming`].
     Client {
         /// The client's address.
         client: SocketAddr,
         /// The listener to which the client has connected.
         listener: u32,
-        /// As [`Order::Placed`] said. `None` if the client called while no daemon was there.
-        placed: Option<Placement>,
+        /// As [`EdgeOrder::Placed`] said. `None` if the client called while no daemon was there.
+        placed: Option<IngressMapping>,
         /// Whether it carries datagrams.
         udp: bool,
     },
@@ -272,7 +272,7 @@ pub enum Origin {
 
 /// Why an address outside cannot be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Failure {
+pub enum EgressFailure {
     /// TCP: a reset. UDP: port unreachable.
     Refused,
     /// No route to the network.

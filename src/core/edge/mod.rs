@@ -31,12 +31,12 @@ use crate::wire::mac::Mac;
 
 /// The id of a flow between a container and the outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Flow(pub u32);
+pub struct EdgeFlowId(pub u32);
 
 /// The first id that the edge process assigns, to ingress flows. The daemon assigns those below, to egress flows.
-pub const INCOMING: u32 = 1 << 21;
+pub const FIRST_INGRESS_FLOW: u32 = 1 << 21;
 /// All ids are below this, so that they fit the host bits of [`FLOWS_V4`].
-pub const FLOWS: u32 = 1 << 22;
+pub const FLOW_ID_LIMIT: u32 = 1 << 22;
 
 /// The edge's own address in its namespace.
 pub const EDGE_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
@@ -55,18 +55,18 @@ pub const HOST_TTL: u8 = 255;
 pub const HOST_NEXT_HOP_MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 3]);
 
 /// The port of every flow's address. The edge also listens on it, for egress TCP connections and for all datagrams.
-pub const PORT: u16 = 2001;
+pub const EDGE_FLOW_PORT: u16 = 2001;
 /// The source port of the edge's ingress TCP connections to a flow's address.
-pub const CALLING_PORT: u16 = 2002;
+pub const EDGE_INGRESS_SOURCE_PORT: u16 = 2002;
 
 /// The addresses of all flows.
 pub const FLOWS_V4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 pub const FLOWS_V6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd76, 0x786d, 0x6573, 0x6801, 0, 0, 0, 0), 64);
 /// The next hop by which the edge's namespace reaches flows. No interface has this address.
-pub const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 9);
-pub const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+pub const EDGE_GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 9);
+pub const EDGE_GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
-impl Flow {
+impl EdgeFlowId {
     /// The address that stands for the flow's other end in the edge's namespace.
     pub fn address(self, v6: bool) -> IpAddr {
         match v6 {
@@ -78,52 +78,52 @@ impl Flow {
     /// The edge's own end of the flow.
     pub fn edge(self, v6: bool, tcp: bool) -> SocketAddr {
         let ip = if v6 { EDGE_V6.into() } else { EDGE_V4.into() };
-        let calls = tcp && self.0 >= INCOMING;
-        SocketAddr::new(ip, if calls { CALLING_PORT } else { PORT })
+        let calls = tcp && self.0 >= FIRST_INGRESS_FLOW;
+        SocketAddr::new(ip, if calls { EDGE_INGRESS_SOURCE_PORT } else { EDGE_FLOW_PORT })
     }
 
-    /// The inverse of [`Flow::address`].
-    pub fn at(address: IpAddr) -> Option<Flow> {
+    /// The inverse of [`EdgeFlowId::address`].
+    pub fn at(address: IpAddr) -> Option<EdgeFlowId> {
         let number = match address {
             IpAddr::V4(ip) => ip.to_bits() ^ FLOWS_V4.addr().to_bits(),
             IpAddr::V6(ip) => u32::try_from(ip.to_bits() ^ FLOWS_V6.addr().to_bits()).ok()?,
         };
-        (number < FLOWS).then_some(Flow(number))
+        (number < FLOW_ID_LIMIT).then_some(EdgeFlowId(number))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::message::{Failure, Order, Report, decode, encode};
+    use super::message::{EdgeOrder, EdgeReport, EgressFailure, decode, encode};
     use super::*;
 
     #[test]
     fn a_flow_has_an_address_in_each_family() {
-        for number in [0, 1, 77_777, INCOMING, FLOWS - 1] {
+        for number in [0, 1, 77_777, FIRST_INGRESS_FLOW, FLOW_ID_LIMIT - 1] {
             for v6 in [false, true] {
-                let address = Flow(number).address(v6);
+                let address = EdgeFlowId(number).address(v6);
                 assert_eq!(address.is_ipv6(), v6);
-                assert_eq!(Flow::at(address), Some(Flow(number)));
+                assert_eq!(EdgeFlowId::at(address), Some(EdgeFlowId(number)));
             }
         }
         let others = ["100.128.0.0", "100.63.255.255", "192.0.0.8", "fd76:786d:6573:6800::1"];
         for other in others.iter().chain(&["fd76:786d:6573:6801::40:0", "::1"]) {
-            assert_eq!(Flow::at(other.parse().unwrap()), None, "{other}");
+            assert_eq!(EdgeFlowId::at(other.parse().unwrap()), None, "{other}");
         }
     }
 
     #[test]
     fn a_message_has_several_values() {
         let reports = [
-            Report::Hello,
-            Report::Failed { flow: Flow(3), failure: Failure::TooBig(1400) },
-            Report::Ended { flow: Flow(FLOWS - 1) },
+            EdgeReport::Hello,
+            EdgeReport::Failed { flow: EdgeFlowId(3), failure: EgressFailure::TooBig(1400) },
+            EdgeReport::Ended { flow: EdgeFlowId(FLOW_ID_LIMIT - 1) },
         ];
         let mut message = Vec::new();
         reports.iter().for_each(|report| encode(report, &mut message));
-        assert!(decode::<Report>(&message).eq(reports.iter().cloned()));
+        assert!(decode::<EdgeReport>(&message).eq(reports.iter().cloned()));
         message.pop();
-        assert!(decode::<Report>(&message).eq(reports[..2].iter().cloned()));
-        assert_eq!(decode::<Order>(&[0xff; 9]).next(), None);
+        assert!(decode::<EdgeReport>(&message).eq(reports[..2].iter().cloned()));
+        assert_eq!(decode::<EdgeOrder>(&[0xff; 9]).next(), None);
     }
 }

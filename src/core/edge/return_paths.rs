@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::flows::{Client, TRIES, client_of};
+use super::flows::{ExternalClientKey, MAX_CLIENT_PORT_TRIES, client_of};
 use crate::core::Now;
 use crate::core::bounds;
-use crate::core::conntrack::{Ends, Phase, Segment, Sender, TcpState, Timeouts};
-use crate::core::map::{self, Map};
+use crate::core::conntrack::{ConntrackTimeouts, FlowKey, FlowSide, TcpPhase, TcpSegment, TcpState};
+use crate::core::map::{self, SeededMap};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
-const MOST: usize = bounds::MAX_RETURN_PATHS;
+const RETURN_PATH_LIMIT: usize = bounds::MAX_RETURN_PATHS;
 /// The minimum time between two searches of a full table for expired paths.
-const PURGE: Duration = Duration::from_secs(1);
+const RETURN_PATH_PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-struct Path<V> {
+struct ReturnPath<V> {
     by: V,
     seen: Now,
     state: TcpState,
@@ -33,8 +33,8 @@ struct Path<V> {
     begun: bool,
 }
 
-impl<V> Path<V> {
-    fn see(&mut self, sender: Sender, segment: Option<&Segment>) {
+impl<V> ReturnPath<V> {
+    fn see(&mut self, sender: FlowSide, segment: Option<&TcpSegment>) {
         if let Some(segment) = segment {
             self.state.see(sender, segment);
         }
@@ -43,7 +43,7 @@ impl<V> Path<V> {
 
 /// A path as it is saved for the next daemon. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SavedPath {
+pub(crate) struct SavedPathEntry {
     vni: Vni,
     protocol: u8,
     inside: SocketAddr,
@@ -61,11 +61,11 @@ pub(crate) struct SavedPath {
 /// A bounded table. Every packet of a client creates its path if that is missing.
 #[derive(Debug)]
 pub struct ReturnPaths<V> {
-    paths: Map<Ends, Path<V>>,
+    paths: SeededMap<FlowKey, ReturnPath<V>>,
     /// Translated source ports, by the untranslated key and the path.
-    moved: Map<(Ends, V), u16>,
+    translated_ports: SeededMap<(FlowKey, V), u16>,
     /// The latest connection of each client, as the container sees them.
-    clients: Map<Client, Ends>,
+    clients: SeededMap<ExternalClientKey, FlowKey>,
     purged: Now,
     /// Connections that have begun.
     opened: u64,
@@ -77,7 +77,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     /// `seed` keys the hash tables.
     pub fn new(seed: u64) -> ReturnPaths<V> {
         let (paths, moved, clients) = (map::map(seed), map::map(seed), map::map(seed));
-        ReturnPaths { paths, moved, clients, purged: Now::ZERO, opened: 0, refused: 0 }
+        ReturnPaths { paths, translated_ports: moved, clients, purged: Now::ZERO, opened: 0, refused: 0 }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -93,24 +93,24 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     /// Returns the port that the container sees.
     pub fn enter(
         &mut self,
-        ends: Ends,
+        flow_key: FlowKey,
         by: V,
-        segment: Option<&Segment>,
+        segment: Option<&TcpSegment>,
         now: Now,
-        is_taken: impl Fn(&Ends) -> bool,
+        is_taken: impl Fn(&FlowKey) -> bool,
     ) -> Option<u16> {
-        let own = ends.outside.port();
-        let opens = segment.is_none_or(Segment::opens);
-        let first = self.moved(&ends, by, opens).unwrap_or(own);
-        let tries = if opens && ends.is_connection() { TRIES } else { 1 };
+        let own = flow_key.outside.port();
+        let opens = segment.is_none_or(TcpSegment::opens);
+        let first = self.translated_port(&flow_key, by, opens).unwrap_or(own);
+        let tries = if opens && flow_key.is_connection() { MAX_CLIENT_PORT_TRIES } else { 1 };
         let next = |port: &u16| Some(port.checked_add(1).unwrap_or(1024));
         for port in std::iter::successors(Some(first), next).take(tries) {
-            let shown = at_port(&ends, port);
+            let shown = at_port(&flow_key, port);
             let known = self.paths.get(&shown).is_some_and(|path| path.by == by);
             if (known || !opens || !is_taken(&shown)) && self.note(shown, by, segment, now) {
                 match port == own {
-                    true => self.moved.remove(&(ends, by)),
-                    false => self.moved.insert((ends, by), port),
+                    true => self.translated_ports.remove(&(flow_key, by)),
+                    false => self.translated_ports.insert((flow_key, by), port),
                 };
                 return Some(port);
             }
@@ -119,140 +119,147 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     }
 
     /// The client's translated source port. After a close, a new connection may have its own port again.
-    fn moved(&self, ends: &Ends, by: V, opens: bool) -> Option<u16> {
-        if self.moved.is_empty() {
+    fn translated_port(&self, flow_key: &FlowKey, by: V, opens: bool) -> Option<u16> {
+        if self.translated_ports.is_empty() {
             return None;
         }
-        let port = *self.moved.get(&(*ends, by))?;
-        let path = self.paths.get(&at_port(ends, port)).filter(|path| path.by == by)?;
+        let port = *self.translated_ports.get(&(*flow_key, by))?;
+        let path = self.paths.get(&at_port(flow_key, port)).filter(|path| path.by == by)?;
         (!opens || !path.state.is_closed()).then_some(port)
     }
 
     /// Whether the flow is known with this path, also under a translated port.
-    pub fn is_known(&self, ends: &Ends, by: V) -> bool {
-        let own = self.paths.get(ends).is_some_and(|path| path.by == by);
-        own || self.moved(ends, by, false).is_some()
+    pub fn is_known(&self, flow_key: &FlowKey, by: V) -> bool {
+        let own = self.paths.get(flow_key).is_some_and(|path| path.by == by);
+        own || self.translated_port(flow_key, by, false).is_some()
     }
 
     /// Whether a connection of this client is not over.
-    pub fn has_client(&self, ends: &Ends, now: Now) -> bool {
-        let ends = self.clients.get(&client_of(ends));
-        let found = ends.and_then(|ends| Some((ends, self.paths.get(ends)?)));
-        found.is_some_and(|(ends, path)| !path.state.is_closed() && !is_over(ends, path, now))
+    pub fn has_client(&self, flow_key: &FlowKey, now: Now) -> bool {
+        let flow_key = self.clients.get(&client_of(flow_key));
+        let found = flow_key.and_then(|flow_key| Some((flow_key, self.paths.get(flow_key)?)));
+        found.is_some_and(|(flow_key, path)| !path.state.is_closed() && !is_over(flow_key, path, now))
     }
 
     /// Records a client's packet and its path. `false` if a connection by another path has the same key, or if the
     /// table is full.
-    pub fn note(&mut self, ends: Ends, by: V, segment: Option<&Segment>, now: Now) -> bool {
-        let opens = segment.is_none_or(Segment::opens);
-        match self.paths.get_mut(&ends) {
+    pub fn note(&mut self, flow_key: FlowKey, by: V, segment: Option<&TcpSegment>, now: Now) -> bool {
+        let opens = segment.is_none_or(TcpSegment::opens);
+        match self.paths.get_mut(&flow_key) {
             Some(path) if path.by == by => {
-                let is_reused = opens && (path.state.is_closing() || is_over(&ends, path, now));
-                self.opened += u64::from(is_reused && ends.is_connection());
+                let is_reused = opens && (path.state.is_closing() || is_over(&flow_key, path, now));
+                self.opened += u64::from(is_reused && flow_key.is_connection());
                 path.seen = now;
                 path.begun |= opens;
                 match opens {
                     true => path.state = TcpState::ESTABLISHED,
-                    false => path.see(Sender::Client, segment),
+                    false => path.see(FlowSide::Client, segment),
                 }
                 return true;
             }
             // A client may use its port again at once, and for another host.
-            Some(path) if !yields(&ends, path, opens, now) => return false,
+            Some(path) if !yields(&flow_key, path, opens, now) => return false,
             _ => {}
         }
         self.purge(now);
-        let room = self.paths.len() < MOST || self.paths.contains_key(&ends);
+        let room = self.paths.len() < RETURN_PATH_LIMIT || self.paths.contains_key(&flow_key);
         self.refused += u64::from(!room);
         if room {
-            let mut path = Path { by, seen: now, state: TcpState::ESTABLISHED, begun: opens };
-            path.see(Sender::Client, segment);
-            self.paths.insert(ends, path);
-            self.clients.insert(client_of(&ends), ends);
-            self.opened += u64::from(ends.is_connection());
+            let mut path = ReturnPath { by, seen: now, state: TcpState::ESTABLISHED, begun: opens };
+            path.see(FlowSide::Client, segment);
+            self.paths.insert(flow_key, path);
+            self.clients.insert(client_of(&flow_key), flow_key);
+            self.opened += u64::from(flow_key.is_connection());
         }
         room
     }
 
     /// Removes expired paths if a table is full.
     fn purge(&mut self, now: Now) {
-        let most = self.paths.len().max(self.moved.len()).max(self.clients.len());
-        if most < MOST || now < self.purged + PURGE {
+        let max = self.paths.len().max(self.translated_ports.len()).max(self.clients.len());
+        if max < RETURN_PATH_LIMIT || now < self.purged + RETURN_PATH_PURGE_INTERVAL {
             return;
         }
         self.purged = now;
-        self.paths.retain(|ends, path| !is_over(ends, path, now));
+        self.paths.retain(|flow_key, path| !is_over(flow_key, path, now));
         let paths = &self.paths;
-        self.clients.retain(|_, ends| paths.contains_key(ends));
-        self.moved.retain(|(ends, by), port| paths.get(&at_port(ends, *port)).is_some_and(|path| path.by == *by));
+        self.clients.retain(|_, flow_key| paths.contains_key(flow_key));
+        self.translated_ports
+            .retain(|(flow_key, by), port| paths.get(&at_port(flow_key, *port)).is_some_and(|path| path.by == *by));
     }
 
     /// Replaces each path by what `to` makes of it.
     pub(crate) fn redirect(&mut self, to: impl Fn(V) -> V) {
         self.paths.values_mut().for_each(|path| path.by = to(path.by));
-        let moved: Vec<_> = self.moved.drain().collect();
-        self.moved.extend(moved.into_iter().map(|((ends, by), port)| ((ends, to(by)), port)));
+        let moved: Vec<_> = self.translated_ports.drain().collect();
+        self.translated_ports.extend(moved.into_iter().map(|((flow_key, by), port)| ((flow_key, to(by)), port)));
         // The saved paths are outdated.
         self.opened += 1;
     }
 
-    pub fn forget(&mut self, ends: &Ends) {
-        self.paths.remove(ends);
+    pub fn forget(&mut self, flow_key: &FlowKey) {
+        self.paths.remove(flow_key);
     }
 
     /// Records a container's reply, and returns its path.
-    pub fn back(&mut self, ends: &Ends, segment: Option<&Segment>, now: Now) -> Option<V> {
-        let path = self.paths.get_mut(ends)?;
+    pub fn back(&mut self, flow_key: &FlowKey, segment: Option<&TcpSegment>, now: Now) -> Option<V> {
+        let path = self.paths.get_mut(flow_key)?;
         path.seen = path.seen.max(now);
-        path.see(Sender::Server, segment);
+        path.see(FlowSide::Server, segment);
         Some(path.by)
     }
 }
 
 impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
     /// The live connections, for the next daemon.
-    pub(crate) fn save(&self, now: Now) -> impl Iterator<Item = SavedPath> {
-        let live = self
-            .paths
-            .iter()
-            .filter(move |(ends, path)| ends.is_connection() && !path.state.is_closed() && !is_over(ends, path, now));
-        live.map(move |(&Ends { vni, protocol, inside, outside }, path)| {
+    pub(crate) fn save(&self, now: Now) -> impl Iterator<Item = SavedPathEntry> {
+        let live = self.paths.iter().filter(move |(flow_key, path)| {
+            flow_key.is_connection() && !path.state.is_closed() && !is_over(flow_key, path, now)
+        });
+        live.map(move |(&FlowKey { vni, protocol, inside, outside }, path)| {
             let age = now.saturating_sub(path.seen).as_secs() as u32;
             let (by, fins, begun) = (path.by.into(), path.state.fins(), path.begun);
-            SavedPath { vni, protocol, inside, outside, by, fins, begun, age }
+            SavedPathEntry { vni, protocol, inside, outside, by, fins, begun, age }
         })
     }
 
     /// Restores a path, `elapsed` after it was saved. `by` is the inverse of `V::into`. Returns `false`
     /// if the path has timed out, or the table is full.
-    pub(crate) fn restore(&mut self, saved: &SavedPath, by: fn(SocketAddr) -> V, elapsed: Duration, now: Now) -> bool {
-        let SavedPath { vni, protocol, inside, outside, fins, begun, .. } = *saved;
-        let ends = Ends { vni, protocol, inside, outside };
+    pub(crate) fn restore(
+        &mut self,
+        saved: &SavedPathEntry,
+        by: fn(SocketAddr) -> V,
+        elapsed: Duration,
+        now: Now,
+    ) -> bool {
+        let SavedPathEntry { vni, protocol, inside, outside, fins, begun, .. } = *saved;
+        let flow_key = FlowKey { vni, protocol, inside, outside };
         let age = elapsed.saturating_add(Duration::from_secs(saved.age.into()));
-        let path = Path { by: by(saved.by), seen: Now::ZERO, state: TcpState::restore(Phase::Open, fins), begun };
-        if is_over(&ends, &path, age) || self.paths.len() >= MOST {
+        let path =
+            ReturnPath { by: by(saved.by), seen: Now::ZERO, state: TcpState::restore(TcpPhase::Open, fins), begun };
+        if is_over(&flow_key, &path, age) || self.paths.len() >= RETURN_PATH_LIMIT {
             return false;
         }
         if outside.port() != saved.by.port() {
-            self.moved.insert((at_port(&ends, saved.by.port()), path.by), outside.port());
+            self.translated_ports.insert((at_port(&flow_key, saved.by.port()), path.by), outside.port());
         }
-        self.paths.insert(ends, Path { seen: now.saturating_sub(age), ..path });
-        self.clients.insert(client_of(&ends), ends);
+        self.paths.insert(flow_key, ReturnPath { seen: now.saturating_sub(age), ..path });
+        self.clients.insert(client_of(&flow_key), flow_key);
         true
     }
 }
 
-fn at_port(ends: &Ends, port: u16) -> Ends {
-    Ends { outside: SocketAddr::new(ends.outside.ip(), port), ..*ends }
+fn at_port(flow_key: &FlowKey, port: u16) -> FlowKey {
+    FlowKey { outside: SocketAddr::new(flow_key.outside.ip(), port), ..*flow_key }
 }
 
 /// Whether a new connection may replace this one.
-fn yields<V>(ends: &Ends, path: &Path<V>, opens: bool, now: Now) -> bool {
-    opens && (path.state.is_closed() || !path.begun || !ends.is_connection()) || is_over(ends, path, now)
+fn yields<V>(flow_key: &FlowKey, path: &ReturnPath<V>, opens: bool, now: Now) -> bool {
+    opens && (path.state.is_closed() || !path.begun || !flow_key.is_connection()) || is_over(flow_key, path, now)
 }
 
-fn is_over<V>(ends: &Ends, path: &Path<V>, now: Now) -> bool {
-    now.saturating_sub(path.seen) > Timeouts::RETURN_PATHS.of(ends.protocol == protocol::TCP, path.state)
+fn is_over<V>(flow_key: &FlowKey, path: &ReturnPath<V>, now: Now) -> bool {
+    now.saturating_sub(path.seen) > ConntrackTimeouts::RETURN_PATHS.of(flow_key.protocol == protocol::TCP, path.state)
 }
 
 #[cfg(test)]
@@ -266,9 +273,9 @@ mod tests {
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
     const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
-    fn ends(client: u32) -> Ends {
+    fn ends(client: u32) -> FlowKey {
         let [a, b, c, d] = client.to_be_bytes();
-        Ends {
+        FlowKey {
             vni: Vni::new(7).unwrap(),
             protocol: protocol::TCP,
             inside: "10.0.0.5:80".parse().unwrap(),
@@ -276,8 +283,8 @@ mod tests {
         }
     }
 
-    fn segment(flags: u8) -> Segment {
-        Segment { flags, sequence: 1, acknowledged: 1, len: 0 }
+    fn segment(flags: u8) -> TcpSegment {
+        TcpSegment { flags, sequence: 1, acknowledged: 1, len: 0 }
     }
 
     #[test]
@@ -295,7 +302,7 @@ mod tests {
         let mut paths = ReturnPaths::new(1);
         assert!(paths.note(ends(1), HOST, Some(&segment(flag::SYN)), Now::ZERO));
         assert!(paths.note(ends(1), HOST, Some(&segment(flag::FIN | flag::ACK)), Now::ZERO));
-        let later = Timeouts::RETURN_PATHS.closed + Duration::from_secs(1);
+        let later = ConntrackTimeouts::RETURN_PATHS.closed + Duration::from_secs(1);
         assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::SYN)), later), "half closed");
         paths.back(&ends(1), Some(&segment(flag::FIN | flag::ACK)), Now::ZERO);
         assert!(!paths.note(ends(1), OTHER, Some(&segment(flag::ACK)), Now::ZERO));
@@ -307,8 +314,9 @@ mod tests {
     fn of_two_clients_with_one_port_the_later_gets_another() {
         let mut paths = ReturnPaths::new(1);
         let (syn, ack) = (segment(flag::SYN), segment(flag::ACK));
-        let mut enter =
-            |by, segment| paths.enter(ends(1), by, Some(segment), Now::ZERO, |ends| ends.outside.port() == 5001);
+        let mut enter = |by, segment| {
+            paths.enter(ends(1), by, Some(segment), Now::ZERO, |flow_key| flow_key.outside.port() == 5001)
+        };
         assert_eq!(enter(HOST, &syn), Some(5000));
         assert_eq!(enter(OTHER, &ack), None, "it never began");
         assert_eq!(enter(OTHER, &syn), Some(5002));
@@ -333,9 +341,9 @@ mod tests {
         let mut paths = ReturnPaths::new(1);
         let opened =
             (0..100_000).filter(|client| paths.note(ends(*client), HOST, Some(&segment(flag::RST)), Now::ZERO));
-        assert_eq!(opened.count(), MOST);
-        assert_eq!(paths.refused, 100_000 - MOST as u64);
-        assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), Timeouts::RETURN_PATHS.closed * 2));
+        assert_eq!(opened.count(), RETURN_PATH_LIMIT);
+        assert_eq!(paths.refused, 100_000 - RETURN_PATH_LIMIT as u64);
+        assert!(paths.note(ends(100_000), HOST, Some(&segment(flag::SYN)), ConntrackTimeouts::RETURN_PATHS.closed * 2));
         assert_eq!(paths.paths.len(), 1);
     }
 }

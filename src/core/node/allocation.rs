@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Host, IpamError, IpamResult};
+use super::{IpamError, IpamResult, NodeState};
 use crate::core::Now;
 use crate::core::cluster::entry::IpamResource;
 use crate::core::cluster::owned::NumberRange;
@@ -14,9 +14,9 @@ use crate::core::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, N
 use crate::wire::vxlan::Vni;
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
-const RESERVED: Duration = Duration::from_secs(60);
+const ADDRESS_RESERVATION_TIME: Duration = Duration::from_secs(60);
 
-impl Host {
+impl NodeState {
     /// Chooses a subnet for a network that an engine is about to create here. The subnet overlaps none of `taken`.
     pub fn find_subnet(&self, now: Now, taken: &[IpNet]) -> IpamResult<IpNet> {
         let Some(pools) = self.machine.pools() else {
@@ -43,7 +43,7 @@ impl Host {
             }
             None => self.choose_of_pool(now, network, index)?,
         };
-        self.machine.reserve(network.id, ip, now + RESERVED);
+        self.machine.reserve(network.id, ip, now + ADDRESS_RESERVATION_TIME);
         Ok(ip)
     }
 

@@ -1,11 +1,11 @@
 //! Chooses which network carries a container's default route. A container on several networks has an endpoint on
 //! each, and only one of them has the default route.
 
-use super::{Host, Sandbox};
+use super::{NodeState, Sandbox};
 use crate::core::cluster::entry::EntryKey;
 use crate::core::tables::{EndpointRecord, Id};
 
-impl Host {
+impl NodeState {
     /// Whether a new endpoint gets its container's default route. The container's first endpoint on a
     /// network that is not internal gets it.
     pub(super) fn gets_default_route(&self, endpoint: &EndpointRecord) -> bool {
@@ -14,7 +14,7 @@ impl Host {
 
     /// The endpoint that inherits the default route when `gone` is detached: the oldest. An engine that configures
     /// interfaces chooses by itself, and fails if it finds a route that it has not added.
-    pub(super) fn heir_of_default_route(&self, gone: &EndpointRecord) -> Option<EndpointRecord> {
+    pub(super) fn next_default_route_endpoint(&self, gone: &EndpointRecord) -> Option<EndpointRecord> {
         let of_engine = self.attachments.get(&gone.id).is_some_and(|a| a.engine);
         if of_engine || !self.tables.get_endpoint(&gone.id)?.default_route {
             return None;

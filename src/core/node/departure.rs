@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 
-use super::{Call, Host};
+use super::{NodeState, PeerRpc};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{EndpointLocation, Refusal};
 
-/// An attempt to leave. Send each request of [`Departure::next`], pass the answers to [`Departure::answered`], and
-/// call [`Departure::end`].
+/// An attempt to leave. Send each request of [`LeaveAttempt::next`], pass the answers to [`LeaveAttempt::answered`], and
+/// call [`LeaveAttempt::end`].
 #[derive(Debug)]
-pub struct Departure {
+pub struct LeaveAttempt {
     request: Option<RpcRequest>,
     to_ask: VecDeque<NodeId>,
     asked: Option<NodeId>,
@@ -21,9 +21,9 @@ pub struct Departure {
     why: String,
 }
 
-impl Departure {
+impl LeaveAttempt {
     /// Begins to leave. Fails if this host has containers, or is alone.
-    pub fn begin(host: &mut Host, now: Now) -> Result<Departure, Refusal> {
+    pub fn begin(host: &mut NodeState, now: Now) -> Result<LeaveAttempt, Refusal> {
         host.check_idle()?;
         if host.machine.replica().members().count() < 2 {
             let why = "this host is a member of no cluster but its own";
@@ -36,23 +36,23 @@ impl Departure {
         };
         // A removed node has no ranges left to hand over.
         let removed = host.machine.removed_by().or(host.machine.disowned_by()).is_some();
-        Ok(Departure { request, to_ask, asked: None, removed, why })
+        Ok(LeaveAttempt { request, to_ask, asked: None, removed, why })
     }
 
     /// The next request. `None` if the host can leave, or nobody is left to ask.
-    pub fn next(&mut self, host: &Host) -> Option<Call> {
+    pub fn next(&mut self, host: &NodeState) -> Option<PeerRpc> {
         while let (Some(request), false) = (&self.request, self.removed) {
             let node = self.to_ask.pop_front()?;
             if let Some((exchange, at)) = host.machine.contact(&node) {
                 self.asked = Some(node);
-                return Some(Call { exchange, at, request: request.clone() });
+                return Some(PeerRpc { exchange, at, request: request.clone() });
             }
         }
         None
     }
 
     /// Handles the response to the last request, or its error.
-    pub fn answered(&mut self, host: &mut Host, now: Now, answer: Result<RpcResponse, String>) {
+    pub fn answered(&mut self, host: &mut NodeState, now: Now, answer: Result<RpcResponse, String>) {
         let Some(node) = self.asked.take() else { return };
         match answer {
             Ok(RpcResponse::Done) => self.removed = true,
@@ -69,7 +69,7 @@ impl Departure {
     }
 
     /// Ends the attempt. The host stays a member unless it was removed, or leaves by force.
-    pub fn end(self, host: &mut Host, now: Now, force: bool) -> Result<(), Refusal> {
+    pub fn end(self, host: &mut NodeState, now: Now, force: bool) -> Result<(), Refusal> {
         // Other hosts that `cluster recover` has removed may be up, and too few to decide.
         if self.removed || force || host.machine.disowners().next().is_some() {
             return Ok(());
@@ -83,7 +83,7 @@ impl Departure {
     }
 }
 
-impl Host {
+impl NodeState {
     /// Fails if this host has endpoints, since their containers would lose the network.
     pub fn check_idle(&self) -> Result<(), Refusal> {
         match self.tables.endpoints().filter(|e| e.holder == EndpointLocation::Here).count() {

@@ -1,18 +1,18 @@
 //! Attaches and detaches the endpoints of this host.
 //!
-//! An attach takes two steps, since the interface is made between them: [`Host::attach`] chooses the addresses,
-//! and [`Host::finish_attach`] publishes the endpoint.
+//! An attach takes two steps, since the interface is made between them: [`NodeState::attach`] chooses the addresses,
+//! and [`NodeState::finish_attach`] publishes the endpoint.
 
 use std::time::SystemTime;
 
-use super::{Attachment, Host, IpamResult, records};
+use super::{Attachment, IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::tables::{EndpointBody, EndpointRecord, Id, NewEndpoint, Published, Refusal, ServiceMembership};
 
 /// The default weight of an endpoint in its service.
-const WEIGHT: u16 = 1;
+const DEFAULT_BACKEND_WEIGHT: u16 = 1;
 
-impl Host {
+impl NodeState {
     /// Gives a new endpoint its name, addresses and MAC. Other hosts do not hear of the endpoint yet.
     pub fn attach(
         &mut self,
@@ -30,7 +30,7 @@ impl Host {
         }
         self.check_many_ports(&new.published)?;
         self.check_shared_ports(&new.published)?;
-        self.replace_strays(now, &network.id, new);
+        self.remove_replaced_orphans(now, &network.id, new);
         let ips = self.choose_addresses(now, &network, &new.ips)?;
         let new = NewEndpoint { ips, ..new.clone() };
         let endpoint = self.tables.add_endpoint(&network.id, new, *id, created)?;
@@ -142,7 +142,7 @@ impl Host {
     /// Removes an endpoint whose interface is gone. Returns the endpoint that has the container's default route
     /// from now on, if the removed endpoint had it.
     pub fn detach(&mut self, now: Now, endpoint: &EndpointRecord) -> Option<EndpointRecord> {
-        let heir = self.heir_of_default_route(endpoint);
+        let heir = self.next_default_route_endpoint(endpoint);
         if let Some(heir) = &heir {
             self.publish_endpoint(now, &EndpointRecord { default_route: true, ..heir.clone() });
         }
@@ -171,7 +171,7 @@ impl Host {
     }
 
     /// Deletes orphaned endpoints with the name or an address of a new one: their container is being reattached.
-    fn replace_strays(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
+    fn remove_replaced_orphans(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
         let name = new.name.clone().unwrap_or_else(|| new.proposed_name());
         let is_same = |body: &EndpointBody| body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip));
         let same = self.strays().filter(|(of, _, body)| of == network && is_same(body));
@@ -192,7 +192,7 @@ impl Host {
             )));
         }
         let standing = service.first_standing();
-        Ok(ServiceMembership { service: service.id, weight: weight.unwrap_or(WEIGHT), standing })
+        Ok(ServiceMembership { service: service.id, weight: weight.unwrap_or(DEFAULT_BACKEND_WEIGHT), standing })
     }
 }
 

@@ -3,13 +3,13 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `mod` | [`Host`]: the cluster's state machine, and the tables derived from its entries |
-//! | `follow` | reconciles the tables with changed entries |
+//! | `mod` | [`NodeState`]: the cluster's state machine, and the tables derived from its entries |
+//! | `reconcile` | reconciles the tables with changed entries |
 //! | `records` | converts between records and entries with their extensions |
 //! | `endpoint_owners` | which entry wins if several name one endpoint id |
 //! | `reachability` | nodes that are up, but unreachable on the data path |
 //! | `undo` | rollback of changes that the disk has refused |
-//! | `errand` | retries commands that need address ranges from other nodes |
+//! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services` | the commands |
@@ -22,10 +22,10 @@ mod default_route;
 mod departure;
 mod endpoint_owners;
 mod endpoints;
-mod errand;
-mod follow;
 mod networks;
+mod range_request;
 mod reachability;
+mod reconcile;
 mod records;
 mod services;
 #[cfg(test)]
@@ -36,12 +36,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 pub use self::attachment::{Attachment, NamespaceId, TapKind};
-pub use self::departure::Departure;
+pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
-pub use self::errand::{Call, Errand, Step};
 pub use self::networks::NetworkUpdate;
-pub use self::services::{NetworkChange, ServiceUpdate, Target};
+pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
+pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};
 use super::cluster::entry::{EntryKey, NodeId};
@@ -52,7 +52,7 @@ pub use super::tables::{Origin, Sandbox};
 
 /// The control-plane state of one node. Each command is a method.
 #[derive(Debug)]
-pub struct Host {
+pub struct NodeState {
     /// Membership and the replicated entries.
     pub machine: ClusterState,
     /// The records of networks, endpoints and services, derived from the cluster's entries.
@@ -68,14 +68,14 @@ pub struct Host {
     /// Live nodes that lack a needed encrypted session, and since when.
     no_session_since: BTreeMap<NodeId, Now>,
     /// The undo log of the current change.
-    before: Before,
+    before: UndoLog,
     /// Records that have changed, without the cluster's entries.
-    changes: Changes,
+    changes: DirtyRecords,
 }
 
 /// Dirty records, which must be written to disk.
 #[derive(Debug, Default)]
-pub struct Changes {
+pub struct DirtyRecords {
     pub entries: BTreeSet<EntryKey>,
     /// Endpoints whose interfaces have changed.
     pub attachments: BTreeSet<Id>,
@@ -87,7 +87,7 @@ pub struct Changes {
 
 /// An undo log: the old values of everything that a change has touched.
 #[derive(Debug, Default)]
-pub struct Before {
+pub struct UndoLog {
     entries: ReplacedEntries,
     attachments: BTreeMap<Id, Option<Attachment>>,
     /// Foreign VTEPs by network.
@@ -96,10 +96,10 @@ pub struct Before {
     machine: Option<Box<ClusterState>>,
 }
 
-impl Host {
-    /// A host with an empty list of endpoints, networks and services. Call [`Host::follow_all`] to fill the tables.
-    pub fn new(machine: ClusterState, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> Host {
-        Host {
+impl NodeState {
+    /// A host with an empty list of endpoints, networks and services. Call [`NodeState::follow_all`] to fill the tables.
+    pub fn new(machine: ClusterState, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> NodeState {
+        NodeState {
             machine,
             tables,
             remote_nodes: BTreeMap::new(),
@@ -107,8 +107,8 @@ impl Host {
             attachments,
             stale: false,
             no_session_since: BTreeMap::new(),
-            before: Before::default(),
-            changes: Changes::default(),
+            before: UndoLog::default(),
+            changes: DirtyRecords::default(),
         }
     }
 

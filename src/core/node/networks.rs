@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Host, IpamResult, records};
+use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal};
@@ -32,7 +32,7 @@ pub struct NetworkUpdate {
     pub labels_rm: Vec<String>,
 }
 
-impl Host {
+impl NodeState {
     /// Creates a network with a VNI and subnets from this host's ranges. The network's id is made
     /// from `seed`. `routes` are the destinations of the host's own routes.
     pub fn create_network(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Host;
+use super::NodeState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::tables::UnreachableReason;
@@ -11,7 +11,7 @@ use crate::core::tables::UnreachableReason;
 /// How long a needed session may be missing. A lost handshake is retransmitted after a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 
-impl Host {
+impl NodeState {
     /// Takes unreachable nodes out of load balancing and published ports, and restores those that are back.
     /// `without_session` are the nodes with which the data plane needs an encrypted session and has none. Call this
     /// once a second. Returns whether the tables or the cluster's state machine have work to do.

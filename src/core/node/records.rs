@@ -18,10 +18,10 @@ use crate::core::tables::{
 pub(super) fn subject(key: EntryKey) -> EntryKey {
     let EntryKey::Extension(ExtensionKey { kind, owner, realm, id }) = key else { return key };
     match (kind, owner, realm) {
-        (AllowedAddresses::KIND | FurtherPorts::KIND, Some(node), Realm::Network(network)) => {
+        (AllowedAddresses::KIND | OverflowPorts::KIND, Some(node), Realm::Network(network)) => {
             EntryKey::Endpoint(node, network, id)
         }
-        (FurtherPorts::KIND, None, Realm::Cluster) => EntryKey::Service(id),
+        (OverflowPorts::KIND, None, Realm::Cluster) => EntryKey::Service(id),
         _ => key,
     }
 }
@@ -41,7 +41,7 @@ pub(super) fn write_network(machine: &mut ClusterState, now: Now, network: &Netw
 /// The record of a service. `None` if the service is unknown or deleted.
 pub(super) fn service(machine: &ClusterState, id: Id) -> Option<ServiceRecord> {
     let body: &ServiceBody = machine.replica().content(&EntryKey::Service(id))?;
-    let further = further_ports(machine, None, Realm::Cluster, id);
+    let further = overflow_ports(machine, None, Realm::Cluster, id);
     Some(ServiceRecord {
         id: body.id,
         name: body.name.clone(),
@@ -61,7 +61,7 @@ pub(super) fn service(machine: &ClusterState, id: Id) -> Option<ServiceRecord> {
 /// Writes a service. `None` deletes the service.
 pub(super) fn write_service(machine: &mut ClusterState, now: Now, id: Id, service: Option<&ServiceRecord>) {
     machine.write(now, EntryKey::Service(id), service.map(|s| EntryBody::Service(s.entry())));
-    let further = service.and_then(|s| FurtherPorts::of(&s.published));
+    let further = service.and_then(|s| OverflowPorts::of(&s.published));
     machine.write_addition(now, (None, Realm::Cluster, id), further);
 }
 
@@ -72,7 +72,7 @@ pub(super) fn endpoint(
     body: &EndpointBody,
     holder: EndpointLocation,
 ) -> EndpointRecord {
-    let further = further_ports(machine, Some(node), Realm::Network(network), id);
+    let further = overflow_ports(machine, Some(node), Realm::Network(network), id);
     EndpointRecord {
         id,
         network,
@@ -106,7 +106,7 @@ pub(super) fn write_endpoint(
     let place = (Some(machine.me()), Realm::Network(network), id);
     let prefixes = endpoint.map(|e| e.allowed.clone()).filter(|allowed| !allowed.is_empty());
     machine.write_addition(now, place, prefixes.map(|prefixes| AllowedAddresses { prefixes }));
-    machine.write_addition(now, place, endpoint.and_then(|e| FurtherPorts::of(&e.published)));
+    machine.write_addition(now, place, endpoint.and_then(|e| OverflowPorts::of(&e.published)));
     if endpoint.is_none() {
         machine.write(now, key, None);
     }
@@ -115,19 +115,19 @@ pub(super) fn write_endpoint(
 /// The published ports of a service or an endpoint that overflow its own entry. The extension has the id of the
 /// service or endpoint, and the endpoint's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FurtherPorts {
+struct OverflowPorts {
     ranges: Vec<PortRange>,
 }
 
-impl ExtensionContent for FurtherPorts {
+impl ExtensionContent for OverflowPorts {
     const KIND: u16 = 2;
 }
 
-impl FurtherPorts {
+impl OverflowPorts {
     /// The ports behind the first [`PORTS_PER_ENTRY`] ones. `None` if there are no more.
-    fn of(ports: &[Published]) -> Option<FurtherPorts> {
+    fn of(ports: &[Published]) -> Option<OverflowPorts> {
         let further = ports.get(PORTS_PER_ENTRY..).filter(|further| !further.is_empty())?;
-        Some(FurtherPorts { ranges: PortRange::join(further.iter().cloned()) })
+        Some(OverflowPorts { ranges: PortRange::join(further.iter().cloned()) })
     }
 
     /// Expands the ranges. They are untrusted input from other nodes, so they are validated and capped.
@@ -138,8 +138,8 @@ impl FurtherPorts {
 }
 
 /// The published ports of a service or an endpoint that its own entry does not have.
-pub(super) fn further_ports(machine: &ClusterState, owner: Option<NodeId>, realm: Realm, id: Id) -> Vec<Published> {
-    let further = machine.addition::<FurtherPorts>(owner, realm, id);
+pub(super) fn overflow_ports(machine: &ClusterState, owner: Option<NodeId>, realm: Realm, id: Id) -> Vec<Published> {
+    let further = machine.addition::<OverflowPorts>(owner, realm, id);
     further.map(|further| further.ports().collect()).unwrap_or_default()
 }
 
@@ -153,7 +153,7 @@ mod tests {
     fn the_bytes_of_each_type_stay() {
         let mut first = Published::tcp(30_000, 80);
         first.protocol = Protocol::Udp;
-        let ports = FurtherPorts { ranges: vec![PortRange { first, count: 2000 }] };
+        let ports = OverflowPorts { ranges: vec![PortRange { first, count: 2000 }] };
         assert_eq!(body(&ports), EntryBody::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Host, IpamResult, records};
+use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
 use crate::core::cluster::entry::EntryKey;
@@ -75,12 +75,12 @@ pub struct Target {
 
 /// The networks that a [`ServiceUpdate`] names.
 #[derive(Clone, Debug, Default)]
-pub struct NetworkChange {
+pub struct ServiceNetworkChange {
     pub add: Vec<Id>,
     pub rm: Vec<Id>,
 }
 
-impl Host {
+impl NodeState {
     /// Creates a service, with a virtual IP on each network.
     pub fn create_service(&mut self, now: Now, service: &ServiceRecord) -> IpamResult<ServiceRecord> {
         let mut service = service.clone();
@@ -97,7 +97,7 @@ impl Host {
         &mut self,
         now: Now,
         id: &Id,
-        networks: &NetworkChange,
+        networks: &ServiceNetworkChange,
         update: &ServiceUpdate,
     ) -> IpamResult<ServiceRecord> {
         let mut service = self.tables.service(&id.to_string())?.clone();
@@ -160,9 +160,9 @@ impl Host {
 
 /// Changes a record as the update says. The caller checks the result.
 fn apply(
-    host: &Host,
+    host: &NodeState,
     service: &mut ServiceRecord,
-    networks: &NetworkChange,
+    networks: &ServiceNetworkChange,
     request: &ServiceUpdate,
 ) -> Result<(), Refusal> {
     leave(host, service, &networks.rm)?;
@@ -185,7 +185,7 @@ fn apply(
     change_weights(host, service, request)
 }
 
-fn leave(host: &Host, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
+fn leave(host: &NodeState, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
     for network in networks {
         let Some(index) = service.networks.iter().position(|id| id == network) else {
             let network = host.tables.network(&network.to_string())?;
@@ -196,7 +196,7 @@ fn leave(host: &Host, service: &mut ServiceRecord, networks: &[Id]) -> Result<()
     Ok(())
 }
 
-fn join(host: &Host, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
+fn join(host: &NodeState, service: &mut ServiceRecord, networks: &[Id]) -> Result<(), Refusal> {
     for network in networks {
         // The network may have been removed while others were asked.
         host.tables.network(&network.to_string())?;
@@ -239,7 +239,7 @@ fn change_ports(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<
     Ok(())
 }
 
-fn change_weights(host: &Host, service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
+fn change_weights(host: &NodeState, service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
     if request.weights.is_empty() {
         return Ok(());
     }
@@ -258,7 +258,7 @@ fn change_weights(host: &Host, service: &mut ServiceRecord, request: &ServiceUpd
 
 /// The endpoints of a service with this name, at most one on each network; or else the endpoint
 /// with this id or unambiguous prefix of an id.
-fn backends(host: &Host, service: &ServiceRecord, reference: &str) -> Result<Vec<Id>, Refusal> {
+fn backends(host: &NodeState, service: &ServiceRecord, reference: &str) -> Result<Vec<Id>, Refusal> {
     let found = |wanted: &dyn Fn(&EndpointRecord) -> bool| -> Vec<Id> {
         let all = host.tables.backends_of(&service.id).filter(|e| wanted(e));
         all.map(|e| e.id).collect()

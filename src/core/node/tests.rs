@@ -42,18 +42,18 @@ fn node(n: u8) -> NodeBody {
     }
 }
 
-fn start(n: u8, entries: Vec<SignedEntry>) -> Host {
+fn start(n: u8, entries: Vec<SignedEntry>) -> NodeState {
     let start =
         ClusterStart { identity: identity(n), origin: IdentityOrigin::Made, node: node(n), generation: 1, entries };
     let machine = ClusterState::new(NOW, start, [n; 32], [n; 16]);
     let underlay = LocalUnderlay { vtep: node(n).vtep, mtu: 1500 };
-    let mut host = Host::new(machine, Tables::new(7, underlay), BTreeMap::new());
+    let mut host = NodeState::new(machine, Tables::new(7, underlay), BTreeMap::new());
     host.follow_all(NOW);
     host
 }
 
 /// Starts a host that founds a cluster, and a second one that joins.
-fn pair() -> [Host; 2] {
+fn pair() -> [NodeState; 2] {
     let (mut first, alone) = (start(1, Vec::new()), start(2, Vec::new()));
     let request = RpcRequest::to_join(&identity(2), alone.machine.own());
     let admitted = first.machine.admit(NOW, identity(2).id(), request);
@@ -64,13 +64,13 @@ fn pair() -> [Host; 2] {
 }
 
 /// Makes a decision for which the host needs nobody else.
-fn decide<T>(host: &mut Host, decide: impl FnMut(&mut Host, Now) -> IpamResult<T>) -> T {
-    let Ok(Step::Done(made)) = Errand::new(decide).next(host, NOW) else { panic!("not decided") };
+fn decide<T>(host: &mut NodeState, decide: impl FnMut(&mut NodeState, Now) -> IpamResult<T>) -> T {
+    let Ok(AllocationStep::Done(made)) = Allocation::new(decide).next(host, NOW) else { panic!("not decided") };
     host.follow(NOW);
     made
 }
 
-fn create(host: &mut Host, name: &str, subnet: &str) -> Id {
+fn create(host: &mut NodeState, name: &str, subnet: &str) -> Id {
     let subnets = vec![subnet.parse().unwrap()];
     let new = NewNetwork { name: name.into(), subnets, ..NewNetwork::default() };
     let seed = [name.as_bytes()[0]; 32];
@@ -93,13 +93,13 @@ fn attachment(ifname: &str) -> Attachment {
 }
 
 /// Begins to attach endpoint `n` of a container.
-fn begin(host: &mut Host, network: &Id, n: u8) -> EndpointRecord {
+fn begin(host: &mut NodeState, network: &Id, n: u8) -> EndpointRecord {
     let new = NewEndpoint { default_name: Some(format!("c{n}")), ..NewEndpoint::default() };
     let attachment = attachment(&format!("eth{n}"));
     decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED))
 }
 
-fn attach(host: &mut Host, network: &Id, n: u8) -> EndpointRecord {
+fn attach(host: &mut NodeState, network: &Id, n: u8) -> EndpointRecord {
     let endpoint = begin(host, network, n);
     host.finish_attach(NOW, &endpoint, None, |made| made.index = Some(n.into())).unwrap();
     host.follow(NOW);
@@ -107,7 +107,7 @@ fn attach(host: &mut Host, network: &Id, n: u8) -> EndpointRecord {
 }
 
 /// Asks a host for an address, as the other host.
-fn ask(host: &mut Host, by: NodeId, network: &Id, ip: IpAddr) -> RpcResponse {
+fn ask(host: &mut NodeState, by: NodeId, network: &Id, ip: IpAddr) -> RpcResponse {
     let want = RangeRequest::Exactly(ipnet::IpNet::from(ip).into());
     let resource = IpamResource::Pool(*network, 0);
     host.machine.request(NOW, by, RpcRequest::Share { resource, want, entries: Vec::new() })
@@ -172,16 +172,17 @@ fn an_endpoint_of_a_deleted_network_releases_no_address_of_the_next_one() {
 fn a_host_without_a_free_range_asks_for_a_share() {
     let [mut first, mut host] = pair();
     let new = NewNetwork { name: "web".into(), ..NewNetwork::default() };
-    let mut errand = Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
+    let mut allocation =
+        Allocation::new(|host: &mut NodeState, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
     let mut asked = 0;
     let network = loop {
-        match errand.next(&mut host, NOW).unwrap() {
-            Step::Done(network) => break network,
-            Step::Ask(call) => {
+        match allocation.next(&mut host, NOW).unwrap() {
+            AllocationStep::Done(network) => break network,
+            AllocationStep::Ask(call) => {
                 assert_eq!(call.at, node(1).control);
                 asked += 1;
                 let answer = first.machine.request(NOW, identity(2).id(), call.request);
-                errand.answered(&mut host, NOW, Ok(answer));
+                allocation.answered(&mut host, NOW, Ok(answer));
             }
         }
     };
@@ -194,10 +195,11 @@ fn a_host_without_a_free_range_asks_for_a_share() {
 fn an_errand_ends_with_the_answers_of_the_others() {
     let [_, mut host] = pair();
     let new = NewNetwork { name: "web".into(), ..NewNetwork::default() };
-    let mut errand = Errand::new(|host: &mut Host, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
-    assert!(matches!(errand.next(&mut host, NOW), Ok(Step::Ask(_))));
-    errand.answered(&mut host, NOW, Err("connection refused".into()));
-    let why = errand.next(&mut host, NOW).unwrap_err().to_string();
+    let mut allocation =
+        Allocation::new(|host: &mut NodeState, now| host.create_network(now, &new, [3; 32], CREATED, &[]));
+    assert!(matches!(allocation.next(&mut host, NOW), Ok(AllocationStep::Ask(_))));
+    allocation.answered(&mut host, NOW, Err("connection refused".into()));
+    let why = allocation.next(&mut host, NOW).unwrap_err().to_string();
     assert!(why.contains("(n1: no answer: connection refused)"), "{why}");
 }
 
@@ -271,8 +273,8 @@ fn nobody_outside_is_asked_for_names_on_a_silent_host() {
     let view = view.knowing(host.tables.known_names());
     let asked = |name: &[u8]| {
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-        let question = [&header[..], name, &[0, 0, 1, 0, 1]].concat();
-        dns::answer(&view, DnsTransport::Tcp, &question, 1)
+        let query = [&header[..], name, &[0, 0, 1, 0, 1]].concat();
+        dns::answer(&view, DnsTransport::Tcp, &query, 1)
     };
     for name in [&b"\x02c1"[..], b"\x02c1\x03web"] {
         let DnsVerdict::Answer(answer) = asked(name) else { panic!("{name:?} is asked outside") };

@@ -2,27 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use super::{Attachment, Before, Host};
+use super::{Attachment, NodeState, UndoLog};
 use crate::core::Now;
 use crate::core::cluster::replica::{self, MAX_ENTRY_LEN};
 use crate::core::cluster::state::ClusterState;
 use crate::core::tables::{Id, Refusal};
 
-impl Host {
+impl NodeState {
     /// Begins a change that can be undone.
     pub fn begin(&mut self) {
         self.machine.begin_undo();
-        self.before = Before::default();
+        self.before = UndoLog::default();
     }
 
-    /// Ends the change. Returns what [`Host::put_back`] needs to undo it.
-    pub fn end(&mut self) -> Before {
+    /// Ends the change. Returns what [`NodeState::put_back`] needs to undo it.
+    pub fn end(&mut self) -> UndoLog {
         let entries = self.machine.take_replaced();
-        Before { entries, ..std::mem::take(&mut self.before) }
+        UndoLog { entries, ..std::mem::take(&mut self.before) }
     }
 
     /// Fails if the change has written an entry that other hosts, and this one at its next start, would refuse.
-    pub fn check_written(&self, before: &Before) -> Result<(), Refusal> {
+    pub fn check_written(&self, before: &UndoLog) -> Result<(), Refusal> {
         let replica = self.machine.replica();
         for entry in before.entries.keys().filter_map(|key| replica.entry(key)) {
             let kind = entry.key.kind();
@@ -42,7 +42,7 @@ impl Host {
     }
 
     /// Undoes a change of which other hosts have not heard.
-    pub fn put_back(&mut self, now: Now, before: Before) {
+    pub fn put_back(&mut self, now: Now, before: UndoLog) {
         if let Some(machine) = before.machine {
             self.machine = *machine;
             self.follow_all(now);

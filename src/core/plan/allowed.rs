@@ -11,23 +11,23 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use arc_swap::ArcSwap;
 use ipnet::IpNet;
 
-use super::target::{Neighbor, Target};
+use super::target::{ForwardTarget, Neighbor};
 use crate::core::bounds::MAX_SHARED_ADDRESSES;
-use crate::core::map::{self, Map};
+use crate::core::map::{self, SeededMap};
 
 /// A longest-prefix-match table of a network's allowed addresses.
 #[derive(Debug)]
-pub struct Allowed {
+pub struct AllowedAddressTable {
     /// The containers that may use each prefix, in order.
-    prefixes: Map<IpNet, Vec<Neighbor>>,
+    prefixes: SeededMap<IpNet, Vec<Neighbor>>,
     /// The family and the length of the prefixes, each once, the longest first.
     lengths: Vec<(bool, u8)>,
-    holders: Arc<Holders>,
+    holders: Arc<AddressHolders>,
 }
 
-impl Allowed {
-    pub(super) fn new(seed: u64, allowed: Vec<(IpNet, Neighbor)>, holders: Arc<Holders>) -> Allowed {
-        let mut prefixes: Map<IpNet, Vec<Neighbor>> = map::map(seed);
+impl AllowedAddressTable {
+    pub(super) fn new(seed: u64, allowed: Vec<(IpNet, Neighbor)>, holders: Arc<AddressHolders>) -> AllowedAddressTable {
+        let mut prefixes: SeededMap<IpNet, Vec<Neighbor>> = map::map(seed);
         for (prefix, neighbor) in allowed {
             prefixes.entry(prefix.trunc()).or_default().push(neighbor);
         }
@@ -37,7 +37,7 @@ impl Allowed {
         }
         let lengths: BTreeSet<(bool, u8)> =
             prefixes.keys().map(|net| (net.addr().is_ipv4(), net.prefix_len())).collect();
-        Allowed { prefixes, lengths: lengths.into_iter().rev().collect(), holders }
+        AllowedAddressTable { prefixes, lengths: lengths.into_iter().rev().collect(), holders }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -60,8 +60,8 @@ impl Allowed {
     }
 
     /// The TAPs and VTEPs of the containers that may hold an address, each once.
-    pub(super) fn places(&self, ip: IpAddr) -> Vec<Target> {
-        let mut places: Vec<Target> = self.candidates(ip).flatten().map(|n| n.target).collect();
+    pub(super) fn places(&self, ip: IpAddr) -> Vec<ForwardTarget> {
+        let mut places: Vec<ForwardTarget> = self.candidates(ip).flatten().map(|n| n.target).collect();
         places.sort_unstable();
         places.dedup();
         places
@@ -80,7 +80,7 @@ impl Allowed {
     }
 
     /// Whether a container at this TAP or VTEP may send from an address.
-    pub(super) fn may_send_at(&self, ip: IpAddr, place: Target) -> bool {
+    pub(super) fn may_send_at(&self, ip: IpAddr, place: ForwardTarget) -> bool {
         self.by_prefix(ip).any(|(_, neighbors)| {
             let first = neighbors.partition_point(|n| n.target < place);
             neighbors.get(first).is_some_and(|n| n.target == place)
@@ -129,8 +129,8 @@ impl Allowed {
 }
 
 /// Evicts an address of the TAP or VTEP that holds most. `None` if that is the newcomer's own.
-fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> Option<(IpAddr, Neighbor)> {
-    let mut held: BTreeMap<Target, (usize, IpAddr)> = BTreeMap::new();
+fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: ForwardTarget) -> Option<(IpAddr, Neighbor)> {
+    let mut held: BTreeMap<ForwardTarget, (usize, IpAddr)> = BTreeMap::new();
     for (ip, by) in holders.iter() {
         let (count, last) = held.entry(by.target).or_insert((0, *ip));
         (*count, *last) = (*count + 1, *ip);
@@ -141,7 +141,7 @@ fn make_room(holders: &mut BTreeMap<IpAddr, Neighbor>, newcomer: Target) -> Opti
 
 /// The current holder of each shared address. Only workers write it. All plans of one network share it.
 #[derive(Debug, Default)]
-pub struct Holders {
+pub struct AddressHolders {
     by_address: ArcSwap<BTreeMap<IpAddr, Neighbor>>,
     /// How often an address became unreachable by routed traffic, because the table was full.
     overflows: AtomicU64,
@@ -156,7 +156,7 @@ mod tests {
     use crate::wire::mac::Mac;
 
     fn container(n: u8) -> Neighbor {
-        Neighbor { mac: Mac([2, 0, 0, 0, 0, n]), target: Target::Port(PortId(n.into())) }
+        Neighbor { mac: Mac([2, 0, 0, 0, 0, n]), target: ForwardTarget::Port(PortId(n.into())) }
     }
 
     fn ip(n: usize) -> IpAddr {
@@ -164,11 +164,11 @@ mod tests {
     }
 
     /// The first container has all addresses that fit.
-    fn full(candidates: &[Neighbor]) -> Allowed {
+    fn full(candidates: &[Neighbor]) -> AllowedAddressTable {
         let known: BTreeMap<_, _> = (0..MAX_SHARED_ADDRESSES).map(|n| (ip(n), candidates[0])).collect();
-        let holders = Holders { by_address: ArcSwap::from_pointee(known), ..Holders::default() };
+        let holders = AddressHolders { by_address: ArcSwap::from_pointee(known), ..AddressHolders::default() };
         let prefix = "172.16.0.0/16".parse().unwrap();
-        Allowed::new(1, candidates.iter().map(|by| (prefix, *by)).collect(), Arc::new(holders))
+        AllowedAddressTable::new(1, candidates.iter().map(|by| (prefix, *by)).collect(), Arc::new(holders))
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub enum Scheduler {
 
 /// The state of an endpoint as a backend of its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Standing {
+pub enum BackendHealth {
     /// The first health check has not ended: the endpoint takes no flows yet.
     Starting,
     /// The endpoint takes flows.
@@ -36,18 +36,18 @@ pub enum Standing {
     Silent,
 }
 
-impl Standing {
+impl BackendHealth {
     /// Whether an endpoint with this weight takes new flows.
     pub fn is_usable(self, weight: u16) -> bool {
-        self == Standing::Ready && weight > 0
+        self == BackendHealth::Ready && weight > 0
     }
 }
 
 /// A backend's address, of the same family as the virtual IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Backend {
+pub struct VipBackend {
     pub ip: IpAddr,
     /// Relative to the other backends' weights. 0 means no new flows.
     pub weight: u16,
-    pub standing: Standing,
+    pub standing: BackendHealth,
 }

@@ -10,11 +10,11 @@
 //! | `target` | forwarding targets: TAPs and VTEPs |
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
-//! | `rules` | the egress deny list |
+//! | `deny_list` | the egress deny list |
 
 mod allowed;
 mod backend;
-mod rules;
+mod deny_list;
 pub(in crate::core) mod schedule;
 mod target;
 #[cfg(test)]
@@ -27,17 +27,17 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::group::Group;
-use super::ledger::Ledger;
-use super::map::{self, Map};
-use super::traffic::Meter;
+use super::ledger::EncryptionCounters;
+use super::map::{self, SeededMap};
+use super::shard::ShardId;
+use super::traffic::TrafficMeter;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-pub use self::allowed::{Allowed, Holders};
-pub use self::backend::{Backend, Scheduler, Standing};
-pub use self::rules::Rules;
-pub use self::target::{Neighbor, PortId, Target};
+pub use self::allowed::{AddressHolders, AllowedAddressTable};
+pub use self::backend::{BackendHealth, Scheduler, VipBackend};
+pub use self::deny_list::EgressDenyList;
+pub use self::target::{ForwardTarget, Neighbor, PortId};
 pub use self::vip::{Vip, VipSpec};
 
 /// All networks that have an endpoint on this host.
@@ -46,21 +46,21 @@ pub struct Plan {
     /// This host's own VTEP. No frame may come from there.
     pub vtep: IpAddr,
     encrypted: bool,
-    exit: Option<Arc<Exit>>,
-    networks: Map<Vni, Arc<Network>>,
-    ports: Vec<Option<(Arc<Network>, usize)>>,
-    callers: Map<IpAddr, IpAddr>,
+    egress: Option<Arc<Egress>>,
+    networks: SeededMap<Vni, Arc<NetworkPlan>>,
+    ports: Vec<Option<(Arc<NetworkPlan>, usize)>>,
+    callers: SeededMap<IpAddr, IpAddr>,
     /// The VTEPs of nodes that take partial TCP checksums.
-    partial_checksums: Map<IpAddr, ()>,
+    partial_checksums: SeededMap<IpAddr, ()>,
 }
 
 impl Plan {
     /// Makes a plan of the given networks. `seed` keys the hash tables; see [`map`].
-    pub fn new(seed: u64, vtep: IpAddr, networks: impl IntoIterator<Item = Arc<Network>>) -> Plan {
+    pub fn new(seed: u64, vtep: IpAddr, networks: impl IntoIterator<Item = Arc<NetworkPlan>>) -> Plan {
         let mut plan = Plan {
             vtep,
             encrypted: false,
-            exit: None,
+            egress: None,
             networks: map::map(seed),
             ports: Vec::new(),
             callers: map::map(seed),
@@ -68,7 +68,7 @@ impl Plan {
         };
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();
-            plan.exit = plan.exit.or_else(|| network.exit.clone());
+            plan.egress = plan.egress.or_else(|| network.exit.clone());
             for (index, port) in network.ports.iter().enumerate() {
                 let slot = port.id.0 as usize;
                 if plan.ports.len() <= slot {
@@ -112,7 +112,7 @@ impl Plan {
     }
 
     /// The counters of an encrypted network. `None` for unencrypted and unknown ones.
-    pub fn ledger(&self, vni: Vni) -> Option<&Ledger> {
+    pub fn ledger(&self, vni: Vni) -> Option<&EncryptionCounters> {
         if !self.encrypted {
             return None; // saves the lookup if no network is encrypted
         }
@@ -121,11 +121,11 @@ impl Plan {
 
     /// Whether there is such a TAP.
     pub fn has_port(&self, id: PortId) -> bool {
-        self.port(id).is_some() || self.exit.as_ref().is_some_and(|exit| exit.is_outside(id))
+        self.port(id).is_some() || self.egress.as_ref().is_some_and(|egress| egress.is_outside(id))
     }
 
     /// The network with egress that has this address in a subnet.
-    pub fn network_at(&self, ip: IpAddr) -> Option<&Network> {
+    pub fn network_at(&self, ip: IpAddr) -> Option<&NetworkPlan> {
         let mut open = self.networks.values().filter(|network| network.exit.is_some());
         open.find(|network| network.subnet_of(ip).is_some()).map(|network| &**network)
     }
@@ -137,26 +137,26 @@ impl Plan {
 
     /// The edge's TAP.
     pub fn edge(&self) -> Option<PortId> {
-        self.exit.as_ref().map(|exit| exit.port)
+        self.egress.as_ref().map(|egress| egress.port)
     }
 
     /// The egress configuration of any network that has one.
-    pub(crate) fn exit(&self) -> Option<&Exit> {
-        self.exit.as_deref()
+    pub(crate) fn exit(&self) -> Option<&Egress> {
+        self.egress.as_deref()
     }
 
     /// The TAP `vxmesh0`.
     pub fn host(&self) -> Option<PortId> {
-        self.exit.as_ref()?.host
+        self.egress.as_ref()?.host
     }
 
     /// The ingress target of a listener of the edge process.
-    pub fn entrance(&self, listener: u32) -> Option<Entrance> {
-        self.exit.as_ref()?.entrances.get(&listener).copied()
+    pub fn entrance(&self, listener: u32) -> Option<IngressTarget> {
+        self.egress.as_ref()?.entrances.get(&listener).copied()
     }
 
     /// The network with this VNI, if it has an endpoint here.
-    pub fn network(&self, vni: Vni) -> Option<&Network> {
+    pub fn network(&self, vni: Vni) -> Option<&NetworkPlan> {
         self.networks.get(&vni).map(|n| &**n)
     }
 
@@ -166,7 +166,7 @@ impl Plan {
     }
 
     /// A TAP and the network that it is on.
-    pub fn port(&self, id: PortId) -> Option<(&Network, &Port)> {
+    pub fn port(&self, id: PortId) -> Option<(&NetworkPlan, &LocalPort)> {
         let (network, index) = self.ports.get(id.0 as usize)?.as_ref()?;
         Some((network, network.ports.get(*index)?))
     }
@@ -174,7 +174,7 @@ impl Plan {
 
 /// The configuration of egress and ingress: how packets leave and enter this host's networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exit {
+pub struct Egress {
     /// The edge's TAP.
     pub port: PortId,
     /// The TAP `vxmesh0`, through which processes of the host reach containers.
@@ -182,20 +182,20 @@ pub struct Exit {
     /// The MAC of the edge's interface.
     pub mac: Mac,
     /// The egress deny list. The switch uses that of the sender's network, so the networks of one plan may differ
-    /// in [`Rules::allowed`].
-    pub rules: Rules,
+    /// in [`EgressDenyList::allowed`].
+    pub rules: EgressDenyList,
     /// Ingress targets, by the edge's listeners.
-    pub entrances: BTreeMap<u32, Entrance>,
+    pub entrances: BTreeMap<u32, IngressTarget>,
     /// The hairpin table: as `entrances`, by the address, port and protocol that containers connect to. An
     /// unspecified address means all addresses of all hosts.
-    pub bindings: BTreeMap<(SocketAddr, u8), Entrance>,
+    pub bindings: BTreeMap<(SocketAddr, u8), IngressTarget>,
     /// The VTEPs of all hosts of the cluster. Clients outside may come through any of them.
     pub hosts: Vec<IpAddr>,
     /// The node id of each of `hosts`, by which a host is recognized at another address.
     pub node_ids: Vec<[u8; 32]>,
 }
 
-impl Exit {
+impl Egress {
     /// The new VTEPs of hosts that have changed their address since `before`, by their old ones. An address that
     /// two nodes have named is left out: a member must not take another's clients along.
     pub(crate) fn moved_hosts(&self, before: &[([u8; 32], IpAddr)]) -> BTreeMap<IpAddr, IpAddr> {
@@ -216,7 +216,7 @@ impl Exit {
     }
 
     /// The target of a container's connection to a host's published port (hairpin).
-    pub fn binding(&self, to: SocketAddr, protocol: u8) -> Option<Entrance> {
+    pub fn binding(&self, to: SocketAddr, protocol: u8) -> Option<IngressTarget> {
         if let Some(binding) = self.bindings.get(&(to, protocol)) {
             return Some(*binding);
         }
@@ -229,7 +229,7 @@ impl Exit {
 
 /// Where connections to a published port are forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entrance {
+pub struct IngressTarget {
     pub vni: Vni,
     /// A virtual IP or a container, and its port.
     pub to: SocketAddr,
@@ -239,7 +239,7 @@ pub struct Entrance {
 
 /// A local endpoint, with the source addresses that it may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Port {
+pub struct LocalPort {
     /// The endpoint's TAP.
     pub id: PortId,
     /// The only allowed source MAC.
@@ -250,16 +250,16 @@ pub struct Port {
     pub machine: bool,
 }
 
-impl Port {
+impl LocalPort {
     /// The endpoint as its neighbors see it.
     pub fn neighbor(&self) -> Neighbor {
-        Neighbor { mac: self.mac, target: Target::Port(self.id) }
+        Neighbor { mac: self.mac, target: ForwardTarget::Port(self.id) }
     }
 }
 
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote {
+pub struct RemoteEndpoint {
     pub mac: Mac,
     pub addresses: Vec<IpAddr>,
     /// The VTEP of its host.
@@ -268,28 +268,28 @@ pub struct Remote {
 
 /// A subnet and the address at which the network's router answers in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Subnet {
+pub struct RoutedSubnet {
     pub net: IpNet,
     /// The router's address in it, the containers' gateway.
     pub gateway: IpAddr,
 }
 
-/// The input from which [`Network::new`] builds one network's lookup tables.
+/// The input from which [`NetworkPlan::new`] builds one network's lookup tables.
 #[derive(Clone, Debug, Default)]
-pub struct Spec {
+pub struct NetworkPlanSpec {
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
-    pub subnets: Vec<Subnet>,
+    pub subnets: Vec<RoutedSubnet>,
     /// Whether broadcast and multicast are flooded (`--opt multicast`).
     pub multicast: bool,
     /// The counters of an encrypted network (`--opt encrypted`); `None` for an unencrypted one.
-    pub encrypted: Option<Arc<Ledger>>,
+    pub encrypted: Option<Arc<EncryptionCounters>>,
     /// Counts the traffic of the containers here.
-    pub meter: Arc<Meter>,
+    pub meter: Arc<TrafficMeter>,
     /// Endpoints of this host.
-    pub ports: Vec<Port>,
+    pub ports: Vec<LocalPort>,
     /// Endpoints of other hosts.
-    pub remotes: Vec<Remote>,
+    pub remotes: Vec<RemoteEndpoint>,
     /// Foreign VTEPs. Unknown unicast is flooded to them, and the switch learns MACs from them.
     pub foreign: Vec<IpAddr>,
     /// VTEPs with a path MTU below `mtu`, each with the largest inner IP packet that reaches it, in
@@ -298,7 +298,7 @@ pub struct Spec {
     /// The virtual IPs of the network's services.
     pub vips: Vec<Arc<Vip>>,
     /// `None` if the network has no egress.
-    pub exit: Option<Arc<Exit>>,
+    pub exit: Option<Arc<Egress>>,
     /// Whether the network will have egress once the edge process is ready.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
@@ -306,7 +306,7 @@ pub struct Spec {
     /// Addresses that endpoints may use besides their own.
     pub allowed: Vec<(IpNet, Neighbor)>,
     /// The endpoints that currently hold such addresses.
-    pub holders: Arc<Holders>,
+    pub holders: Arc<AddressHolders>,
 }
 
 /// Published ports of a network's endpoints. The endpoints of one service share a set.
@@ -346,28 +346,28 @@ impl FromIterator<(IpAddr, PortSet)> for PublishedPorts {
 
 /// The forwarding state of one network.
 #[derive(Debug)]
-pub struct Network {
+pub struct NetworkPlan {
     /// The network's identifier on the wire.
     pub vni: Vni,
     /// The largest inner IP packet, in bytes.
     pub mtu: u16,
-    pub subnets: Vec<Subnet>,
+    pub subnets: Vec<RoutedSubnet>,
     /// The MAC at which the router answers, the same on every host.
     pub router_mac: Mac,
     /// Whether broadcast and multicast are flooded.
     pub multicast: bool,
     /// The counters of an encrypted network; `None` for an unencrypted one.
-    pub encrypted: Option<Arc<Ledger>>,
+    pub encrypted: Option<Arc<EncryptionCounters>>,
     /// Counts the traffic of the containers here.
-    pub meter: Arc<Meter>,
+    pub meter: Arc<TrafficMeter>,
     /// Endpoints of this host.
-    pub ports: Vec<Port>,
+    pub ports: Vec<LocalPort>,
     /// VTEPs of hosts with endpoints of this network, sorted, each once.
     pub members: Vec<IpAddr>,
     /// Foreign VTEPs, in order, each once.
     pub foreign: Vec<IpAddr>,
     /// `None` if the network has no egress.
-    pub exit: Option<Arc<Exit>>,
+    pub exit: Option<Arc<Egress>>,
     /// Whether the network will have egress once the edge process is ready.
     pub awaits_exit: bool,
     /// Published ports of the network's endpoints.
@@ -375,28 +375,28 @@ pub struct Network {
     /// Inner path MTUs below `mtu`, sorted by VTEP. Nearly always empty.
     narrow: Vec<(IpAddr, u16)>,
     /// `members`, for lookups.
-    is_member: Map<IpAddr, ()>,
+    is_member: SeededMap<IpAddr, ()>,
     /// The static FDB, from the cluster's tables.
-    fdb: Map<Mac, Target>,
+    fdb: SeededMap<Mac, ForwardTarget>,
     /// The neighbor table, from which the switch answers ARP and ND.
-    neighbors: Map<IpAddr, Neighbor>,
-    allowed: Allowed,
+    neighbors: SeededMap<IpAddr, Neighbor>,
+    allowed: AllowedAddressTable,
     /// Virtual IPs with their versions. Packets of known flows only need the version, without
     /// following the pointer.
-    vips: Map<IpAddr, (u64, Arc<Vip>)>,
+    vips: SeededMap<IpAddr, (u64, Arc<Vip>)>,
     /// Endpoints that clients also reach by other addresses than their own: by a virtual IP, or by a
     /// host's published port.
-    servers: Map<IpAddr, ()>,
+    servers: SeededMap<IpAddr, ()>,
 }
 
-impl Network {
+impl NetworkPlan {
     /// Builds the lookup tables. If two endpoints claim an address or MAC, a local one wins, and
     /// among equals the first.
-    pub fn new(seed: u64, vni: Vni, spec: Spec) -> Network {
+    pub fn new(seed: u64, vni: Vni, spec: NetworkPlanSpec) -> NetworkPlan {
         let mut fdb = map::map(seed);
         let mut neighbors = map::map(seed);
-        let local = spec.ports.iter().map(|p| (p.mac, &p.addresses, Target::Port(p.id)));
-        let remote = spec.remotes.iter().map(|r| (r.mac, &r.addresses, Target::Vtep(r.vtep)));
+        let local = spec.ports.iter().map(|p| (p.mac, &p.addresses, ForwardTarget::Port(p.id)));
+        let remote = spec.remotes.iter().map(|r| (r.mac, &r.addresses, ForwardTarget::Vtep(r.vtep)));
         for (mac, addresses, target) in local.chain(remote) {
             fdb.entry(mac).or_insert(target);
             for ip in addresses.iter().copied().chain([mac.link_local().into()]) {
@@ -422,7 +422,7 @@ impl Network {
         narrow.retain(|(_, inner)| *inner < spec.mtu);
         narrow.sort_unstable();
         narrow.dedup_by_key(|(vtep, _)| *vtep); // the narrowest stays
-        Network {
+        NetworkPlan {
             vni,
             mtu: spec.mtu,
             router_mac: router_mac(&spec.subnets),
@@ -440,25 +440,25 @@ impl Network {
             is_member,
             fdb,
             neighbors,
-            allowed: Allowed::new(seed, spec.allowed, spec.holders),
+            allowed: AllowedAddressTable::new(seed, spec.allowed, spec.holders),
             vips,
             servers,
         }
     }
 
     /// FDB lookup: the TAP or VTEP of the endpoint with this MAC.
-    pub fn lookup(&self, mac: Mac) -> Option<Target> {
+    pub fn lookup(&self, mac: Mac) -> Option<ForwardTarget> {
         self.fdb.get(&mac).copied()
     }
 
     /// The shard that receives frames to this MAC, on a host with several workers.
     #[inline]
-    pub fn group_for(&self, mac: Mac) -> Group {
-        if mac.is_multicast() || mac == self.router_mac { Group::COMMON } else { Group::of(mac) }
+    pub fn group_for(&self, mac: Mac) -> ShardId {
+        if mac.is_multicast() || mac == self.router_mac { ShardId::COMMON } else { ShardId::of(mac) }
     }
 
     /// The MAC of the endpoint with this address. `None` for the router's own addresses; see
-    /// [`Network::is_gateway`].
+    /// [`NetworkPlan::is_gateway`].
     pub fn mac_of(&self, ip: IpAddr) -> Option<Mac> {
         self.neighbor(ip).map(|neighbor| neighbor.mac)
     }
@@ -502,16 +502,16 @@ impl Network {
 
     /// Whether an endpoint may send from an address that is not its own.
     pub fn may_send(&self, ip: IpAddr, by: &Neighbor) -> bool {
-        self.can_share(ip) && is_one_host(ip) && self.allowed.may_send(ip, by)
+        self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send(ip, by)
     }
 
     /// Whether an endpoint at this TAP or VTEP may send from an address that is not its own.
-    pub fn may_send_at(&self, ip: IpAddr, place: Target) -> bool {
-        self.can_share(ip) && is_one_host(ip) && self.allowed.may_send_at(ip, place)
+    pub fn may_send_at(&self, ip: IpAddr, place: ForwardTarget) -> bool {
+        self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send_at(ip, place)
     }
 
     /// The TAPs and VTEPs of all endpoints that may have an address besides their own.
-    pub fn places_of(&self, ip: IpAddr) -> Vec<Target> {
+    pub fn places_of(&self, ip: IpAddr) -> Vec<ForwardTarget> {
         if self.is_shared(ip) { self.allowed.places(ip) } else { Vec::new() }
     }
 
@@ -523,10 +523,10 @@ impl Network {
     /// The client of a flow through this port. A client outside has the router's MAC, and the TAP
     /// of the edge process or of the host.
     pub fn client(&self, ip: IpAddr, port: Option<PortId>) -> Option<Neighbor> {
-        let exit = self.exit.as_ref();
-        let outside = exit.and_then(|exit| port.filter(|port| exit.is_outside(*port)));
+        let egress = self.exit.as_ref();
+        let outside = egress.and_then(|egress| port.filter(|port| egress.is_outside(*port)));
         match outside {
-            Some(port) => Some(Neighbor { mac: self.router_mac, target: Target::Port(port) }),
+            Some(port) => Some(Neighbor { mac: self.router_mac, target: ForwardTarget::Port(port) }),
             None => self.neighbor(ip).copied(),
         }
     }
@@ -536,7 +536,7 @@ impl Network {
         self.vips.get(&ip).map(|(_, vip)| vip)
     }
 
-    /// As [`Network::vip`], with its [`Vip::version`].
+    /// As [`NetworkPlan::vip`], with its [`Vip::version`].
     pub fn versioned_vip(&self, ip: IpAddr) -> Option<(u64, &Vip)> {
         self.vips.get(&ip).map(|(version, vip)| (*version, &**vip))
     }
@@ -573,7 +573,7 @@ impl Network {
     }
 
     /// The subnet that an address lies in.
-    pub fn subnet_of(&self, ip: IpAddr) -> Option<&Subnet> {
+    pub fn subnet_of(&self, ip: IpAddr) -> Option<&RoutedSubnet> {
         self.subnets.iter().find(|s| s.net.contains(&ip))
     }
 
@@ -584,8 +584,8 @@ impl Network {
 
     /// Whether ingress traffic may reach the network through this VTEP.
     pub fn is_entrance(&self, vtep: IpAddr) -> bool {
-        let exit = self.exit.as_ref().filter(|_| !self.published.is_empty());
-        exit.is_some_and(|exit| exit.hosts.contains(&vtep))
+        let egress = self.exit.as_ref().filter(|_| !self.published.is_empty());
+        egress.is_some_and(|egress| egress.hosts.contains(&vtep))
     }
 
     /// Whether a VTEP was added by hand, so that the switch learns from it.
@@ -595,13 +595,13 @@ impl Network {
 }
 
 /// Whether an address is a valid unicast source.
-fn is_one_host(ip: IpAddr) -> bool {
+fn is_unicast_source(ip: IpAddr) -> bool {
     let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || broadcast)
 }
 
 /// The router's MAC. Made from the first gateway's address as Docker does it, so every host gets
 /// the same one.
-pub fn router_mac(subnets: &[Subnet]) -> Mac {
+pub fn router_mac(subnets: &[RoutedSubnet]) -> Mac {
     subnets.first().map_or(Mac([0x02, 0x42, 0, 0, 0, 1]), |s| Mac::for_ip(s.gateway))
 }

@@ -3,25 +3,25 @@
 
 use std::net::IpAddr;
 
-use super::backend::Backend;
+use super::backend::VipBackend;
 
 /// The longest round-robin table, unless there are more backends. Weights are scaled down to fit.
-const WHEEL: usize = 1024;
+const MAX_ROUND_ROBIN_SLOTS: usize = 1024;
 
 /// Sizes of Maglev tables. Prime, so that every skip visits all entries.
-const SIZES: [usize; 5] = [251, 1_021, 4_093, 16_381, 65_521];
+const MAGLEV_TABLE_SIZES: [usize; 5] = [251, 1_021, 4_093, 16_381, 65_521];
 
 /// Entries per backend in a Maglev table. With this many, shares are accurate to about 3 %, and 1,000 services with
 /// 100 backends take 8 MB.
-const PLACES: usize = 32;
+const MAGLEV_ENTRIES_PER_BACKEND: usize = 32;
 
 /// A table for weighted round robin. Each usable backend has entries in proportion to its weight,
 /// spread evenly. Entries are indexes in `backends`.
-pub(super) fn wheel(backends: &[Backend], usable: &[u16]) -> Box<[u16]> {
+pub(super) fn round_robin_table(backends: &[VipBackend], usable: &[u16]) -> Box<[u16]> {
     let weight = |at: &u16| u64::from(backends[usize::from(*at)].weight);
     let divisor = usable.iter().map(weight).fold(0, gcd).max(1);
     let whole: u64 = usable.iter().map(|at| weight(at) / divisor).sum();
-    let longest = usable.len().max(WHEEL) as u64;
+    let longest = usable.len().max(MAX_ROUND_ROBIN_SLOTS) as u64;
     let turns = |at: &u16| match weight(at) / divisor {
         turns if whole <= longest => turns,
         turns => (turns * longest / whole).max(1),
@@ -43,16 +43,20 @@ fn gcd(a: u64, b: u64) -> u64 {
 }
 
 /// The lookup table of Maglev (Eisenbud et al., NSDI 2016, section 3.4). The backends take turns
-/// as in [`wheel`], so each gets entries in proportion to its weight. In its turn, a backend takes
+/// as in [`round_robin_table`], so each gets entries in proportion to its weight. In its turn, a backend takes
 /// the next free entry of its own sequence. The sequence depends on addresses only, so every host
 /// makes the same table.
-pub(super) fn maglev(vip: IpAddr, backends: &[Backend], usable: &[u16]) -> Box<[u16]> {
-    let wanted = usable.len() * PLACES;
-    let size = SIZES.into_iter().find(|size| *size >= wanted).unwrap_or(SIZES[SIZES.len() - 1]);
-    let mut preferences: Vec<Preference> = backends.iter().map(|b| Preference::new(vip, b.ip, size)).collect();
+pub(super) fn maglev(vip: IpAddr, backends: &[VipBackend], usable: &[u16]) -> Box<[u16]> {
+    let wanted = usable.len() * MAGLEV_ENTRIES_PER_BACKEND;
+    let size = MAGLEV_TABLE_SIZES
+        .into_iter()
+        .find(|size| *size >= wanted)
+        .unwrap_or(MAGLEV_TABLE_SIZES[MAGLEV_TABLE_SIZES.len() - 1]);
+    let mut preferences: Vec<MaglevPermutation> =
+        backends.iter().map(|b| MaglevPermutation::new(vip, b.ip, size)).collect();
     let mut table = vec![None; size];
     // Each turn fills one entry.
-    for at in wheel(backends, usable).iter().cycle().take(size) {
+    for at in round_robin_table(backends, usable).iter().cycle().take(size) {
         let preference = &mut preferences[usize::from(*at)];
         while table[preference.place].is_some() {
             preference.step(size);
@@ -63,17 +67,17 @@ pub(super) fn maglev(vip: IpAddr, backends: &[Backend], usable: &[u16]) -> Box<[
 }
 
 /// A backend's permutation of the table's entries.
-struct Preference {
+struct MaglevPermutation {
     place: usize,
     skip: usize,
 }
 
-impl Preference {
-    fn new(vip: IpAddr, backend: IpAddr, size: usize) -> Preference {
-        let seed = stir(0, vip);
-        let place = stir(seed, backend) % size as u64;
-        let skip = stir(!seed, backend) % (size as u64 - 1) + 1;
-        Preference { place: place as usize, skip: skip as usize }
+impl MaglevPermutation {
+    fn new(vip: IpAddr, backend: IpAddr, size: usize) -> MaglevPermutation {
+        let seed = hash_ip(0, vip);
+        let place = hash_ip(seed, backend) % size as u64;
+        let skip = hash_ip(!seed, backend) % (size as u64 - 1) + 1;
+        MaglevPermutation { place: place as usize, skip: skip as usize }
     }
 
     fn step(&mut self, size: usize) {
@@ -82,7 +86,7 @@ impl Preference {
 }
 
 /// Hashes an address. The result must be the same on every host and in every version.
-pub(in crate::core) fn stir(seed: u64, ip: IpAddr) -> u64 {
+pub(in crate::core) fn hash_ip(seed: u64, ip: IpAddr) -> u64 {
     let bits = match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
         IpAddr::V6(ip) => ip.to_bits(),
@@ -105,17 +109,17 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::backend::Standing;
+    use super::super::backend::BackendHealth;
     use super::*;
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
 
-    fn backends(weights: &[u16]) -> (Vec<Backend>, Vec<u16>) {
+    fn backends(weights: &[u16]) -> (Vec<VipBackend>, Vec<u16>) {
         let backend = |(n, weight): (usize, &u16)| {
             let ip = IpAddr::from([10, 0, (n >> 8) as u8, n as u8]);
-            Backend { ip, weight: *weight, standing: Standing::Ready }
+            VipBackend { ip, weight: *weight, standing: BackendHealth::Ready }
         };
-        let all: Vec<Backend> = weights.iter().enumerate().map(backend).collect();
+        let all: Vec<VipBackend> = weights.iter().enumerate().map(backend).collect();
         let usable = (0..all.len() as u16).collect();
         (all, usable)
     }
@@ -129,21 +133,21 @@ mod tests {
     #[test]
     fn a_wheel_is_short_and_smooth() {
         let (all, usable) = backends(&[5, 1, 1]);
-        assert_eq!(*wheel(&all, &usable), [0, 0, 0, 1, 2, 0, 0]);
+        assert_eq!(*round_robin_table(&all, &usable), [0, 0, 0, 1, 2, 0, 0]);
         let (all, usable) = backends(&[300, 300, 300]);
-        assert_eq!(*wheel(&all, &usable), [0, 1, 2]);
+        assert_eq!(*round_robin_table(&all, &usable), [0, 1, 2]);
         let (all, usable) = backends(&[65_535, 1]);
-        let wheel = wheel(&all, &usable);
+        let wheel = round_robin_table(&all, &usable);
         assert_eq!((wheel.len(), shares(&wheel)[&1]), (1024, 1), "nobody is left out");
     }
 
     #[test]
     fn tables_are_bounded_whatever_there_is() {
-        assert!(wheel(&[], &[]).is_empty() && maglev(VIP, &[], &[]).is_empty());
+        assert!(round_robin_table(&[], &[]).is_empty() && maglev(VIP, &[], &[]).is_empty());
         let (all, usable) = backends(&[65_535; 3000]);
-        assert_eq!(wheel(&all, &usable).len(), 3000);
+        assert_eq!(round_robin_table(&all, &usable).len(), 3000);
         let (all, usable) = backends(&(1..=3000).collect::<Vec<u16>>());
-        assert!(wheel(&all, &usable).len() <= 6000);
+        assert!(round_robin_table(&all, &usable).len() <= 6000);
         assert_eq!(maglev(VIP, &all, &usable).len(), 65_521);
         let (all, usable) = backends(&[1; 100]);
         assert_eq!(maglev(VIP, &all, &usable).len(), 4_093);
@@ -171,14 +175,14 @@ mod tests {
     #[test]
     fn the_hash_is_the_same_for_ever() {
         assert_eq!(mix(0), 0xe220_a839_7b1d_cdaf, "the first number of SplitMix64 from 0");
-        assert_eq!(stir(1, VIP), 6_202_181_454_197_502_008);
+        assert_eq!(hash_ip(1, VIP), 6_202_181_454_197_502_008);
     }
 
     proptest! {
         #[test]
         fn everybody_has_a_place(weights in proptest::collection::vec(1u16.., 1..40)) {
             let (all, usable) = backends(&weights);
-            prop_assert_eq!(shares(&wheel(&all, &usable)).len(), weights.len());
+            prop_assert_eq!(shares(&round_robin_table(&all, &usable)).len(), weights.len());
             let even = vec![7; weights.len()];
             let (all, usable) = backends(&even);
             prop_assert_eq!(shares(&maglev(VIP, &all, &usable)).len(), weights.len());

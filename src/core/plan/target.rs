@@ -20,7 +20,7 @@ impl PortId {
 
 /// The receiver of a unicast frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Target {
+pub enum ForwardTarget {
     /// A TAP of this host.
     Port(PortId),
     /// Another VTEP. The frame is encapsulated.
@@ -30,6 +30,6 @@ pub enum Target {
 /// An entry of the neighbor table: the endpoint behind an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Neighbor {
-    pub target: Target,
+    pub target: ForwardTarget,
     pub mac: Mac,
 }

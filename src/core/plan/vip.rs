@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::backend::{Backend, Scheduler};
+use super::backend::{Scheduler, VipBackend};
 use super::schedule;
 
 /// The daemon's description of a virtual IP.
@@ -16,7 +16,7 @@ pub struct VipSpec {
     /// The timeout of client affinity, counted from the client's last new flow.
     pub affinity: Option<Duration>,
     /// All backends, in any order.
-    pub backends: Vec<Backend>,
+    pub backends: Vec<VipBackend>,
 }
 
 /// A virtual IP of a service on one network, with the scheduler's table.
@@ -30,12 +30,12 @@ pub struct Vip {
     /// The timeout of client affinity, counted from the client's last new flow.
     pub affinity: Option<Duration>,
     /// All backends, in the order of their addresses, each once.
-    pub backends: Vec<Backend>,
+    pub backends: Vec<VipBackend>,
     /// Indexes in `backends` of backends that take new flows, in the scheduler's order.
     table: Box<[u16]>,
 }
 
-impl Backend {
+impl VipBackend {
     /// Whether the backend takes new flows.
     pub fn is_usable(&self) -> bool {
         self.standing.is_usable(self.weight)
@@ -51,7 +51,7 @@ impl Vip {
         backends.dedup_by_key(|b| b.ip);
         let usable: Vec<u16> = (0..=u16::MAX).zip(&backends).filter(|(_, b)| b.is_usable()).map(|(at, _)| at).collect();
         let table = match scheduler {
-            Scheduler::RoundRobin => schedule::wheel(&backends, &usable),
+            Scheduler::RoundRobin => schedule::round_robin_table(&backends, &usable),
             Scheduler::Maglev => schedule::maglev(ip, &backends, &usable),
             Scheduler::LeastConn => usable.into(),
         };
@@ -63,12 +63,12 @@ impl Vip {
         self.table.is_empty()
     }
 
-    pub fn backend(&self, ip: IpAddr) -> Option<&Backend> {
+    pub fn backend(&self, ip: IpAddr) -> Option<&VipBackend> {
         self.backends.binary_search_by_key(&ip, |b| b.ip).ok().map(|at| &self.backends[at])
     }
 
     /// Iterates once over the scheduler's table, from a position and wrapping around. A backend may come several times.
-    pub(in crate::core) fn around(&self, place: u64) -> impl Iterator<Item = &Backend> {
+    pub(in crate::core) fn around(&self, place: u64) -> impl Iterator<Item = &VipBackend> {
         let start = place.checked_rem(self.table.len() as u64).unwrap_or(0) as usize;
         let (before, from) = self.table.split_at(start);
         from.iter().chain(before).map(|at| &self.backends[usize::from(*at)])
@@ -78,10 +78,10 @@ impl Vip {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::plan::Standing;
+    use crate::core::plan::BackendHealth;
 
-    fn vip(scheduler: Scheduler, backends: &[(u8, u16, Standing)]) -> Vip {
-        let backend = |&(n, weight, standing): &(u8, u16, Standing)| Backend {
+    fn vip(scheduler: Scheduler, backends: &[(u8, u16, BackendHealth)]) -> Vip {
+        let backend = |&(n, weight, standing): &(u8, u16, BackendHealth)| VipBackend {
             ip: IpAddr::from([10, 0, 0, n]),
             weight,
             standing,
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn only_ready_backends_with_a_weight_are_chosen() {
-        use Standing::{Draining, Ready, Silent, Starting, Unhealthy};
+        use BackendHealth::{Draining, Ready, Silent, Starting, Unhealthy};
         let all = [
             (7, 1, Ready),
             (1, 1, Starting),

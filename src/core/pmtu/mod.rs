@@ -1,19 +1,19 @@
 //! Path MTU discovery to each peer by probing (DPLPMTUD, RFC 8899).
 //!
 //! Only acknowledged probes count, because ICMP errors may be filtered or forged. A probe is a packet of a chosen
-//! size that must not be fragmented. The peer answers with a small packet. [`Prober`] decides which probes to send,
+//! size that must not be fragmented. The peer answers with a small packet. [`PmtuProber`] decides which probes to send,
 //! and when. It has no socket and no clock.
 //!
 //! * *Search* probes the ceiling, then sizes between the confirmed and the refused one. An answer confirms that
-//!   size. After [`MAX_PROBES`] losses, a smaller size follows, or the search ends in *rest*.
-//! * *Raise* follows [`Prober::check`] in *rest* if the confirmed size is below the ceiling. It probes the ceiling
+//!   size. After [`MAX_PMTU_PROBES`] losses, a smaller size follows, or the search ends in *rest*.
+//! * *Raise* follows [`PmtuProber::check`] in *rest* if the confirmed size is below the ceiling. It probes the ceiling
 //!   once. An answer confirms the ceiling, and a loss leads to *confirm*.
-//! * *Confirm* otherwise follows [`Prober::check`] in *rest*. It probes the confirmed size once. An answer leads to
+//! * *Confirm* otherwise follows [`PmtuProber::check`] in *rest*. It probes the confirmed size once. An answer leads to
 //!   *rest*, and a loss to *base*.
 //! * *Base* probes a size that fits every path, to tell a black hole from a dead peer. An answer leads to *doubt*,
 //!   or after an earlier doubt to *search*, since the path MTU has shrunk. Lost probes are repeated with
-//!   exponential backoff. After [`MAX_PROBES`], the peer is silent.
-//! * *Doubt* probes the confirmed size. An answer leads to *rest*. [`MAX_PROBES`] losses, including the one before
+//!   exponential backoff. After [`MAX_PMTU_PROBES`], the peer is silent.
+//! * *Doubt* probes the confirmed size. An answer leads to *rest*. [`MAX_PMTU_PROBES`] losses, including the one before
 //!   the doubt, lead to *base*.
 //!
 //! A silent peer keeps its confirmed size, because silence does not show whether the path MTU has
@@ -32,18 +32,18 @@ use rand_core::{Rng, SeedableRng};
 use super::Now;
 
 /// After this many lost probes, a size counts as too large (RFC 8899, section 5.1.2).
-pub const MAX_PROBES: u32 = 3;
+pub const MAX_PMTU_PROBES: u32 = 3;
 
 /// Common path MTUs, which are tried first: Ethernet, jumbo frames and FDDI, also minus the headers
 /// of tunnels and PPPoE.
-pub const PLAUSIBLE: &[u16] = &[
+pub const COMMON_PATH_MTUS: &[u16] = &[
     1280, 1300, 1350, 1380, 1400, 1420, 1430, 1440, 1450, 1460, 1472, 1476, 1480, 1492, 1500, 4352, 8192, 8850, 8900,
     8950, 8970, 9000, 9100, 9180, 9216,
 ];
 
 /// The timers and sizes of a prober.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct PmtuSettings {
     /// An IP packet of this many bytes should pass every path (BASE_PLPMTU; RFC 8899 recommends
     /// 1200).
     pub base: u16,
@@ -56,9 +56,9 @@ pub struct Settings {
     pub patience: Duration,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for PmtuSettings {
+    fn default() -> PmtuSettings {
+        PmtuSettings {
             base: 1200,
             timeout: Duration::from_secs(1),
             raise: Duration::from_secs(600),
@@ -69,7 +69,7 @@ impl Default for Settings {
 
 /// A probe to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probe<K> {
+pub struct PmtuProbe<K> {
     pub to: K,
     /// How long the IP packet must be, in bytes.
     pub size: u16,
@@ -79,22 +79,22 @@ pub struct Probe<K> {
 
 /// The path MTUs of all peers.
 #[derive(Debug)]
-pub struct Prober<K> {
-    settings: Settings,
-    peers: BTreeMap<K, Peer>,
-    output: VecDeque<Probe<K>>,
+pub struct PmtuProber<K> {
+    settings: PmtuSettings,
+    peers: BTreeMap<K, PmtuPeer>,
+    output: VecDeque<PmtuProbe<K>>,
     changed: BTreeMap<K, u16>,
     /// Makes nonces that an off-path attacker cannot guess.
     nonces: ChaCha8Rng,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct PmtuPeer {
     /// The underlay's MTU. No probe is larger.
     ceiling: u16,
     /// The largest size that was answered.
     confirmed: Option<u16>,
-    state: State,
+    state: PmtuState,
     /// The current probe's size and nonce.
     size: u16,
     nonce: u64,
@@ -112,7 +112,7 @@ struct Peer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum PmtuState {
     /// Looks for the largest size that passes. `refused` is too large.
     Search {
         refused: u16,
@@ -120,7 +120,7 @@ enum State {
     Rest,
     Raise,
     Confirm,
-    /// `doubted`: before this, the confirmed size was lost [`MAX_PROBES`] times.
+    /// `doubted`: before this, the confirmed size was lost [`MAX_PMTU_PROBES`] times.
     Base {
         doubted: bool,
     },
@@ -129,7 +129,7 @@ enum State {
 
 /// Whether a peer answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum PathStatus {
     /// The peer has not been probed for long enough to tell.
     Unknown,
     /// The peer answers, with this round-trip time.
@@ -138,17 +138,17 @@ pub enum Standing {
     Silent(Now),
 }
 
-impl Standing {
+impl PathStatus {
     /// The round-trip time, if the peer answers.
     pub fn round_trip(self) -> Option<Duration> {
-        if let Standing::Answers(time) = self { Some(time) } else { None }
+        if let PathStatus::Answers(time) = self { Some(time) } else { None }
     }
 }
 
-impl<K: Copy + Ord> Prober<K> {
+impl<K: Copy + Ord> PmtuProber<K> {
     /// Makes a prober without peers. The nonces follow from `seed`, which must be random and secret.
-    pub fn new(settings: Settings, seed: u64) -> Prober<K> {
-        Prober {
+    pub fn new(settings: PmtuSettings, seed: u64) -> PmtuProber<K> {
+        PmtuProber {
             settings,
             peers: BTreeMap::new(),
             output: VecDeque::new(),
@@ -171,9 +171,9 @@ impl<K: Copy + Ord> Prober<K> {
         {
             self.changed.insert(id, size);
         }
-        let state = State::Search { refused: ceiling.saturating_add(1) };
+        let state = PmtuState::Search { refused: ceiling.saturating_add(1) };
         let (size, raise) = (ceiling, now);
-        let peer = Peer {
+        let peer = PmtuPeer {
             ceiling,
             confirmed,
             state,
@@ -204,12 +204,12 @@ impl<K: Copy + Ord> Prober<K> {
     }
 
     /// Whether a peer answers.
-    pub fn standing(&self, id: K) -> Standing {
-        let Some(peer) = self.peers.get(&id) else { return Standing::Unknown };
+    pub fn standing(&self, id: K) -> PathStatus {
+        let Some(peer) = self.peers.get(&id) else { return PathStatus::Unknown };
         match (peer.waits, peer.round_trip) {
-            (Some(since), _) if peer.is_silent() => Standing::Silent(since),
-            (_, Some(time)) => Standing::Answers(time),
-            _ => Standing::Unknown,
+            (Some(since), _) if peer.is_silent() => PathStatus::Silent(since),
+            (_, Some(time)) => PathStatus::Answers(time),
+            _ => PathStatus::Unknown,
         }
     }
 
@@ -224,11 +224,11 @@ impl<K: Copy + Ord> Prober<K> {
         let timeout = self.settings.timeout;
         let Some(peer) = self.peers.get(&id) else { return };
         match (peer.state, peer.confirmed) {
-            (State::Rest, Some(known)) if known < peer.ceiling => {
-                self.probe(now, id, State::Raise, peer.ceiling);
+            (PmtuState::Rest, Some(known)) if known < peer.ceiling => {
+                self.probe(now, id, PmtuState::Raise, peer.ceiling);
             }
-            (State::Rest, Some(known)) => self.probe(now, id, State::Confirm, known),
-            (State::Base { .. }, _) if now >= peer.sent_at + timeout => self.send(now, id),
+            (PmtuState::Rest, Some(known)) => self.probe(now, id, PmtuState::Confirm, known),
+            (PmtuState::Base { .. }, _) if now >= peer.sent_at + timeout => self.send(now, id),
             _ => {}
         }
     }
@@ -239,11 +239,11 @@ impl<K: Copy + Ord> Prober<K> {
     }
 
     /// The next packet to send.
-    pub fn output(&mut self) -> Option<Probe<K>> {
+    pub fn output(&mut self) -> Option<PmtuProbe<K>> {
         self.output.pop_front()
     }
 
-    /// When to call [`Prober::tick`] next.
+    /// When to call [`PmtuProber::tick`] next.
     pub fn due(&self) -> Option<Now> {
         self.peers.values().filter_map(|peer| peer.due).min()
     }
@@ -260,11 +260,11 @@ impl<K: Copy + Ord> Prober<K> {
     /// Handles a peer's answer. Answers to earlier probes have no effect.
     pub fn answered(&mut self, now: Now, id: K, nonce: u64) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        if peer.state == State::Rest || peer.nonce != nonce {
+        if peer.state == PmtuState::Rest || peer.nonce != nonce {
             return;
         }
         let was_silent = peer.is_silent();
-        let all = State::Search { refused: peer.ceiling.saturating_add(1) };
+        let all = PmtuState::Search { refused: peer.ceiling.saturating_add(1) };
         let size = peer.size;
         peer.waits = None;
         // After a resend, the answer may be to an earlier probe (Karn's algorithm).
@@ -272,29 +272,29 @@ impl<K: Copy + Ord> Prober<K> {
             peer.round_trip = Some(now.saturating_sub(peer.sent_at));
         }
         match (peer.state, peer.confirmed) {
-            (State::Search { .. }, _) => {
+            (PmtuState::Search { .. }, _) => {
                 self.confirm(id, size);
                 self.search(now, id);
             }
-            (State::Raise, _) => {
+            (PmtuState::Raise, _) => {
                 self.confirm(id, size);
                 self.rest(now, id);
             }
-            (State::Base { doubted: true }, Some(known)) if known > size && !was_silent => {
+            (PmtuState::Base { doubted: true }, Some(known)) if known > size && !was_silent => {
                 // The losses may have been chance. The search therefore starts with the size that
                 // was confirmed before.
                 self.confirm(id, size);
                 self.probe(now, id, all, known);
             }
-            (State::Base { .. }, Some(known)) => {
+            (PmtuState::Base { .. }, Some(known)) => {
                 if was_silent {
                     peer.raise = now;
                 }
-                self.probe(now, id, State::Doubt, known);
+                self.probe(now, id, PmtuState::Doubt, known);
             }
-            (State::Base { .. }, None) => {
+            (PmtuState::Base { .. }, None) => {
                 let ceiling = peer.ceiling;
-                peer.state = State::Search { refused: ceiling };
+                peer.state = PmtuState::Search { refused: ceiling };
                 self.confirm(id, size);
                 if was_silent { self.probe(now, id, all, ceiling) } else { self.search(now, id) }
             }
@@ -315,22 +315,22 @@ impl<K: Copy + Ord> Prober<K> {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         match (peer.state, peer.confirmed) {
             // The confirmed size is below the ceiling: larger packets may pass by now.
-            (State::Rest, _) => {
+            (PmtuState::Rest, _) => {
                 let (all, ceiling) = (peer.ceiling.saturating_add(1), peer.ceiling);
-                self.probe(now, id, State::Search { refused: all }, ceiling);
+                self.probe(now, id, PmtuState::Search { refused: all }, ceiling);
             }
-            (State::Raise, Some(known)) => self.probe(now, id, State::Confirm, known),
-            (State::Base { .. }, _) => self.send(now, id),
-            (State::Search { .. }, _) if peer.sent < MAX_PROBES => self.send(now, id),
+            (PmtuState::Raise, Some(known)) => self.probe(now, id, PmtuState::Confirm, known),
+            (PmtuState::Base { .. }, _) => self.send(now, id),
+            (PmtuState::Search { .. }, _) if peer.sent < MAX_PMTU_PROBES => self.send(now, id),
             // The same size was lost before the doubt.
-            (State::Doubt, _) if peer.sent + 1 < MAX_PROBES => self.send(now, id),
-            (State::Search { .. }, Some(_)) => {
-                peer.state = State::Search { refused: peer.size };
+            (PmtuState::Doubt, _) if peer.sent + 1 < MAX_PMTU_PROBES => self.send(now, id),
+            (PmtuState::Search { .. }, Some(_)) => {
+                peer.state = PmtuState::Search { refused: peer.size };
                 self.search(now, id);
             }
             (state, _) => {
-                let (doubted, base) = (state == State::Doubt, self.settings.base.min(peer.ceiling));
-                self.probe(now, id, State::Base { doubted }, base);
+                let (doubted, base) = (state == PmtuState::Doubt, self.settings.base.min(peer.ceiling));
+                self.probe(now, id, PmtuState::Base { doubted }, base);
             }
         }
     }
@@ -338,9 +338,9 @@ impl<K: Copy + Ord> Prober<K> {
     /// Probes the next size of the search, or ends the search.
     fn search(&mut self, now: Now, id: K) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let State::Search { refused } = peer.state else { return };
+        let PmtuState::Search { refused } = peer.state else { return };
         match between(peer.confirmed.unwrap_or(0), refused) {
-            Some(size) => self.probe(now, id, State::Search { refused }, size),
+            Some(size) => self.probe(now, id, PmtuState::Search { refused }, size),
             None => {
                 peer.raise = now + self.settings.raise;
                 self.rest(now, id);
@@ -357,13 +357,13 @@ impl<K: Copy + Ord> Prober<K> {
 
     fn rest(&mut self, now: Now, id: K) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        peer.state = State::Rest;
+        peer.state = PmtuState::Rest;
         let raises = peer.confirmed.is_some_and(|known| known < peer.ceiling);
         peer.due = raises.then_some(peer.raise.max(now));
     }
 
     /// Starts to probe a size.
-    fn probe(&mut self, now: Now, id: K, state: State, size: u16) {
+    fn probe(&mut self, now: Now, id: K, state: PmtuState, size: u16) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         (peer.state, peer.size, peer.sent, peer.nonce) = (state, size, 0, self.nonces.next_u64());
         self.send(now, id);
@@ -377,26 +377,26 @@ impl<K: Copy + Ord> Prober<K> {
         peer.sent_at = now;
         peer.waits.get_or_insert(now);
         // Exponential backoff, once the peer counts as silent.
-        let doublings = peer.sent.saturating_sub(MAX_PROBES).min(16);
+        let doublings = peer.sent.saturating_sub(MAX_PMTU_PROBES).min(16);
         let wait = self.settings.timeout * (1 << doublings);
         peer.due = Some(now + wait.min(self.settings.patience.max(self.settings.timeout)));
-        self.output.push_back(Probe { to: id, size: peer.size, nonce: peer.nonce });
+        self.output.push_back(PmtuProbe { to: id, size: peer.size, nonce: peer.nonce });
     }
 }
 
-impl Peer {
+impl PmtuPeer {
     fn is_silent(&self) -> bool {
         // Before this state, another size was lost.
-        matches!(self.state, State::Base { .. }) && self.sent >= MAX_PROBES
+        matches!(self.state, PmtuState::Base { .. }) && self.sent >= MAX_PMTU_PROBES
     }
 }
 
 /// Bisects between a size that passes and one that does not, over the common sizes first. `None` if no size is
 /// left.
 fn between(passes: u16, refused: u16) -> Option<u16> {
-    let from = PLAUSIBLE.partition_point(|size| *size <= passes);
-    let to = PLAUSIBLE.partition_point(|size| *size < refused);
-    match PLAUSIBLE.get(from..to) {
+    let from = COMMON_PATH_MTUS.partition_point(|size| *size <= passes);
+    let to = COMMON_PATH_MTUS.partition_point(|size| *size < refused);
+    match COMMON_PATH_MTUS.get(from..to) {
         Some(plausible) if !plausible.is_empty() => Some(plausible[plausible.len() / 2]),
         _ => (refused.saturating_sub(passes) > 1).then(|| passes + (refused - passes) / 2),
     }

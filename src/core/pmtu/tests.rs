@@ -14,8 +14,8 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-struct Path {
-    prober: Prober<u8>,
+struct SimulatedPath {
+    prober: PmtuProber<u8>,
     now: Now,
     mtu: u16,
     /// Lost probes and answers, in percent.
@@ -26,14 +26,14 @@ struct Path {
     check: Now,
 }
 
-impl Path {
-    fn new(ceiling: u16, mtu: u16, loss: u64, seed: u64) -> Path {
-        let mut prober = Prober::new(Settings::default(), seed);
+impl SimulatedPath {
+    fn new(ceiling: u16, mtu: u16, loss: u64, seed: u64) -> SimulatedPath {
+        let mut prober = PmtuProber::new(PmtuSettings::default(), seed);
         let now = seconds(1000);
         prober.peer(now, PEER, ceiling);
         let random = seed | 1;
         let (answers, probes) = (VecDeque::new(), Vec::new());
-        Path { prober, now, mtu, loss, random, answers, probes, check: now + CHECK }
+        SimulatedPath { prober, now, mtu, loss, random, answers, probes, check: now + CHECK }
     }
 
     fn lost(&mut self) -> bool {
@@ -72,7 +72,7 @@ impl Path {
     }
 
     /// Runs the path for this time. Calls `look` after each step.
-    fn run(&mut self, time: Duration, mut look: impl FnMut(&Path)) {
+    fn run(&mut self, time: Duration, mut look: impl FnMut(&SimulatedPath)) {
         let end = self.now + time;
         while self.now < end {
             self.step();
@@ -96,7 +96,7 @@ impl Path {
 
 #[test]
 fn a_path_without_surprises_costs_one_probe() {
-    let mut path = Path::new(1500, 1500, 0, 1);
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
     assert_eq!(path.confirmed(), None, "nothing is known yet");
     assert_eq!(path.settle(DELAY), Some(1500));
     assert_eq!((path.changes(), path.probes.as_slice()), (vec![1500], &[1500][..]));
@@ -110,17 +110,17 @@ fn a_path_without_surprises_costs_one_probe() {
 fn every_size_is_found_to_the_byte() {
     for ceiling in [1500, 9000, u16::MAX] {
         for mtu in [1200, 1201, 1279, 1280, 1399, 1400, 1450, 1492, 1499, 1500, 1501, 8950, 8999] {
-            let mut path = Path::new(ceiling, mtu, 0, 1);
+            let mut path = SimulatedPath::new(ceiling, mtu, 0, 1);
             assert_eq!(path.settle(seconds(90)), Some(mtu.min(ceiling)), "{mtu} of {ceiling}");
         }
     }
-    let mut small = Path::new(1000, 1000, 0, 1);
+    let mut small = SimulatedPath::new(1000, 1000, 0, 1);
     assert_eq!(small.settle(seconds(60)), Some(1000), "a ceiling below the base");
 }
 
 #[test]
 fn plausible_sizes_are_found_soon() {
-    let mut path = Path::new(1500, 1492, 0, 1);
+    let mut path = SimulatedPath::new(1500, 1492, 0, 1);
     path.run(seconds(60), |path| {
         let late = path.now > seconds(1006);
         assert!(!late || path.confirmed() == Some(1492), "{:?}", path.confirmed());
@@ -129,7 +129,7 @@ fn plausible_sizes_are_found_soon() {
 
 #[test]
 fn a_path_that_shrinks_is_noticed_and_its_growth_too() {
-    let mut path = Path::new(1500, 1500, 0, 1);
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
     path.settle(seconds(100));
     path.changes();
     assert!(!path.prober.is_narrow(PEER));
@@ -148,7 +148,7 @@ fn a_path_that_shrinks_is_noticed_and_its_growth_too() {
 
 #[test]
 fn a_silent_peer_keeps_its_size() {
-    let mut path = Path::new(1500, 1500, 0, 1);
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
     path.settle(seconds(100));
     path.changes();
     path.loss = 100;
@@ -165,24 +165,24 @@ fn a_silent_peer_keeps_its_size() {
 
 #[test]
 fn silence_is_noticed_soon_and_its_end_too() {
-    let mut path = Path::new(1500, 1500, 0, 1);
-    assert_eq!(path.prober.standing(PEER), Standing::Unknown);
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
+    assert_eq!(path.prober.standing(PEER), PathStatus::Unknown);
     path.settle(seconds(100));
-    assert_eq!(path.prober.standing(PEER), Standing::Answers(DELAY));
+    assert_eq!(path.prober.standing(PEER), PathStatus::Answers(DELAY));
     path.loss = 100;
     let start = path.now;
     path.settle(seconds(9));
-    let Standing::Silent(since) = path.prober.standing(PEER) else { panic!("{:?}", path.prober) };
+    let PathStatus::Silent(since) = path.prober.standing(PEER) else { panic!("{:?}", path.prober) };
     assert!(since - start <= CHECK);
     path.loss = 0;
     path.settle(CHECK + DELAY);
-    assert_eq!(path.prober.standing(PEER), Standing::Answers(DELAY));
+    assert_eq!(path.prober.standing(PEER), PathStatus::Answers(DELAY));
 }
 
-/// The prober asks peer 2 without a call to [`Prober::check`].
+/// The prober asks peer 2 without a call to [`PmtuProber::check`].
 #[test]
 fn when_one_silent_peer_answers_all_are_asked() {
-    let mut prober = Prober::new(Settings::default(), 0);
+    let mut prober = PmtuProber::new(PmtuSettings::default(), 0);
     [1, 2].into_iter().for_each(|peer| prober.peer(Now::ZERO, peer, 1500));
     let mut now = Now::ZERO;
     while now < seconds(600) {
@@ -198,7 +198,7 @@ fn when_one_silent_peer_answers_all_are_asked() {
 
 #[test]
 fn a_peer_that_comes_later_is_found_at_its_full_size() {
-    let mut path = Path::new(1500, 1500, 100, 1);
+    let mut path = SimulatedPath::new(1500, 1500, 100, 1);
     assert_eq!(path.settle(seconds(600)), None);
     path.loss = 0;
     assert_eq!(path.settle(seconds(61)), Some(1500));
@@ -207,7 +207,7 @@ fn a_peer_that_comes_later_is_found_at_its_full_size() {
 /// A peer that was silent during a search is searched again.
 #[test]
 fn a_search_without_a_peer_is_not_believed_for_long() {
-    let mut path = Path::new(1500, 1480, 0, 1);
+    let mut path = SimulatedPath::new(1500, 1480, 0, 1);
     while path.confirmed().is_none() {
         path.step();
     }
@@ -220,7 +220,7 @@ fn a_search_without_a_peer_is_not_believed_for_long() {
 
 #[test]
 fn only_the_answer_that_is_waited_for_counts() {
-    let mut prober = Prober::new(Settings::default(), 100);
+    let mut prober = PmtuProber::new(PmtuSettings::default(), 100);
     prober.peer(seconds(1), 1, 1500);
     prober.peer(seconds(1), 2, 1500);
     let first = prober.output().unwrap();
@@ -239,7 +239,7 @@ fn only_the_answer_that_is_waited_for_counts() {
 
 #[test]
 fn a_ceiling_that_changes_is_followed() {
-    let mut path = Path::new(1500, 9000, 0, 1);
+    let mut path = SimulatedPath::new(1500, 9000, 0, 1);
     path.settle(DELAY);
     path.prober.peer(path.now, PEER, 1500);
     assert_eq!(path.prober.output(), None, "nothing new");
@@ -251,7 +251,7 @@ fn a_ceiling_that_changes_is_followed() {
 
 #[test]
 fn a_forgotten_peer_is_not_probed() {
-    let mut prober = Prober::new(Settings::default(), 0);
+    let mut prober = PmtuProber::new(PmtuSettings::default(), 0);
     prober.peer(seconds(1), 1, 1500);
     prober.forget(1);
     assert_eq!((prober.due(), prober.output(), prober.changed()), (None, None, None));
@@ -262,7 +262,7 @@ fn a_forgotten_peer_is_not_probed() {
 fn loss_costs_little() {
     let (mut right, mut all) = (Duration::ZERO, Duration::ZERO);
     for seed in 1..40 {
-        let mut path = Path::new(1500, 1450, 20, seed * 0x9e37_79b9);
+        let mut path = SimulatedPath::new(1500, 1450, 20, seed * 0x9e37_79b9);
         let mut before = (path.now, None);
         path.run(seconds(7200), |path| {
             let passed = path.now - before.0;
@@ -290,7 +290,7 @@ proptest! {
         loss in 0u64..30,
         seed: u64,
     ) {
-        let mut path = Path::new(ceiling, first, loss, seed);
+        let mut path = SimulatedPath::new(ceiling, first, loss, seed);
         for mtu in [first, second] {
             path.mtu = mtu;
             let (start, truth) = (path.now, mtu.min(ceiling));

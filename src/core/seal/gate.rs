@@ -29,15 +29,15 @@ use super::noise::{COOKIE_NONCE_LEN, HANDSHAKE_MAC_LEN, SEALED_COOKIE_LEN};
 use crate::core::Now;
 use crate::core::cluster::entry::ClusterSecret;
 use crate::core::cluster::secret::derive;
-use crate::core::limit::Rate;
+use crate::core::limit::TokenRate;
 use crate::wire::sealed;
 
 /// Rate of initiations without a cookie.
-pub(super) const COOKIELESS_RATE: Rate = Rate::per_second(100, 100);
+pub(super) const COOKIELESS_RATE: TokenRate = TokenRate::per_second(100, 100);
 /// Rate of initiations from all proven addresses.
-pub(super) const COOKIE_TOTAL_RATE: Rate = Rate::per_second(200, 200);
+pub(super) const COOKIE_TOTAL_RATE: TokenRate = TokenRate::per_second(200, 200);
 /// Rate of initiations from one proven address.
-const COOKIE_PER_ADDRESS_RATE: Rate = Rate::per_second(5, 10);
+const COOKIE_PER_ADDRESS_RATE: TokenRate = TokenRate::per_second(5, 10);
 /// The most addresses with a token bucket. Clusters are meant to have half as many nodes.
 const MAX_COOKIE_ADDRESSES: usize = 1_024;
 /// How long a cookie is valid.

@@ -12,20 +12,20 @@ use super::noise::{
 use super::peer::MAX_FORGED_RESPONSES;
 use super::session::{SealSession, SessionParams};
 use crate::core::Now;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 
 /// The drop reason, and the peer's index in `links` if it is known.
-type HandshakeDrop = (Reason, Option<usize>);
+type HandshakeDrop = (DropReason, Option<usize>);
 
 impl Seal {
     /// Handles a handshake message. [`Seal::output`] then has the answer, if there is one.
     ///
     /// # Errors
-    /// Why the message is dropped. With [`Reason::HandshakeFlood`] and [`Reason::HandshakeCipher`]
+    /// Why the message is dropped. With [`DropReason::HandshakeFlood`] and [`DropReason::HandshakeCipher`]
     /// there may still be an answer.
-    pub fn handshake(&mut self, now: Now, source: SocketAddr, datagram: &[u8]) -> Result<(), Reason> {
+    pub fn handshake(&mut self, now: Now, source: SocketAddr, datagram: &[u8]) -> Result<(), DropReason> {
         let taken = match HandshakeMessage::parse(datagram) {
-            None => Err((Reason::SealedMalformed, None)),
+            None => Err((DropReason::SealedMalformed, None)),
             Some(HandshakeMessage::Initiation { ring, index, noise }) => {
                 self.initiation(now, source, (ring, index, noise), datagram)
             }
@@ -44,7 +44,7 @@ impl Seal {
         (ring, index, noise): (u32, u32, &[u8]),
         datagram: &[u8],
     ) -> Result<(), HandshakeDrop> {
-        let forged = (Reason::HandshakeForged, None);
+        let forged = (DropReason::HandshakeForged, None);
         let shared = self.shared.as_ref().ok_or(forged)?;
         let Some(key) = shared.keys.get(&ring) else {
             self.suspect(now, source, HandshakeFailure::UnknownKey(ring));
@@ -58,10 +58,10 @@ impl Seal {
         }
         match self.gate.admit(now, source, key, datagram, &self.seeds.draw()) {
             InitiationVerdict::Admit => {}
-            InitiationVerdict::Refuse => return Err((Reason::HandshakeFlood, None)),
+            InitiationVerdict::Refuse => return Err((DropReason::HandshakeFlood, None)),
             InitiationVerdict::SendCookie(cookie) => {
                 self.send(source, cookie);
-                return Err((Reason::HandshakeFlood, None));
+                return Err((DropReason::HandshakeFlood, None));
             }
         }
         self.exchanges += 1;
@@ -69,7 +69,7 @@ impl Seal {
         let responder = HandshakeResponder::read(&shared.pair, &key.psk, &seed, noise).ok_or(forged)?;
         let Some(at) = self.by_public.get(&responder.peer).copied() else {
             self.suspect(now, source, HandshakeFailure::Identity);
-            return Err((Reason::HandshakeStranger, None));
+            return Err((DropReason::HandshakeStranger, None));
         };
         self.check_replay(now, at, source, responder.hello.stamp)?;
         self.answer(now, at, source, (ring, index), responder)
@@ -85,7 +85,7 @@ impl Seal {
     ) -> Result<(), HandshakeDrop> {
         let link = &mut self.links[at];
         if link.contested {
-            return Err((Reason::HandshakeStranger, Some(at)));
+            return Err((DropReason::HandshakeStranger, Some(at)));
         }
         if link.stamp.is_none_or(|(newest, _)| newest < stamp) {
             link.stamp = Some((stamp, now));
@@ -96,7 +96,7 @@ impl Seal {
         if link.is_stale(now) {
             self.begin(now, at, Some(source));
         }
-        Err((Reason::HandshakeReplay, Some(at)))
+        Err((DropReason::HandshakeReplay, Some(at)))
     }
 
     fn answer(
@@ -107,7 +107,7 @@ impl Seal {
         (ring, theirs): (u32, u32),
         responder: HandshakeResponder,
     ) -> Result<(), HandshakeDrop> {
-        let forged = (Reason::HandshakeForged, Some(at));
+        let forged = (DropReason::HandshakeForged, Some(at));
         let (offered, grouped) = (responder.hello.suites.clone(), responder.hello.grouped);
         let suite = choose(&self.offer.suites, &offered);
         let translated = source != self.links[at].home;
@@ -135,7 +135,7 @@ impl Seal {
         let link = &mut self.links[at];
         let Some(session) = session else {
             link.failure = Some((HandshakeFailure::Cipher(offered), now));
-            return Err((Reason::HandshakeCipher, Some(at)));
+            return Err((DropReason::HandshakeCipher, Some(at)));
         };
         link.responded(now, session);
         self.by_index.insert(index, at);
@@ -150,19 +150,19 @@ impl Seal {
         (receiver, theirs, noise): (u32, u32, &[u8]),
         datagram: &[u8],
     ) -> Result<(), HandshakeDrop> {
-        let unasked = (Reason::HandshakeReplay, None);
+        let unasked = (DropReason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
         let pending = link.pending.as_mut().filter(|pending| pending.index == receiver);
         let pending = pending.ok_or(unasked)?;
-        let forged = (Reason::HandshakeForged, Some(at));
+        let forged = (DropReason::HandshakeForged, Some(at));
         let shared = self.shared.as_ref().ok_or(forged)?;
         let key = shared.keys.get(&pending.ring).ok_or(forged)?;
         if !key.verify(&shared.pair.public, datagram, RESPONSE_MAC1) {
             return Err(forged);
         }
         if pending.forged >= MAX_FORGED_RESPONSES {
-            return Err((Reason::HandshakeFlood, Some(at)));
+            return Err((DropReason::HandshakeFlood, Some(at)));
         }
         self.exchanges += 1;
         let Some((reply, split)) = pending.initiator.read(noise) else {
@@ -187,7 +187,7 @@ impl Seal {
         let Some(session) = session else {
             link.failure = Some((HandshakeFailure::Cipher(reply.suites), now));
             self.by_index.remove(&receiver);
-            return Err((Reason::HandshakeCipher, Some(at)));
+            return Err((DropReason::HandshakeCipher, Some(at)));
         };
         let sign = link.initiated(now, session);
         let to = link.route;
@@ -204,14 +204,14 @@ impl Seal {
         receiver: u32,
         (nonce, sealed): (&[u8; COOKIE_NONCE_LEN], &[u8; SEALED_COOKIE_LEN]),
     ) -> Result<(), HandshakeDrop> {
-        let unasked = (Reason::HandshakeReplay, None);
+        let unasked = (DropReason::HandshakeReplay, None);
         let at = *self.by_index.get(&receiver).ok_or(unasked)?;
         let link = &mut self.links[at];
         let pending = link.pending.as_ref().filter(|pending| pending.index == receiver);
         let pending = pending.ok_or(unasked)?;
         let key = self.shared.as_ref().and_then(|shared| shared.keys.get(&pending.ring));
         let cookie = key.and_then(|key| key.open(nonce, &pending.mac1, sealed));
-        link.take_cookie(now, cookie.ok_or((Reason::HandshakeForged, Some(at)))?);
+        link.take_cookie(now, cookie.ok_or((DropReason::HandshakeForged, Some(at)))?);
         self.settle(at);
         Ok(())
     }

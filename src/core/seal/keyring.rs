@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::keys::{OpenedStats, SealedRoute, SealedStats, SessionKeys, ShardLanes};
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::map::{Map, map};
+use crate::core::drops::DropReason;
+use crate::core::map::{SeededMap, map};
+use crate::core::shard::ShardId;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
@@ -30,16 +30,16 @@ pub struct OpenedFrame {
 #[derive(Default)]
 pub struct SessionKeyring {
     /// By the peer's VTEP: the local index of the session to seal with, and its route.
-    pub(super) peers: Map<IpAddr, Option<(u32, SealedRoute)>>,
+    pub(super) peers: SeededMap<IpAddr, Option<(u32, SealedRoute)>>,
     /// By local index: the peer's VTEP, and the keys.
-    pub(super) sessions: Map<u32, (IpAddr, Arc<SessionKeys>)>,
+    pub(super) sessions: SeededMap<u32, (IpAddr, Arc<SessionKeys>)>,
 }
 
 /// A shard's sealed, opened and dropped datagrams since the last report.
 #[derive(Debug, Default)]
 pub struct SealUsage {
     pub(super) sessions: Vec<SessionUsage>,
-    pub(super) drops: Vec<((IpAddr, Reason), u64)>,
+    pub(super) drops: Vec<((IpAddr, DropReason), u64)>,
 }
 
 /// The use of one session.
@@ -69,19 +69,19 @@ struct ShardSession {
 
 /// A shard's part of all sessions.
 pub struct ShardSeal {
-    shard: Group,
+    shard: ShardId,
     keyring: Arc<SessionKeyring>,
-    held: Map<u32, ShardSession>,
+    held: SeededMap<u32, ShardSession>,
     /// The unreported use of sessions that have ended.
     ended: Vec<SessionUsage>,
-    drops: Map<(IpAddr, Reason), u64>,
+    drops: SeededMap<(IpAddr, DropReason), u64>,
     due: Option<Now>,
 }
 
 impl ShardSeal {
     /// Starts without sessions. Create only one for each container shard: a second would reuse nonces.
-    pub fn new(shard: Group, seed: u64) -> ShardSeal {
-        assert_ne!(shard, Group::COMMON, "the common group has its lanes already");
+    pub fn new(shard: ShardId, seed: u64) -> ShardSeal {
+        assert_ne!(shard, ShardId::COMMON, "the common group has its lanes already");
         let (held, drops) = (map(seed), map(seed));
         ShardSeal { shard, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
     }
@@ -109,13 +109,13 @@ impl ShardSeal {
     pub fn seal(
         &mut self,
         now: Now,
-        (vtep, to): (IpAddr, Group),
+        (vtep, to): (IpAddr, ShardId),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<SealedRoute, Reason> {
+    ) -> Result<SealedRoute, DropReason> {
         let current = self.keyring.peers.get(&vtep).copied().flatten();
-        let (index, route) = current.ok_or(Reason::NoSession)?;
-        let ShardSession { lanes, unreported, .. } = self.session(index).ok_or(Reason::NoSession)?;
+        let (index, route) = current.ok_or(DropReason::NoSession)?;
+        let ShardSession { lanes, unreported, .. } = self.session(index).ok_or(DropReason::NoSession)?;
         let worn = lanes.seal(now, (to, route), vni, datagram)?;
         let so_far = unreported.spoken.get_or_insert(SealedStats { datagrams: 0, last: now, worn });
         *so_far = SealedStats { datagrams: so_far.datagrams + 1, last: now, worn: so_far.worn || worn };
@@ -130,10 +130,10 @@ impl ShardSeal {
         source: SocketAddr,
         header: &Header,
         datagram: &mut [u8],
-    ) -> Result<Option<OpenedFrame>, Reason> {
+    ) -> Result<Option<OpenedFrame>, DropReason> {
         self.due.get_or_insert(now + USAGE_REPORT_DELAY);
         let Some(ShardSession { lanes, unreported, confirmed }) = self.session(header.index) else {
-            return Err(self.refuse(source.ip(), Reason::SealedUnknownKey));
+            return Err(self.refuse(source.ip(), DropReason::SealedUnknownKey));
         };
         let vtep = unreported.vtep;
         let vni = match lanes.open(now, header, datagram) {
@@ -173,7 +173,7 @@ impl ShardSeal {
     }
 
     /// Counts a dropped datagram, if it is a peer's.
-    fn refuse(&mut self, vtep: IpAddr, reason: Reason) -> Reason {
+    fn refuse(&mut self, vtep: IpAddr, reason: DropReason) -> DropReason {
         if self.keyring.peers.contains_key(&vtep) {
             *self.drops.entry((vtep, reason)).or_default() += 1;
         }

@@ -11,8 +11,8 @@ use super::cipher::{CipherBackend, CipherSuite};
 use super::lane::{LANES_PER_ROW, LaneReceiver, LaneSender};
 use super::noise::TransportKeys;
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::{ByGroup, Group};
+use crate::core::drops::DropReason;
+use crate::core::shard::{PerShard, ShardId};
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
@@ -26,12 +26,12 @@ pub struct SealedRoute {
 }
 
 /// The shard that opens a datagram, on a host with several workers.
-pub fn opener(header: &Header) -> Group {
-    Group::numbered(usize::from(header.lane / LANES_PER_ROW) ^ header.index as usize)
+pub fn opener(header: &Header) -> ShardId {
+    ShardId::numbered(usize::from(header.lane / LANES_PER_ROW) ^ header.index as usize)
 }
 
 /// The row that leads to a shard, in the session with this receiver index.
-fn row(shard: Group, index: u32) -> u8 {
+fn row(shard: ShardId, index: u32) -> u8 {
     (shard.index() as u8 ^ index as u8) % LANES_PER_ROW
 }
 
@@ -51,22 +51,22 @@ pub(super) struct SessionKeys {
 /// A shard's lanes of a session. A shard must create them only once, or it would reuse nonces, and accept replays.
 pub(super) struct ShardLanes {
     pub(super) keys: Arc<SessionKeys>,
-    shard: Group,
+    shard: ShardId,
     /// By row.
-    senders: ByGroup<Option<LaneSender>>,
+    senders: PerShard<Option<LaneSender>>,
     receiver: LaneReceiver,
 }
 
 impl ShardLanes {
     /// `None` if the library does not have the cipher.
-    pub(super) fn new(keys: Arc<SessionKeys>, shard: Group) -> Option<ShardLanes> {
+    pub(super) fn new(keys: Arc<SessionKeys>, shard: ShardId) -> Option<ShardLanes> {
         let own = if keys.grouped.0 { row(shard, keys.indices.0) } else { 0 };
         let receiver = LaneReceiver::new(keys.backend, keys.suite, &keys.split.receiving)?.of_row(own);
         Some(ShardLanes { keys, shard, senders: Default::default(), receiver })
     }
 
     /// The lane to a shard of the peer.
-    pub(super) fn sender(&mut self, to: Group, route: SealedRoute) -> Option<&mut LaneSender> {
+    pub(super) fn sender(&mut self, to: ShardId, route: SealedRoute) -> Option<&mut LaneSender> {
         let SessionKeys { backend, suite, ref split, indices: (_, theirs), grouped, .. } = *self.keys;
         // UDP GRO at the receiver coalesces datagrams with the same source port, so rows need separate ports.
         let row = if grouped == (true, true) && !route.translated { row(to, theirs) } else { 0 };
@@ -82,23 +82,23 @@ impl ShardLanes {
     pub(super) fn seal(
         &mut self,
         now: Now,
-        (to, route): (Group, SealedRoute),
+        (to, route): (ShardId, SealedRoute),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<bool, Reason> {
+    ) -> Result<bool, DropReason> {
         let is_valid = now < self.keys.end;
-        let sender = self.sender(to, route).filter(|_| is_valid).ok_or(Reason::NoSession)?;
+        let sender = self.sender(to, route).filter(|_| is_valid).ok_or(DropReason::NoSession)?;
         match sender.seal(vni, datagram) {
             Ok(()) => Ok(sender.is_worn()),
-            Err(Reason::SealedExpired) => Err(Reason::NoSession),
+            Err(DropReason::SealedExpired) => Err(DropReason::NoSession),
             Err(reason) => Err(reason),
         }
     }
 
     /// As [`LaneReceiver::open`].
-    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
+    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
         if now >= self.keys.end {
-            return Err(Reason::SealedExpired);
+            return Err(DropReason::SealedExpired);
         }
         self.receiver.open(header, datagram)
     }

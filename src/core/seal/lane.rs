@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::cipher::{Aead, AeadConstructor, CipherBackend, CipherSuite};
 use crate::core::cluster::secret::derive;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::core::window;
 use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
@@ -21,7 +21,7 @@ pub const LANES_PER_ROW: u8 = 16;
 /// The replay window of a lane, in datagrams: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
 pub const LANE_REPLAY_WINDOW: u64 = LaneReplayWindow::SIZE;
 
-type LaneReplayWindow = window::Window<129>;
+type LaneReplayWindow = window::ReplayWindow<129>;
 
 /// Derives the key of a lane from its direction's.
 fn lane_key(secret: &Zeroizing<[u8; 32]>, lane: u8) -> Zeroizing<[u8; 32]> {
@@ -55,11 +55,11 @@ impl LaneSender {
     /// [`HEADROOM`] and [`TAG`] bytes.
     ///
     /// # Errors
-    /// [`Reason::SealedExpired`] once the lane has sealed as much as it may, and
-    /// [`Reason::Malformed`] without a frame. Do not send the datagram then.
-    pub fn seal(&mut self, vni: Vni, datagram: &mut [u8]) -> Result<(), Reason> {
+    /// [`DropReason::SealedExpired`] once the lane has sealed as much as it may, and
+    /// [`DropReason::Malformed`] without a frame. Do not send the datagram then.
+    pub fn seal(&mut self, vni: Vni, datagram: &mut [u8]) -> Result<(), DropReason> {
         if datagram.len() <= HEADROOM + TAG {
-            return Err(Reason::Malformed);
+            return Err(DropReason::Malformed);
         }
         datagram[HEADER..HEADROOM].copy_from_slice(&sealed::word(vni));
         self.fill(datagram)
@@ -68,19 +68,19 @@ impl LaneSender {
     /// Returns a keepalive: a datagram without a frame.
     ///
     /// # Errors
-    /// [`Reason::SealedExpired`] once the lane has sealed as much as it may.
-    pub fn keepalive(&mut self) -> Result<Vec<u8>, Reason> {
+    /// [`DropReason::SealedExpired`] once the lane has sealed as much as it may.
+    pub fn keepalive(&mut self) -> Result<Vec<u8>, DropReason> {
         let mut datagram = vec![0; HEADER + TAG];
         self.fill(&mut datagram)?;
         Ok(datagram)
     }
 
     /// Encrypts the text between header and tag, and writes header and tag.
-    fn fill(&mut self, datagram: &mut [u8]) -> Result<(), Reason> {
-        let (header, text, tag) = parts(datagram).ok_or(Reason::Malformed)?;
+    fn fill(&mut self, datagram: &mut [u8]) -> Result<(), DropReason> {
+        let (header, text, tag) = parts(datagram).ok_or(DropReason::Malformed)?;
         let counter = self.counter;
         if counter >= self.suite.reject_after() {
-            return Err(Reason::SealedExpired);
+            return Err(DropReason::SealedExpired);
         }
         // The counter advances before the key is used, so that no nonce is ever used twice.
         self.counter += 1;
@@ -132,23 +132,23 @@ impl LaneReceiver {
     /// Opens a datagram in place. `header` must be the datagram's. `None` means a keepalive.
     ///
     /// # Errors
-    /// After an error, the text must not be used. [`Reason::SealedLane`] for a lane that does not
-    /// exist, [`Reason::SealedReplay`] for a datagram that was opened before or is older than
-    /// [`LANE_REPLAY_WINDOW`], [`Reason::SealedForged`] if the lane's key did not seal the datagram,
-    /// [`Reason::SealedExpired`] if the key was used too often ([`CipherSuite::reject_after`]).
-    pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
+    /// After an error, the text must not be used. [`DropReason::SealedLane`] for a lane that does not
+    /// exist, [`DropReason::SealedReplay`] for a datagram that was opened before or is older than
+    /// [`LANE_REPLAY_WINDOW`], [`DropReason::SealedForged`] if the lane's key did not seal the datagram,
+    /// [`DropReason::SealedExpired`] if the key was used too often ([`CipherSuite::reject_after`]).
+    pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
         let sender = header.lane.wrapping_sub(self.first);
-        let lane = self.lanes.get_mut(usize::from(sender)).ok_or(Reason::SealedLane)?;
+        let lane = self.lanes.get_mut(usize::from(sender)).ok_or(DropReason::SealedLane)?;
         let lane = lane.get_or_insert_with(|| ReceiveLane::new(self.maker, &self.secret, header.lane));
-        let (_, text, tag) = parts(datagram).ok_or(Reason::SealedMalformed)?;
+        let (_, text, tag) = parts(datagram).ok_or(DropReason::SealedMalformed)?;
         if !lane.window.is_fresh(header.counter) {
-            return Err(Reason::SealedReplay);
+            return Err(DropReason::SealedReplay);
         }
         if !lane.key.open(header.counter, &header.bytes(), text, tag) {
-            return Err(Reason::SealedForged);
+            return Err(DropReason::SealedForged);
         }
         if header.counter >= self.suite.reject_after() {
-            return Err(Reason::SealedExpired);
+            return Err(DropReason::SealedExpired);
         }
         // Only after authentication: a forged counter must not advance the window.
         lane.window.mark(header.counter);

@@ -59,9 +59,9 @@ use self::seeds::SeedRatchet;
 use self::session::LocalSessionParams;
 use super::Now;
 use super::cluster::entry::{ClusterSecret, NodeId};
-use super::drops::Reason;
-use super::group::Group;
-use super::map::{Map, map};
+use super::drops::DropReason;
+use super::map::{SeededMap, map};
+use super::shard::ShardId;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
@@ -118,9 +118,9 @@ pub struct Seal {
     /// Sorted by the peers' ids.
     links: Vec<PeerSessions>,
     /// Positions in `links` by the peer's VTEP, the peer's public key, and the local session index.
-    by_vtep: Map<IpAddr, usize>,
-    by_public: Map<[u8; 32], usize>,
-    by_index: Map<u32, usize>,
+    by_vtep: SeededMap<IpAddr, usize>,
+    by_public: SeededMap<[u8; 32], usize>,
+    by_index: SeededMap<u32, usize>,
     output: VecDeque<SealDatagram>,
     /// No timer is due before this time.
     wake: Option<Now>,
@@ -234,16 +234,16 @@ impl Seal {
     /// frame, and [`TAG`](crate::wire::sealed::TAG) bytes. Says where to send it.
     ///
     /// # Errors
-    /// [`Reason::NoSession`] if there is no session with the peer, and [`Reason::Malformed`]
+    /// [`DropReason::NoSession`] if there is no session with the peer, and [`DropReason::Malformed`]
     /// without a frame. Do not send the datagram then.
     pub fn seal(
         &mut self,
         now: Now,
-        (vtep, to): (IpAddr, Group),
+        (vtep, to): (IpAddr, ShardId),
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<SealedRoute, Reason> {
-        let at = *self.by_vtep.get(&vtep).ok_or(Reason::NoSession)?;
+    ) -> Result<SealedRoute, DropReason> {
+        let at = *self.by_vtep.get(&vtep).ok_or(DropReason::NoSession)?;
         let link = &mut self.links[at];
         let (route, worn) = link.seal(now, to, vni, datagram)?;
         let frame = Some((now, TimerFrameKey::Sealed { link: at }));
@@ -263,12 +263,17 @@ impl Seal {
     ///
     /// # Errors
     /// The reason to drop the datagram. The content must not be used then.
-    pub fn open(&mut self, now: Now, source: SocketAddr, datagram: &mut [u8]) -> Result<Option<OpenedFrame>, Reason> {
+    pub fn open(
+        &mut self,
+        now: Now,
+        source: SocketAddr,
+        datagram: &mut [u8],
+    ) -> Result<Option<OpenedFrame>, DropReason> {
         let Some(header) = Header::parse(datagram) else {
-            return Err(self.refuse(source, None, Reason::SealedMalformed));
+            return Err(self.refuse(source, None, DropReason::SealedMalformed));
         };
         let Some(at) = self.by_index.get(&header.index).copied() else {
-            return Err(self.refuse(source, None, Reason::SealedUnknownKey));
+            return Err(self.refuse(source, None, DropReason::SealedUnknownKey));
         };
         let opened = self.links[at].open(now, &header, datagram);
         let vni = opened.map_err(|reason| self.refuse(source, Some(at), reason))?;
@@ -410,7 +415,7 @@ impl Seal {
     /// Returns an unused session index for a peer. The low bits choose the shard of row 0, and must stay the same
     /// for the peer: otherwise a rekey could reorder its frames.
     fn number(&mut self, at: usize) -> u32 {
-        let group = 1 + u32::from(self.links[at].peer.public[0]) % (Group::COUNT as u32 - 1);
+        let group = 1 + u32::from(self.links[at].peer.public[0]) % (ShardId::COUNT as u32 - 1);
         loop {
             let random = self.seeds.number() as u32;
             let number = if self.kind.grouped { random << 4 | group } else { random };
@@ -432,7 +437,7 @@ impl Seal {
     }
 
     /// Counts a dropped datagram for its peer. If the peer is unknown, the source address names it.
-    fn refuse(&mut self, source: SocketAddr, whose: Option<usize>, reason: Reason) -> Reason {
+    fn refuse(&mut self, source: SocketAddr, whose: Option<usize>, reason: DropReason) -> DropReason {
         if let Some(at) = whose.or_else(|| self.by_vtep.get(&source.ip()).copied()) {
             *self.links[at].drops.entry(reason.name()).or_default() += 1;
         }

@@ -25,8 +25,8 @@ use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
 use super::session::SealSession;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::drops::DropReason;
+use crate::core::shard::ShardId;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
@@ -343,12 +343,12 @@ impl PeerSessions {
     pub(super) fn seal(
         &mut self,
         now: Now,
-        to: Group,
+        to: ShardId,
         vni: Vni,
         datagram: &mut [u8],
-    ) -> Result<(SealedRoute, bool), Reason> {
+    ) -> Result<(SealedRoute, bool), DropReason> {
         let route = self.route();
-        let session = self.current.as_mut().ok_or(Reason::NoSession)?;
+        let session = self.current.as_mut().ok_or(DropReason::NoSession)?;
         let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
         Ok((route, worn))
     }
@@ -367,10 +367,10 @@ impl PeerSessions {
     }
 
     /// Opens a datagram for the common shard in one of the sessions.
-    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, Reason> {
+    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
         let mut sessions = self.current.iter_mut().chain(&mut self.others);
         let session = sessions.find(|session| session.terms.index == header.index);
-        session.ok_or(Reason::SealedUnknownKey)?.lanes.open(now, header, datagram)
+        session.ok_or(DropReason::SealedUnknownKey)?.lanes.open(now, header, datagram)
     }
 
     /// Updates counters and timers for datagrams that were opened in a session. Returns an address if a handshake
@@ -478,7 +478,7 @@ impl PeerSessions {
             self.nat_keepalive_at = Some(now + NAT_KEEPALIVE_INTERVAL);
         }
         let route = self.route();
-        let datagram = self.current.as_mut()?.lanes.sender(Group::COMMON, route)?.keepalive().ok()?;
+        let datagram = self.current.as_mut()?.lanes.sender(ShardId::COMMON, route)?.keepalive().ok()?;
         self.sealed += 1;
         Some(datagram)
     }

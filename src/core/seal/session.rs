@@ -8,7 +8,7 @@ use super::cipher::{CipherBackend, CipherSuite};
 use super::keys::{SessionKeys, ShardLanes};
 use super::noise::TransportKeys;
 use crate::core::Now;
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 
 /// The initiator rekeys after this time.
 pub(super) const REKEY_AFTER: Now = Duration::from_secs(120);
@@ -65,7 +65,7 @@ impl SealSession {
         let (indices, grouped) = ((terms.index, terms.theirs), (kind.grouped, terms.grouped));
         let (backend, end) = (kind.backend, terms.made + REJECT_AFTER);
         let keys = Arc::new(SessionKeys { backend, suite, split, indices, grouped, end });
-        Some(SealSession { suite, lanes: ShardLanes::new(keys, Group::COMMON)?, terms })
+        Some(SealSession { suite, lanes: ShardLanes::new(keys, ShardId::COMMON)?, terms })
     }
 
     /// Whether each host started one of the two sessions, and the handshakes overlapped.

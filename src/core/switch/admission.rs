@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use crate::core::plan::Network;
+use crate::core::plan::NetworkPlan;
 use crate::wire::vxlan::Vni;
 
 /// A VTEP that may send frames of a network. The admission holds for all datagrams of the VTEP on
 /// this network, as long as the plan is the same.
 #[derive(Clone, Copy, Debug)]
 pub struct VtepAdmission<'a> {
-    pub(super) network: &'a Network,
+    pub(super) network: &'a NetworkPlan,
     pub(super) vtep: IpAddr,
     /// The VTEP is no cluster member but was added by hand. The FDB learns from its frames.
     pub(super) foreign: bool,
@@ -26,7 +26,7 @@ pub enum Encap {
 }
 
 impl<'a> VtepAdmission<'a> {
-    pub fn network(&self) -> &'a Network {
+    pub fn network(&self) -> &'a NetworkPlan {
         self.network
     }
 
@@ -40,7 +40,7 @@ impl<'a> VtepAdmission<'a> {
     }
 }
 
-impl Network {
+impl NetworkPlan {
     /// How the network's frames cross the underlay.
     pub fn encap(&self) -> Encap {
         if self.encrypted.is_some() { Encap::Sealed } else { Encap::Plain }

@@ -9,9 +9,9 @@ use super::gratuitous_arp;
 use super::guard;
 use super::neighbor::{self, NeighborMessage, NeighborMessageKind, owner};
 use super::overlay::OverlayState;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::plan::{Network, Port, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, LocalPort, NetworkPlan};
+use crate::core::shard::ShardId;
 use crate::wire::mac::Mac;
 
 impl OverlayState {
@@ -19,7 +19,7 @@ impl OverlayState {
     pub(super) fn neighbor_from_port(
         &mut self,
         arrival: FrameContext,
-        port: &Port,
+        port: &LocalPort,
         frame: &mut [u8],
         message: &NeighborMessage,
     ) -> FrameVerdict {
@@ -57,7 +57,7 @@ impl OverlayState {
         };
         let is_foreign = owner(network, ip).is_none() && !network.is_shared(ip);
         if is_foreign && self.flood.allow(arrival) {
-            gratuitous_arp::announce_mac(&mut self.notices, network, Group::COMMON, ip, view.src, false);
+            gratuitous_arp::announce_mac(&mut self.notices, network, ShardId::COMMON, ip, view.src, false);
         }
     }
 
@@ -78,7 +78,7 @@ impl OverlayState {
                 deliver(network, view)
             }
             NeighborMessageKind::Request if foreign => match owner(network, message.target) {
-                Some((mac, router)) if router || matches!(network.lookup(mac), Some(Target::Port(_))) => {
+                Some((mac, router)) if router || matches!(network.lookup(mac), Some(ForwardTarget::Port(_))) => {
                     self.answer(arrival, message, (mac, router))
                 }
                 _ => FrameVerdict::Consumed,
@@ -94,7 +94,7 @@ impl OverlayState {
     }
 
     /// Forwards a container's gratuitous ARP or ND to foreign VTEPs. The cluster already knows the address.
-    fn announce(&mut self, network: &Network) -> FrameVerdict {
+    fn announce(&mut self, network: &NetworkPlan) -> FrameVerdict {
         if network.foreign.is_empty() { FrameVerdict::Consumed } else { self.flood.foreign(network) }
     }
 
@@ -102,10 +102,10 @@ impl OverlayState {
     /// whether a known neighbor is still there, and goes to that neighbor's VTEP only.
     fn ask_foreign(&mut self, arrival: FrameContext) -> FrameVerdict {
         if arrival.network.foreign.is_empty() {
-            return FrameVerdict::Drop(Reason::UnknownNeighbour);
+            return FrameVerdict::Drop(DropReason::UnknownNeighbour);
         }
         match self.fdb.vtep_of(arrival.network, arrival.view.dst, arrival.now) {
-            Some(vtep) => FrameVerdict::To(Target::Vtep(vtep)),
+            Some(vtep) => FrameVerdict::To(ForwardTarget::Vtep(vtep)),
             None => self.flood.foreign(arrival.network),
         }
     }

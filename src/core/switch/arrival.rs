@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use crate::core::Now;
 use crate::core::balance::PacketContext;
 use crate::core::dns::gateway;
-use crate::core::drops::Reason;
-use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::plan::{Network, Plan, Target};
+use crate::core::drops::DropReason;
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
 use crate::wire::frame::View;
 use crate::wire::nat::is_partial;
 use crate::wire::vnet::Offload;
@@ -17,11 +17,11 @@ use crate::wire::{checksum, partial};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameVerdict {
     /// Drop the frame, and count the reason.
-    Drop(Reason),
+    Drop(DropReason),
     /// Drop the frame without counting it: the router has handled it.
     Consumed,
     /// Send the frame to this target. The switch may have rewritten its headers in place.
-    To(Target),
+    To(ForwardTarget),
     /// Send the frame to this VTEP, as a frame of the network [`Outside::entered`](super::NatState::entered).
     /// Only frames of the edge process and of the host get this verdict.
     Tunnel(IpAddr),
@@ -34,12 +34,12 @@ pub enum FrameVerdict {
     /// The frame is a DNS query to the gateway; see [`crate::core::dns::gateway`].
     Question,
     /// Send [`Switch::reply`](super::Switch::reply) to the sender, and drop the frame. If there is a reason, count it.
-    Reply(Option<Reason>),
+    Reply(Option<DropReason>),
 }
 
 impl FrameVerdict {
     /// Why the frame is dropped, if it counts as dropped.
-    pub fn reason(self) -> Option<Reason> {
+    pub fn reason(self) -> Option<DropReason> {
         match self {
             FrameVerdict::Drop(reason) | FrameVerdict::Reply(Some(reason)) => Some(reason),
             _ => None,
@@ -51,9 +51,9 @@ impl FrameVerdict {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FrameContext<'a> {
     pub(super) plan: &'a Plan,
-    pub(super) network: &'a Network,
+    pub(super) network: &'a NetworkPlan,
     pub(super) now: Now,
-    pub(super) from: Target,
+    pub(super) from: ForwardTarget,
     pub(super) view: &'a View,
     pub(super) offload: &'a Offload,
 }
@@ -80,8 +80,8 @@ impl<'a> FrameContext<'a> {
     #[inline]
     pub(super) fn is_partial(&self, frame: &[u8]) -> bool {
         match self.from {
-            Target::Port(_) => is_partial(self.offload, self.view),
-            Target::Vtep(_) => partial::looks_partial(frame, self.view),
+            ForwardTarget::Port(_) => is_partial(self.offload, self.view),
+            ForwardTarget::Vtep(_) => partial::looks_partial(frame, self.view),
         }
     }
 
@@ -93,10 +93,10 @@ impl<'a> FrameContext<'a> {
     }
 
     /// The drop reason for malformed contents.
-    pub(super) fn malformed(&self) -> Reason {
+    pub(super) fn malformed(&self) -> DropReason {
         match self.from {
-            Target::Port(_) => Reason::Malformed,
-            Target::Vtep(_) => Reason::InnerMalformed,
+            ForwardTarget::Port(_) => DropReason::Malformed,
+            ForwardTarget::Vtep(_) => DropReason::InnerMalformed,
         }
     }
 
@@ -112,8 +112,8 @@ impl<'a> FrameContext<'a> {
     }
 
     /// The headers of the router's reply from `source` to the sender.
-    pub(super) fn answer_from(&self, source: IpAddr) -> Envelope {
+    pub(super) fn answer_from(&self, source: IpAddr) -> FrameEnvelope {
         let to = (self.view.src, self.view.source);
-        Envelope { from: (self.network.router_mac, source), to, hop_limit: HOP_LIMIT }
+        FrameEnvelope { from: (self.network.router_mac, source), to, hop_limit: DEFAULT_HOP_LIMIT }
     }
 }

@@ -10,8 +10,8 @@ use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
-use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::plan::{Network, Port};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::plan::{LocalPort, NetworkPlan};
 use crate::wire::frame::{View, protocol};
 
 /// The ports of client and server.
@@ -33,7 +33,7 @@ pub(super) fn is_request(view: &View) -> bool {
 
 impl OverlayState {
     /// Answers a DHCPDISCOVER or DHCPREQUEST. `None` for other frames, and if there is no address to offer.
-    pub(super) fn lease(&mut self, arrival: FrameContext, port: &Port, frame: &[u8]) -> Option<FrameVerdict> {
+    pub(super) fn lease(&mut self, arrival: FrameContext, port: &LocalPort, frame: &[u8]) -> Option<FrameVerdict> {
         let FrameContext { network, view, offload, .. } = arrival;
         if !is_request(view) || view.src != port.mac || offload.gso.is_some() {
             return None;
@@ -51,7 +51,7 @@ impl OverlayState {
 }
 
 /// Returns the reply's headers and its message.
-fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, Vec<u8>)> {
+fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(FrameEnvelope, Vec<u8>)> {
     let packet = DhcpPacket::new_checked(message).ok()?;
     let asked = DhcpRepr::parse(&packet).ok()?;
     let own = port.addresses.iter().find_map(|ip| match ip {
@@ -109,11 +109,11 @@ fn answer(network: &Network, port: &Port, message: &[u8]) -> Option<(Envelope, V
     let has_address = !asked.client_ip.is_unspecified() && has_lease;
     let to = if has_address { asked.client_ip } else { Ipv4Addr::BROADCAST };
     let (from, to) = ((network.router_mac, gateway.into()), (port.mac, to.into()));
-    Some((Envelope { from, to, hop_limit: HOP_LIMIT }, bytes))
+    Some((FrameEnvelope { from, to, hop_limit: DEFAULT_HOP_LIMIT }, bytes))
 }
 
 /// Encodes a route through `gateway` to each other IPv4 subnet.
-fn subnet_routes(network: &Network, gateway: Ipv4Addr) -> Vec<u8> {
+fn subnet_routes(network: &NetworkPlan, gateway: Ipv4Addr) -> Vec<u8> {
     let mut routes = Vec::new();
     for subnet in network.subnets.iter().filter(|subnet| subnet.gateway != gateway) {
         if let IpNet::V4(net) = subnet.net {

@@ -7,7 +7,7 @@ use super::overlay::OverlayState;
 use super::router_advert;
 use crate::core::balance::GeneratedFrame;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
-use crate::core::plan::{Network, Port};
+use crate::core::plan::{LocalPort, NetworkPlan};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
@@ -45,7 +45,7 @@ const DHCPV6_NOT_ON_LINK: [u8; 2] = [0, 4];
 
 impl OverlayState {
     /// Answers a DHCPv6 client. `None` for other frames, and if there is no address to offer.
-    pub(super) fn lease_v6(&mut self, arrival: FrameContext, port: &Port, frame: &[u8]) -> Option<FrameVerdict> {
+    pub(super) fn lease_v6(&mut self, arrival: FrameContext, port: &LocalPort, frame: &[u8]) -> Option<FrameVerdict> {
         let FrameContext { network, view, from, offload, .. } = arrival;
         let is_question = view.protocol == protocol::UDP && !view.fragment && view.ports == DHCPV6_PORTS;
         if !is_question || offload.gso.is_some() {
@@ -66,7 +66,7 @@ impl OverlayState {
     }
 }
 
-fn answer(network: &Network, port: &Port, asked: &[u8]) -> Option<Vec<u8>> {
+fn answer(network: &NetworkPlan, port: &LocalPort, asked: &[u8]) -> Option<Vec<u8>> {
     let (&[kind, a, b, c], options) = asked.split_first_chunk()?;
     let client = find(options, option::CLIENT_DUID).filter(|id| id.len() <= 130)?;
     let server = server(network.router_mac);

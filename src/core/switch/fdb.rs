@@ -13,8 +13,8 @@ use std::time::Duration;
 use super::neighbor::NeighborMessage;
 use crate::core::Now;
 use crate::core::bounds;
-use crate::core::map::{self, Map};
-use crate::core::plan::{Network, Plan};
+use crate::core::map::{self, SeededMap};
+use crate::core::plan::{NetworkPlan, Plan};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -45,7 +45,7 @@ pub struct FdbUpdate {
 #[derive(Debug)]
 pub(super) struct Fdb {
     seed: u64,
-    networks: Map<Vni, NetworkFdb>,
+    networks: SeededMap<Vni, NetworkFdb>,
     /// Updates for the other shards. `None` with one worker.
     pub(super) updates: Option<Vec<FdbUpdate>>,
     /// How often a VTEP had too many entries for a new one.
@@ -64,7 +64,7 @@ impl Fdb {
     }
 
     /// The foreign VTEP of a MAC. Ask the plan first.
-    pub(super) fn vtep_of(&self, network: &Network, mac: Mac, now: Now) -> Option<IpAddr> {
+    pub(super) fn vtep_of(&self, network: &NetworkPlan, mac: Mac, now: Now) -> Option<IpAddr> {
         if network.foreign.is_empty() {
             return None;
         }
@@ -73,7 +73,7 @@ impl Fdb {
     }
 
     /// The MAC of a host behind a foreign VTEP. Ask the plan first.
-    pub(super) fn mac_of(&self, network: &Network, ip: IpAddr, now: Now) -> Option<Mac> {
+    pub(super) fn mac_of(&self, network: &NetworkPlan, ip: IpAddr, now: Now) -> Option<Mac> {
         if network.foreign.is_empty() {
             return None;
         }
@@ -86,7 +86,7 @@ impl Fdb {
     pub(super) fn note(
         &mut self,
         plan: &Plan,
-        network: &Network,
+        network: &NetworkPlan,
         now: Now,
         (vtep, src): (IpAddr, Mac),
         message: Option<&NeighborMessage>,
@@ -105,7 +105,7 @@ impl Fdb {
     }
 
     /// Returns whether the other shards need the update.
-    pub(super) fn learn(&mut self, plan: &Plan, network: &Network, now: Now, update: FdbUpdate) -> bool {
+    pub(super) fn learn(&mut self, plan: &Plan, network: &NetworkPlan, now: Now, update: FdbUpdate) -> bool {
         let FdbUpdate { vni, vtep, mac, ip } = update;
         if !self.networks.contains_key(&vni) {
             self.add_network(plan, vni);
@@ -128,7 +128,7 @@ impl Fdb {
 /// Ageing entries, with a quota for each VTEP.
 #[derive(Debug)]
 struct FdbTable<K, V> {
-    entries: Map<K, FdbEntry<V>>,
+    entries: SeededMap<K, FdbEntry<V>>,
     held: BTreeMap<IpAddr, usize>,
     swept: Option<Now>,
     has_refused: bool,
@@ -143,7 +143,7 @@ struct FdbEntry<V> {
 }
 
 impl<V> FdbEntry<V> {
-    fn alive(&self, network: &Network, now: Now) -> bool {
+    fn alive(&self, network: &NetworkPlan, now: Now) -> bool {
         now.saturating_sub(self.seen) < FDB_AGEING_TIME && network.is_foreign(self.vtep)
     }
 }
@@ -153,14 +153,14 @@ impl<K: Hash + Eq, V: Copy + Eq> FdbTable<K, V> {
         FdbTable { entries: map::map(seed), held: BTreeMap::new(), swept: None, has_refused: false }
     }
 
-    fn get(&self, network: &Network, key: &K, now: Now) -> Option<(V, IpAddr)> {
+    fn get(&self, network: &NetworkPlan, key: &K, now: Now) -> Option<(V, IpAddr)> {
         let entry = self.entries.get(key).filter(|entry| entry.alive(network, now))?;
         Some((entry.value, entry.vtep))
     }
 
     /// Adds or refreshes an entry. If the entry belonged to another VTEP, it moves to this one. Nothing is added if the
     /// VTEP has too many entries. Returns whether the other shards need an update.
-    fn put(&mut self, network: &Network, key: K, value: V, vtep: IpAddr, now: Now) -> bool {
+    fn put(&mut self, network: &NetworkPlan, key: K, value: V, vtep: IpAddr, now: Now) -> bool {
         if let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.vtep == vtep) {
             let news = entry.value != value || now >= entry.synced + FDB_SYNC_INTERVAL;
             *entry = FdbEntry { value, vtep, seen: now, synced: if news { now } else { entry.synced } };
@@ -183,7 +183,7 @@ impl<K: Hash + Eq, V: Copy + Eq> FdbTable<K, V> {
     }
 
     /// Removes expired entries, and those of VTEPs that the plan no longer has.
-    fn sweep(&mut self, network: &Network, now: Now) {
+    fn sweep(&mut self, network: &NetworkPlan, now: Now) {
         if self.swept.is_some_and(|swept| now.saturating_sub(swept) < FDB_SWEEP_INTERVAL) {
             return;
         }
@@ -201,7 +201,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::core::plan::{Spec, Subnet};
+    use crate::core::plan::{NetworkPlanSpec, RoutedSubnet};
     use crate::core::switch::neighbor::NeighborMessageKind;
 
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 7]);
@@ -213,10 +213,10 @@ mod tests {
     fn plan(networks: &[(u32, &[&str])]) -> Plan {
         let network = |(vni, foreign): &(u32, &[&str])| {
             let net = "10.0.0.0/24".parse().unwrap();
-            let subnets = vec![Subnet { net, gateway: ip("10.0.0.1") }];
+            let subnets = vec![RoutedSubnet { net, gateway: ip("10.0.0.1") }];
             let foreign = foreign.iter().map(|vtep| ip(vtep)).collect();
-            let spec = Spec { subnets, foreign, ..Spec::default() };
-            Arc::new(Network::new(1, Vni::new(*vni).unwrap(), spec))
+            let spec = NetworkPlanSpec { subnets, foreign, ..NetworkPlanSpec::default() };
+            Arc::new(NetworkPlan::new(1, Vni::new(*vni).unwrap(), spec))
         };
         Plan::new(1, ip("192.0.2.1"), networks.iter().map(network))
     }

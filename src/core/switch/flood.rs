@@ -3,9 +3,9 @@
 use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpPeek, v6};
 use crate::core::bounds;
-use crate::core::drops::Reason;
-use crate::core::limit::{Limiter, Rate};
-use crate::core::plan::{Network, Target};
+use crate::core::drops::DropReason;
+use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::plan::{ForwardTarget, NetworkPlan};
 use crate::wire::frame::{Net, View};
 use crate::wire::vxlan::Vni;
 
@@ -13,33 +13,33 @@ use crate::wire::vxlan::Vni;
 /// (mDNS, VRRP, JGroups) send tens of frames a second, a loop or a storm as many
 /// as the CPU allows, and head-end replication multiplies them by the number
 /// of hosts: 2,000 full frames are 24 Mbit/s to each.
-const NETWORK_FLOOD_RATE: Rate = Rate::per_second(bounds::NETWORK_BROADCAST_RATE, 1000);
+const NETWORK_FLOOD_RATE: TokenRate = TokenRate::per_second(bounds::NETWORK_BROADCAST_RATE, 1000);
 
 /// Broadcast and multicast of one container. Half of the network's rate stays for the other
 /// containers.
-const CONTAINER_FLOOD_RATE: Rate = Rate::per_second(bounds::CONTAINER_BROADCAST_RATE, 500);
+const CONTAINER_FLOOD_RATE: TokenRate = TokenRate::per_second(bounds::CONTAINER_BROADCAST_RATE, 500);
 
 /// Chooses the targets of a flooded frame.
 pub(super) struct Flooder {
     /// The receivers of the last flooded frame.
-    pub(super) targets: Vec<Target>,
-    broadcasts: Limiter<Vni>,
-    own_broadcasts: Limiter<(Vni, Target)>,
+    pub(super) targets: Vec<ForwardTarget>,
+    broadcasts: KeyedRateLimiter<Vni>,
+    own_broadcasts: KeyedRateLimiter<(Vni, ForwardTarget)>,
 }
 
 impl Flooder {
     pub(super) fn new(seed: u64) -> Flooder {
         Flooder {
             targets: Vec::new(),
-            broadcasts: Limiter::new(seed, NETWORK_FLOOD_RATE),
-            own_broadcasts: Limiter::new(seed, CONTAINER_FLOOD_RATE),
+            broadcasts: KeyedRateLimiter::new(seed, NETWORK_FLOOD_RATE),
+            own_broadcasts: KeyedRateLimiter::new(seed, CONTAINER_FLOOD_RATE),
         }
     }
 
     /// Floods to the foreign VTEPs only, since the plan knows all other hosts' endpoints.
-    pub(super) fn foreign(&mut self, network: &Network) -> FrameVerdict {
+    pub(super) fn foreign(&mut self, network: &NetworkPlan) -> FrameVerdict {
         self.targets.clear();
-        self.targets.extend(network.foreign.iter().copied().map(Target::Vtep));
+        self.targets.extend(network.foreign.iter().copied().map(ForwardTarget::Vtep));
         FrameVerdict::Flood
     }
 
@@ -49,10 +49,10 @@ impl Flooder {
             return FrameVerdict::Consumed;
         }
         if !network.multicast && network.foreign.is_empty() {
-            return FrameVerdict::Drop(Reason::Multicast);
+            return FrameVerdict::Drop(DropReason::Multicast);
         }
         if !self.may_flood(arrival) {
-            return FrameVerdict::Drop(Reason::MulticastRate);
+            return FrameVerdict::Drop(DropReason::MulticastRate);
         }
         match network.multicast {
             true => self.choose_everybody(arrival),
@@ -66,7 +66,7 @@ impl Flooder {
         let network = arrival.network;
         self.foreign(network);
         let members = network.members.iter().filter(|vtep| !network.is_foreign(**vtep));
-        self.targets.extend(members.copied().map(Target::Vtep));
+        self.targets.extend(members.copied().map(ForwardTarget::Vtep));
         self.add_ports(arrival);
     }
 
@@ -74,7 +74,7 @@ impl Flooder {
     pub(super) fn within_rate(&mut self, arrival: FrameContext) -> FrameVerdict {
         match self.may_flood(arrival) {
             true => FrameVerdict::Flood,
-            false => FrameVerdict::Drop(Reason::MulticastRate),
+            false => FrameVerdict::Drop(DropReason::MulticastRate),
         }
     }
 
@@ -91,10 +91,10 @@ impl Flooder {
 
     pub(super) fn multicast_from_vtep(&mut self, arrival: FrameContext) -> FrameVerdict {
         if !arrival.network.multicast {
-            return FrameVerdict::Drop(Reason::Multicast);
+            return FrameVerdict::Drop(DropReason::Multicast);
         }
         if !self.allow(arrival) {
-            return FrameVerdict::Drop(Reason::MulticastRate);
+            return FrameVerdict::Drop(DropReason::MulticastRate);
         }
         self.here(arrival)
     }
@@ -107,7 +107,7 @@ impl Flooder {
     }
 
     fn add_ports(&mut self, arrival: FrameContext) {
-        let ports = arrival.network.ports.iter().map(|port| Target::Port(port.id));
+        let ports = arrival.network.ports.iter().map(|port| ForwardTarget::Port(port.id));
         self.targets.extend(ports.filter(|port| *port != arrival.from));
     }
 }

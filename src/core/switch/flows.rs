@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Switch;
 use crate::core::Now;
 use crate::core::balance::{BalancerStats, SaveScope};
-use crate::core::connections::{Key, Owner};
+use crate::core::connections::{ConnectionKey, LocalEndpointKey};
 use crate::core::plan::Plan;
 use crate::wire::vxlan::Vni;
 
@@ -53,7 +53,7 @@ impl Switch {
     }
 
     /// The backend that the load balancer has chosen for a container's connection. `None` for a direct connection.
-    pub fn backend_of(&self, Owner { vni, .. }: Owner, key: &Key) -> Option<IpAddr> {
+    pub fn backend_of(&self, LocalEndpointKey { vni, .. }: LocalEndpointKey, key: &ConnectionKey) -> Option<IpAddr> {
         self.inside.balancer.backend_of(vni, key.protocol(), key.ends())
     }
 

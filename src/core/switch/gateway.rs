@@ -5,8 +5,8 @@ use super::icmp::{self, IcmpError, IcmpPeek};
 use super::overlay::OverlayState;
 use super::replies::router_address;
 use crate::core::dns::gateway;
-use crate::core::drops::Reason;
-use crate::core::plan::{PortId, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, PortId};
 use crate::wire::frame::protocol;
 
 impl OverlayState {
@@ -14,7 +14,7 @@ impl OverlayState {
     /// nothing else.
     pub(super) fn at_router(&mut self, arrival: FrameContext, frame: &[u8]) -> FrameVerdict {
         let (network, view) = (arrival.network, arrival.view);
-        if let Target::Port(port) = arrival.from {
+        if let ForwardTarget::Port(port) = arrival.from {
             if gateway::is_question(view) {
                 return self.dns_query(arrival, port, frame);
             }
@@ -36,7 +36,7 @@ impl OverlayState {
         let (echo, _) = icmp::echo_types(view.source);
         let whole = !view.fragment && arrival.packet_len() <= usize::from(network.mtu);
         if seen != IcmpPeek::Type(echo) || !whole {
-            return FrameVerdict::Drop(Reason::GatewayClosed);
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
         }
         let message = &frame[view.l4..view.end];
         if arrival.offload.checksum.is_none() && !icmp::checksum_ok(frame, view, message) {
@@ -62,7 +62,7 @@ impl OverlayState {
         };
         let (echo, reply) = icmp::echo_types(arrival.view.source);
         if kind != echo {
-            return FrameVerdict::Drop(Reason::GatewayClosed);
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
         }
         let envelope = arrival.answer_from(arrival.view.destination);
         icmp::write(&mut self.replies.frame, &envelope, (reply, 0), rest, payload);
@@ -73,14 +73,14 @@ impl OverlayState {
     fn dns_query(&mut self, arrival: FrameContext, port: PortId, frame: &[u8]) -> FrameVerdict {
         let FrameContext { offload, now, .. } = arrival;
         if offload.gso.is_some() {
-            return FrameVerdict::Drop(Reason::GatewayClosed); // no resolver does that
+            return FrameVerdict::Drop(DropReason::GatewayClosed); // no resolver does that
         }
         if !arrival.udp_checksum_ok(frame) {
             return FrameVerdict::Drop(arrival.malformed());
         }
         match self.dns_limiter.take(port, now, 1) {
             true => FrameVerdict::Question,
-            false => FrameVerdict::Drop(Reason::QuestionRate),
+            false => FrameVerdict::Drop(DropReason::QuestionRate),
         }
     }
 }

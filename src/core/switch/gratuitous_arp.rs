@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use super::guard;
 use super::neighbor::{self, owner};
 use crate::core::balance::GeneratedFrame;
-use crate::core::group::Group;
-use crate::core::plan::{Network, Plan, Target};
+use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
+use crate::core::shard::ShardId;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -33,7 +33,7 @@ impl AdvertisedMacs {
     }
 
     /// Announces each address whose MAC differs in this plan.
-    pub(super) fn correct(&mut self, plan: &Plan, shard: Group, notices: &mut Vec<GeneratedFrame>) {
+    pub(super) fn correct(&mut self, plan: &Plan, shard: ShardId, notices: &mut Vec<GeneratedFrame>) {
         let roomy = self.macs.len() < MAX_ADVERTISED_MACS / 2;
         self.macs.retain(|(vni, ip), mac| {
             let Some(network) = plan.network(*vni) else { return false };
@@ -50,18 +50,18 @@ impl AdvertisedMacs {
 /// Foreign VTEPs get the announcement from the endpoint's host.
 pub(super) fn announce_mac(
     notices: &mut Vec<GeneratedFrame>,
-    network: &Network,
-    shard: Group,
+    network: &NetworkPlan,
+    shard: ShardId,
     ip: IpAddr,
     mac: Mac,
     router: bool,
 ) {
     let frame = neighbor::announcement(ip, mac, router);
     let others = network.ports.iter().filter(|port| !guard::owns(port, ip));
-    let others = others.filter(|port| shard == Group::COMMON || Group::of(port.mac) == shard);
-    let others = others.map(|port| Target::Port(port.id));
-    let is_here = matches!(network.lookup(mac), Some(Target::Port(_)));
-    let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| Target::Vtep(*vtep));
+    let others = others.filter(|port| shard == ShardId::COMMON || ShardId::of(port.mac) == shard);
+    let others = others.map(|port| ForwardTarget::Port(port.id));
+    let is_here = matches!(network.lookup(mac), Some(ForwardTarget::Port(_)));
+    let foreign = network.foreign.iter().filter(|_| is_here).map(|vtep| ForwardTarget::Vtep(*vtep));
     let notice = |target| GeneratedFrame { vni: network.vni, target, frame: frame.clone() };
     notices.extend(others.chain(foreign).map(notice));
 }

@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use super::VtepAdmission;
 use super::icmp::{IcmpPeek, peek, v6};
 use super::neighbor::{self, NeighborMessage, NeighborMessageKind};
-use crate::core::drops::Reason;
-use crate::core::plan::{Neighbor, Network, Port, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, LocalPort, Neighbor, NetworkPlan};
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
 /// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
 #[inline(always)] // a call would copy the message, and cost more than the checks
 pub(super) fn port(
-    network: &Network,
-    port: &Port,
+    network: &NetworkPlan,
+    port: &LocalPort,
     frame: &[u8],
     view: &View,
-) -> Result<Option<NeighborMessage>, Reason> {
+) -> Result<Option<NeighborMessage>, DropReason> {
     if view.src != port.mac {
-        return Err(Reason::GuardMac);
+        return Err(DropReason::GuardMac);
     }
     let ip = matches!(view.net, Net::V4 | Net::V6);
     if ip
@@ -28,7 +28,7 @@ pub(super) fn port(
         && !network.may_send(view.source, &port.neighbor())
         && !without_address(frame, view)
     {
-        return Err(Reason::GuardIp);
+        return Err(DropReason::GuardIp);
     }
     let message = neighbor::read(frame, view)?;
     if message.is_some_and(|m| !claims_own_address(network, port, &m)) {
@@ -38,7 +38,7 @@ pub(super) fn port(
 }
 
 /// Whether an address belongs to the endpoint. Linux makes the link-local address from the MAC.
-pub(super) fn owns(port: &Port, ip: IpAddr) -> bool {
+pub(super) fn owns(port: &LocalPort, ip: IpAddr) -> bool {
     port.addresses.contains(&ip) || ip == IpAddr::from(port.mac.link_local())
 }
 
@@ -54,7 +54,7 @@ fn without_address(frame: &[u8], view: &View) -> bool {
 }
 
 /// Whether an ARP or ND message only claims addresses that the endpoint may have.
-fn claims_own_address(network: &Network, port: &Port, message: &NeighborMessage) -> bool {
+fn claims_own_address(network: &NetworkPlan, port: &LocalPort, message: &NeighborMessage) -> bool {
     let probe = message.kind == NeighborMessageKind::Request && message.sender.is_unspecified();
     let may_have = |ip| owns(port, ip) || network.may_have(ip, &port.neighbor());
     message.link.is_none_or(|mac| mac == port.mac) && (probe || may_have(message.sender))
@@ -62,10 +62,10 @@ fn claims_own_address(network: &Network, port: &Port, message: &NeighborMessage)
 
 /// Checks the source addresses of a frame from a VTEP. Returns the ARP or ND message in it.
 #[inline(always)]
-pub(super) fn vtep(admission: VtepAdmission, frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
+pub(super) fn vtep(admission: VtepAdmission, frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, DropReason> {
     let VtepAdmission { network, vtep, foreign, .. } = admission;
     if !view.src.is_unicast() {
-        return Err(Reason::InnerMalformed);
+        return Err(DropReason::InnerMalformed);
     }
     let is_allowed = if foreign {
         foreign_source(network, vtep, view)?;
@@ -85,7 +85,7 @@ pub(super) fn vtep(admission: VtepAdmission, frame: &[u8], view: &View) -> Resul
 }
 
 /// Another host's ARP request or neighbor solicitation for a shared address, sent by its router. Every member may ask.
-fn request_of_router(network: &Network, frame: &[u8], view: &View) -> Option<NeighborMessage> {
+fn request_of_router(network: &NetworkPlan, frame: &[u8], view: &View) -> Option<NeighborMessage> {
     if view.src != network.router_mac || !view.dst.is_multicast() {
         return None;
     }
@@ -97,15 +97,15 @@ fn request_of_router(network: &Network, frame: &[u8], view: &View) -> Option<Nei
     asks.then_some(message)
 }
 
-fn not_its_own(view: &View) -> Reason {
-    if view.net == Net::Arp { Reason::GuardArp } else { Reason::GuardNd }
+fn not_its_own(view: &View) -> DropReason {
+    if view.net == Net::Arp { DropReason::GuardArp } else { DropReason::GuardNd }
 }
 
 /// A member may only send frames of endpoints that the plan has there. The source MAC is the
 /// endpoint's, or the router's if the member has routed the packet. Routing keeps the source IP
 /// address.
-fn member_source(network: &Network, vtep: IpAddr, frame: &[u8], view: &View) -> Result<(), Reason> {
-    let home = Target::Vtep(vtep);
+fn member_source(network: &NetworkPlan, vtep: IpAddr, frame: &[u8], view: &View) -> Result<(), DropReason> {
+    let home = ForwardTarget::Vtep(vtep);
     let ip = matches!(view.net, Net::V4 | Net::V6);
     let routed = ip && view.src == network.router_mac;
     // The fast path: legitimate IP and ARP frames need only this lookup.
@@ -118,47 +118,47 @@ fn member_source(network: &Network, vtep: IpAddr, frame: &[u8], view: &View) -> 
     }
     if routed {
         let may_send = network.may_send_at(view.source, home);
-        return if may_send { Ok(()) } else { Err(Reason::SpoofedIp) };
+        return if may_send { Ok(()) } else { Err(DropReason::SpoofedIp) };
     }
     if network.lookup(view.src) != Some(home) {
-        return Err(Reason::SpoofedMac);
+        return Err(DropReason::SpoofedMac);
     }
     if network.may_send(view.source, &Neighbor { mac: view.src, target: home }) {
         return Ok(());
     }
     match view.net {
-        Net::V4 | Net::V6 if !without_address(frame, view) => Err(Reason::SpoofedIp),
-        Net::Arp if !view.source.is_unspecified() => Err(Reason::GuardArp),
+        Net::V4 | Net::V6 if !without_address(frame, view) => Err(DropReason::SpoofedIp),
+        Net::Arp if !view.source.is_unspecified() => Err(DropReason::GuardArp),
         _ => Ok(()),
     }
 }
 
 /// A foreign VTEP may use every source address, except the router's and those that endpoints
 /// elsewhere have or may have.
-fn foreign_source(network: &Network, vtep: IpAddr, view: &View) -> Result<(), Reason> {
+fn foreign_source(network: &NetworkPlan, vtep: IpAddr, view: &View) -> Result<(), DropReason> {
     if spoofed(network, vtep, view.src) {
-        return Err(Reason::SpoofedMac);
+        return Err(DropReason::SpoofedMac);
     }
     let ip = matches!(view.net, Net::V4 | Net::V6);
     let taken = |source| match network.neighbor(source) {
-        Some(owner) => owner.target != Target::Vtep(vtep),
+        Some(owner) => owner.target != ForwardTarget::Vtep(vtep),
         None => network.is_gateway(source) || network.is_shared(source),
     };
-    if ip && taken(view.source) { Err(Reason::SpoofedIp) } else { Ok(()) }
+    if ip && taken(view.source) { Err(DropReason::SpoofedIp) } else { Ok(()) }
 }
 
 /// Whether a MAC belongs to the router, or to an endpoint elsewhere.
-fn spoofed(network: &Network, vtep: IpAddr, src: Mac) -> bool {
+fn spoofed(network: &NetworkPlan, vtep: IpAddr, src: Mac) -> bool {
     match network.lookup(src) {
-        Some(home) => home != Target::Vtep(vtep),
+        Some(home) => home != ForwardTarget::Vtep(vtep),
         None => src == network.router_mac,
     }
 }
 
 /// Whether a member's ARP or ND message only claims the sending endpoint's addresses. The member's
 /// router never sends such messages, since the plan has all neighbors.
-fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
-    let own = Neighbor { mac: src, target: Target::Vtep(vtep) };
+fn member_claims_own_address(network: &NetworkPlan, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
+    let own = Neighbor { mac: src, target: ForwardTarget::Vtep(vtep) };
     let probe = message.kind != NeighborMessageKind::Reply && message.sender.is_unspecified();
     message.link.is_none_or(|mac| mac == src)
         && (probe || network.neighbor(message.sender) == Some(&own) || network.may_have(message.sender, &own))
@@ -166,7 +166,7 @@ fn member_claims_own_address(network: &Network, vtep: IpAddr, src: Mac, message:
 
 /// Whether a foreign VTEP's ARP or ND message claims no address of the gateway, or of an endpoint
 /// elsewhere.
-fn foreign_claims_free_address(network: &Network, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
+fn foreign_claims_free_address(network: &NetworkPlan, vtep: IpAddr, src: Mac, message: &NeighborMessage) -> bool {
     let mac = message.link.unwrap_or(src);
     !network.is_gateway(message.sender)
         && !network.is_shared(message.sender)

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::core::drops::Reason;
-use crate::core::envelope::Envelope;
-use crate::core::plan::Network;
+use crate::core::drops::DropReason;
+use crate::core::envelope::FrameEnvelope;
+use crate::core::plan::NetworkPlan;
 use crate::wire::checksum;
 use crate::wire::frame::{Net, View, protocol};
 
@@ -125,14 +125,14 @@ pub(super) enum IcmpError {
 
 impl IcmpError {
     /// The drop reason of the packet.
-    pub(super) fn reason(self) -> Reason {
+    pub(super) fn reason(self) -> DropReason {
         match self {
-            IcmpError::TimeExceeded => Reason::TimeExceeded,
-            IcmpError::NoRoute | IcmpError::BeyondScope => Reason::NoRoute,
-            IcmpError::HostUnreachable => Reason::HostUnreachable,
-            IcmpError::PortUnreachable => Reason::GatewayClosed,
-            IcmpError::TooBig(_) => Reason::TooBig,
-            IcmpError::Prohibited => Reason::Egress,
+            IcmpError::TimeExceeded => DropReason::TimeExceeded,
+            IcmpError::NoRoute | IcmpError::BeyondScope => DropReason::NoRoute,
+            IcmpError::HostUnreachable => DropReason::HostUnreachable,
+            IcmpError::PortUnreachable => DropReason::GatewayClosed,
+            IcmpError::TooBig(_) => DropReason::TooBig,
+            IcmpError::Prohibited => DropReason::Egress,
         }
     }
 
@@ -164,7 +164,7 @@ impl IcmpError {
 
 /// Whether a packet may be answered with an ICMP error at all: RFC 1122
 /// section 3.2.2 and RFC 4443 section 2.4(e).
-pub(super) fn answerable(network: &Network, frame: &[u8], view: &View) -> bool {
+pub(super) fn answerable(network: &NetworkPlan, frame: &[u8], view: &View) -> bool {
     matches!(view.net, Net::V4 | Net::V6)
         && !view.dst.is_multicast()
         && !view.is_later_fragment(frame)
@@ -189,7 +189,7 @@ pub(super) fn is_link_local(ip: IpAddr) -> bool {
 }
 
 /// Whether an address can belong to a single host.
-fn one_host(network: &Network, ip: IpAddr) -> bool {
+fn one_host(network: &NetworkPlan, ip: IpAddr) -> bool {
     let broadcast = match ip {
         IpAddr::V4(v4) => {
             // A /31 has no broadcast address (RFC 3021).
@@ -202,7 +202,7 @@ fn one_host(network: &Network, ip: IpAddr) -> bool {
 }
 
 /// Writes an ICMP error into `out`, with a quote of the packet.
-pub(super) fn write_error(out: &mut Vec<u8>, envelope: &Envelope, error: IcmpError, frame: &[u8], view: &View) {
+pub(super) fn write_error(out: &mut Vec<u8>, envelope: &FrameEnvelope, error: IcmpError, frame: &[u8], view: &View) {
     let (kind, rest) = error.header(view.net);
     // As much of the packet as fits 576 bytes (RFC 1812 section 4.3.2.3), or
     // the smallest MTU of IPv6 (RFC 4443 section 2.4(c)).
@@ -227,7 +227,7 @@ pub(super) fn checksum_ok(frame: &[u8], view: &View, message: &[u8]) -> bool {
 
 /// Writes a whole frame with an ICMP message: type and code, the four bytes
 /// after the checksum, and what follows them.
-pub(super) fn write(out: &mut Vec<u8>, envelope: &Envelope, (kind, code): (u8, u8), rest: [u8; 4], body: &[u8]) {
+pub(super) fn write(out: &mut Vec<u8>, envelope: &FrameEnvelope, (kind, code): (u8, u8), rest: [u8; 4], body: &[u8]) {
     let protocol = match envelope.to.1 {
         IpAddr::V4(_) => protocol::ICMP,
         IpAddr::V6(_) => protocol::ICMPV6,

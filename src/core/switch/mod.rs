@@ -16,7 +16,7 @@
 //!
 //! # Shards
 //!
-//! With one worker, one switch decides everything. Otherwise each [`Group`] has a switch, with the flows and the limits
+//! With one worker, one switch decides everything. Otherwise each [`ShardId`] has a switch, with the flows and the limits
 //! of its own containers. Two shards work together as two hosts do:
 //!
 //! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
@@ -86,11 +86,11 @@ use std::net::IpAddr;
 
 use super::Now;
 use super::balance::{BackendRefusal, GeneratedFrame, RetriedFlow, SharedFlowState};
-use super::conntrack::Ends;
-use super::drops::Reason;
-use super::edge::message::Report;
-use super::group::Group;
-use super::plan::{Plan, PortId, Target};
+use super::conntrack::FlowKey;
+use super::drops::DropReason;
+use super::edge::message::EdgeReport;
+use super::plan::{ForwardTarget, Plan, PortId};
+use super::shard::ShardId;
 use crate::wire::frame::tcp::{FLAGS, RST};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::vnet::Offload;
@@ -122,7 +122,7 @@ impl Switch {
     }
 
     /// The switch of one among several shards. All of them count their flows in `flows`.
-    pub fn of_group(seed: u64, shard: Group, flows: SharedFlowState) -> Switch {
+    pub fn of_group(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
         // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ shard.index() as u64);
         switch.inside.shard = shard;
@@ -172,13 +172,13 @@ impl Switch {
         let Some((network, port)) = plan.port(port) else {
             return self.nat(plan, now).take(port, frame, view, offload);
         };
-        let arrival = FrameContext { plan, network, now, from: Target::Port(port.id), view, offload };
+        let arrival = FrameContext { plan, network, now, from: ForwardTarget::Port(port.id), view, offload };
         let message = match guard::port(network, port, frame, view) {
             Ok(message) => message,
             // A DHCP client has no address yet.
-            Err(Reason::GuardIp) if dhcp::is_request(view) => {
+            Err(DropReason::GuardIp) if dhcp::is_request(view) => {
                 let leased = self.inside.lease(arrival, port, frame);
-                return leased.unwrap_or(FrameVerdict::Drop(Reason::GuardIp));
+                return leased.unwrap_or(FrameVerdict::Drop(DropReason::GuardIp));
             }
             Err(reason) => return self.inside.refusals.forged(arrival, frame, reason),
         };
@@ -213,7 +213,7 @@ impl Switch {
     ) -> bool {
         let Some((network, _)) = plan.port(port) else { return false };
         // The checksum's state is in `offload`, as for all frames from ports.
-        let arrival = FrameContext { plan, network, now, from: Target::Port(port), view, offload };
+        let arrival = FrameContext { plan, network, now, from: ForwardTarget::Port(port), view, offload };
         let passes = self.handle_backend_refusal(arrival, frame).is_none();
         if passes {
             self.inside.reverse_nat(arrival, frame);
@@ -235,19 +235,19 @@ impl Switch {
 
     /// Checks whether `vtep` may send frames of `vni` in this encapsulation, before the inner frame
     /// is parsed.
-    pub fn admit(plan: &Plan, vtep: IpAddr, vni: Vni, encap: Encap) -> Result<VtepAdmission<'_>, Reason> {
+    pub fn admit(plan: &Plan, vtep: IpAddr, vni: Vni, encap: Encap) -> Result<VtepAdmission<'_>, DropReason> {
         if vtep == plan.vtep {
-            return Err(Reason::OwnAddress);
+            return Err(DropReason::OwnAddress);
         }
-        let network = plan.network(vni).ok_or(Reason::UnknownVni)?;
+        let network = plan.network(vni).ok_or(DropReason::UnknownVni)?;
         match (encap, network.encap()) {
-            (Encap::Plain, Encap::Sealed) => return Err(Reason::ClearOnEncrypted),
-            (Encap::Sealed, Encap::Plain) => return Err(Reason::SealedOnPlain),
+            (Encap::Plain, Encap::Sealed) => return Err(DropReason::ClearOnEncrypted),
+            (Encap::Sealed, Encap::Plain) => return Err(DropReason::SealedOnPlain),
             _ => {}
         }
         let foreign = network.is_foreign(vtep);
         if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
-            return Err(Reason::Stranger);
+            return Err(DropReason::Stranger);
         }
         Ok(VtepAdmission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
     }
@@ -263,9 +263,9 @@ impl Switch {
         view: &View,
     ) -> FrameVerdict {
         let VtepAdmission { network, vtep, foreign, mtu } = admission;
-        let from = Target::Vtep(vtep);
+        let from = ForwardTarget::Vtep(vtep);
         let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
-        if self.inside.defers_to_common() && network.group_for(view.dst) == Group::COMMON {
+        if self.inside.defers_to_common() && network.group_for(view.dst) == ShardId::COMMON {
             return FrameVerdict::Common;
         }
         if let Some(verdict) = self.inside.verify(arrival, frame) {
@@ -273,8 +273,8 @@ impl Switch {
         }
         let message = match guard::vtep(admission, frame, view) {
             Ok(message) => message,
-            Err(Reason::SpoofedIp) if self.inside.defers_to_common() => return FrameVerdict::Common,
-            Err(Reason::SpoofedIp) => match self.nat(plan, now).admit_remote_client(arrival, frame) {
+            Err(DropReason::SpoofedIp) if self.inside.defers_to_common() => return FrameVerdict::Common,
+            Err(DropReason::SpoofedIp) => match self.nat(plan, now).admit_remote_client(arrival, frame) {
                 Ok(()) => None,
                 Err(verdict) => return verdict,
             },
@@ -296,7 +296,7 @@ impl Switch {
             None if foreign && view.dst == network.router_mac => self.route(arrival, frame),
             None if view.dst == network.router_mac => {
                 let answer = self.nat(plan, now).answer(arrival, frame);
-                answer.unwrap_or(FrameVerdict::Drop(Reason::NotHere))
+                answer.unwrap_or(FrameVerdict::Drop(DropReason::NotHere))
             }
             None => {
                 let verdict = deliver(network, view);
@@ -313,7 +313,7 @@ impl Switch {
         let FrameContext { plan, network, now, view, .. } = arrival;
         let destination = view.destination;
         if !matches!(view.net, Net::V4 | Net::V6) {
-            return FrameVerdict::Drop(Reason::GatewayClosed);
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
         }
         if martian(view.source) {
             return FrameVerdict::Drop(arrival.malformed());
@@ -358,7 +358,7 @@ impl Switch {
         let FrameContext { plan, network, now, view, .. } = arrival;
         let refused = BackendRefusal::read(frame, view)?;
         let (vni, protocol) = (network.vni, refused.protocol);
-        let between = |(inside, outside)| Ends { vni, protocol, inside, outside };
+        let between = |(inside, outside)| FlowKey { vni, protocol, inside, outside };
         let Some(moved) = self.inside.balancer.move_on(network, &refused, now) else {
             let flow_key = between(refused.ends);
             return self.nat(plan, now).tell_other_host(arrival, frame, &flow_key);
@@ -377,7 +377,7 @@ impl Switch {
     }
 
     /// Handles a report of the edge process. [`Switch::notices`] may then have frames to send.
-    pub fn hear(&mut self, plan: &Plan, now: Now, report: Report) {
+    pub fn hear(&mut self, plan: &Plan, now: Now, report: EdgeReport) {
         self.nat(plan, now).hear(report);
     }
 
@@ -401,14 +401,14 @@ impl Switch {
         let frame = sent.as_deref().unwrap_or(frame);
         // Routing has replaced the sender's MAC.
         let view = &View { src: port.mac, ..*view };
-        let from = Target::Port(port.id);
+        let from = ForwardTarget::Port(port.id);
         let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
         let verdict = self.inside.replies.error(arrival, frame, IcmpError::TooBig(mtu));
         matches!(verdict, FrameVerdict::Reply(_))
     }
 
     /// The targets of the last frame, after [`FrameVerdict::Flood`].
-    pub fn targets(&self) -> &[Target] {
+    pub fn targets(&self) -> &[ForwardTarget] {
         &self.inside.flood.targets
     }
 }

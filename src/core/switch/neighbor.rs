@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetProtocol};
 
 use super::icmp::{self, IcmpPeek, v6};
-use crate::core::drops::Reason;
-use crate::core::envelope::{Envelope, ethernet};
-use crate::core::plan::Network;
+use crate::core::drops::DropReason;
+use crate::core::envelope::{FrameEnvelope, ethernet};
+use crate::core::plan::NetworkPlan;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
@@ -36,22 +36,22 @@ pub(super) struct NeighborMessage {
 /// Reads the ARP or ND message in a frame. Some messages are errors from every sender: router
 /// advertisements, redirects, and ND that is malformed, routed or fragmented (RFC 6980).
 #[inline(always)]
-pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
+pub(super) fn read(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, DropReason> {
     match view.net {
-        Net::Arp => arp(frame).ok_or(Reason::GuardArp).map(Some),
+        Net::Arp => arp(frame).ok_or(DropReason::GuardArp).map(Some),
         _ if icmp::is_absent(view) => Ok(None),
         _ => read_icmp(frame, view),
     }
 }
 
-fn read_icmp(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, Reason> {
+fn read_icmp(frame: &[u8], view: &View) -> Result<Option<NeighborMessage>, DropReason> {
     match (view.net, icmp::peek(frame, view)) {
-        (Net::V4, IcmpPeek::Type(icmp::v4::REDIRECT)) => Err(Reason::GuardRa),
-        (Net::V6, IcmpPeek::Type(v6::ROUTER_ADVERTISEMENT | v6::REDIRECT)) => Err(Reason::GuardRa),
+        (Net::V4, IcmpPeek::Type(icmp::v4::REDIRECT)) => Err(DropReason::GuardRa),
+        (Net::V6, IcmpPeek::Type(v6::ROUTER_ADVERTISEMENT | v6::REDIRECT)) => Err(DropReason::GuardRa),
         (Net::V6, IcmpPeek::Type(v6::ROUTER_SOLICITATION | v6::NEIGHBOR_SOLICITATION | v6::NEIGHBOR_ADVERTISEMENT)) => {
-            nd(frame, view).ok_or(Reason::GuardNd).map(Some)
+            nd(frame, view).ok_or(DropReason::GuardNd).map(Some)
         }
-        (Net::V6, IcmpPeek::Hidden) => Err(Reason::GuardNd),
+        (Net::V6, IcmpPeek::Hidden) => Err(DropReason::GuardNd),
         _ => Ok(None),
     }
 }
@@ -137,7 +137,7 @@ fn solicited_node(ip: Ipv6Addr) -> IpAddr {
 
 /// The MAC that answers for an address, and whether the address is the router's own. The router's
 /// MAC also answers for virtual IPs.
-pub(super) fn owner(network: &Network, ip: IpAddr) -> Option<(Mac, bool)> {
+pub(super) fn owner(network: &NetworkPlan, ip: IpAddr) -> Option<(Mac, bool)> {
     if network.is_gateway(ip) {
         return Some((network.router_mac, true));
     }
@@ -181,7 +181,7 @@ pub(super) fn announcement(ip: IpAddr, mac: Mac, router: bool) -> Vec<u8> {
 }
 
 /// The router's ARP request or neighbor solicitation for an address.
-pub(super) fn router_request(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
+pub(super) fn router_request(network: &NetworkPlan, ip: IpAddr) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     let mac = network.router_mac;
     match ip {
@@ -195,7 +195,7 @@ pub(super) fn router_request(network: &Network, ip: IpAddr) -> Option<Vec<u8>> {
             let [.., a, b, c] = target.octets();
             let group = (Mac([0x33, 0x33, 0xff, a, b, c]), solicited_node(target));
             let from = (mac, mac.link_local().into());
-            let envelope = Envelope { from, to: group, hop_limit: 255 };
+            let envelope = FrameEnvelope { from, to: group, hop_limit: 255 };
             let body = nd_body(target, ND_OPT_SOURCE_LINKADDR, mac);
             icmp::write(&mut frame, &envelope, (v6::NEIGHBOR_SOLICITATION, 0), [0; 4], &body);
         }
@@ -226,7 +226,7 @@ fn write_advertisement(out: &mut Vec<u8>, target: Ipv6Addr, (mac, router): (Mac,
     let (to, solicited) = asker.map_or((ALL_NODES, 0), |asker| (asker, NA_FLAG_SOLICITED));
     let flags = NA_FLAG_OVERRIDE | solicited | if router { NA_FLAG_ROUTER } else { 0 };
     let body = nd_body(target, ND_OPT_TARGET_LINKADDR, mac);
-    let envelope = Envelope { from: (mac, target.into()), to, hop_limit: 255 };
+    let envelope = FrameEnvelope { from: (mac, target.into()), to, hop_limit: 255 };
     icmp::write(out, &envelope, (v6::NEIGHBOR_ADVERTISEMENT, 0), [flags, 0, 0, 0], &body);
 }
 

@@ -14,10 +14,10 @@ use super::replies::ReplyWriter;
 use crate::core::Now;
 use crate::core::balance::{Balancer, GeneratedFrame};
 use crate::core::bounds;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::limit::{Limiter, Rate};
-use crate::core::plan::{Network, PortId, Target};
+use crate::core::drops::DropReason;
+use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::plan::{ForwardTarget, NetworkPlan, PortId};
+use crate::core::shard::ShardId;
 use crate::wire::frame::{Net, SMALLEST_MTU_V6};
 use crate::wire::mac::Mac;
 use crate::wire::mss;
@@ -25,15 +25,15 @@ use crate::wire::nat::is_partial;
 
 /// DNS queries to the gateway from one container. No resolver sends as many, and a single
 /// container cannot keep the daemon busy.
-const GATEWAY_DNS_RATE: Rate = Rate::per_second(bounds::GATEWAY_QUERY_RATE, 1000);
+const GATEWAY_DNS_RATE: TokenRate = TokenRate::per_second(bounds::GATEWAY_QUERY_RATE, 1000);
 
 /// Bridge, router and load balancer of all networks. Knows nothing of NAT to the outside.
 pub(super) struct OverlayState {
-    pub(super) shard: Group,
+    pub(super) shard: ShardId,
     pub(super) fdb: Fdb,
     pub(super) replies: ReplyWriter,
     pub(super) flood: Flooder,
-    pub(super) dns_limiter: Limiter<PortId>,
+    pub(super) dns_limiter: KeyedRateLimiter<PortId>,
     pub(super) pending_neighbors: PendingNeighbors,
     pub(super) advertised_macs: AdvertisedMacs,
     pub(super) balancer: Balancer,
@@ -46,11 +46,11 @@ pub(super) struct OverlayState {
 impl OverlayState {
     pub(super) fn new(seed: u64) -> OverlayState {
         OverlayState {
-            shard: Group::COMMON,
+            shard: ShardId::COMMON,
             fdb: Fdb::new(seed),
             replies: ReplyWriter::new(seed),
             flood: Flooder::new(seed),
-            dns_limiter: Limiter::new(seed, GATEWAY_DNS_RATE),
+            dns_limiter: KeyedRateLimiter::new(seed, GATEWAY_DNS_RATE),
             pending_neighbors: PendingNeighbors::new(seed),
             advertised_macs: AdvertisedMacs::default(),
             balancer: Balancer::new(seed),
@@ -63,25 +63,25 @@ impl OverlayState {
     /// Whether this is a container shard, which leaves NAT, the gateways and flooding to the common shard.
     #[inline]
     pub(super) fn defers_to_common(&self) -> bool {
-        self.shard != Group::COMMON
+        self.shard != ShardId::COMMON
     }
 
     /// The FDB lookup: the port or VTEP of a MAC, from the plan, or else from the learned entries.
     #[inline]
-    pub(super) fn fdb_lookup(&self, network: &Network, mac: Mac, now: Now) -> Option<Target> {
-        let learned = || self.fdb.vtep_of(network, mac, now).map(Target::Vtep);
+    pub(super) fn fdb_lookup(&self, network: &NetworkPlan, mac: Mac, now: Now) -> Option<ForwardTarget> {
+        let learned = || self.fdb.vtep_of(network, mac, now).map(ForwardTarget::Vtep);
         network.lookup(mac).or_else(learned)
     }
 
     /// Forwards a frame. Refuses a frame that would return to its sender, go from one tunnel into another (split
     /// horizon), or exceed the path MTU.
     #[inline(always)] // a call would copy all of `FrameContext`
-    pub(super) fn forward(&mut self, arrival: FrameContext, frame: &mut [u8], to: Target) -> FrameVerdict {
+    pub(super) fn forward(&mut self, arrival: FrameContext, frame: &mut [u8], to: ForwardTarget) -> FrameVerdict {
         match (arrival.from, to) {
-            (Target::Vtep(_), Target::Vtep(_)) => FrameVerdict::Drop(Reason::NotHere),
-            (from, _) if from == to => FrameVerdict::Drop(Reason::UnknownUnicast),
-            (_, Target::Vtep(vtep)) => self.tunnel(arrival, frame, vtep),
-            (_, Target::Port(_)) => FrameVerdict::To(to),
+            (ForwardTarget::Vtep(_), ForwardTarget::Vtep(_)) => FrameVerdict::Drop(DropReason::NotHere),
+            (from, _) if from == to => FrameVerdict::Drop(DropReason::UnknownUnicast),
+            (_, ForwardTarget::Vtep(vtep)) => self.tunnel(arrival, frame, vtep),
+            (_, ForwardTarget::Port(_)) => FrameVerdict::To(to),
         }
     }
 
@@ -98,6 +98,6 @@ impl OverlayState {
         if mtu < network.mtu {
             mss::clamp(frame, view, mtu, is_partial(offload, view));
         }
-        FrameVerdict::To(Target::Vtep(vtep))
+        FrameVerdict::To(ForwardTarget::Vtep(vtep))
     }
 }

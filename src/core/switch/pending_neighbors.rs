@@ -13,8 +13,8 @@ use super::gratuitous_arp::AdvertisedMacs;
 use super::neighbor::{self, NeighborMessage, owner};
 use crate::core::Now;
 use crate::core::balance::GeneratedFrame;
-use crate::core::map::{self, Map};
-use crate::core::plan::{Plan, Port, PortId, Target};
+use crate::core::map::{self, SeededMap};
+use crate::core::plan::{ForwardTarget, LocalPort, Plan, PortId};
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
 
@@ -35,7 +35,7 @@ struct NeighborRequest {
 /// Unanswered requests, by container.
 #[derive(Debug)]
 pub(super) struct PendingNeighbors {
-    requests: Map<PortId, VecDeque<NeighborRequest>>,
+    requests: SeededMap<PortId, VecDeque<NeighborRequest>>,
 }
 
 impl PendingNeighbors {
@@ -43,7 +43,7 @@ impl PendingNeighbors {
         PendingNeighbors { requests: map::map(seed) }
     }
 
-    pub(super) fn keep(&mut self, arrival: FrameContext, port: &Port, message: &NeighborMessage) {
+    pub(super) fn keep(&mut self, arrival: FrameContext, port: &LocalPort, message: &NeighborMessage) {
         let FrameContext { network, view, now, .. } = arrival;
         let questions = self.requests.entry(port.id).or_default();
         questions.retain(|q| q.message.target != message.target);
@@ -67,7 +67,7 @@ impl PendingNeighbors {
                 heard.note(*vni, message.target, owner.0);
                 let mut frame = Vec::new();
                 neighbor::write_answer(&mut frame, view, message, owner);
-                answers.push(GeneratedFrame { vni: *vni, target: Target::Port(*id), frame });
+                answers.push(GeneratedFrame { vni: *vni, target: ForwardTarget::Port(*id), frame });
                 false
             });
             !questions.is_empty()

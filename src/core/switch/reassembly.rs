@@ -2,12 +2,12 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use crate::core::balance::FragmentKey;
-use crate::core::drops::Reason;
-use crate::core::map::{self, Map};
-use crate::core::plan::Target;
+use crate::core::drops::DropReason;
+use crate::core::map::{self, SeededMap};
+use crate::core::plan::ForwardTarget;
 
 /// At most one incomplete echo request for each container.
-pub(super) struct PingReassembly(Map<Target, (FragmentKey, Vec<u8>)>);
+pub(super) struct PingReassembly(SeededMap<ForwardTarget, (FragmentKey, Vec<u8>)>);
 
 impl PingReassembly {
     pub(super) fn new(seed: u64) -> PingReassembly {
@@ -34,7 +34,7 @@ impl PingReassembly {
             *begun == key && message.len() == piece.offset && piece.offset + bytes.len() <= longest
         };
         let Some((_, mut message)) = self.0.remove(&from).filter(follows) else {
-            return Err(FrameVerdict::Drop(Reason::LostFragment));
+            return Err(FrameVerdict::Drop(DropReason::LostFragment));
         };
         message.extend(bytes);
         if piece.last {

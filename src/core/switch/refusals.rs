@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::arrival::{FrameContext, FrameVerdict};
 use super::neighbor;
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::map::{self, Map};
-use crate::core::plan::{PortId, Target};
+use crate::core::drops::DropReason;
+use crate::core::map::{self, SeededMap};
+use crate::core::plan::{ForwardTarget, PortId};
 
 /// Shortest time between two reports about one container and reason.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -19,13 +19,13 @@ pub struct RefusedPacket {
     pub port: PortId,
     /// The address outside, or the one that the container has used and may not have.
     pub address: IpAddr,
-    pub reason: Reason,
+    pub reason: DropReason,
 }
 
 /// At most one report for each container and reason in [`REFUSAL_REPORT_INTERVAL`].
 pub(super) struct RefusalReports {
     /// The time of the last report; entries older than [`REFUSAL_REPORT_INTERVAL`] are removed.
-    reported: Map<(PortId, Reason), Now>,
+    reported: SeededMap<(PortId, DropReason), Now>,
     news: Vec<RefusedPacket>,
 }
 
@@ -35,8 +35,8 @@ impl RefusalReports {
     }
 
     /// Reports the sender of a frame, if it is a container.
-    pub(super) fn note(&mut self, arrival: FrameContext, address: IpAddr, reason: Reason) {
-        let FrameContext { from: Target::Port(port), now, .. } = arrival else { return };
+    pub(super) fn note(&mut self, arrival: FrameContext, address: IpAddr, reason: DropReason) {
+        let FrameContext { from: ForwardTarget::Port(port), now, .. } = arrival else { return };
         let key = (port, reason);
         if self.reported.get(&key).is_some_and(|at| now < *at + REFUSAL_REPORT_INTERVAL) {
             return;
@@ -48,11 +48,11 @@ impl RefusalReports {
 
     /// Drops a container's frame with a spoofed source address, and reports the container.
     #[cold]
-    pub(super) fn forged(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
+    pub(super) fn forged(&mut self, arrival: FrameContext, frame: &[u8], reason: DropReason) -> FrameVerdict {
         let view = arrival.view;
         let claimed = match reason {
-            Reason::GuardIp => Some(view.source),
-            Reason::GuardArp | Reason::GuardNd => {
+            DropReason::GuardIp => Some(view.source),
+            DropReason::GuardArp | DropReason::GuardNd => {
                 neighbor::read(frame, view).ok().flatten().map(|message| message.sender)
             }
             _ => None,

@@ -6,31 +6,32 @@ use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpError, is_link_local};
 use crate::core::balance::TransportPacket;
 use crate::core::balance::reset::{self, SeqAckFlags};
-use crate::core::drops::Reason;
-use crate::core::limit::{Limiter, Rate};
-use crate::core::plan::{Network, Target};
+use crate::core::drops::DropReason;
+use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::plan::{ForwardTarget, NetworkPlan};
 use crate::wire::vxlan::Vni;
 
 /// ICMP errors and answers to `network verify` for one sender. Path MTU discovery and traceroute
 /// need a burst now and then, and a few a second. Each sender has its own limit, so that none can
 /// use up another's (RFC 4443 section 2.4(f)).
-const ICMP_REPLY_RATE: Rate = Rate::per_second(100, 50);
+const ICMP_REPLY_RATE: TokenRate = TokenRate::per_second(100, 50);
 
 /// TCP resets to one sender. The rate is high, so that even a program that retries quickly is
 /// refused at once. A reset is smaller than the packet that it answers.
-const TCP_RESET_RATE: Rate = Rate::per_second(5000, 1000);
+const TCP_RESET_RATE: TokenRate = TokenRate::per_second(5000, 1000);
 
 /// Writes replies within each sender's rate limits.
 pub(super) struct ReplyWriter {
     /// The last reply.
     pub(super) frame: Vec<u8>,
-    messages: Limiter<(Vni, Target)>,
-    resets: Limiter<(Vni, Target)>,
+    messages: KeyedRateLimiter<(Vni, ForwardTarget)>,
+    resets: KeyedRateLimiter<(Vni, ForwardTarget)>,
 }
 
 impl ReplyWriter {
     pub(super) fn new(seed: u64) -> ReplyWriter {
-        let (messages, resets) = (Limiter::new(seed, ICMP_REPLY_RATE), Limiter::new(seed, TCP_RESET_RATE));
+        let (messages, resets) =
+            (KeyedRateLimiter::new(seed, ICMP_REPLY_RATE), KeyedRateLimiter::new(seed, TCP_RESET_RATE));
         ReplyWriter { frame: Vec::new(), messages, resets }
     }
 
@@ -70,7 +71,7 @@ impl ReplyWriter {
     }
 
     /// Answers a TCP segment with a reset, unless the segment is a reset itself.
-    pub(super) fn reset(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
+    pub(super) fn reset(&mut self, arrival: FrameContext, frame: &[u8], reason: DropReason) -> FrameVerdict {
         match self.allow_segment(arrival) {
             true => self.reset_always(arrival, frame, reason),
             false => FrameVerdict::Drop(reason),
@@ -78,7 +79,7 @@ impl ReplyWriter {
     }
 
     /// As [`ReplyWriter::reset`], without a limit.
-    pub(super) fn reset_always(&mut self, arrival: FrameContext, frame: &[u8], why: Reason) -> FrameVerdict {
+    pub(super) fn reset_always(&mut self, arrival: FrameContext, frame: &[u8], why: DropReason) -> FrameVerdict {
         match TransportPacket::read(frame, arrival.view) {
             TransportPacket::Headed { ports, segment: Some(segment), .. } if !segment.rst() => {
                 self.write_segment(arrival, ports, segment.refusal());
@@ -98,7 +99,7 @@ impl ReplyWriter {
 }
 
 /// The router's address in the subnet of `host`, or any for a shared address outside the subnets.
-pub(super) fn router_address(network: &Network, host: IpAddr) -> Option<IpAddr> {
+pub(super) fn router_address(network: &NetworkPlan, host: IpAddr) -> Option<IpAddr> {
     if is_link_local(host) {
         return Some(network.router_mac.link_local().into());
     }

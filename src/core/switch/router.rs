@@ -4,8 +4,8 @@ use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{IcmpError, is_link_local};
 use super::overlay::OverlayState;
 use crate::core::balance::Vip;
-use crate::core::drops::Reason;
-use crate::core::plan::Target;
+use crate::core::drops::DropReason;
+use crate::core::plan::ForwardTarget;
 use crate::wire::checksum;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
@@ -26,7 +26,7 @@ impl OverlayState {
         }
         let Some((mac, target)) = self.next_hop(arrival) else {
             if self.ask_for_holder(arrival) {
-                return FrameVerdict::Drop(Reason::HostUnreachable);
+                return FrameVerdict::Drop(DropReason::HostUnreachable);
             }
             return self.replies.error(arrival, frame, IcmpError::HostUnreachable);
         };
@@ -42,7 +42,7 @@ impl OverlayState {
 
     /// The destination's MAC, and its port or VTEP.
     #[inline]
-    fn next_hop(&self, arrival: FrameContext) -> Option<(Mac, Target)> {
+    fn next_hop(&self, arrival: FrameContext) -> Option<(Mac, ForwardTarget)> {
         let FrameContext { network, now, .. } = arrival;
         let ip = arrival.view.destination;
         let mac = network.mac_of(ip).or_else(|| self.fdb.mac_of(network, ip, now))?;

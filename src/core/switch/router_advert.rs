@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, v6};
 use super::overlay::OverlayState;
-use crate::core::envelope::Envelope;
-use crate::core::plan::Network;
+use crate::core::envelope::FrameEnvelope;
+use crate::core::plan::NetworkPlan;
 use crate::wire::frame::View;
 
 /// In seconds: the most that RFC 4861 allows.
@@ -34,14 +34,14 @@ impl OverlayState {
 }
 
 /// Writes an advertisement for the sender of a frame.
-pub(super) fn write(out: &mut Vec<u8>, network: &Network, view: &View) {
+pub(super) fn write(out: &mut Vec<u8>, network: &NetworkPlan, view: &View) {
     let to = match view.source.is_unspecified() {
         true => Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).into(),
         false => view.source,
     };
     let router: IpAddr = network.router_mac.link_local().into();
     let from = (network.router_mac, router);
-    let envelope = Envelope { from, to: (view.src, to), hop_limit: 255 };
+    let envelope = FrameEnvelope { from, to: (view.src, to), hop_limit: 255 };
     // A lifetime of 0 says that this is no default router.
     let [high, low] = if network.leads_out() { RA_ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
     let rest = [64, RA_MANAGED_AND_OTHER, high, low];
@@ -49,7 +49,7 @@ pub(super) fn write(out: &mut Vec<u8>, network: &Network, view: &View) {
 }
 
 /// The rest of an advertisement: Reachable Time and Retrans Timer, both unspecified, and the options.
-fn options(network: &Network) -> Vec<u8> {
+fn options(network: &NetworkPlan) -> Vec<u8> {
     let mut out = vec![0; 8];
     // Options begin with their type, and their length in units of 8 bytes. 1: Source Link-Layer Address.
     out.extend([1, 1]);

@@ -5,8 +5,8 @@ use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpError};
 use super::overlay::OverlayState;
 use crate::core::balance::{DnatRoute, OriginalDestination, SocketPair, TransportPacket, Vip};
-use crate::core::drops::Reason;
-use crate::core::plan::{Network, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, NetworkPlan};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::nat::{Side, readdress, translate, translate_quoted};
 use crate::wire::partial::looks_partial;
@@ -30,7 +30,7 @@ impl OverlayState {
         frame: &mut [u8],
         called: OriginalDestination,
     ) -> FrameVerdict {
-        let Target::Port(port) = arrival.from else {
+        let ForwardTarget::Port(port) = arrival.from else {
             // Only the client's host can translate the replies, and a foreign VTEP does not.
             return self.replies.error(arrival, frame, IcmpError::HostUnreachable);
         };
@@ -59,16 +59,16 @@ impl OverlayState {
     }
 
     /// Drops a packet. For some reasons, the client gets a reset or an ICMP error.
-    fn refuse(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
+    fn refuse(&mut self, arrival: FrameContext, frame: &[u8], reason: DropReason) -> FrameVerdict {
         let is_tcp = arrival.view.protocol == protocol::TCP;
         match reason {
-            Reason::NoFlow | Reason::NoBackend if is_tcp => self.replies.reset(arrival, frame, reason),
-            Reason::NoBackend | Reason::VipTransport => self.unreachable(arrival, frame, reason),
+            DropReason::NoFlow | DropReason::NoBackend if is_tcp => self.replies.reset(arrival, frame, reason),
+            DropReason::NoBackend | DropReason::VipTransport => self.unreachable(arrival, frame, reason),
             _ => FrameVerdict::Drop(reason),
         }
     }
 
-    fn unreachable(&mut self, arrival: FrameContext, frame: &[u8], reason: Reason) -> FrameVerdict {
+    fn unreachable(&mut self, arrival: FrameContext, frame: &[u8], reason: DropReason) -> FrameVerdict {
         match self.replies.error(arrival, frame, IcmpError::PortUnreachable) {
             FrameVerdict::Reply(_) => FrameVerdict::Reply(Some(reason)),
             _ => FrameVerdict::Drop(reason),
@@ -85,9 +85,9 @@ impl OverlayState {
         let about_reply = |quote: &Quote| (quote.source, quote.destination) == (view.destination, view.source);
         let quote = Quote::read(frame, view).filter(about_reply);
         let sent = quote.and_then(|q| Some((q, self.balancer.as_sent(arrival.network.vni, &q)?)));
-        let Some((quote, sent)) = sent else { return FrameVerdict::Drop(Reason::StrayError) };
+        let Some((quote, sent)) = sent else { return FrameVerdict::Drop(DropReason::StrayError) };
         let Some(neighbor) = arrival.network.neighbor(sent.0.ip()) else {
-            return FrameVerdict::Drop(Reason::StrayError);
+            return FrameVerdict::Drop(DropReason::StrayError);
         };
         let own = neighbor.target == arrival.from;
         let verdict = match own {
@@ -106,20 +106,20 @@ impl OverlayState {
 
     /// Whether frames between endpoints of this network need [`OverlayState::translate`].
     #[inline]
-    pub(super) fn is_served(&self, network: &Network) -> bool {
+    pub(super) fn is_served(&self, network: &NetworkPlan) -> bool {
         network.has_servers() || self.balancer.is_busy(network)
     }
 
     /// Translates a frame from one endpoint to another, if the frame belongs to a flow.
     #[inline(never)]
-    pub(super) fn translate(&mut self, arrival: FrameContext, frame: &mut [u8], target: Target) {
-        if let Target::Port(port) = arrival.from
+    pub(super) fn translate(&mut self, arrival: FrameContext, frame: &mut [u8], target: ForwardTarget) {
+        if let ForwardTarget::Port(port) = arrival.from
             && !is_icmp(arrival.view)
             && let packet = TransportPacket::read(frame, arrival.view)
             && let Some(ends) = self.balancer.direct(arrival.context(), port, &packet)
         {
             rewrite_tuple(arrival, frame, ends);
-        } else if matches!(target, Target::Port(_)) || is_icmp(arrival.view) {
+        } else if matches!(target, ForwardTarget::Port(_)) || is_icmp(arrival.view) {
             self.reverse_nat(arrival, frame);
         }
     }

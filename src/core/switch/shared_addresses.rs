@@ -8,7 +8,7 @@ use super::bridge::deliver;
 use super::neighbor::{self, NeighborMessage, NeighborMessageKind};
 use super::overlay::OverlayState;
 use crate::core::balance::GeneratedFrame;
-use crate::core::plan::{Neighbor, Port, Target};
+use crate::core::plan::{ForwardTarget, LocalPort, Neighbor};
 use crate::wire::frame::View;
 
 impl OverlayState {
@@ -16,7 +16,7 @@ impl OverlayState {
     pub(super) fn share_from_port(
         &mut self,
         arrival: FrameContext,
-        port: &Port,
+        port: &LocalPort,
         frame: &mut [u8],
         message: &NeighborMessage,
     ) -> Option<FrameVerdict> {
@@ -61,7 +61,7 @@ impl OverlayState {
             return Some(deliver(network, view));
         }
         self.flood.targets = network.places_of(message.target);
-        self.flood.targets.retain(|target| matches!(target, Target::Port(_)));
+        self.flood.targets.retain(|target| matches!(target, ForwardTarget::Port(_)));
         Some(FrameVerdict::Flood)
     }
 

@@ -3,7 +3,7 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::wire::verify::{Kind, frame, parse};
 
 impl OverlayState {
@@ -15,7 +15,7 @@ impl OverlayState {
         match parse(network.router_mac, view, bytes)? {
             (Kind::Reply, _) => Some(FrameVerdict::Verified),
             // The rate limit is shared with ICMP errors.
-            (Kind::Request, _) if !self.replies.allow(arrival) => Some(FrameVerdict::Drop(Reason::VerifyRate)),
+            (Kind::Request, _) if !self.replies.allow(arrival) => Some(FrameVerdict::Drop(DropReason::VerifyRate)),
             (Kind::Request, mark) => {
                 self.replies.frame = frame(network.router_mac, Kind::Reply, mark);
                 Some(FrameVerdict::Reply(None))

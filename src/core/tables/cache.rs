@@ -6,15 +6,15 @@ use std::sync::Arc;
 use super::{EndpointRecord, Id, ServiceRecord};
 use crate::core::balance::Vip;
 use crate::core::dns::DnsZone;
-use crate::core::ledger::Ledger;
+use crate::core::ledger::EncryptionCounters;
 use crate::core::plan;
-use crate::core::traffic::Meter;
+use crate::core::traffic::TrafficMeter;
 
 /// A cache of what was built from the records. Changing a record invalidates its entries.
 #[derive(Debug, Default)]
 pub(super) struct PlanCache {
     /// For the data plane.
-    pub(super) networks: BTreeMap<Id, Arc<plan::Network>>,
+    pub(super) networks: BTreeMap<Id, Arc<plan::NetworkPlan>>,
     /// For DNS.
     pub(super) zones: BTreeMap<Id, Arc<DnsZone>>,
     /// Virtual IPs for the data plane, by service, each paired with its network.
@@ -27,11 +27,11 @@ pub(super) struct PlanCache {
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetworkRuntime {
     /// The counters of an encrypted network.
-    pub(super) counters: Arc<Ledger>,
+    pub(super) counters: Arc<EncryptionCounters>,
     /// The traffic of this host's containers.
-    pub(super) meter: Arc<Meter>,
+    pub(super) meter: Arc<TrafficMeter>,
     /// Which container currently holds each shared address.
-    pub(super) holders: Arc<plan::Holders>,
+    pub(super) holders: Arc<plan::AddressHolders>,
 }
 
 impl PlanCache {

@@ -136,7 +136,7 @@ impl Tables {
     }
 
     /// Replaces the egress configuration. Returns whether it has changed.
-    pub fn set_exit(&mut self, egress: Option<Arc<plan::Exit>>) -> bool {
+    pub fn set_exit(&mut self, egress: Option<Arc<plan::Egress>>) -> bool {
         let changed = self.egress != egress;
         if changed {
             self.egress = egress;

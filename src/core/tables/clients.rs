@@ -6,24 +6,24 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{EndpointLocation, Tables};
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 use crate::wire::vxlan::Vni;
 
 /// The shard that owns the flows of each client.
 #[derive(Debug, Default)]
 pub struct ClientShards {
-    own: BTreeMap<(Vni, IpAddr), Group>,
-    allowed: Vec<(Vni, IpNet, Group)>,
+    own: BTreeMap<(Vni, IpAddr), ShardId>,
+    allowed: Vec<(Vni, IpNet, ShardId)>,
 }
 
 impl ClientShards {
     /// The common shard has the host's processes, and clients from other networks.
-    pub fn group_of(&self, vni: Vni, client: IpAddr) -> Group {
+    pub fn group_of(&self, vni: Vni, client: IpAddr) -> ShardId {
         let allowed = || {
             let fitting = self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
             fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, shard)| shard)
         };
-        self.own.get(&(vni, client)).or_else(allowed).copied().unwrap_or(Group::COMMON)
+        self.own.get(&(vni, client)).or_else(allowed).copied().unwrap_or(ShardId::COMMON)
     }
 }
 
@@ -33,9 +33,9 @@ impl Tables {
         let mut clients = ClientShards::default();
         for endpoint in self.endpoints().filter(|endpoint| endpoint.holder == EndpointLocation::Here) {
             let Some(network) = self.network_of(endpoint) else { continue };
-            let (vni, shard) = (network.vni, Group::of(endpoint.mac));
+            let (vni, shard) = (network.vni, ShardId::of(endpoint.mac));
             clients.own.extend(endpoint.addresses.iter().map(|ip| ((vni, *ip), shard)));
-            clients.own.extend(network.pools.iter().map(|pool| ((vni, pool.gateway), Group::COMMON)));
+            clients.own.extend(network.pools.iter().map(|pool| ((vni, pool.gateway), ShardId::COMMON)));
             // A router may send from all addresses (/0), and owns none of them.
             let allowed = endpoint.allowed.iter().filter(|net| net.prefix_len() > 0);
             clients.allowed.extend(allowed.map(|net| (vni, *net, shard)));

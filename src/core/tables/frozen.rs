@@ -12,7 +12,7 @@ use super::endpoint::EndpointRecord;
 use super::network::{AddressAllocator, ENCRYPTED_OPTION, NetworkRecord, is_on};
 use super::{Health, Id, Mode, PORTS_PER_ENTRY, Published, ServiceMembership, ServiceRecord};
 use crate::core::balance::Scheduler;
-use crate::core::ipam::Pool;
+use crate::core::ipam::IpamPool;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -30,7 +30,7 @@ pub struct NetworkBody {
     /// The requested MTU; `None` for the largest that fits the underlay.
     pub mtu: Option<u16>,
     /// The subnets; at least one.
-    pub pools: Vec<Pool>,
+    pub pools: Vec<IpamPool>,
     /// The IPAM that allocates its addresses.
     pub allocator: AddressAllocator,
     /// Whether the network is closed to the outside and to the hosts.

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Id, Refusal};
-use crate::core::ipam::Pool;
-use crate::core::plan::{self, Subnet};
+use crate::core::ipam::IpamPool;
+use crate::core::plan::{self, RoutedSubnet};
 use crate::wire::frame;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -45,7 +45,7 @@ pub struct NetworkRecord {
     /// The requested MTU; `None` for the largest that fits the underlay.
     pub mtu: Option<u16>,
     /// The subnets; at least one.
-    pub pools: Vec<Pool>,
+    pub pools: Vec<IpamPool>,
     /// The IPAM that allocates its addresses.
     pub allocator: AddressAllocator,
     /// Whether the network is closed to the outside and to the hosts.
@@ -58,13 +58,13 @@ pub struct NetworkRecord {
 
 impl NetworkRecord {
     /// The pool that an address lies in.
-    pub fn pool_of(&self, ip: IpAddr) -> Option<&Pool> {
+    pub fn pool_of(&self, ip: IpAddr) -> Option<&IpamPool> {
         self.pools.iter().find(|p| p.net.contains(&ip))
     }
 
     /// The subnets in the data plane's form.
-    pub fn subnets(&self) -> Vec<Subnet> {
-        self.pools.iter().map(|p| Subnet { net: p.net, gateway: p.gateway }).collect()
+    pub fn subnets(&self) -> Vec<RoutedSubnet> {
+        self.pools.iter().map(|p| RoutedSubnet { net: p.net, gateway: p.gateway }).collect()
     }
 
     /// The MAC of the network's router.

@@ -27,14 +27,14 @@ impl Tables {
     }
 
     /// A network in the data plane's form.
-    fn planned(&mut self, id: &Id) -> Option<Arc<plan::Network>> {
+    fn planned(&mut self, id: &Id) -> Option<Arc<plan::NetworkPlan>> {
         if !self.cache.networks.contains_key(id) {
             let vips = self.vips_of(id);
             let network = self.networks.get(id)?;
             let NetworkRuntime { counters, meter, holders } = self.runtime.entry(*id).or_default().clone();
             let encrypted = network.encrypted().then_some(counters);
-            let spec = plan::Spec { encrypted, meter, holders, vips, ..self.spec(network) };
-            let built = plan::Network::new(self.seed, network.vni, spec);
+            let spec = plan::NetworkPlanSpec { encrypted, meter, holders, vips, ..self.spec(network) };
+            let built = plan::NetworkPlan::new(self.seed, network.vni, spec);
             self.cache.networks.insert(*id, Arc::new(built));
         }
         self.cache.networks.get(id).cloned()
@@ -139,8 +139,8 @@ impl Tables {
         networks
     }
 
-    fn spec(&self, network: &NetworkRecord) -> plan::Spec {
-        let mut spec = plan::Spec {
+    fn spec(&self, network: &NetworkRecord) -> plan::NetworkPlanSpec {
+        let mut spec = plan::NetworkPlanSpec {
             mtu: self.underlay.configured_mtu(network),
             subnets: network.subnets(),
             multicast: network.multicast(),
@@ -149,20 +149,20 @@ impl Tables {
             exit: self.egress.clone().filter(|_| !network.internal),
             awaits_exit: self.egress.is_none() && !network.internal,
             published: self.published_on(&network.id),
-            ..plan::Spec::default()
+            ..plan::NetworkPlanSpec::default()
         };
         for endpoint in self.data_plane_endpoints(&network.id) {
             let (mac, addresses) = (endpoint.mac, endpoint.addresses.clone());
             let target = match endpoint.holder {
                 EndpointLocation::Vtep(vtep) => {
-                    spec.remotes.push(plan::Remote { mac, addresses, vtep });
-                    plan::Target::Vtep(vtep)
+                    spec.remotes.push(plan::RemoteEndpoint { mac, addresses, vtep });
+                    plan::ForwardTarget::Vtep(vtep)
                 }
                 EndpointLocation::Here => {
                     let Some(id) = self.port(&endpoint.id) else { continue };
                     let machine = self.vms.contains(&endpoint.id);
-                    spec.ports.push(plan::Port { id, mac, addresses, machine });
-                    plan::Target::Port(id)
+                    spec.ports.push(plan::LocalPort { id, mac, addresses, machine });
+                    plan::ForwardTarget::Port(id)
                 }
             };
             let neighbor = plan::Neighbor { mac, target };

@@ -16,7 +16,7 @@ pub use sockets::{InterfaceAddress, ListenSocket, PortClosedReason, PublishedPor
 use sockets::{bind_addresses, bindings, sockets_with_targets};
 
 use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, Published, Tables};
-use crate::core::plan::{Entrance, PublishedPorts};
+use crate::core::plan::{IngressTarget, PublishedPorts};
 
 impl Tables {
     /// All published ports, each with the sockets to open on this host. Ports without a ready
@@ -49,7 +49,7 @@ impl Tables {
         &self,
         openings: &'a [PublishedPortState],
         own: &[InterfaceAddress],
-    ) -> Vec<(&'a PublishedPortState, Vec<(ListenSocket, Entrance)>)> {
+    ) -> Vec<(&'a PublishedPortState, Vec<(ListenSocket, IngressTarget)>)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
             let is_idle = |opening: &&PublishedPortState| opening.bindings == Err(PortClosedReason::Idle);
@@ -70,7 +70,7 @@ impl Tables {
         &self,
         openings: &[PublishedPortState],
         own: &[InterfaceAddress],
-    ) -> Vec<(ListenSocket, Entrance)> {
+    ) -> Vec<(ListenSocket, IngressTarget)> {
         let mut all = Vec::new();
         for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
             let is_idle = |opening: &&PublishedPortState| {
@@ -145,7 +145,7 @@ impl Tables {
         &self,
         openings: &[PublishedPortState],
         own: &[InterfaceAddress],
-    ) -> BTreeMap<(SocketAddr, u8), Entrance> {
+    ) -> BTreeMap<(SocketAddr, u8), IngressTarget> {
         let number = |port: &Published| (port.protocol, port.published);
         // Other hosts forward these ports to containers of their own, or nowhere.
         let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
@@ -215,7 +215,7 @@ impl Tables {
     }
 
     /// The hairpin targets for another host's port, if each host forwards that port to a different container.
-    fn remote_hairpin_targets(&self, opening: &PublishedPortState) -> Option<Vec<(ListenSocket, Entrance)>> {
+    fn remote_hairpin_targets(&self, opening: &PublishedPortState) -> Option<Vec<(ListenSocket, IngressTarget)>> {
         if !matches!(opening.bindings, Err(PortClosedReason::Shared(_) | PortClosedReason::Elsewhere(_))) {
             return None;
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Id, Published};
-use crate::core::balance::{Scheduler, Standing};
+use crate::core::balance::{BackendHealth, Scheduler};
 use crate::core::named;
 
 /// The record of a service.
@@ -168,7 +168,7 @@ pub struct ServiceMembership {
     pub service: Id,
     /// The load-balancing weight, unless [`ServiceRecord::weights`] overrides it; 0 means no new flows.
     pub weight: u16,
-    pub standing: Standing,
+    pub standing: BackendHealth,
 }
 
 impl ServiceRecord {
@@ -188,7 +188,7 @@ impl ServiceRecord {
     }
 
     /// The first state of a newly attached endpoint.
-    pub fn first_standing(&self) -> Standing {
-        if self.health.is_some() { Standing::Starting } else { Standing::Ready }
+    pub fn first_standing(&self) -> BackendHealth {
+        if self.health.is_some() { BackendHealth::Starting } else { BackendHealth::Ready }
     }
 }

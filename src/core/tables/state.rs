@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::cache::{NetworkRuntime, PlanCache};
 use super::index::EndpointIndex;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
-use crate::core::ledger::Reading;
+use crate::core::ledger::EncryptionStats;
 use crate::core::plan::{self, PortId};
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 
 /// All networks, endpoints and services that this host knows.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct Tables {
     /// Virtual IPs by network and service.
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
-    pub(super) egress: Option<Arc<plan::Exit>>,
+    pub(super) egress: Option<Arc<plan::Egress>>,
 }
 
 impl Tables {
@@ -71,13 +71,13 @@ impl Tables {
     }
 
     /// The traffic counters of an encrypted network; `None` if there is no such network.
-    pub fn ledger(&self, network: &Id) -> Option<Reading> {
+    pub fn ledger(&self, network: &Id) -> Option<EncryptionStats> {
         let encrypted = self.networks.get(network).is_some_and(NetworkRecord::encrypted);
         encrypted.then(|| self.runtime.get(network).map(|l| l.counters.read()).unwrap_or_default())
     }
 
     /// The traffic of this host's containers on a network.
-    pub fn traffic(&self, network: &Id) -> Traffic {
+    pub fn traffic(&self, network: &Id) -> TrafficTotals {
         self.runtime.get(network).map(|l| l.meter.read()).unwrap_or_default()
     }
 

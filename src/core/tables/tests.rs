@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::core::ipam::{Pool, address, number};
-use crate::core::plan::{PortId, Target};
+use crate::core::ipam::{IpamPool, address, number};
+use crate::core::plan::{ForwardTarget, PortId};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -57,7 +57,7 @@ fn at(name: &str, ips: &[&str]) -> NewEndpoint {
 fn add(tables: &mut Tables, network: u8, n: u8, new: NewEndpoint) -> Result<EndpointRecord, Refusal> {
     let mut new = new;
     if let Some(network) = tables.get_network(&id(network)).filter(|_| new.ips.is_empty()) {
-        let nth = |pool: &Pool| address(number(pool.net.network()) + u128::from(n), pool.net);
+        let nth = |pool: &IpamPool| address(number(pool.net.network()) + u128::from(n), pool.net);
         new.ips = network.pools.iter().map(nth).collect();
     }
     tables.add_endpoint(&id(network), new, id(n), SystemTime::UNIX_EPOCH)
@@ -129,9 +129,9 @@ fn what_other_hosts_tell_is_taken_whole_and_followed() {
         let plan = tables.plan();
         plan.network(Vni::new(4096).unwrap()).unwrap().lookup(moved.mac)
     };
-    assert_eq!(vtep(&mut tables), Some(Target::Vtep(ip("192.0.2.2"))));
+    assert_eq!(vtep(&mut tables), Some(ForwardTarget::Vtep(ip("192.0.2.2"))));
     assert!(tables.put_endpoint(moved.clone()), "on another host now");
-    assert_eq!(vtep(&mut tables), Some(Target::Vtep(ip("192.0.2.3"))));
+    assert_eq!(vtep(&mut tables), Some(ForwardTarget::Vtep(ip("192.0.2.3"))));
     assert!(tables.remove_endpoint(&id(11)));
     assert_eq!(vtep(&mut tables), None);
 }
@@ -394,8 +394,8 @@ fn the_plan_has_bound_endpoints_and_rebuilds_only_what_changed() {
     assert_eq!(tables.free_port(), PortId(4));
     let first = tables.plan();
     let network = first.network(web).unwrap();
-    assert_eq!(network.lookup(here.mac), Some(Target::Port(PortId(2))));
-    assert_eq!(network.lookup(there.mac), Some(Target::Vtep(ip("192.0.2.2"))));
+    assert_eq!(network.lookup(here.mac), Some(ForwardTarget::Port(PortId(2))));
+    assert_eq!(network.lookup(there.mac), Some(ForwardTarget::Vtep(ip("192.0.2.2"))));
     assert!(network.is_foreign(ip("192.0.2.3")));
     assert_eq!(network.mtu, 1450);
 

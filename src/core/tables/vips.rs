@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{EndpointRecord, Id, Mode, NetworkRecord, ServiceRecord, Tables};
-use crate::core::balance::{Backend, Standing, Vip, VipSpec};
+use crate::core::balance::{BackendHealth, Vip, VipBackend, VipSpec};
 use crate::core::dns;
 
 impl Tables {
@@ -98,14 +98,14 @@ impl Tables {
     }
 
     /// A service's endpoints on a network that have an address of one family.
-    fn backends_at(&self, service: &ServiceRecord, network: &Id, ipv4: bool) -> Vec<Backend> {
+    fn backends_at(&self, service: &ServiceRecord, network: &Id, ipv4: bool) -> Vec<VipBackend> {
         let here = |e: &&EndpointRecord| e.network == *network && self.is_made(e);
         let backend = |e: &EndpointRecord| {
             let backing = e.service.as_ref()?;
             let ip = *e.addresses.iter().find(|ip| ip.is_ipv4() == ipv4)?;
             let weight = service.weight_of(&e.id, backing);
-            let standing = if self.is_reachable(e) { backing.standing } else { Standing::Silent };
-            Some(Backend { ip, weight, standing })
+            let standing = if self.is_reachable(e) { backing.standing } else { BackendHealth::Silent };
+            Some(VipBackend { ip, weight, standing })
         };
         self.endpoints.of_service(&service.id).filter(here).filter_map(backend).collect()
     }

@@ -5,20 +5,23 @@ use crate::core::Now;
 use crate::core::cluster::entry::{IpamResource, NodeId};
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::cluster::state::ClusterState;
-use crate::core::node::{Errand, Host, IpamResult, Step};
+use crate::core::node::{Allocation, AllocationStep, IpamResult, NodeState};
 use crate::host::error::Error;
 
 impl Control {
     /// Runs `decide` until it has the ranges that it needs, and returns once the result is on the disk. No lock is held
     /// while another host answers.
-    pub(in crate::daemon) fn decide<T>(&self, decide: impl FnMut(&mut Host, Now) -> IpamResult<T>) -> Result<T, Error> {
+    pub(in crate::daemon) fn decide<T>(
+        &self,
+        decide: impl FnMut(&mut NodeState, Now) -> IpamResult<T>,
+    ) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
-        let mut errand = Errand::new(decide);
+        let mut errand = Allocation::new(decide);
         loop {
             let step = self.change(|state| Ok(errand.next(&mut state.host, self.now())?))?;
             let call = match step {
-                Step::Done(made) => return Ok(made),
-                Step::Ask(call) => call,
+                AllocationStep::Done(made) => return Ok(made),
+                AllocationStep::Ask(call) => call,
             };
             let answer = self.runtime.block_on(self.ask(&call.exchange, call.at, &call.request));
             let answer = answer.map_err(|e| e.to_string());

@@ -19,7 +19,7 @@ use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
-use crate::core::pmtu::{self, Standing};
+use crate::core::pmtu::{self, PathStatus};
 use crate::daemon::Control;
 use crate::daemon::question::{Question, UnderlayAnswer};
 use crate::daemon::state::{Cause, Diagnosis, State};
@@ -97,7 +97,7 @@ fn due(state: &mut State, now: Now) -> Vec<NodeId> {
 
 fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
     let path = machine.data_path(id);
-    path.is_some_and(|path| !path.is_heard || matches!(path.standing, Standing::Silent(_)))
+    path.is_some_and(|path| !path.is_heard || matches!(path.standing, PathStatus::Silent(_)))
 }
 
 /// The source address of a member that has sent a request since it went down.
@@ -197,7 +197,7 @@ impl Control {
         if !is_suspect {
             return false;
         }
-        let size = pmtu::Settings::default().base.min(mtu);
+        let size = pmtu::PmtuSettings::default().base.min(mtu);
         let (there, back) =
             tokio::join!(self.passes(id, ProbeDirection::Data, size), self.passes(id, ProbeDirection::Back, 0));
         !(there && back)

@@ -11,7 +11,7 @@ use crate::api;
 use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::state::ProbeDirection;
-use crate::core::pmtu::PLAUSIBLE;
+use crate::core::pmtu::COMMON_PATH_MTUS;
 use crate::daemon::Control;
 use crate::host::error::{Error, failed};
 use crate::host::ping::ping;
@@ -121,7 +121,7 @@ impl Control {
 
     /// The path MTU: the largest of the common sizes that arrives.
     async fn largest(&self, to: &NodeId, limit: u16) -> Option<u16> {
-        let sizes = PLAUSIBLE.iter().copied().filter(|size| *size < limit).chain([limit]);
+        let sizes = COMMON_PATH_MTUS.iter().copied().filter(|size| *size < limit).chain([limit]);
         let probes = sizes.map(async |size| self.probe(to, ProbeDirection::Data, size).await.map(|_| size));
         futures_util::future::join_all(probes).await.into_iter().flatten().max()
     }

@@ -7,7 +7,7 @@ use crate::api;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
 use crate::core::cluster::state::{ClusterState, DataPathState};
-use crate::core::pmtu::Standing;
+use crate::core::pmtu::PathStatus;
 use crate::core::tables::{self, Id};
 use crate::daemon::Control;
 use crate::daemon::state::{Cause, Fault, State};
@@ -228,7 +228,7 @@ fn closed(state: &State, port: u16) -> Vec<Fault> {
              port in firewalls and security groups{unknown}"
         )
     };
-    let there = with(|path| matches!(path.standing, Standing::Silent(_)));
+    let there = with(|path| matches!(path.standing, PathStatus::Silent(_)));
     let here = with(|path| !path.is_heard);
     let unreached = |id, name: &str| sentence(id, &me, name);
     let unheard = |id, name: &str| sentence(id, name, &me);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 use crate::daemon::Control;
 
 impl Control {
     /// Checks the paths to hosts that have been sent frames since the last call, and sent none.
     pub(in crate::daemon) fn check_unheard(&self) {
-        let traffic: BTreeMap<IpAddr, Traffic> = self.dataplane.peer_traffic();
+        let traffic: BTreeMap<IpAddr, TrafficTotals> = self.dataplane.peer_traffic();
         let mut state = self.lock();
         let before = std::mem::replace(&mut state.cluster.traffic, traffic);
         let unheard = state.cluster.traffic.iter().filter(|(vtep, traffic)| {

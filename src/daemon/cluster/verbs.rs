@@ -6,7 +6,7 @@ use std::thread;
 use super::view;
 use crate::api;
 use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeId};
-use crate::core::node::Departure;
+use crate::core::node::LeaveAttempt;
 use crate::core::tables::Refusal;
 use crate::daemon::Control;
 use crate::daemon::seal::view::Sessions;
@@ -72,7 +72,7 @@ impl Control {
 
     /// Leaves the cluster. Afterwards, this host has a new identity, and a cluster of its own.
     pub fn cluster_leave(&self, request: &api::ClusterLeave) -> Result<(), Error> {
-        let mut departure = self.take_in(|state| Departure::begin(&mut state.host, self.now()))?;
+        let mut departure = self.take_in(|state| LeaveAttempt::begin(&mut state.host, self.now()))?;
         loop {
             let next = departure.next(&self.lock().host);
             let Some(call) = next else { break };

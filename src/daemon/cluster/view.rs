@@ -10,8 +10,8 @@ use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{IpamResource, NodeId};
 use crate::core::cluster::owned::{NumberRange, RangeSet};
 use crate::core::cluster::state::{ClusterState, DataPathState};
-use crate::core::ipam::Pool;
-use crate::core::pmtu::Standing;
+use crate::core::ipam::IpamPool;
+use crate::core::pmtu::PathStatus;
 use crate::core::seal::SessionReport;
 use crate::core::tables::NetworkBody;
 use crate::daemon::Control;
@@ -80,7 +80,7 @@ pub(super) fn micros(time: Duration) -> u64 {
 
 fn data_path(path: &DataPathState, now: Now) -> api::DataPath {
     let silent = match path.standing {
-        Standing::Silent(since) => Some(now.saturating_sub(since).as_secs()),
+        PathStatus::Silent(since) => Some(now.saturating_sub(since).as_secs()),
         _ => None,
     };
     let round_trip = path.standing.round_trip().map(micros);
@@ -146,7 +146,7 @@ fn capacity(machine: &ClusterState) -> Vec<api::Capacity> {
 
 /// The addresses of each subnet of a network.
 pub(in crate::daemon) fn subnets(machine: &ClusterState, network: &NetworkBody) -> Vec<(IpNet, api::Capacity)> {
-    let subnet = |(i, pool): (usize, &Pool)| {
+    let subnet = |(i, pool): (usize, &IpamPool)| {
         let name = format!("{} {}", network.name, pool.net);
         let parts = [NumberRange::from(pool.part())];
         (pool.net, of_space(machine, &name, IpamResource::Pool(network.id, i as u8), &parts, 1))

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use socket2::Socket;
 
 use super::line::order;
-use crate::core::edge::message::Order;
+use crate::core::edge::message::EdgeOrder;
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
 use crate::host::socket_file;
@@ -39,7 +39,7 @@ fn is_closed(line: &impl AsFd, patience: PollTimeout) -> bool {
 
 /// Stops the process that listens at `path`, with SIGKILL if it ignores the order.
 pub(super) fn end(path: &Path, line: &Socket) -> Result<(), Error> {
-    order(line, &Order::Stop, None);
+    order(line, &EdgeOrder::Stop, None);
     wait_end(line);
     end_all_but(None, path)?;
     // The process may not do this itself, for lack of privileges.

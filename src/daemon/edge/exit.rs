@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::core::plan::{Entrance, Exit, PortId, Rules};
+use crate::core::plan::{Egress, EgressDenyList, IngressTarget, PortId};
 use crate::core::tables::{InterfaceAddress, PublishedPortState};
 use crate::daemon::state::{Shared, State};
 use crate::host::interface::gso_max_size;
@@ -33,7 +33,7 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
 pub(super) fn open(
     shared: &Shared,
     host: Option<PortId>,
-    entrances: BTreeMap<u32, Entrance>,
+    entrances: BTreeMap<u32, IngressTarget>,
     (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
 ) {
     let bindings = shared.lock().host.tables.called(openings, own);
@@ -42,7 +42,7 @@ pub(super) fn open(
     let replica = state.host.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
     let (node_ids, hosts) = nodes.unzip();
-    let exit = Exit { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts, node_ids };
+    let exit = Egress { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts, node_ids };
     if state.host.tables.set_exit(Some(Arc::new(exit))) {
         shared.publish(&mut state);
     }
@@ -56,11 +56,17 @@ pub(super) fn close(shared: &Shared) {
     }
 }
 
-fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> Rules {
+fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> EgressDenyList {
     let metrics = shared.options.metrics.map_or(METRICS_PORT, |at| at.port());
     let metrics = state.nodes().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
     let data = |ip| SocketAddr::new(ip, shared.options.data_port);
     let mut underlay: Vec<_> = state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();
     underlay.extend(state.host.tables.all_foreign().map(data));
-    Rules { subnets: state.host.tables.subnets().to_vec(), underlay, own, metrics, allowed: state.allow_egress.clone() }
+    EgressDenyList {
+        subnets: state.host.tables.subnets().to_vec(),
+        underlay,
+        own,
+        metrics,
+        allowed: state.allow_egress.clone(),
+    }
 }

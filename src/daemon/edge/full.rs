@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::core::edge::message::Full;
+use crate::core::edge::message::EdgeQuotaReached;
 
 /// How long `status` names a limit after it was reached.
 const SHOWN: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ pub(super) fn of_container(name: &str) -> String {
 }
 
 /// A limit of the edge process that was reached. `by` has most of the connections.
-pub(super) fn of_process(by: &str, Full { udp, most, .. }: &Full) -> String {
+pub(super) fn of_process(by: &str, EdgeQuotaReached { udp, most, .. }: &EdgeQuotaReached) -> String {
     match udp {
         true => format!(
             "{by} has most of the {most} UDP flows with the outside that this host's memory allows, so the longest \

@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use super::exit::{outside_mtus, setup};
 use super::hidden;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
-use crate::core::group::Group;
 use crate::core::plan::PortId;
+use crate::core::shard::ShardId;
 use crate::daemon::state::Shared;
 use crate::host::error::{Error, failed};
 use crate::host::interface::open_tap;
@@ -45,7 +45,7 @@ impl HostPort {
             }
             Ok(made)
         })?;
-        shared.dataplane.add_port(PortId::HOST, Group::COMMON, made.tap);
+        shared.dataplane.add_port(PortId::HOST, ShardId::COMMON, made.tap);
         Ok(HostPort { left_out: BTreeMap::new(), failure: None })
     }
 

@@ -9,11 +9,11 @@ use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use socket2::Socket;
 
-use crate::core::edge::message::{self, Order};
+use crate::core::edge::message::{self, EdgeOrder};
 
 /// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a change of ports is
 /// retried every second.
-pub(super) fn order(line: &Socket, order: &Order, socket: Option<&Socket>) -> bool {
+pub(super) fn order(line: &Socket, order: &EdgeOrder, socket: Option<&Socket>) -> bool {
     loop {
         match try_order(line, order, socket.map(AsFd::as_fd)) {
             // The socket buffer holds hundreds of orders, and a range of ports can bring thousands.
@@ -24,7 +24,7 @@ pub(super) fn order(line: &Socket, order: &Order, socket: Option<&Socket>) -> bo
 }
 
 /// One `sendmsg`, with the descriptor as SCM_RIGHTS.
-pub(super) fn try_order(line: &Socket, order: &Order, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
+pub(super) fn try_order(line: &Socket, order: &EdgeOrder, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
     let mut message = Vec::new();
     message::encode(order, &mut message);
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

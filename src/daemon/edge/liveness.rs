@@ -12,7 +12,7 @@ use socket2::Socket;
 
 use super::ending::has_ended;
 use super::line::try_order;
-use crate::core::edge::message::Order;
+use crate::core::edge::message::EdgeOrder;
 
 /// A little less than the daemon's sweep. Commands check too, and a burst of them must not use up the checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(900);
@@ -48,7 +48,7 @@ impl EdgeLiveness {
         self.probe = None;
         let (read, write) = io::pipe()?;
         // Listeners are numbered from 0, so none has this number.
-        try_order(line, &Order::Unlisten { listener: u32::MAX }, Some(write.as_fd()))?;
+        try_order(line, &EdgeOrder::Unlisten { listener: u32::MAX }, Some(write.as_fd()))?;
         self.probe = Some(read);
         Ok(())
     }

@@ -14,11 +14,11 @@ use self::ports::{ClosedPorts, Running};
 use self::process::{Process, Program};
 use super::state::{Shared, locked};
 use crate::api;
-use crate::core::drops::Reason;
-use crate::core::edge::message::{Full, Report, Sharer};
+use crate::core::drops::DropReason;
+use crate::core::edge::message::{EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use crate::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
-use crate::core::group::Group;
 use crate::core::plan::PortId;
+use crate::core::shard::ShardId;
 use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Id, ListenSocket};
 use crate::dataplane::edge::Link;
@@ -205,19 +205,19 @@ impl Edge {
         let RefusedPacket { port, address, reason } = refusal;
         let Some((endpoint, ..)) = self.shared.lock().attached_at(port) else { return };
         let why = match reason {
-            Reason::GuardIp | Reason::GuardArp | Reason::GuardNd => {
+            DropReason::GuardIp | DropReason::GuardArp | DropReason::GuardNd => {
                 let why = "a container uses an address that is not its own, and its packets are dropped: see attach \
                            --allow-address";
                 return tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
-            Reason::EdgeFull => return self.note_full(full::of_container(&endpoint.name)),
+            DropReason::EdgeFull => return self.note_full(full::of_container(&endpoint.name)),
             _ => "a container was refused a destination outside: see daemon --allow-egress",
         };
         tracing::info!(endpoint = endpoint.name, destination = %address, "{why}");
     }
 
     /// Makes a problem of a quota of the edge process that was reached.
-    pub(super) fn limit_reached(&self, full: &Full) {
+    pub(super) fn limit_reached(&self, full: &EdgeQuotaReached) {
         self.note_full(full::of_process(&self.name_of(full.by), full));
     }
 
@@ -225,14 +225,14 @@ impl Edge {
         locked(&self.tended).full.insert(sentence, Instant::now());
     }
 
-    fn name_of(&self, sharer: Sharer) -> String {
+    fn name_of(&self, sharer: EdgeQuotaOwner) -> String {
         match sharer {
-            Sharer::Container(ip) => {
+            EdgeQuotaOwner::Container(ip) => {
                 let state = self.shared.lock();
                 let endpoint = state.host.tables.endpoints().find(|e| e.addresses.contains(&ip));
                 endpoint.map_or_else(|| ip.to_string(), |e| format!("container {}", e.name))
             }
-            Sharer::Listener(number) => {
+            EdgeQuotaOwner::Listener(number) => {
                 let edge = locked(&self.tended);
                 let mut bindings = edge.running.iter().flat_map(|running| &running.bindings);
                 let Some((binding, _)) = bindings.find(|(_, listener)| **listener == number) else {
@@ -272,7 +272,7 @@ impl Edge {
         let next = bindings.values().max().map_or(0, |last| last + 1);
         let link = line.try_clone().and_then(|line| Link::new(line, before));
         let link = link.map_err(failed("cannot set up the connection to the edge process"))?;
-        self.shared.dataplane.add_port(PortId::EDGE, Group::COMMON, made.tap);
+        self.shared.dataplane.add_port(PortId::EDGE, ShardId::COMMON, made.tap);
         let liveness = EdgeLiveness::default();
         Ok(Running { line, link: Some(link), program, liveness, bindings, next, lingering: BTreeMap::new() })
     }
@@ -312,7 +312,7 @@ fn host_problems(host: &Result<HostPort, String>) -> Vec<String> {
     }
 }
 
-fn binding(report: &Report) -> Option<(ListenSocket, u32)> {
-    let Report::Listening { listener, udp, at } = *report else { return None };
+fn binding(report: &EdgeReport) -> Option<(ListenSocket, u32)> {
+    let EdgeReport::Listening { listener, udp, at } = *report else { return None };
     Some((ListenSocket { at, udp }, listener))
 }

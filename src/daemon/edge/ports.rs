@@ -8,8 +8,8 @@ use super::line::order;
 use super::liveness::EdgeLiveness;
 use super::process::Program;
 use crate::api::ClosedPort;
-use crate::core::edge::message::Order;
-use crate::core::plan::{Entrance, PortId};
+use crate::core::edge::message::EdgeOrder;
+use crate::core::plan::{IngressTarget, PortId};
 use crate::core::tables::{
     Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
 };
@@ -59,10 +59,10 @@ impl Running {
         shared: &Shared,
         host: Option<PortId>,
         (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
-        suspended: Vec<(ListenSocket, Entrance)>,
+        suspended: Vec<(ListenSocket, IngressTarget)>,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) {
-        let mut wanted: BTreeMap<ListenSocket, Entrance> =
+        let mut wanted: BTreeMap<ListenSocket, IngressTarget> =
             openings.iter().flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
@@ -90,7 +90,11 @@ impl Running {
 
     /// Keeps UDP ports open for a while, unless another service or container wants them. TCP connections outlive their
     /// listener, but the edge forgets UDP clients with their socket, and a server could then not answer them.
-    fn linger(&mut self, suspended: Vec<(ListenSocket, Entrance)>, wanted: &mut BTreeMap<ListenSocket, Entrance>) {
+    fn linger(
+        &mut self,
+        suspended: Vec<(ListenSocket, IngressTarget)>,
+        wanted: &mut BTreeMap<ListenSocket, IngressTarget>,
+    ) {
         let before = std::mem::take(&mut self.lingering);
         let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).collect();
         let now = Instant::now();
@@ -129,20 +133,20 @@ impl Running {
     }
 
     /// Passes the sockets of new ports to the edge.
-    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<ListenSocket, Entrance>) {
+    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
         for (binding, listener, socket) in opened {
             let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
-            let listen = Order::Listen { listener, udp: binding.udp, v6 };
+            let listen = EdgeOrder::Listen { listener, udp: binding.udp, v6 };
             if !order(&self.line, &listen, Some(&socket)) {
                 self.bindings.remove(&binding);
             }
         }
     }
 
-    fn close(&mut self, wanted: &BTreeMap<ListenSocket, Entrance>) {
+    fn close(&mut self, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
         let line = &self.line;
         self.bindings.retain(|binding, listener| {
-            wanted.contains_key(binding) || !order(line, &Order::Unlisten { listener: *listener }, None)
+            wanted.contains_key(binding) || !order(line, &EdgeOrder::Unlisten { listener: *listener }, None)
         });
     }
 }

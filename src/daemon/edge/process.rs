@@ -20,7 +20,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use super::ending::{end_all_but, is_running, wait_end};
 use super::line::order;
 use crate::core::cluster::release::Release;
-use crate::core::edge::message::{self, Order, Report};
+use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 use crate::host::config::LogFormat;
 use crate::host::error::{Error, failed};
 use crate::host::netns::Namespace;
@@ -40,7 +40,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Whether the process knows [`Order::UdpGso`].
+    /// Whether the process knows [`EdgeOrder::UdpGso`].
     pub(super) fn knows_udp_gso(&self) -> bool {
         self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.3"))
     }
@@ -57,7 +57,7 @@ pub(super) struct Process {
     pub(super) line: Socket,
     pub(super) namespace: Namespace,
     /// The listeners and flows that the process had before. Reports of new clients may follow them.
-    pub(super) before: Vec<Report>,
+    pub(super) before: Vec<EdgeReport>,
     pub(super) program: Program,
 }
 
@@ -96,7 +96,7 @@ impl Process {
 
     /// Tells the process whether it may use UDP_SEGMENT. An earlier version is left as it is.
     pub(super) fn set_udp_gso(&self, enabled: bool) -> Result<(), Error> {
-        if self.program.knows_udp_gso() && !order(&self.line, &Order::UdpGso { enabled }, None) {
+        if self.program.knows_udp_gso() && !order(&self.line, &EdgeOrder::UdpGso { enabled }, None) {
             return Err(Error::Failed("cannot send an order to the edge process".to_owned()));
         }
         Ok(())
@@ -114,18 +114,18 @@ impl Process {
     }
 
     fn has_flows(&self) -> bool {
-        self.before.iter().any(|report| matches!(report, Report::Known { .. }))
+        self.before.iter().any(|report| matches!(report, EdgeReport::Known { .. }))
     }
 
     fn stop(self) {
         tracing::info!("the edge process of version {} ends, and a new one starts", self.program);
         // Published ports must be free before the connection to the process closes.
         for report in &self.before {
-            if let Report::Listening { listener, .. } = report {
-                order(&self.line, &Order::Unlisten { listener: *listener }, None);
+            if let EdgeReport::Listening { listener, .. } = report {
+                order(&self.line, &EdgeOrder::Unlisten { listener: *listener }, None);
             }
         }
-        order(&self.line, &Order::Stop, None);
+        order(&self.line, &EdgeOrder::Stop, None);
         wait_end(&self.line);
     }
 
@@ -138,7 +138,7 @@ impl Process {
         let pair = Socket::pair(Domain::UNIX, Type::SEQPACKET, None);
         let (given, taken) = pair.map_err(failed("cannot create a socket pair for the handover"))?;
         let pid = spawn(path, log, Some(taken.into()))?;
-        if is_ready(&given) && order(&self.line, &Order::HandOver, Some(&given)) {
+        if is_ready(&given) && order(&self.line, &EdgeOrder::HandOver, Some(&given)) {
             drop(given);
             wait_end(&self.line);
         }
@@ -201,9 +201,9 @@ fn is_ready(given: &Socket) -> bool {
 }
 
 /// The listeners and flows that the edge had before this daemon.
-fn hear_before(line: &Socket) -> Result<Vec<Report>, Error> {
-    let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX]);
-    while !reports.contains(&Report::Complete) {
+fn hear_before(line: &Socket) -> Result<Vec<EdgeReport>, Error> {
+    let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX_EDGE_MESSAGE_LEN]);
+    while !reports.contains(&EdgeReport::Complete) {
         let len = io::Read::read(&mut &*line, &mut buffer)
             .map_err(failed("cannot read the edge process's listeners and flows"))?;
         if len == 0 {
@@ -231,12 +231,12 @@ fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
             _ => {}
         }
     }
-    let mut reports = message::decode::<Report>(&buffer[..len]);
-    let (Some(Report::Hello), Some(fd)) = (reports.next(), namespace) else {
+    let mut reports = message::decode::<EdgeReport>(&buffer[..len]);
+    let (Some(EdgeReport::Hello), Some(fd)) = (reports.next(), namespace) else {
         return Err(Error::Failed("the edge process's first message is not a greeting of vxmesh".to_owned()));
     };
     let version = reports.find_map(|report| match report {
-        Report::Program { version } => Some(version),
+        EdgeReport::Program { version } => Some(version),
         _ => None,
     });
     let is_own = is_own(pid, version.as_deref());

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::source::Source;
 use super::story::{Stop, Story};
 use crate::core::Now;
-use crate::core::node::Host;
+use crate::core::node::NodeState;
 use crate::core::tables::{Id, NetworkRecord};
 use crate::host::names::Unresolved;
 
@@ -20,7 +20,7 @@ pub(super) enum Known {
 /// Looks a name up in the tables. Fails the step unless it is on one of the container's networks.
 pub(super) fn look_closer(
     story: &mut Story,
-    (host, now): (&Host, Now),
+    (host, now): (&NodeState, Now),
     source: &Source,
     (name, why): (&str, Unresolved),
 ) -> Result<Known, Stop> {

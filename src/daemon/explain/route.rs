@@ -8,8 +8,8 @@ use super::source::Source;
 use super::story::{Stop, Story};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::node::Host;
-use crate::core::plan::{Exit, Plan, Rules};
+use crate::core::node::NodeState;
+use crate::core::plan::{Egress, EgressDenyList, Plan};
 use crate::core::tables::{EndpointRecord, Id, NetworkRecord};
 use crate::wire::protocol::Protocol;
 
@@ -25,7 +25,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn new(host: &Host, endpoint: &EndpointRecord, address: IpAddr) -> Target {
+    pub(super) fn new(host: &NodeState, endpoint: &EndpointRecord, address: IpAddr) -> Target {
         let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
         let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
         Target { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
@@ -43,7 +43,7 @@ pub(super) enum Lead {
 
 /// The state that a route lookup reads.
 pub(super) struct Map<'a> {
-    pub(super) host: &'a Host,
+    pub(super) host: &'a NodeState,
     pub(super) plan: &'a Plan,
     pub(super) now: Now,
     pub(super) source: &'a Source,
@@ -110,7 +110,7 @@ impl Map<'_> {
     }
 
     /// The egress of the network that has the container's default route.
-    fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Exit, Stop> {
+    fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Egress, Stop> {
         let Source { name, legs, .. } = self.source;
         let has_family = |e: &EndpointRecord| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
         let open = legs.iter().filter(|(_, network)| !network.internal);
@@ -131,9 +131,9 @@ impl Map<'_> {
     }
 }
 
-fn closed(story: &Story, rules: &Rules, to: SocketAddr) -> String {
+fn closed(story: &Story, rules: &EgressDenyList, to: SocketAddr) -> String {
     let (ip, here) = (to.ip(), &story.here);
-    match (Rules { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
+    match (EgressDenyList { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
         true => format!(
             "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may \
              reach it"

@@ -1,7 +1,7 @@
 //! The source container of an explanation.
 
 use crate::core::Now;
-use crate::core::node::{Attachment, Host, Sandbox};
+use crate::core::node::{Attachment, NodeState, Sandbox};
 use crate::core::tables::{EndpointRecord, NetworkRecord, Refusal, listed};
 use crate::host::names::Asker;
 
@@ -16,7 +16,7 @@ pub(super) struct Source {
 
 impl Source {
     /// The container of a local endpoint.
-    pub(super) fn of(host: &Host, named: &EndpointRecord) -> Option<Source> {
+    pub(super) fn of(host: &NodeState, named: &EndpointRecord) -> Option<Source> {
         let place = host.attachments.get(&named.id)?.clone();
         let is_machine = matches!(place.sandbox, Sandbox::Tap(_));
         let same = host
@@ -52,7 +52,7 @@ impl Source {
 }
 
 /// Resolves a name or id to an endpoint. A name that one container has on several networks is not ambiguous here.
-pub(super) fn find<'a>(host: &'a Host, now: Now, reference: &str) -> Result<&'a EndpointRecord, Refusal> {
+pub(super) fn find<'a>(host: &'a NodeState, now: Now, reference: &str) -> Result<&'a EndpointRecord, Refusal> {
     let found = host.endpoint(now, reference);
     let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));
     let place = |e: &EndpointRecord| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));

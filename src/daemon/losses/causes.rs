@@ -9,7 +9,7 @@ use crate::core::bounds::{
     MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
 use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::daemon::state::Fault;
 
 /// The name of the replica's counter among the others.
@@ -25,8 +25,8 @@ pub(super) struct Sample<'a> {
 
 impl Sample<'_> {
     /// `container` names one whose frame was dropped for a reason, if the data plane knows one.
-    pub(super) fn losses(&self, container: impl Fn(Reason) -> Option<String>) -> Vec<Loss> {
-        let dropped = Reason::ALL.iter().filter(|reason| self.rise(reason.name()) > 0);
+    pub(super) fn losses(&self, container: impl Fn(DropReason) -> Option<String>) -> Vec<Loss> {
+        let dropped = DropReason::ALL.iter().filter(|reason| self.rise(reason.name()) > 0);
         let drops = dropped.filter_map(|reason| self.of_drop(*reason, container(*reason)));
         drops.chain(self.of_tables()).chain(self.of_edge()).chain(self.of_dns()).collect()
     }
@@ -46,8 +46,8 @@ impl Sample<'_> {
     }
 
     /// No wildcard here: a new reason must be classified before it compiles.
-    fn of_drop(&self, reason: Reason, container: Option<String>) -> Option<Loss> {
-        use Reason::*;
+    fn of_drop(&self, reason: DropReason, container: Option<String>) -> Option<Loss> {
+        use DropReason::*;
         let who = container.as_ref().map_or("a container".to_owned(), |c| format!("container {c}"));
         let is_overloaded = |passed| self.is_overloaded(reason.name(), passed);
         let (kind, threshold, what) = match reason {
@@ -313,7 +313,7 @@ mod tests {
     /// The faults of a sample in which these counters have risen.
     fn faults(risen: &[(&'static str, u64)]) -> Vec<Fault> {
         let names = TRAFFIC.iter().map(|(name, _)| *name).chain([ENTRIES_WITHOUT_ROOM, HOLDER_OVERFLOWS]);
-        let names = names.chain(Reason::ALL.iter().map(|reason| reason.name()));
+        let names = names.chain(DropReason::ALL.iter().map(|reason| reason.name()));
         let names = names.chain(["names_over_limit", "names_upstream_replies", "names_upstream_silent"]);
         let before: BTreeMap<_, _> = names.map(|name| (name, 7)).collect();
         let mut now = before.clone();

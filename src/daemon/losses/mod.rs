@@ -15,7 +15,7 @@ use self::history::{History, SAMPLE_INTERVAL};
 use super::state::Shared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -42,7 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 fn counters(shared: &Shared) -> BTreeMap<&'static str, u64> {
     let snapshot = shared.dataplane.counters();
     let mut all: BTreeMap<_, _> = snapshot.traffic().iter().copied().collect();
-    all.extend(Reason::ALL.iter().map(|reason| (reason.name(), snapshot.drops(*reason))));
+    all.extend(DropReason::ALL.iter().map(|reason| (reason.name(), snapshot.drops(*reason))));
     all.extend(shared.dns.counters());
     all.insert(causes::HOLDER_OVERFLOWS, shared.plan.load().holder_overflows());
     let state = shared.lock();

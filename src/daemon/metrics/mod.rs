@@ -16,8 +16,8 @@ use super::state::State;
 use super::{Control, cluster};
 use crate::api;
 use crate::core::cluster::entry::NodeId;
-use crate::core::drops::Reason;
-use crate::core::traffic::Traffic;
+use crate::core::drops::DropReason;
+use crate::core::traffic::TrafficTotals;
 use crate::core::{ledger, tables};
 use crate::dataplane::counters::TRAFFIC;
 
@@ -50,9 +50,9 @@ const OUTSIDE_REFUSED: &[(&str, &str)] =
 
 struct Network {
     label: String,
-    traffic: Traffic,
+    traffic: TrafficTotals,
     /// `None` unless the network is encrypted.
-    ledger: Option<ledger::Reading>,
+    ledger: Option<ledger::EncryptionStats>,
     /// Each subnet with its cluster-wide address usage.
     subnets: Vec<(IpNet, api::Capacity)>,
 }
@@ -60,7 +60,7 @@ struct Network {
 /// Another host, or a foreign VTEP.
 struct PeerMetrics {
     label: String,
-    traffic: Traffic,
+    traffic: TrafficTotals,
     /// `None` for a foreign VTEP, which is never probed.
     up: Option<bool>,
     /// The data path's round-trip time; `None` without a common network.
@@ -87,7 +87,7 @@ impl Control {
     }
 
     fn peers(&self) -> Vec<PeerMetrics> {
-        let traffic: BTreeMap<IpAddr, Traffic> = self.dataplane.peer_traffic();
+        let traffic: BTreeMap<IpAddr, TrafficTotals> = self.dataplane.peer_traffic();
         let traffic_with = |vtep| traffic.get(&vtep).copied().unwrap_or_default();
         let reports = self.dataplane.sessions();
         let state = self.lock();
@@ -152,7 +152,7 @@ fn problems(page: &mut Page, problems: &[api::Problem]) {
 }
 
 fn networks(page: &mut Page, networks: &[Network]) {
-    let of_containers = |counted: fn(&Traffic) -> u64| {
+    let of_containers = |counted: fn(&TrafficTotals) -> u64| {
         let sample = move |n: &Network| (labels(&[("network", &n.label)]), counted(&n.traffic));
         networks.iter().map(sample)
     };
@@ -178,7 +178,7 @@ fn networks(page: &mut Page, networks: &[Network]) {
     let free = addresses(|capacity| capacity.total.saturating_sub(capacity.used));
     page.gauges("network_addresses_free", help, free);
 
-    let clear = |counted: fn(&ledger::Reading) -> u64| {
+    let clear = |counted: fn(&ledger::EncryptionStats) -> u64| {
         let encrypted = networks.iter().filter_map(|n| Some((n, n.ledger.as_ref()?)));
         encrypted.map(move |(n, ledger)| (labels(&[("network", &n.label)]), counted(ledger)))
     };
@@ -196,7 +196,8 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     let time = |peer: &PeerMetrics| Some((label(peer), peer.round_trip?.as_secs_f64()));
     let help = "Round-trip time of a probe on the VXLAN port to another host.";
     page.gauges("peer_round_trip_seconds", help, peers.iter().filter_map(time));
-    let exchanged = |counted: fn(&Traffic) -> u64| peers.iter().map(move |peer| (label(peer), counted(&peer.traffic)));
+    let exchanged =
+        |counted: fn(&TrafficTotals) -> u64| peers.iter().map(move |peer| (label(peer), counted(&peer.traffic)));
     let help = "Datagrams with frames that were sent to another host.";
     page.counter("peer_sent_packets", help, exchanged(|traffic| traffic.sent.packets));
     let help = "Bytes of datagrams with frames that were sent to another host.";
@@ -237,7 +238,7 @@ fn outside(page: &mut Page, status: &api::Status) {
 /// Drops, and all other counters of the data plane and of DNS.
 fn traffic(page: &mut Page, status: &api::Status) {
     let dropped = |reason: &str| status.drops.iter().find(|d| d.reason == reason);
-    let drops = Reason::ALL.iter().map(|reason| {
+    let drops = DropReason::ALL.iter().map(|reason| {
         let frames = dropped(reason.name()).map_or(0, |d| d.frames);
         (labels(&[("reason", reason.name())]), frames)
     });

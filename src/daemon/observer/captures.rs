@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::fate;
 use crate::api;
-use crate::core::connections::{Outcome, Owner, Way};
+use crate::core::connections::{ConnectionOutcome, LocalEndpointKey, TapDirection};
 use crate::core::tables::{Id, Refusal};
 use crate::daemon::state::{Shared, locked, new_id};
 use crate::dataplane::{Capture, Captured};
@@ -40,7 +40,12 @@ pub(in crate::daemon) struct Captures {
 
 impl Captures {
     /// Starts capturing an endpoint's frames, and returns the capture's id. May wait for the workers.
-    pub(in crate::daemon) fn begin(&self, shared: &Shared, endpoint: Id, owner: Owner) -> Result<String, Error> {
+    pub(in crate::daemon) fn begin(
+        &self,
+        shared: &Shared,
+        endpoint: Id,
+        owner: LocalEndpointKey,
+    ) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
         if running.len() >= MOST {
@@ -101,8 +106,8 @@ fn show(Captured { time, way, dropped, frame }: Captured) -> api::CapturedFrame 
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     api::CapturedFrame {
         time_microseconds: since.as_micros() as u64,
-        sent: way == Way::Sent,
-        fate: fate(dropped.map_or(Outcome::Forwarded, Outcome::Dropped)),
+        sent: way == TapDirection::Sent,
+        fate: fate(dropped.map_or(ConnectionOutcome::Forwarded, ConnectionOutcome::Dropped)),
         bytes: frame,
     }
 }

@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
 use crate::core::cluster::release::Release;
-use crate::core::connections::Owner;
-use crate::core::node::Host;
+use crate::core::connections::LocalEndpointKey;
+use crate::core::node::NodeState;
 use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord};
 use crate::wire::vxlan::Vni;
 
@@ -31,7 +31,7 @@ pub(super) struct Named {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Place {
     Address(Vni, IpAddr),
-    Container(Owner),
+    Container(LocalEndpointKey),
     Host(IpAddr),
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Census {
 
 impl Census {
     /// `here` is this host's name.
-    pub(super) fn take(host: &Host, here: &str) -> Census {
+    pub(super) fn take(host: &NodeState, here: &str) -> Census {
         let mut census = Census::default();
         host.tables.networks().for_each(|network| census.add_network(host, network));
         let mut local = Vec::new();
@@ -65,7 +65,7 @@ impl Census {
             let places = endpoint.addresses.iter().map(|ip| Place::Address(network.vni, *ip));
             census.places.extend(places.map(|place| (place, named.clone())));
             if endpoint.holder == EndpointLocation::Here {
-                let owner = Owner { vni: network.vni, mac: endpoint.mac };
+                let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
                 census.places.push((Place::Container(owner), named.clone()));
                 local.push((&endpoint.created, named));
             }
@@ -80,7 +80,7 @@ impl Census {
         census
     }
 
-    fn add_network(&mut self, host: &Host, network: &NetworkRecord) {
+    fn add_network(&mut self, host: &NodeState, network: &NetworkRecord) {
         let named = |kind, name: &str| {
             let party = Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
             // Hairpin: a container that is its own backend sees the virtual IP as its client.
@@ -98,7 +98,7 @@ impl Census {
     }
 }
 
-fn container(host: &Host, here: &str, endpoint: &EndpointRecord, network: &NetworkRecord) -> Arc<Named> {
+fn container(host: &NodeState, here: &str, endpoint: &EndpointRecord, network: &NetworkRecord) -> Arc<Named> {
     let node = host.other_node_of(endpoint);
     let service = endpoint.service.as_ref().and_then(|b| host.tables.get_service(&b.service));
     let party = Party {
@@ -146,7 +146,7 @@ impl Directory {
     }
 
     /// The local container that had this MAC at time `at`.
-    pub(super) fn owner(&self, owner: Owner, at: Now) -> Option<&Arc<Named>> {
+    pub(super) fn owner(&self, owner: LocalEndpointKey, at: Now) -> Option<&Arc<Named>> {
         self.at(Place::Container(owner), at)
     }
 

@@ -9,8 +9,8 @@ use super::directory::{Directory, Named, bare};
 use super::parties::{NamedFlow, Parties};
 use crate::api::{self, PartyKind};
 use crate::core::Now;
-use crate::core::connections::{Link, Outcome, Report, Share, Stage};
-use crate::core::traffic::Traffic;
+use crate::core::connections::{ConnectionOutcome, ConnectionReport, ConnectionStage, LinkTraffic, TrafficLink};
+use crate::core::traffic::TrafficTotals;
 
 /// Link traffic is summed in time buckets of this length.
 const SLOT: Duration = Duration::from_secs(5);
@@ -27,10 +27,10 @@ const CROWDED: Duration = Duration::from_secs(10);
 
 /// A sliding window over a link's traffic: `(bucket number, sum)`, the oldest first.
 #[derive(Debug, Default)]
-struct Minute(VecDeque<(u64, Share)>);
+struct Minute(VecDeque<(u64, LinkTraffic)>);
 
 impl Minute {
-    fn add(&mut self, share: Share, now: Now) {
+    fn add(&mut self, share: LinkTraffic, now: Now) {
         match self.0.back_mut() {
             Some((slot, sum)) if *slot == slot_of(now) => *sum += share,
             _ => self.0.push_back((slot_of(now), share)),
@@ -43,8 +43,8 @@ impl Minute {
         !self.0.is_empty()
     }
 
-    fn sum(&self) -> Share {
-        let mut sum = Share::default();
+    fn sum(&self) -> LinkTraffic {
+        let mut sum = LinkTraffic::default();
         self.0.iter().for_each(|(_, share)| sum += *share);
         sum
     }
@@ -64,26 +64,26 @@ pub(super) struct Kept {
 
 #[derive(Debug, Default)]
 struct Past {
-    total: Traffic,
+    total: TrafficTotals,
     /// Failed outgoing connections.
     refused: u64,
     /// The last report's traffic, span, and time of arrival.
-    latest: (Traffic, Duration, Now),
+    latest: (TrafficTotals, Duration, Now),
     open: usize,
-    links: HashMap<(Parties, Link), Minute>,
+    links: HashMap<(Parties, TrafficLink), Minute>,
     flows: VecDeque<Kept>,
     /// When the connection table last had no room for this container's packets.
     crowded: Option<Now>,
 }
 
 impl Past {
-    fn add(&mut self, parties: Parties, link: Link, share: Share, now: Now) {
+    fn add(&mut self, parties: Parties, link: TrafficLink, share: LinkTraffic, now: Now) {
         self.total += share.traffic;
         self.latest.0 += share.traffic;
         self.refused += if is_refused(&link) { share.connections } else { 0 };
         let mut key = (parties, link);
         if !share.deserves_link(link.outcome, self.links.len()) && !self.links.contains_key(&key) {
-            key = (key.0.with_others(), Link::of_others(link.outgoing, link.outcome));
+            key = (key.0.with_others(), TrafficLink::of_others(link.outgoing, link.outcome));
         }
         self.links.entry(key).or_default().add(share, now);
     }
@@ -105,8 +105,8 @@ impl Past {
     }
 }
 
-fn is_refused(link: &Link) -> bool {
-    link.outgoing && link.outcome != Outcome::Forwarded
+fn is_refused(link: &TrafficLink) -> bool {
+    link.outgoing && link.outcome != ConnectionOutcome::Forwarded
 }
 
 /// The traffic history of current and removed containers.
@@ -126,7 +126,7 @@ impl History {
     }
 
     /// Adds a report, and calls `ended` for each connection that has ended.
-    pub(super) fn take(&mut self, report: Report, now: Now, ended: &mut dyn FnMut(&NamedFlow)) {
+    pub(super) fn take(&mut self, report: ConnectionReport, now: Now, ended: &mut dyn FnMut(&NamedFlow)) {
         // A container's last report may arrive after the snapshot that no longer has it.
         let at = now.saturating_sub(if report.span.is_zero() { STALE / 3 } else { Duration::ZERO });
         let own = self.directory.owner(report.owner, at).cloned().unwrap_or_else(|| {
@@ -134,7 +134,7 @@ impl History {
             Arc::new(Named { party, is_watched: true })
         });
         let past = self.containers.entry(own.party.id.clone()).or_default();
-        (past.latest, past.open) = ((Traffic::default(), report.span, now), report.open);
+        (past.latest, past.open) = ((TrafficTotals::default(), report.span, now), report.open);
         past.crowded = if report.unrecorded > 0 { Some(now) } else { past.crowded };
         for (link, share) in report.links {
             let parties = Parties::find(&self.directory, &own, report.owner.vni, &link, at);
@@ -142,7 +142,7 @@ impl History {
         }
         let named = |connection| NamedFlow::new(&self.directory, &own, connection);
         for flow in report.connections.into_iter().filter_map(named) {
-            if flow.connection.stage != Stage::Open {
+            if flow.connection.stage != ConnectionStage::Open {
                 ended(&flow);
             }
             if past.flows.len() == FLOWS_OF_CONTAINER {
@@ -186,8 +186,9 @@ impl History {
         let all = all.filter(|((parties, _), _)| !parties.is_second());
         let mut all: Vec<_> = all.map(|(key, minute)| (key, minute.sum())).collect();
         all.sort_unstable_by_key(|(_, sum)| std::cmp::Reverse((sum.traffic.bytes(), sum.connections)));
-        let with =
-            |passes: bool| all.iter().filter(move |((_, link), _)| (link.outcome == Outcome::Forwarded) == passes);
+        let with = |passes: bool| {
+            all.iter().filter(move |((_, link), _)| (link.outcome == ConnectionOutcome::Forwarded) == passes)
+        };
         let chosen = with(true).take(most).chain(with(false).take(most));
         chosen.map(|((parties, link), sum)| parties.link(link, *sum)).collect()
     }

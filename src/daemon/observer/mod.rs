@@ -32,7 +32,7 @@ use self::log::FlowLog;
 use self::parties::{NamedFlow, Sieve};
 use super::state::{Fault, Shared, generation, locked};
 use crate::api;
-use crate::core::connections::{MOST_OF_CONTAINER, MOST_OF_HOST, Report, Stage};
+use crate::core::connections::{ConnectionReport, ConnectionStage, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
 use crate::core::plan::Plan;
 use crate::core::tables::listed;
 use crate::host::error::Error;
@@ -92,7 +92,7 @@ impl Observer {
 
     /// Consumes the shards' reports. Short work stays on the runtime's thread, because each additional blocking thread
     /// keeps memory of its own.
-    pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<Report>>) {
+    pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<ConnectionReport>>) {
         let mut tidy = interval(TIDY);
         tidy.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -130,7 +130,7 @@ impl Observer {
         None
     }
 
-    fn take(&self, reports: Vec<Report>) {
+    fn take(&self, reports: Vec<ConnectionReport>) {
         self.take_census();
         let (now, mut ended) = (self.shared.dataplane.now(), Vec::new());
         let left_out = reports.iter().map(|report| report.left_out).sum();
@@ -175,7 +175,7 @@ impl Observer {
         let history = locked(&self.history);
         // Without a cursor, open connections come from the shards, below. With one, the client has already seen all
         // there is of a `Faded` connection.
-        let needless = if after.is_some() { Stage::Faded } else { Stage::Open };
+        let needless = if after.is_some() { ConnectionStage::Faded } else { ConnectionStage::Open };
         let kept = history.flows().filter(|kept| after.is_none_or(|after| kept.number > after));
         let kept = kept.map(|kept| &kept.flow).filter(|flow| flow.connection.stage != needless);
         kept.filter(|flow| sieve.passes(flow)).for_each(|flow| latest.add(flow.clone()));
@@ -227,8 +227,8 @@ impl Observer {
         let names = locked(&self.crowded).clone();
         let crowded = (!names.is_empty()).then(|| {
             let what = format!(
-                "`vxmesh flows` lacks connections of {}, because a container has {MOST_OF_CONTAINER} at most there, \
-                 and a host {MOST_OF_HOST}; they work, and `vxmesh top` shows who has so many",
+                "`vxmesh flows` lacks connections of {}, because a container has {MAX_RECORDS_PER_CONTAINER} at most there, \
+                 and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` shows who has so many",
                 listed(&names)
             );
             Fault::of("traffic", &names.join(","), what)

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use super::directory::{Directory, Named, bare};
 use crate::api::{self, Fate, Party, PartyKind, Verdict};
 use crate::core::Now;
-use crate::core::connections::{Connection, Link, Outcome, Share, Stage};
-use crate::core::drops::Reason;
+use crate::core::connections::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, TrafficLink};
+use crate::core::drops::DropReason;
 use crate::wire::frame::protocol;
 use crate::wire::protocol::Protocol;
 use crate::wire::vxlan::Vni;
@@ -32,7 +32,7 @@ pub(super) struct Parties {
 
 impl Parties {
     /// The ends of a link of the container `own`, as they were at a time.
-    pub(super) fn find(directory: &Directory, own: &Arc<Named>, vni: Vni, link: &Link, at: Now) -> Parties {
+    pub(super) fn find(directory: &Directory, own: &Arc<Named>, vni: Vni, link: &TrafficLink, at: Now) -> Parties {
         let other = |ip| match directory.find(vni, ip, at) {
             Ok(named) => Other::Named(named.clone()),
             Err(kind) => Other::Address(kind, ip),
@@ -68,7 +68,7 @@ impl Parties {
     }
 
     /// A link of the last minute.
-    pub(super) fn link(&self, link: &Link, share: Share) -> api::Link {
+    pub(super) fn link(&self, link: &TrafficLink, share: LinkTraffic) -> api::Link {
         let (source, destination) = self.client_and_server();
         api::Link {
             source,
@@ -105,13 +105,13 @@ impl Other {
 /// A connection with its names.
 #[derive(Clone, Debug)]
 pub(super) struct NamedFlow {
-    pub(super) connection: Connection,
+    pub(super) connection: ConnectionSnapshot,
     parties: Parties,
 }
 
 impl NamedFlow {
     /// `None` if another host reports the connection.
-    pub(super) fn new(directory: &Directory, own: &Arc<Named>, connection: Connection) -> Option<NamedFlow> {
+    pub(super) fn new(directory: &Directory, own: &Arc<Named>, connection: ConnectionSnapshot) -> Option<NamedFlow> {
         let (vni, link) = (connection.owner.vni, connection.link());
         let parties = Parties::find(directory, own, vni, &link, connection.last);
         (!parties.is_second()).then_some(NamedFlow { connection, parties })
@@ -119,7 +119,7 @@ impl NamedFlow {
 
     /// Converts to the API form. `epoch` is the zero of the data plane's clock.
     pub(super) fn show(&self, epoch: SystemTime) -> api::Flow {
-        let Connection { protocol, own, peer, outgoing, traffic, began, last, .. } = self.connection;
+        let ConnectionSnapshot { protocol, own, peer, outgoing, traffic, began, last, .. } = self.connection;
         let (client, server) = if outgoing { (own, peer) } else { (peer, own) };
         let (source, destination) = self.parties.client_and_server();
         let port = |port| Protocol::numbered(protocol).map(|_| port);
@@ -139,7 +139,7 @@ impl NamedFlow {
             },
             l4: [(protocol_name(protocol), ports)].into(),
             fate: fate(self.connection.outcome),
-            open: self.connection.stage == Stage::Open,
+            open: self.connection.stage == ConnectionStage::Open,
             duration_seconds: last.saturating_sub(began).as_micros() as f64 / 1e6,
             amounts: if outgoing { traffic } else { traffic.reversed() }.into(),
         }
@@ -184,7 +184,7 @@ impl Sieve {
                 || wanted.address.is_some() && addresses.contains(&wanted.address)
         };
         let (own, other) = if connection.outgoing { (&self.from, &self.to) } else { (&self.to, &self.from) };
-        (!self.refused || connection.outcome != Outcome::Forwarded)
+        (!self.refused || connection.outcome != ConnectionOutcome::Forwarded)
             && own.as_ref().is_none_or(is_own)
             && other.as_ref().is_none_or(is_other)
     }
@@ -200,29 +200,29 @@ fn protocol_name(number: u8) -> String {
 }
 
 /// Converts an outcome to its API form.
-pub(super) fn fate(outcome: Outcome) -> Fate {
+pub(super) fn fate(outcome: ConnectionOutcome) -> Fate {
     let (verdict, reason) = match outcome {
-        Outcome::Forwarded => (Verdict::Forwarded, None),
-        Outcome::Refused => (Verdict::Refused, Some("the port is closed")),
-        Outcome::Unreachable => (Verdict::Refused, Some("a router or a firewall has sent the packet back")),
-        Outcome::Unanswered => (Verdict::Unanswered, Some("nobody answers")),
-        Outcome::Dropped(reason) => (Verdict::Dropped, Some(cause(reason))),
+        ConnectionOutcome::Forwarded => (Verdict::Forwarded, None),
+        ConnectionOutcome::Refused => (Verdict::Refused, Some("the port is closed")),
+        ConnectionOutcome::Unreachable => (Verdict::Refused, Some("a router or a firewall has sent the packet back")),
+        ConnectionOutcome::Unanswered => (Verdict::Unanswered, Some("nobody answers")),
+        ConnectionOutcome::Dropped(reason) => (Verdict::Dropped, Some(cause(reason))),
     };
     let drop_reason_desc = match outcome {
-        Outcome::Dropped(reason) => Some(reason.name().to_owned()),
+        ConnectionOutcome::Dropped(reason) => Some(reason.name().to_owned()),
         _ => None,
     };
     Fate { verdict, drop_reason_desc, reason: reason.map(str::to_owned) }
 }
 
 /// Words the common drop reasons in terms of a connection. The others keep their per-frame explanation.
-fn cause(reason: Reason) -> &'static str {
+fn cause(reason: DropReason) -> &'static str {
     match reason {
-        Reason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
-        Reason::NoRoute => "the destination is on another network, or the network is internal",
-        Reason::HostUnreachable | Reason::UnknownUnicast => "no container has this address",
-        Reason::NoBackend => "the service has no backend that takes connections",
-        Reason::BackendGone => "the backend is gone",
+        DropReason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
+        DropReason::NoRoute => "the destination is on another network, or the network is internal",
+        DropReason::HostUnreachable | DropReason::UnknownUnicast => "no container has this address",
+        DropReason::NoBackend => "the service has no backend that takes connections",
+        DropReason::BackendGone => "the backend is gone",
         _ => reason.explain().trim(),
     }
 }

@@ -16,14 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::state::{LastPeerConfig, Shared, State};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
-use crate::core::node::Host;
+use crate::core::node::NodeState;
 use crate::core::seal::{SealConfig, SealPeer};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 
 impl Shared {
     /// Sends the peer list and the keys to the data plane, if they have changed.
     pub(super) fn tell_peers(&self, state: &mut State) {
-        let Host { machine, tables, remote_nodes, .. } = &state.host;
+        let NodeState { machine, tables, remote_nodes, .. } = &state.host;
         let config = config(machine, tables, remote_nodes, self.options.data_port);
         if !state.told.is(&config) {
             self.dataplane.set_peers(config.clone());

@@ -16,7 +16,7 @@ use self::view::Survey;
 use super::Control;
 use super::state::new_id;
 use crate::api;
-use crate::core::node::NetworkChange;
+use crate::core::node::ServiceNetworkChange;
 use crate::core::tables::Id;
 use crate::host::error::Error;
 
@@ -52,7 +52,7 @@ impl Control {
 
     pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
         let id = self.latest_service(reference)?;
-        let networks = NetworkChange {
+        let networks = ServiceNetworkChange {
             add: self.network_ids(&request.networks_add)?,
             rm: self.network_ids(&request.networks_rm)?,
         };

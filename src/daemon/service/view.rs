@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::api;
-use crate::core::balance::Standing;
+use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
 use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
@@ -200,19 +200,19 @@ impl<'a> Survey<'a> {
 }
 
 /// Why a backend takes no new flows, if it takes none.
-fn why_unused(service: &ServiceRecord, standing: Standing, weight: u16) -> Option<String> {
+fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> Option<String> {
     let check = service.health.as_ref().map(|h| match &h.probe {
         Probe::Tcp(port) => format!(" (tcp:{port})"),
         Probe::Http { port, path } => format!(" (http:{port}{path})"),
     });
     let check = check.unwrap_or_default();
     match standing {
-        Standing::Ready if weight == 0 => Some("its weight is 0".to_owned()),
-        Standing::Ready => None,
-        Standing::Starting => Some(format!("its first health check{check} has not ended")),
-        Standing::Unhealthy => Some(format!("it fails its health check{check}")),
-        Standing::Draining => Some("it is about to be detached".to_owned()),
-        Standing::Silent => Some("its host does not answer".to_owned()),
+        BackendHealth::Ready if weight == 0 => Some("its weight is 0".to_owned()),
+        BackendHealth::Ready => None,
+        BackendHealth::Starting => Some(format!("its first health check{check} has not ended")),
+        BackendHealth::Unhealthy => Some(format!("it fails its health check{check}")),
+        BackendHealth::Draining => Some("it is about to be detached".to_owned()),
+        BackendHealth::Silent => Some("its host does not answer".to_owned()),
     }
 }
 
@@ -275,7 +275,7 @@ pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
 fn is_idle(state: &State, service: &ServiceRecord) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
     let starting =
-        |e: &EndpointRecord| e.service.as_ref().is_some_and(|backing| backing.standing == Standing::Starting);
+        |e: &EndpointRecord| e.service.as_ref().is_some_and(|backing| backing.standing == BackendHealth::Starting);
     !is_usable(state, service)
         && match backends.peek() {
             None => state.problems.served.contains(&service.id),
@@ -290,14 +290,14 @@ fn is_usable(state: &State, service: &ServiceRecord) -> bool {
     backends.any(|e| e.takes_flows(service) && service.is_on(&e.network) && tables.is_made(e))
 }
 
-impl From<Standing> for api::BackendState {
-    fn from(standing: Standing) -> api::BackendState {
+impl From<BackendHealth> for api::BackendState {
+    fn from(standing: BackendHealth) -> api::BackendState {
         match standing {
-            Standing::Ready => api::BackendState::Ready,
-            Standing::Starting => api::BackendState::Starting,
-            Standing::Unhealthy => api::BackendState::Unhealthy,
-            Standing::Draining => api::BackendState::Draining,
-            Standing::Silent => api::BackendState::Away,
+            BackendHealth::Ready => api::BackendState::Ready,
+            BackendHealth::Starting => api::BackendState::Starting,
+            BackendHealth::Unhealthy => api::BackendState::Unhealthy,
+            BackendHealth::Draining => api::BackendState::Draining,
+            BackendHealth::Silent => api::BackendState::Away,
         }
     }
 }

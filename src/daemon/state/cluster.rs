@@ -19,7 +19,7 @@ use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::node::Attachment;
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 use crate::host::config::Options;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
@@ -38,7 +38,7 @@ pub(in crate::daemon) struct Cluster {
     /// Callers that wait for a probe's answer, by its nonce.
     pub(in crate::daemon) pings: BTreeMap<u64, oneshot::Sender<Instant>>,
     /// The frame counters of each peer at the last check for one-way traffic.
-    pub(in crate::daemon) traffic: BTreeMap<IpAddr, Traffic>,
+    pub(in crate::daemon) traffic: BTreeMap<IpAddr, TrafficTotals>,
     /// Why members do not answer.
     pub(in crate::daemon) diagnoses: Diagnoses,
     /// Inbound connections without a valid key or token, or beyond the limit.

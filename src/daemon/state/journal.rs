@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{Cluster, StoredIdentity};
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
-use crate::core::node::{self, Attachment, EndpointOwner, Host};
+use crate::core::node::{self, Attachment, EndpointOwner, NodeState};
 use crate::core::tables::Id;
 use crate::host::error::Error;
 use crate::host::store::{self, Changes};
@@ -16,7 +16,7 @@ use crate::host::store::{self, Changes};
 /// The old values of everything that a change has touched.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct Before {
-    pub(in crate::daemon) host: node::Before,
+    pub(in crate::daemon) host: node::UndoLog,
     /// The identity that a join or a leave has replaced.
     pub(in crate::daemon) cluster: Option<Box<Cluster>>,
 }
@@ -47,7 +47,7 @@ pub(in crate::daemon) struct Journal {
     /// The number of the last change made by this host, not by another.
     own: u64,
     /// Records that are not on the disk.
-    changes: node::Changes,
+    changes: node::DirtyRecords,
     /// Whether to replace all entries on the disk.
     anew: bool,
     /// The identity that the current change has replaced.
@@ -60,7 +60,7 @@ pub(in crate::daemon) struct Journal {
 
 impl Journal {
     /// Counts a change of these records. `own`: this host has made it, not another.
-    pub(in crate::daemon) fn count(&mut self, changes: node::Changes, own: bool) {
+    pub(in crate::daemon) fn count(&mut self, changes: node::DirtyRecords, own: bool) {
         self.last += 1;
         self.replaced = None;
         self.add(changes);
@@ -69,7 +69,7 @@ impl Journal {
         }
     }
 
-    fn add(&mut self, changes: node::Changes) {
+    fn add(&mut self, changes: node::DirtyRecords) {
         self.changes.entries.extend(changes.entries);
         self.changes.attachments.extend(changes.attachments);
         self.changes.vteps.extend(changes.vteps);
@@ -126,7 +126,7 @@ impl Journal {
     /// Marks a refused batch as unwritten.
     pub(in crate::daemon) fn mark_unsaved(&mut self, batch: Batch) {
         self.anew |= batch.anew.is_some();
-        self.add(node::Changes {
+        self.add(node::DirtyRecords {
             entries: batch.entries.into_iter().map(|(key, _)| key).collect(),
             attachments: batch.attachments.into_iter().map(|(id, _)| id).collect(),
             vteps: batch.vteps.into_iter().map(|(id, _)| id).collect(),
@@ -135,7 +135,7 @@ impl Journal {
     }
 
     /// Takes all unwritten records with their present values; `None` if there are none.
-    pub(in crate::daemon) fn take_batch(&mut self, host: &Host, cluster: &Cluster) -> Option<Batch> {
+    pub(in crate::daemon) fn take_batch(&mut self, host: &NodeState, cluster: &Cluster) -> Option<Batch> {
         let replica = host.machine.replica();
         let changes = std::mem::take(&mut self.changes);
         let anew = std::mem::take(&mut self.anew).then(|| cluster.stored_identity.clone());

@@ -35,7 +35,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
-use crate::core::node::{Attachment, Host};
+use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
@@ -82,7 +82,7 @@ pub struct Shared {
 pub(super) struct State {
     pub(super) underlay: Underlay,
     /// This node's control plane.
-    pub(super) host: Host,
+    pub(super) host: NodeState,
     /// This host's identity, and the callers that wait for other hosts.
     pub(super) cluster: Cluster,
     /// The other hosts as the data plane knows them.
@@ -144,7 +144,7 @@ impl State {
 
     /// An endpoint of this host, its interface, and the network's MTU.
     pub(super) fn attached(&self, id: &Id) -> Option<(EndpointRecord, Attachment, u16)> {
-        let Host { tables, attachments, .. } = &self.host;
+        let NodeState { tables, attachments, .. } = &self.host;
         let (endpoint, attachment) = tables.get_endpoint(id).zip(attachments.get(id))?;
         let mtu = tables.network_of(endpoint).map_or(0, |n| tables.mtu(n));
         Some((endpoint.clone(), attachment.clone(), mtu))
@@ -167,7 +167,7 @@ impl Shared {
         let (cluster, machine) = Cluster::open(&store, &options, &underlay, started.elapsed())?;
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
         let dns = NameServer::open(&store, &options.dns)?;
-        let mut host = Host::new(machine, tables, attachments);
+        let mut host = NodeState::new(machine, tables, attachments);
         host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
         let state = State {
             underlay,

@@ -19,7 +19,7 @@ use self::capture::Capture;
 use super::state::random;
 use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification, Verify};
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::host::error::{Error, failed};
 use crate::wire::mac::Mac;
 use crate::wire::verify::{self, Kind};
@@ -119,8 +119,8 @@ impl Control {
                     back.len()
                 ),
             ),
-            trial.refused_here("replays are refused here", here, &back, Reason::SealedReplay)?,
-            trial.refused_here("forgeries are refused here", here, &forged(&back)?, Reason::SealedForged)?,
+            trial.refused_here("replays are refused here", here, &back, DropReason::SealedReplay)?,
+            trial.refused_here("forgeries are refused here", here, &forged(&back)?, DropReason::SealedForged)?,
             trial.refused_there("replays are refused there", there, &out)?,
             trial.refused_there("forgeries are refused there", there, &forged(&out)?)?,
             trial.refused_there("clear frames are refused there", there, &marks.clear(subject))?,
@@ -240,7 +240,7 @@ impl Trial<'_> {
         name: &str,
         here: SocketAddr,
         datagrams: &[Vec<u8>],
-        reason: Reason,
+        reason: DropReason,
     ) -> Result<Check, Error> {
         let dropped = || self.control.dataplane.counters().drops(reason);
         let before = dropped();

@@ -5,7 +5,7 @@ use bytes::Buf;
 use super::from_underlay::Inner;
 use super::{Forwarder, TURN_FRAMES};
 use crate::core::Now;
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::core::plan::Plan;
 use crate::core::switch::VtepAdmission;
 use crate::dataplane::mailbox::Label;
@@ -71,19 +71,19 @@ impl Forwarder {
         (label, frame): (Label, &mut [u8]),
         at: usize,
         admitted: &mut Option<VtepAdmission<'a>>,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), DropReason> {
         let range = at..at + frame.len();
         match label {
             Label::ToPort(to, mut offload) => {
-                let port = to.check(plan).ok_or(Reason::TapRefused)?;
-                let view = View::parse(frame).map_err(|_| Reason::Malformed)?;
+                let port = to.check(plan).ok_or(DropReason::TapRefused)?;
+                let view = View::parse(frame).map_err(|_| DropReason::Malformed)?;
                 if self.switch.from_group(plan, now, port, frame, &view, &offload) {
                     self.ports.deliver(now, port, frame, &view, &mut offload);
                 }
             }
             Label::FromPort(from, offload) => {
-                let port = from.check(plan).ok_or(Reason::NoEndpoint)?;
-                let view = View::parse(frame).map_err(|_| Reason::Malformed)?;
+                let port = from.check(plan).ok_or(DropReason::NoEndpoint)?;
+                let view = View::parse(frame).map_err(|_| DropReason::Malformed)?;
                 if self.outbox.fill(plan, now, frame) {
                     self.forward(plan, now, port, frame.len(), &view, offload);
                 }

@@ -4,12 +4,12 @@ use std::io::{self, IoSlice};
 
 use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES};
 use crate::core::Now;
-use crate::core::connections::{Key, Passage, Way};
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::plan::{Plan, PortId, Target};
+use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, Plan, PortId};
+use crate::core::shard::ShardId;
 use crate::core::switch::FrameVerdict;
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::dataplane::mailbox::{Address, Label, Source};
 use crate::dataplane::outbox::OutFrame;
 use crate::dataplane::ports::payload;
@@ -62,7 +62,7 @@ impl Forwarder {
                     // EINVAL: the next frame of a VM is a UFO datagram, which its packet socket cannot describe.
                     match tap.cut_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
                         Ok(true) => {}
-                        Ok(false) => self.counters.dropped(Reason::BadOffload),
+                        Ok(false) => self.counters.dropped(DropReason::BadOffload),
                         Err(_) => break Batch::Gone,
                     }
                 }
@@ -92,15 +92,15 @@ impl Forwarder {
         let (header, frame) = self.outbox.read(len);
         let view = match View::parse(frame) {
             Ok(view) => view,
-            Err(frame::Error::Malformed) => return self.counters.dropped(Reason::Malformed),
-            Err(frame::Error::NotEthernetII) => return self.counters.dropped(Reason::EtherType),
+            Err(frame::Error::Malformed) => return self.counters.dropped(DropReason::Malformed),
+            Err(frame::Error::NotEthernetII) => return self.counters.dropped(DropReason::EtherType),
         };
         let Ok(offload) = Header::from_bytes(header).check(&view) else {
-            return self.counters.dropped(Reason::BadOffload);
+            return self.counters.dropped(DropReason::BadOffload);
         };
         let volume = payload(&view, &offload);
-        self.sent += Volume { bytes: len as u64, ..volume };
-        let passage = Passage { port: id, way: Way::Sent, frame, view: &view, volume };
+        self.sent += TrafficVolume { bytes: len as u64, ..volume };
+        let passage = ObservedFrame { port: id, way: TapDirection::Sent, frame, view: &view, volume };
         self.ports.connections.count(plan, now, passage);
         if offload.gso.is_some() {
             self.counters.tap_super_reads.add(1);
@@ -126,7 +126,7 @@ impl Forwarder {
             // `Verified` is only for frames from other hosts.
             FrameVerdict::Consumed | FrameVerdict::Verified => {}
             FrameVerdict::Question => self.questions.push((id, frame.to_vec())),
-            FrameVerdict::To(Target::Port(to)) => {
+            FrameVerdict::To(ForwardTarget::Port(to)) => {
                 self.tell_edge();
                 self.counters.local_frames.add(1);
                 self.counters.local_bytes.add(len);
@@ -138,7 +138,7 @@ impl Forwarder {
                     self.outbox.keep(len);
                 }
             }
-            FrameVerdict::To(Target::Vtep(to)) => {
+            FrameVerdict::To(ForwardTarget::Vtep(to)) => {
                 let Some((network, _)) = plan.port(id) else { return };
                 let out = OutFrame::new(network, Some(id), frame, view, &offload);
                 self.outbox.send(plan, now, &out, &[to]);
@@ -148,12 +148,12 @@ impl Forwarder {
                 let Some(network) = network else { return };
                 let out = OutFrame::new(network, None, frame, view, &offload);
                 // The receiver's common shard must record the return path.
-                let out = OutFrame { group: Group::COMMON, ..out };
+                let out = OutFrame { group: ShardId::COMMON, ..out };
                 self.outbox.send(plan, now, &out, &[to]);
             }
             FrameVerdict::Common => {
                 let Some(from) = Address::of(plan, id) else { return };
-                self.ports.post.put(Group::COMMON, Label::FromPort(from, offload), &[IoSlice::new(frame)]);
+                self.ports.post.put(ShardId::COMMON, Label::FromPort(from, offload), &[IoSlice::new(frame)]);
             }
             FrameVerdict::Flood => self.flood(plan, now, id, len, view, offload),
             FrameVerdict::Reply(reason) => {
@@ -165,9 +165,9 @@ impl Forwarder {
 
     /// Counts the frame in the outbox's slot as dropped, and records the reason with its connection.
     #[cold]
-    fn note_drop(&mut self, plan: &Plan, id: PortId, len: usize, view: &View, reason: Reason) {
+    fn note_drop(&mut self, plan: &Plan, id: PortId, len: usize, view: &View, reason: DropReason) {
         self.counters.dropped_at(reason, id);
-        let Some(key) = Key::of(Way::Sent, self.outbox.read(len).1, view) else { return };
+        let Some(key) = ConnectionKey::of(TapDirection::Sent, self.outbox.read(len).1, view) else { return };
         match Address::of(plan, id).filter(|_| self.shared.is_grouped()) {
             Some(from) if from.group() != self.group => {
                 self.ports.post.put(from.group(), Label::Dropped(from, key, reason), &[]);
@@ -181,11 +181,11 @@ impl Forwarder {
         let (_, frame) = self.outbox.read(len);
         for target in self.switch.targets() {
             match *target {
-                Target::Port(to) => {
+                ForwardTarget::Port(to) => {
                     count_local(plan, self.group, to, volume(len, view, &offload));
                     self.ports.deliver(now, to, frame, view, &mut offload);
                 }
-                Target::Vtep(to) => vteps.push(to),
+                ForwardTarget::Vtep(to) => vteps.push(to),
             }
         }
         if let Some((network, _)) = plan.port(id)
@@ -209,7 +209,7 @@ impl Forwarder {
 }
 
 /// Counts a frame that goes from this host to a local container.
-fn count_local(plan: &Plan, by: Group, to: PortId, volume: Volume) {
+fn count_local(plan: &Plan, by: ShardId, to: PortId, volume: TrafficVolume) {
     if let Some((network, _)) = plan.port(to) {
         network.meter.count_received(by, volume);
     }
@@ -217,6 +217,6 @@ fn count_local(plan: &Plan, by: Group, to: PortId, volume: Volume) {
 
 /// The packets and bytes of a frame of `len` bytes. Each segment of a super-frame counts as a
 /// packet.
-fn volume(len: usize, view: &View, offload: &Offload) -> Volume {
-    Volume { bytes: len as u64, ..payload(view, offload) }
+fn volume(len: usize, view: &View, offload: &Offload) -> TrafficVolume {
+    TrafficVolume { bytes: len as u64, ..payload(view, offload) }
 }

@@ -9,12 +9,12 @@ use socket2::Socket;
 
 use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES, send_own};
 use crate::core::Now;
-use crate::core::drops::Reason;
-use crate::core::group::Group;
-use crate::core::plan::{Network, Plan, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
 use crate::core::seal::{OpenedFrame, opener};
+use crate::core::shard::ShardId;
 use crate::core::switch::{Encap, FrameVerdict, Switch, VtepAdmission};
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::dataplane::datagrams::Tunnel;
 use crate::dataplane::gro::is_rewritten;
 use crate::dataplane::layout::layout;
@@ -72,7 +72,7 @@ impl Forwarder {
             *total.0 += arrival.range.len().div_ceil(size);
             *total.1 += arrival.range.len();
             if arrival.range.is_empty() {
-                self.counters.dropped(Reason::VxlanTruncated);
+                self.counters.dropped(DropReason::VxlanTruncated);
             }
             self.take_message(plan, now, &arrival, size, hint);
         }
@@ -105,7 +105,7 @@ impl Forwarder {
             }
         }
         if let Some(admission) = admitted {
-            let volume = Volume::new(range.len().div_ceil(size), range.len());
+            let volume = TrafficVolume::new(range.len().div_ceil(size), range.len());
             self.outbox.peers.count_received(admission.vtep(), volume);
         }
     }
@@ -128,7 +128,7 @@ impl Forwarder {
             return 0;
         }
         let taken = self.gro.push_run(now, &mut self.ports, &mut self.inbox.memory, rest, size);
-        network.meter.count_received(tunnel.group, Volume::new(taken, taken * (size - vxlan::LEN)));
+        network.meter.count_received(tunnel.group, TrafficVolume::new(taken, taken * (size - vxlan::LEN)));
         taken * size
     }
 
@@ -151,7 +151,7 @@ impl Forwarder {
         now: Now,
         Inner { tunnel, range, ecn, hint }: Inner,
         admitted: &mut Option<VtepAdmission<'a>>,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), DropReason> {
         let Tunnel { vtep, vni, encap, .. } = tunnel;
         let admission = match admitted.filter(|before| before.covers(vtep, vni, encap)) {
             Some(before) => before,
@@ -168,11 +168,11 @@ impl Forwarder {
             return count_delivery(admission.network(), tunnel, range.len());
         }
         let frame = &mut self.inbox.memory[range.clone()];
-        let view = View::parse(frame).map_err(|_| Reason::InnerMalformed)?;
+        let view = View::parse(frame).map_err(|_| DropReason::InnerMalformed)?;
         if !self.fair.admit(|| (vni, view.source)) {
-            return Err(Reason::Overload);
+            return Err(DropReason::Overload);
         }
-        ecn::decapsulate(ecn, frame, &view).map_err(|_| Reason::Congestion)?;
+        ecn::decapsulate(ecn, frame, &view).map_err(|_| DropReason::Congestion)?;
         let verdict = self.switch.from_vtep(plan, now, admission, frame, &view);
         let network = admission.network();
         match verdict {
@@ -180,9 +180,9 @@ impl Forwarder {
             // `Question` is only for frames from containers of this host.
             FrameVerdict::Consumed | FrameVerdict::Question => {}
             FrameVerdict::Verified => self.verified.push(frame.to_vec()),
-            FrameVerdict::To(Target::Port(id)) => {
+            FrameVerdict::To(ForwardTarget::Port(id)) => {
                 count_delivery(network, tunnel, range.len())?;
-                let offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
+                let offload = adopt(frame, &view, network.mtu, hint).ok_or(DropReason::TooBig)?;
                 let rewritten = is_rewritten(frame, &view);
                 let memory = &mut self.inbox.memory;
                 self.gro.push(now, &mut self.ports, memory, id, range, &view, offload);
@@ -191,16 +191,16 @@ impl Forwarder {
                 }
             }
             FrameVerdict::Common => {
-                let label = Label::FromVtep(Tunnel { group: Group::COMMON, ..tunnel }, hint);
-                self.ports.post.put(Group::COMMON, label, &[IoSlice::new(frame)]);
+                let label = Label::FromVtep(Tunnel { group: ShardId::COMMON, ..tunnel }, hint);
+                self.ports.post.put(ShardId::COMMON, label, &[IoSlice::new(frame)]);
             }
             // Split horizon: no frame goes from one tunnel into another.
-            FrameVerdict::To(Target::Vtep(_)) | FrameVerdict::Tunnel(..) => return Err(Reason::NotHere),
+            FrameVerdict::To(ForwardTarget::Vtep(_)) | FrameVerdict::Tunnel(..) => return Err(DropReason::NotHere),
             FrameVerdict::Flood => {
                 count_delivery(network, tunnel, range.len())?;
-                let mut offload = adopt(frame, &view, network.mtu, hint).ok_or(Reason::TooBig)?;
+                let mut offload = adopt(frame, &view, network.mtu, hint).ok_or(DropReason::TooBig)?;
                 for target in self.switch.targets() {
-                    if let Target::Port(id) = *target {
+                    if let ForwardTarget::Port(id) = *target {
                         self.ports.deliver(now, id, frame, &view, &mut offload);
                     }
                 }
@@ -220,18 +220,18 @@ impl Forwarder {
         now: Now,
         (source, ecn): (SocketAddr, Ecn),
         range: Range<usize>,
-    ) -> Result<Option<(Tunnel, Range<usize>)>, Reason> {
+    ) -> Result<Option<(Tunnel, Range<usize>)>, DropReason> {
         let (datagram, group) = (&mut self.inbox.memory[range.clone()], self.group);
         if !sealed::is_sealed(datagram) {
             let (vni, _) = vxlan::parse(datagram).map_err(|e| match e {
-                vxlan::Error::Truncated => Reason::VxlanTruncated,
-                vxlan::Error::NoVni => Reason::VxlanFlags,
+                vxlan::Error::Truncated => DropReason::VxlanTruncated,
+                vxlan::Error::NoVni => DropReason::VxlanFlags,
             })?;
             let tunnel = Tunnel { vtep: source.ip(), vni, encap: Encap::Plain, group };
             return Ok(Some((tunnel, range.start + vxlan::LEN..range.end)));
         }
         if self.shared.is_grouped()
-            && let owner = sealed::Header::parse(datagram).as_ref().map_or(Group::COMMON, opener)
+            && let owner = sealed::Header::parse(datagram).as_ref().map_or(ShardId::COMMON, opener)
             && owner != group
         {
             self.ports.post.put(owner, Label::Sealed(source, ecn), &[IoSlice::new(datagram)]);
@@ -247,9 +247,9 @@ impl Forwarder {
     }
 }
 
-fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<VtepAdmission<'_>, Reason> {
+fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<VtepAdmission<'_>, DropReason> {
     Switch::admit(plan, vtep, vni, encap).inspect_err(|reason| {
-        if *reason == Reason::ClearOnEncrypted {
+        if *reason == DropReason::ClearOnEncrypted {
             plan.ledger(vni).inspect(|ledger| ledger.count_clear_refused(group, 1));
         }
     })
@@ -257,16 +257,16 @@ fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<Vtep
 
 /// Counts a frame of `len` bytes that is about to reach a container. As a second safeguard behind the admission,
 /// refuses a plaintext frame of an encrypted network.
-fn count_delivery(network: &Network, tunnel: Tunnel, len: usize) -> Result<(), Reason> {
+fn count_delivery(network: &NetworkPlan, tunnel: Tunnel, len: usize) -> Result<(), DropReason> {
     let Tunnel { encap, group, .. } = tunnel;
     match (&network.encrypted, encap) {
         (Some(ledger), Encap::Plain) => {
             ledger.count_clear_accepted(group, 1);
-            return Err(Reason::ClearOnEncrypted);
+            return Err(DropReason::ClearOnEncrypted);
         }
         (Some(ledger), Encap::Sealed) => ledger.count_opened(group, 1),
         (None, _) => {}
     }
-    network.meter.count_received(group, Volume::new(1, len));
+    network.meter.count_received(group, TrafficVolume::new(1, len));
     Ok(())
 }

@@ -31,14 +31,14 @@ use super::stalls::Stopwatch;
 use super::tap::Tap;
 use crate::core::Now;
 use crate::core::balance::BalancerStats;
-use crate::core::connections::{Connection, Connections, Cursor};
-use crate::core::edge::message::Report;
+use crate::core::connections::{ConnectionCursor, ConnectionSnapshot, ConnectionTable};
+use crate::core::edge::message::EdgeReport;
 use crate::core::fair::FairShare;
-use crate::core::group::Group;
-use crate::core::plan::{Network, Plan, PortId, Target};
+use crate::core::plan::{ForwardTarget, NetworkPlan, Plan, PortId};
 use crate::core::seal::Seal;
+use crate::core::shard::ShardId;
 use crate::core::switch::Switch;
-use crate::core::traffic::Volume;
+use crate::core::traffic::TrafficVolume;
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
@@ -73,7 +73,7 @@ pub(super) struct Buffers {
 
 /// A shard's switch, with the TAPs, sockets and queues that it moves frames between.
 pub(super) struct Forwarder {
-    pub(super) group: Group,
+    pub(super) group: ShardId,
     pub(super) shared: Arc<Shared>,
     /// Frames of other shards that have been taken from the mailbox.
     parcels: VecDeque<Parcel>,
@@ -100,12 +100,12 @@ pub(super) struct Forwarder {
     dry_at: Now,
     pub(super) counters: Arc<Counters>,
     /// The packets and bytes read from a TAP in this turn.
-    sent: Volume,
+    sent: TrafficVolume,
 }
 
 impl Forwarder {
     pub(super) fn new(
-        group: Group,
+        group: ShardId,
         shared: Arc<Shared>,
         switch: Switch,
         outbox: Outbox,
@@ -113,7 +113,7 @@ impl Forwarder {
         seed: u64,
     ) -> Forwarder {
         let post = Post::new(group, shared.clone(), counters.clone());
-        let connections = Connections::new(seed, shared.records.clone());
+        let connections = ConnectionTable::new(seed, shared.records.clone());
         Forwarder {
             ports: Ports::new(post, connections, counters.clone()),
             group,
@@ -132,7 +132,7 @@ impl Forwarder {
             fair: FairShare::new(seed),
             dry_at: Now::ZERO,
             counters,
-            sent: Volume::default(),
+            sent: TrafficVolume::default(),
         }
     }
 
@@ -181,7 +181,7 @@ impl Forwarder {
             }
             Sessions::OfGroup(seal) if seal.due().is_some_and(|due| due <= now) => {
                 shared.usage.force_push(seal.take_usage());
-                shared.mailbox(Group::COMMON).ring();
+                shared.mailbox(ShardId::COMMON).ring();
             }
             Sessions::OfGroup(_) => {}
         }
@@ -216,8 +216,12 @@ impl Forwarder {
         self.ports.remove(id)
     }
 
-    /// See [`Connections::list`].
-    pub(super) fn connections(&self, now: Now, from: Cursor) -> (Vec<Connection>, Option<Cursor>) {
+    /// See [`ConnectionTable::list`].
+    pub(super) fn connections(
+        &self,
+        now: Now,
+        from: ConnectionCursor,
+    ) -> (Vec<ConnectionSnapshot>, Option<ConnectionCursor>) {
         self.ports.connections.list(from, now, &|owner, key| self.switch.backend_of(owner, key))
     }
 
@@ -250,7 +254,7 @@ impl Forwarder {
         while let Some(reports) = link.receive()? {
             for report in reports {
                 match report {
-                    Report::Shortage(shortage) => self.counters.of_shortage(shortage).add(1),
+                    EdgeReport::Shortage(shortage) => self.counters.of_shortage(shortage).add(1),
                     report => self.switch.hear(plan, now, report),
                 }
             }
@@ -301,8 +305,8 @@ impl Forwarder {
     fn send_notices(&mut self, plan: &Plan, now: Now) {
         for notice in self.switch.notices(plan) {
             match notice.target {
-                Target::Port(id) => self.ports.answer(now, id, &notice.frame),
-                Target::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
+                ForwardTarget::Port(id) => self.ports.answer(now, id, &notice.frame),
+                ForwardTarget::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
             }
         }
     }
@@ -330,7 +334,7 @@ impl Forwarder {
 }
 
 /// Sends a locally generated frame, whose checksums are complete.
-fn send_own(outbox: &mut Outbox, plan: &Plan, now: Now, to: IpAddr, network: &Network, frame: &[u8]) {
+fn send_own(outbox: &mut Outbox, plan: &Plan, now: Now, to: IpAddr, network: &NetworkPlan, frame: &[u8]) {
     if let Ok(view) = View::parse(frame)
         && outbox.fill(plan, now, frame)
     {

@@ -8,10 +8,10 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use super::{Dataplane, EVENTS};
-use crate::core::connections::{Connection, Cursor, Report};
-use crate::core::group::Group;
+use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSnapshot};
 use crate::core::plan::PortId;
 use crate::core::seal;
+use crate::core::shard::ShardId;
 use crate::dataplane::answer::Answer;
 use crate::dataplane::big_tcp::BigTcp;
 use crate::dataplane::capture::Capture;
@@ -28,10 +28,10 @@ const QUESTIONS: usize = 1024;
 const REPORTS: usize = 64;
 
 impl Dataplane {
-    /// Hands a TAP to its worker. `group` is the container's ([`Group::of`]), or the common one for other TAPs.
+    /// Hands a TAP to its worker. `group` is the container's ([`ShardId::of`]), or the common one for other TAPs.
     /// [`Event::PortGone`](crate::dataplane::Event::PortGone) follows if the TAP cannot be polled.
-    pub fn add_port(&self, id: PortId, group: Group, tap: Tap) {
-        let group = if self.shared.is_grouped() { group } else { Group::COMMON };
+    pub fn add_port(&self, id: PortId, group: ShardId, tap: Tap) {
+        let group = if self.shared.is_grouped() { group } else { ShardId::COMMON };
         self.ports().insert(id, group);
         self.tell(group, Command::Add(id, tap));
     }
@@ -45,7 +45,7 @@ impl Dataplane {
 
     /// As [`Dataplane::remove_port`], without waiting for the TAP. From now on, another TAP can have the number.
     pub fn begin_removal(&self, id: PortId) -> Answer<Option<Tap>> {
-        let group = self.ports().remove(&id).unwrap_or(Group::COMMON);
+        let group = self.ports().remove(&id).unwrap_or(ShardId::COMMON);
         self.ask(group, |done| Command::Remove(id, done))
     }
 
@@ -96,16 +96,16 @@ impl Dataplane {
     }
 
     /// Returns a new channel for reports about the containers' connections. Their times are of [`Dataplane::now`].
-    pub fn reports(&self) -> mpsc::Receiver<Vec<Report>> {
+    pub fn reports(&self) -> mpsc::Receiver<Vec<ConnectionReport>> {
         let (tell, told) = mpsc::channel(REPORTS);
         self.shared.groups().for_each(|group| self.tell(group, Command::Reports(tell.clone())));
         told
     }
 
     /// Gives all present connections to `take`, some thousands at a time. Waits for the workers.
-    pub fn connections(&self, take: &mut dyn FnMut(Vec<Connection>)) {
+    pub fn connections(&self, take: &mut dyn FnMut(Vec<ConnectionSnapshot>)) {
         for group in self.shared.groups() {
-            let mut next = Some(Cursor::default());
+            let mut next = Some(ConnectionCursor::default());
             while let Some(from) = next {
                 let listed;
                 (listed, next) = self.ask(group, |tell| Command::Connections(from, tell)).wait();
@@ -141,7 +141,7 @@ impl Dataplane {
     }
 
     /// Gives a container shard to a worker, counted from 0. The shard moves again if that worker gets too busy.
-    pub fn assign(&self, group: Group, worker: usize) {
+    pub fn assign(&self, group: ShardId, worker: usize) {
         self.crew.iter().for_each(|crew| crew.change(|roster| roster.assign(group, worker)));
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use super::Dataplane;
 use crate::core::balance::{SaveScope, deal_saved, join_saved};
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 use crate::core::switch::FlowTally;
 use crate::dataplane::command::{Command, Left};
 use crate::wire::vxlan::Vni;
@@ -44,16 +44,16 @@ impl Dataplane {
 
     /// Restores the flows that the previous daemon has saved. Call this before the first TAP is added. `group_of` finds
     /// a client's shard. Returns the number of flows, and whether all could be read.
-    pub fn restore_flows(&self, saved: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> Group) -> (usize, bool) {
+    pub fn restore_flows(&self, saved: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (usize, bool) {
         let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else {
             return (0, saved.is_empty());
         };
         let restore = |(group, flows)| self.ask(group, |tell| Command::RestoreFlows(flows, elapsed, tell));
         if !self.shared.is_grouped() {
-            return restore((Group::COMMON, saved.to_vec())).wait();
+            return restore((ShardId::COMMON, saved.to_vec())).wait();
         }
         let (parts, whole) = deal_saved(saved, group_of);
-        let answers: Vec<_> = Group::all().zip(parts).map(restore).collect();
+        let answers: Vec<_> = ShardId::all().zip(parts).map(restore).collect();
         let answers = answers.into_iter().map(|answer| answer.wait());
         answers.fold((0, whole), |sum, part| (sum.0 + part.0, sum.1 && part.1))
     }

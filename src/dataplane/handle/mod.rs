@@ -40,11 +40,11 @@ use super::udp::{Underlay, gso_unsupported};
 use super::worker;
 use crate::core::Now;
 use crate::core::balance::SharedFlowState;
-use crate::core::group::{Group, MOST_WORKERS};
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{self, Seal, ShardSeal};
+use crate::core::shard::{MAX_WORKERS, ShardId};
 use crate::core::switch::Switch;
-use crate::core::traffic::Traffic;
+use crate::core::traffic::TrafficTotals;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -63,7 +63,7 @@ pub struct Config {
     /// The session keys are derived from this secret, which comes from the operating system's
     /// randomness and is never used again.
     pub secret: Zeroizing<[u8; 32]>,
-    /// The number of workers, from 1 to [`MOST_WORKERS`].
+    /// The number of workers, from 1 to [`MAX_WORKERS`].
     pub workers: usize,
 }
 
@@ -79,7 +79,7 @@ pub struct Dataplane {
     crew: Option<Arc<Crew>>,
     threads: Vec<JoinHandle<()>>,
     /// The shard that has each TAP.
-    ports: Mutex<BTreeMap<PortId, Group>>,
+    ports: Mutex<BTreeMap<PortId, ShardId>>,
     /// The VXLAN port. [`Dataplane::rebind`] needs it again, and `seed`.
     port: u16,
     seed: u64,
@@ -101,7 +101,7 @@ struct Door {
     counters: Arc<Counters>,
     receiver: ArcSwap<Socket>,
     /// The last reply, which stands in while the worker is stalled.
-    last_traffic: ArcSwap<Vec<(IpAddr, Traffic)>>,
+    last_traffic: ArcSwap<Vec<(IpAddr, TrafficTotals)>>,
 }
 
 impl Dataplane {
@@ -111,7 +111,7 @@ impl Dataplane {
     /// # Errors
     /// If the port is taken, or the process is out of descriptors or threads.
     pub fn start(config: Config, plan: Arc<ArcSwap<Plan>>) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
-        let workers = config.workers.min(MOST_WORKERS);
+        let workers = config.workers.min(MAX_WORKERS);
         let underlay = Underlay::bind(config.vtep, config.port, config.seed, workers > 1)?;
         let polls = underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
         let shared = Arc::new(Shared::new(plan, &polls)?);
@@ -150,7 +150,7 @@ impl Dataplane {
         flows: &SharedFlowState,
         events: &mpsc::Sender<Event>,
     ) -> io::Result<Shard> {
-        let group = Group::numbered(self.doors.len());
+        let group = ShardId::numbered(self.doors.len());
         let Config { seed, port, generation, ref offer, ref secret, .. } = *config;
         let (grouped, receiver) = (self.shared.is_grouped(), &underlay.receivers[group.index()]);
         let counters = Arc::new(Counters::default());
@@ -158,7 +158,7 @@ impl Dataplane {
         let sender = Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
         let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);
         let sessions = match group {
-            Group::COMMON => Sessions::Common(Box::new(seal())),
+            ShardId::COMMON => Sessions::Common(Box::new(seal())),
             _ => Sessions::OfGroup(ShardSeal::new(group, seed)),
         };
         let outbox = Outbox::new(sender, Datagrams::new(sessions), grouped.then_some(group), seed);
@@ -180,7 +180,7 @@ impl Dataplane {
     /// As with [`Dataplane::start`]. After an error, the old address stays in use.
     pub fn rebind(&self, vtep: IpAddr) -> io::Result<()> {
         let underlay = Underlay::bind(vtep, self.port, self.seed, self.shared.is_grouped())?;
-        for (group, receiver) in Group::all().zip(underlay.receivers) {
+        for (group, receiver) in ShardId::all().zip(underlay.receivers) {
             self.doors[group.index()].receiver.store(receiver.clone());
             self.tell(group, Command::Rebind(receiver, underlay.senders.clone()));
         }
@@ -202,7 +202,7 @@ impl Dataplane {
         let _ = self.prober.load().with(0, fallback, |socket| socket.send_to(probe, &to));
     }
 
-    fn ports(&self) -> MutexGuard<'_, BTreeMap<PortId, Group>> {
+    fn ports(&self) -> MutexGuard<'_, BTreeMap<PortId, ShardId>> {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -216,7 +216,7 @@ impl Dataplane {
         answers.into_iter().map(Answer::wait).collect()
     }
 
-    fn ask<T>(&self, group: Group, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
+    fn ask<T>(&self, group: ShardId, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
         let (tell, told) = channel::bounded(1);
         self.tell(group, question(tell));
         Answer(told)
@@ -224,10 +224,10 @@ impl Dataplane {
 
     /// Sends a command to the common shard.
     fn command(&self, command: Command) {
-        self.tell(Group::COMMON, command);
+        self.tell(ShardId::COMMON, command);
     }
 
-    fn tell(&self, group: Group, command: Command) {
+    fn tell(&self, group: ShardId, command: Command) {
         // Fails only if the shard has ended. Then the command has no purpose.
         let _ = self.doors[group.index()].commands.send(command);
         self.shared.mailbox(group).ring();

@@ -10,11 +10,11 @@ use arc_swap::ArcSwap;
 use crossbeam::channel;
 
 use super::{Dataplane, Door};
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::drops::DropReason;
 use crate::core::plan::PortId;
 use crate::core::seal;
-use crate::core::traffic::Traffic;
+use crate::core::shard::ShardId;
+use crate::core::traffic::TrafficTotals;
 use crate::dataplane::command::Command;
 use crate::dataplane::counters::{Counters, Snapshot};
 use crate::dataplane::crew::Crew;
@@ -44,14 +44,14 @@ pub struct OffloadState {
 impl Dataplane {
     pub fn workers(&self) -> Vec<WorkerState> {
         let (loads, ports) = (self.shared.last_loads(), self.ports());
-        let state = |number, groups: &[Group]| WorkerState {
+        let state = |number, groups: &[ShardId]| WorkerState {
             number,
             busy: groups.iter().map(|group| loads[group.index()]).sum(),
             containers: ports.range(PortId::FIRST..).filter(|(_, g)| groups.contains(g)).count(),
         };
-        let Some(crew) = &self.crew else { return vec![state(Some(1), &[Group::COMMON])] };
+        let Some(crew) = &self.crew else { return vec![state(Some(1), &[ShardId::COMMON])] };
         let workers = (1..).zip(crew.groups()).map(|(number, groups)| state(Some(number), &groups));
-        workers.chain([state(None, &[Group::COMMON])]).collect()
+        workers.chain([state(None, &[ShardId::COMMON])]).collect()
     }
 
     /// Checks that each shard has had a turn since the last call, and wakes it. Call this once a second.
@@ -65,7 +65,7 @@ impl Dataplane {
         let stalled = self.shared.groups().filter(|group| self.shared.is_stalled(*group));
         let worker = |group| match &self.crew {
             None => Some(1),
-            Some(crew) => (group != Group::COMMON).then(|| crew.worker_of(group) + 1),
+            Some(crew) => (group != ShardId::COMMON).then(|| crew.worker_of(group) + 1),
         };
         stalled.map(worker).collect::<BTreeSet<_>>().into_iter().collect()
     }
@@ -73,13 +73,13 @@ impl Dataplane {
     /// The state of all sessions with other hosts. Waits for the common shard, unless it is stalled. The other
     /// shards' numbers may be a tenth of a second old.
     pub fn sessions(&self) -> Vec<seal::SessionReport> {
-        self.query(Group::COMMON, Command::Sessions, &self.last_sessions)().to_vec()
+        self.query(ShardId::COMMON, Command::Sessions, &self.last_sessions)().to_vec()
     }
 
     /// The datagrams exchanged with each VTEP. Waits for the workers that are not stalled.
-    pub fn peer_traffic(&self) -> BTreeMap<IpAddr, Traffic> {
-        let mut sums: BTreeMap<IpAddr, Traffic> = BTreeMap::new();
-        let query = |group: Group| self.query(group, Command::PeerTraffic, &self.doors[group.index()].last_traffic);
+    pub fn peer_traffic(&self) -> BTreeMap<IpAddr, TrafficTotals> {
+        let mut sums: BTreeMap<IpAddr, TrafficTotals> = BTreeMap::new();
+        let query = |group: ShardId| self.query(group, Command::PeerTraffic, &self.doors[group.index()].last_traffic);
         for wait in self.shared.groups().map(query).collect::<Vec<_>>() {
             for (vtep, traffic) in wait().iter() {
                 *sums.entry(*vtep).or_default() += *traffic;
@@ -108,7 +108,7 @@ impl Dataplane {
     }
 
     /// A TAP at which a frame was dropped for this reason since the last call.
-    pub(crate) fn take_dropping_port(&self, reason: Reason) -> Option<PortId> {
+    pub(crate) fn take_dropping_port(&self, reason: DropReason) -> Option<PortId> {
         // Takes from every shard, so that none names an old port later.
         self.doors.iter().filter_map(|door| door.counters.take_dropping_port(reason)).max()
     }
@@ -143,7 +143,7 @@ impl Dataplane {
     /// stalled, it returns the `last` reply, so that no counter seems to fall to 0.
     fn query<'a, T>(
         &'a self,
-        group: Group,
+        group: ShardId,
         question: fn(channel::Sender<T>) -> Command,
         last: &'a ArcSwap<T>,
     ) -> impl FnOnce() -> Arc<T> {

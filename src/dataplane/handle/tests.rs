@@ -16,7 +16,7 @@ fn start(workers: usize) -> Dataplane {
 }
 
 /// Keeps a shard's worker in its turn until the answer is taken.
-fn hold_up(plane: &Dataplane, group: Group) -> channel::Receiver<Vec<u8>> {
+fn hold_up(plane: &Dataplane, group: ShardId) -> channel::Receiver<Vec<u8>> {
     let (tell, told) = channel::bounded(0);
     plane.tell(group, Command::SaveFlows(SaveScope::ALL, tell));
     let mut waiting = channel::Select::new();
@@ -29,9 +29,9 @@ fn hold_up(plane: &Dataplane, group: Group) -> channel::Receiver<Vec<u8>> {
 #[test]
 fn a_stalled_worker_holds_up_neither_commands_nor_numbers() {
     let plane = start(1);
-    let last = vec![(IpAddr::from([192, 0, 2, 1]), Traffic::default())];
+    let last = vec![(IpAddr::from([192, 0, 2, 1]), TrafficTotals::default())];
     plane.doors[0].last_traffic.store(Arc::new(last.clone()));
-    let held = hold_up(&plane, Group::COMMON);
+    let held = hold_up(&plane, ShardId::COMMON);
     (0..4).for_each(|_| plane.check_workers());
     assert_eq!(plane.stalled_workers(), [Some(1)]);
     (0..1000).for_each(|_| plane.capture(&[]));
@@ -49,9 +49,9 @@ fn a_stalled_worker_holds_up_neither_commands_nor_numbers() {
 
 #[test]
 fn a_group_that_holds_up_its_worker_holds_up_no_other_group() {
-    let (plane, slow, patience) = (start(2), Group::numbered(1), TIMEOUT);
+    let (plane, slow, patience) = (start(2), ShardId::numbered(1), TIMEOUT);
     let told = hold_up(&plane, slow);
-    for group in Group::all().filter(|group| *group != slow) {
+    for group in ShardId::all().filter(|group| *group != slow) {
         let Answer(answer) = plane.ask(group, |tell| Command::SaveFlows(SaveScope::ALL, tell));
         assert!(answer.recv_timeout(patience).is_ok(), "{group:?} waits");
     }

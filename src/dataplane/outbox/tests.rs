@@ -57,7 +57,7 @@ impl Lab {
         let (vni, encap) = (Vni::new(5).unwrap(), Encap::Plain);
         let offload = Offload { gso, ..Offload::NONE };
         let len = frame.len();
-        let out = OutFrame { vni, encap, group: Group::COMMON, port: None, len, view: &view, offload: &offload };
+        let out = OutFrame { vni, encap, group: ShardId::COMMON, port: None, len, view: &view, offload: &offload };
         self.outbox.send(&self.plan, Now::ZERO, &out, to);
     }
 
@@ -188,7 +188,7 @@ fn what_was_refused_in_between_does_not_leave() {
 
 /// A queued frame of `len` bytes. The offset `at` shows the order of arrival.
 fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> Queued {
-    let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: Group::COMMON };
+    let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: ShardId::COMMON };
     let frame = at..at + len;
     Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
 }

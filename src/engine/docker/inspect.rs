@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::api::Failure;
 use super::ids;
 use super::state::Docker;
-use crate::core::balance::Standing;
+use crate::core::balance::BackendHealth;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const LASTING: [&str; 2] = ["always", "unless-stopped"];
@@ -110,12 +110,12 @@ impl Container {
         Some(ids::service(label))
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> BackendHealth {
         match &self.state.health {
-            _ if !self.state.running => Standing::Draining,
-            Some(health) if health.status == "starting" => Standing::Starting,
-            Some(health) if health.status == "unhealthy" => Standing::Unhealthy,
-            _ => Standing::Ready,
+            _ if !self.state.running => BackendHealth::Draining,
+            Some(health) if health.status == "starting" => BackendHealth::Starting,
+            Some(health) if health.status == "unhealthy" => BackendHealth::Unhealthy,
+            _ => BackendHealth::Ready,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::thread::available_parallelism;
 
 use serde::Deserialize;
 
-use crate::core::group::{MOST_WORKERS, workers_for};
+use crate::core::shard::{MAX_WORKERS, workers_for};
 
 /// How many threads carry frames of containers. The default is `auto`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -24,7 +24,7 @@ impl FromStr for Workers {
 
     fn from_str(text: &str) -> Result<Workers, String> {
         match text.trim().parse() {
-            Ok(count @ 1..=MOST_WORKERS) => Ok(Workers(Some(count))),
+            Ok(count @ 1..=MAX_WORKERS) => Ok(Workers(Some(count))),
             _ if text.trim().eq_ignore_ascii_case("auto") => Ok(Workers(None)),
             _ => Err(refusal(&format!("{text:?}"))),
         }
@@ -44,7 +44,7 @@ impl TryFrom<toml::Value> for Workers {
 }
 
 fn refusal(what: &str) -> String {
-    format!("{what} is no number of workers: write 1 to {MOST_WORKERS}, or \"auto\"")
+    format!("{what} is no number of workers: write 1 to {MAX_WORKERS}, or \"auto\"")
 }
 
 #[cfg(test)]

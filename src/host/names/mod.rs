@@ -125,7 +125,7 @@ impl NameServer {
     }
 
     /// Publishes each client's view: the zones of its networks.
-    pub(crate) fn publish(&self, host: &mut node::Host) {
+    pub(crate) fn publish(&self, host: &mut node::NodeState) {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
         let known = host.tables.known_names();
         let mut seen: BTreeMap<Asker, Vec<Arc<DnsZone>>> = BTreeMap::new();

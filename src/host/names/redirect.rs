@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::address::{ADDRESS, PORT};
-use crate::core::envelope::{Envelope, HOP_LIMIT};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::dataplane::bpf::{self, Instruction, Kind, NewMap, op};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
@@ -49,7 +49,7 @@ impl Redirect {
         let nobody = Mac([0; 6]);
         let (from, to) = ((nobody, ADDRESS.into()), (nobody, client.ip()));
         let mut frame = Vec::new();
-        let envelope = Envelope { from, to, hop_limit: HOP_LIMIT };
+        let envelope = FrameEnvelope { from, to, hop_limit: DEFAULT_HOP_LIMIT };
         envelope.write_datagram(&mut frame, (PORT, client.port()), answer);
         self.sender.send_to(frame.get(View::L3..).unwrap_or_default(), &client.into())
     }

@@ -167,7 +167,7 @@ pub(super) fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMe
 /// An onlink route through a fictitious gateway. Without a gateway, each destination would take an entry in the
 /// kernel's small neighbour table.
 pub(super) fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
-    let gateway = if to.addr().is_ipv6() { edge::GATEWAY_V6.into() } else { edge::GATEWAY_V4.into() };
+    let gateway = if to.addr().is_ipv6() { edge::EDGE_GATEWAY_V6.into() } else { edge::EDGE_GATEWAY_V4.into() };
     via(link, to, gateway).onlink().build()
 }
 

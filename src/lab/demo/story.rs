@@ -11,7 +11,7 @@ use super::report::{Checks, size, time};
 use super::world::{World, counter, drops};
 use super::{outside, service};
 use crate::api::{Session, Status, Verification, Verify};
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::lab::bulk::{Limit, Transfer};
 use crate::lab::custody::until;
 use crate::lab::link;
@@ -148,7 +148,7 @@ fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     let before = world.status_at(&RED_1)?;
     let pings = world.ping(&RED_1, WEB_1.ips[0], 3)?;
     let after = world.status_at(&RED_1)?;
-    let saw = unanswered(pings).and_then(|_| dropped(&before, &after, Reason::NoRoute));
+    let saw = unanswered(pings).and_then(|_| dropped(&before, &after, DropReason::NoRoute));
     report.check("red-1 to web-1 by its gateway: refused", saw);
 
     let blue = BLUE.subnets[0];
@@ -156,13 +156,13 @@ fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     report.command("red-1", format_args!("ip route add {blue} dev eth0"));
     let pings = world.ping(&RED_1, WEB_1.ips[0], 1)?;
     let last = world.status_at(&RED_1)?;
-    let saw = unanswered(pings).and_then(|_| dropped(&after, &last, Reason::UnknownNeighbour));
+    let saw = unanswered(pings).and_then(|_| dropped(&after, &last, DropReason::UnknownNeighbour));
     report.check("red-1 to web-1 on-link: no ARP reply", saw);
 
     let before = world.status_at(&WEB_1)?;
     forge(world)?;
     let saw = until(Duration::from_secs(2), || {
-        world.status_at(&WEB_1).and_then(|now| dropped(&before, &now, Reason::Stranger)).ok()
+        world.status_at(&WEB_1).and_then(|now| dropped(&before, &now, DropReason::Stranger)).ok()
     });
     report.check("VXLAN from an unknown VTEP: dropped", saw.context("the daemon has not counted it"));
     Ok(())
@@ -344,7 +344,7 @@ fn unanswered(pings: Pings) -> anyhow::Result<Pings> {
 }
 
 /// How often a reason was counted between two statuses; an error if it was not.
-fn dropped(before: &Status, after: &Status, reason: Reason) -> anyhow::Result<String> {
+fn dropped(before: &Status, after: &Status, reason: DropReason) -> anyhow::Result<String> {
     let frames = drops(after, reason).saturating_sub(drops(before, reason));
     ensure!(frames > 0, "no drop was counted as {}", reason.name());
     Ok(format!("dropped as {}: {frames}", reason.name()))

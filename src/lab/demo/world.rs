@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 
 use super::cast::{self, HOSTS, Role, Segment};
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
-use crate::core::drops::Reason;
+use crate::core::drops::DropReason;
 use crate::host::netns::Namespace;
 use crate::lab::bulk::{Bulk, Limit};
 use crate::lab::custody::{Custody, until};
@@ -134,7 +134,7 @@ impl World {
 }
 
 /// Frames dropped for a reason so far.
-pub(super) fn drops(status: &Status, reason: Reason) -> u64 {
+pub(super) fn drops(status: &Status, reason: DropReason) -> u64 {
     status.drops.iter().find(|d| d.reason == reason.name()).map_or(0, |d| d.frames)
 }
 

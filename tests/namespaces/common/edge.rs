@@ -18,8 +18,8 @@ use rustix::net::{
 };
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
-use vxmesh::core::edge::message::{Container, MAX, Order, Report, decode, encode};
-use vxmesh::core::edge::{EDGE_V4, EDGE_V6, Flow, PORT};
+use vxmesh::core::edge::message::{ContainerSocket, EdgeOrder, EdgeReport, MAX_EDGE_MESSAGE_LEN, decode, encode};
+use vxmesh::core::edge::{EDGE_FLOW_PORT, EDGE_V4, EDGE_V6, EdgeFlowId};
 
 use super::host::{VXMESH, with_memory};
 use super::netns::{Netns, Output, cable, command};
@@ -93,17 +93,17 @@ impl EdgeLab {
 
     /// Connects as another daemon, as after a restart. Returns the reports about earlier flows and
     /// listeners.
-    pub(crate) fn reconnect(&mut self) -> Vec<Report> {
+    pub(crate) fn reconnect(&mut self) -> Vec<EdgeReport> {
         self.daemon = Daemon::connect(&self.dir.path().join("edge.sock")).unwrap();
         self.daemon.known()
     }
 
     /// Lets a new process take over from this one, as after an upgrade, and waits until this one has
     /// ended. Returns what the new process reports.
-    pub(crate) fn renew(&mut self) -> Vec<Report> {
+    pub(crate) fn renew(&mut self) -> Vec<EdgeReport> {
         let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
         let next = self.host.enter(|| spawn(VXMESH.as_ref(), &self.dir, "--take-over", OwnedFd::from(taken).into()));
-        self.daemon.order_with(&Order::HandOver, given.as_fd());
+        self.daemon.order_with(&EdgeOrder::HandOver, given.as_fd());
         drop(given);
         wait_until("the earlier process ends", || self.has_ended());
         self.process = next;
@@ -116,20 +116,20 @@ impl EdgeLab {
     }
 
     /// Connects a container to a server outside, through the edge process.
-    pub(crate) fn connect(&mut self, flow: Flow, to: SocketAddr) -> TcpStream {
-        self.daemon.order(&Order::Connect { flow, from: container(flow), to });
-        self.daemon.expect(&Report::Connected { flow });
+    pub(crate) fn connect(&mut self, flow: EdgeFlowId, to: SocketAddr) -> TcpStream {
+        self.daemon.order(&EdgeOrder::Connect { flow, from: container(flow), to });
+        self.daemon.expect(&EdgeReport::Connected { flow });
         self.arrive(flow, to.is_ipv6())
     }
 
     /// Opens the container's side of a connection, as the switch would let it arrive.
-    pub(crate) fn arrive(&self, flow: Flow, v6: bool) -> TcpStream {
+    pub(crate) fn arrive(&self, flow: EdgeFlowId, v6: bool) -> TcpStream {
         let edge = if v6 { EDGE_V6.into() } else { IpAddr::from(EDGE_V4) };
         let until = Instant::now() + Duration::from_secs(30);
         self.containers.enter(|| {
             loop {
-                let socket = bound(SocketAddr::new(flow.address(v6), PORT), Type::STREAM);
-                match socket.connect(&SocketAddr::new(edge, PORT).into()) {
+                let socket = bound(SocketAddr::new(flow.address(v6), EDGE_FLOW_PORT), Type::STREAM);
+                match socket.connect(&SocketAddr::new(edge, EDGE_FLOW_PORT).into()) {
                     Ok(()) => return TcpStream::from(socket),
                     // A busy machine may answer ARP too late. The kernel asks for three seconds.
                     Err(e) if e.kind() == ErrorKind::HostUnreachable && Instant::now() < until => {}
@@ -143,12 +143,12 @@ impl EdgeLab {
     pub(crate) fn publish(&mut self, listener: u32, family: usize) -> (SocketAddr, TcpListener) {
         let port = self.host.enter(|| TcpListener::bind((HOST[family], 0)).unwrap());
         let at = port.local_addr().unwrap();
-        self.daemon.order_with(&Order::Listen { listener, udp: false, v6: family == 1 }, port.as_fd());
+        self.daemon.order_with(&EdgeOrder::Listen { listener, udp: false, v6: family == 1 }, port.as_fd());
         let any = ["0.0.0.0", "::"][family];
         let mut container = None;
         // A process that is just starting may still have a copy of the previous socket.
         wait_until("the port is free", || {
-            container = self.containers.enter(|| TcpListener::bind((any, PORT)).ok());
+            container = self.containers.enter(|| TcpListener::bind((any, EDGE_FLOW_PORT)).ok());
             container.is_some()
         });
         (at, container.expect("it was waited for"))
@@ -163,9 +163,9 @@ fn spawn(program: &Path, dir: &TempDir, options: &str, stdin: Stdio) -> Child {
 }
 
 /// Returns a container for each 64 flows, so that no container reaches its limit.
-pub(crate) fn container(flow: Flow) -> Container {
+pub(crate) fn container(flow: EdgeFlowId) -> ContainerSocket {
     let ip = IpAddr::from((0x0a01_0000 + flow.0 / 64).to_be_bytes());
-    Container { vni: 7, at: SocketAddr::new(ip, 10_000 + flow.0 as u16 % 64) }
+    ContainerSocket { vni: 7, at: SocketAddr::new(ip, 10_000 + flow.0 as u16 % 64) }
 }
 
 /// Opens a socket at an address that no interface has.
@@ -210,7 +210,7 @@ fn plug_in(containers: &Netns) {
 pub(crate) struct Daemon {
     socket: OwnedFd,
     namespace: OwnedFd,
-    reports: VecDeque<Report>,
+    reports: VecDeque<EdgeReport>,
 }
 
 impl Daemon {
@@ -226,9 +226,9 @@ impl Daemon {
             namespace = receive(&socket, &mut reports).flatten();
             namespace.is_some()
         });
-        assert_eq!(reports.pop_front(), Some(Report::Hello));
+        assert_eq!(reports.pop_front(), Some(EdgeReport::Hello));
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        assert_eq!(reports.pop_front(), Some(Report::Program { version }));
+        assert_eq!(reports.pop_front(), Some(EdgeReport::Program { version }));
         Some(Daemon { socket, namespace: namespace.unwrap(), reports })
     }
 
@@ -243,7 +243,7 @@ impl Daemon {
         })
     }
 
-    pub(crate) fn order(&self, order: &Order) {
+    pub(crate) fn order(&self, order: &EdgeOrder) {
         let mut message = Vec::new();
         encode(order, &mut message);
         self.send(&message);
@@ -253,7 +253,7 @@ impl Daemon {
         rustix::net::send(&self.socket, message, SendFlags::NOSIGNAL).unwrap();
     }
 
-    pub(crate) fn order_with(&self, order: &Order, socket: BorrowedFd<'_>) {
+    pub(crate) fn order_with(&self, order: &EdgeOrder, socket: BorrowedFd<'_>) {
         let mut message = Vec::new();
         encode(order, &mut message);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -265,15 +265,15 @@ impl Daemon {
     }
 
     /// Returns the reports about flows and listeners that the edge had before.
-    fn known(&mut self) -> Vec<Report> {
-        let mut known = self.until(|r| *r == Report::Complete);
-        known.retain(|r| !matches!(r, Report::Room { .. } | Report::Complete));
+    fn known(&mut self) -> Vec<EdgeReport> {
+        let mut known = self.until(|r| *r == EdgeReport::Complete);
+        known.retain(|r| !matches!(r, EdgeReport::Room { .. } | EdgeReport::Complete));
         known
     }
 
     /// Waits until the edge has closed the connection.
     pub(crate) fn wait_end(&self) {
-        let mut buffer = vec![0; MAX];
+        let mut buffer = vec![0; MAX_EDGE_MESSAGE_LEN];
         wait_until("the edge closes the connection", || {
             let heard = rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty());
             heard.is_ok_and(|(length, _)| length == 0)
@@ -281,7 +281,7 @@ impl Daemon {
     }
 
     /// Returns the reports up to the first that is wanted.
-    pub(crate) fn until(&mut self, mut wanted: impl FnMut(&Report) -> bool) -> Vec<Report> {
+    pub(crate) fn until(&mut self, mut wanted: impl FnMut(&EdgeReport) -> bool) -> Vec<EdgeReport> {
         let mut heard = Vec::new();
         wait_until("the edge reports what it should", || {
             receive(&self.socket, &mut self.reports);
@@ -297,7 +297,7 @@ impl Daemon {
     }
 
     /// Returns the reports that have arrived, without waiting for more.
-    pub(crate) fn heard(&mut self) -> Vec<Report> {
+    pub(crate) fn heard(&mut self) -> Vec<EdgeReport> {
         let before = sockopt::socket_timeout(&self.socket, sockopt::Timeout::Recv).unwrap();
         let soon = Some(Duration::from_micros(1));
         sockopt::set_socket_timeout(&self.socket, sockopt::Timeout::Recv, soon).unwrap();
@@ -307,25 +307,25 @@ impl Daemon {
     }
 
     /// Waits for one report, which must be the next.
-    pub(crate) fn expect(&mut self, report: &Report) {
+    pub(crate) fn expect(&mut self, report: &EdgeReport) {
         assert_eq!(self.next(), *report);
     }
 
-    pub(crate) fn next(&mut self) -> Report {
+    pub(crate) fn next(&mut self) -> EdgeReport {
         self.until(|_| true).remove(0)
     }
 }
 
 /// Adds the reports of the next message. Returns the descriptor that came with it, and `None` if
 /// there is no message for a while.
-fn receive(socket: &OwnedFd, reports: &mut VecDeque<Report>) -> Option<Option<OwnedFd>> {
-    let mut buffer = vec![0; MAX];
+fn receive(socket: &OwnedFd, reports: &mut VecDeque<EdgeReport>) -> Option<Option<OwnedFd>> {
+    let mut buffer = vec![0; MAX_EDGE_MESSAGE_LEN];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut pieces = [IoSliceMut::new(&mut buffer)];
     let flags = RecvFlags::CMSG_CLOEXEC;
     let bytes = recvmsg(socket, &mut pieces, &mut control, flags).ok()?.bytes;
-    reports.extend(decode::<Report>(&buffer[..bytes]));
+    reports.extend(decode::<EdgeReport>(&buffer[..bytes]));
     Some(control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
         _ => None,

@@ -2,15 +2,21 @@
 
 use std::time::Duration;
 
-use vxmesh::core::edge::Flow;
-use vxmesh::core::edge::handover::{self, Connection, Item, Owner, Rest, Stage, Way};
-use vxmesh::core::edge::message::{Container, Failure, Full, Order, Origin, Placement, Report, Sharer, Shortage};
+use vxmesh::core::edge::EdgeFlowId;
+use vxmesh::core::edge::handover::{
+    self, HandoverConnection, HandoverDirection, HandoverItem as Item, ProxyStage as Stage, UdpSocketOwner as Owner,
+    UnsentBytes,
+};
+use vxmesh::core::edge::message::{
+    ContainerSocket, EdgeFlowOrigin as Origin, EdgeOrder as Order, EdgeQuotaOwner as Sharer, EdgeQuotaReached,
+    EdgeReport as Report, EdgeShortage as Shortage, EgressFailure as Failure, IngressMapping,
+};
 
 use super::{Sample, at, each, v4, v6};
 
 pub(super) fn samples() -> Vec<Sample> {
-    let (flow, from, to) = (Flow(300), Container { vni: 4096, at: at(9, 5000) }, at(200, 443));
-    let placement = Placement { client: to, service: from, backend: v4(7) };
+    let (flow, from, to) = (EdgeFlowId(300), ContainerSocket { vni: 4096, at: at(9, 5000) }, at(200, 443));
+    let placement = IngressMapping { client: to, service: from, backend: v4(7) };
     let mut all = each!(Order {
         Connect: Order::Connect { flow, from, to },
         Relay: Order::Relay { flow, from, to },
@@ -37,7 +43,7 @@ pub(super) fn samples() -> Vec<Sample> {
         Complete: Report::Complete,
         Program: Report::Program { version: "0.2.0".to_owned() },
         Room: Report::Room { flows: 70_000 },
-        Full: Report::Full(Full { by: Sharer::Listener(3), most: 70_000, udp: true }),
+        Full: Report::Full(EdgeQuotaReached { by: Sharer::Listener(3), most: 70_000, udp: true }),
         Shortage: Report::Shortage(Shortage::Ports),
     }));
     all.extend(each!(Shortage {
@@ -69,18 +75,21 @@ pub(super) fn samples() -> Vec<Sample> {
 }
 
 /// The messages from an old edge process to a new one.
-fn handed_over(from: Container) -> Vec<Sample> {
-    let (flow, to, second) = (Flow(300), at(200, 443), Duration::from_secs(1));
+fn handed_over(from: ContainerSocket) -> Vec<Sample> {
+    let (flow, to, second) = (EdgeFlowId(300), at(200, 443), Duration::from_secs(1));
     let origin = Origin::Container { from, to, udp: true };
     let datagrams =
-        handover::Datagrams { flow, origin, port: 5, to, source: Some(v4(1)), idle: second, answered: true };
-    let connection = Connection {
+        handover::HandoverUdpFlow { flow, origin, port: 5, to, source: Some(v4(1)), idle: second, answered: true };
+    let connection = HandoverConnection {
         flow,
         origin,
         stage: Stage::Open,
         age: second,
         inner: true,
-        ways: [Way { over: false, rest: Rest::Bytes(vec![1, 2]) }, Way { over: true, rest: Rest::Pipe(500) }],
+        ways: [
+            HandoverDirection { over: false, rest: UnsentBytes::Bytes(vec![1, 2]) },
+            HandoverDirection { over: true, rest: UnsentBytes::Pipe(500) },
+        ],
     };
     let mut all = each!(Item {
         Process: Item::Process { next: 500 },

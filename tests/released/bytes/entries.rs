@@ -9,8 +9,8 @@ use vxmesh::core::cluster::entry::{
 use vxmesh::core::cluster::owned::{NumberRange, OwnedRanges, RangeSet, RangeTransfer};
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::cluster::voting::{AcceptorState, Ballot, MembershipChange, QuorumDecision, RemovalReason as Reason};
-use vxmesh::core::ipam::Pool;
-use vxmesh::core::plan::{Scheduler, Standing};
+use vxmesh::core::ipam::IpamPool;
+use vxmesh::core::plan::{BackendHealth as Standing, Scheduler};
 use vxmesh::core::tables::{
     AddressAllocator as Allocator, Bind, Health, Mode, NetworkBody, Probe, Protocol, PublishMode, Published,
     ServiceBody, ServiceMembership,
@@ -139,7 +139,7 @@ fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 fn network() -> NetworkBody {
-    let pool = |net: &str, gateway, range: Option<&str>| Pool {
+    let pool = |net: &str, gateway, range: Option<&str>| IpamPool {
         net: net.parse().unwrap(),
         gateway,
         range: range.map(|range| range.parse().unwrap()),

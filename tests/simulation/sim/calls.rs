@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use vxmesh::core::cluster::entry::SignedEntry;
 use vxmesh::core::cluster::rpc::{MAX_RPC_MESSAGE_LEN, RpcRequest, RpcResponse};
 use vxmesh::core::cluster::state::CallId;
-use vxmesh::core::node::Departure;
+use vxmesh::core::node::LeaveAttempt;
 
 use super::world::{What, World};
 
@@ -271,7 +271,7 @@ impl World {
             return;
         }
         let mut departure = None;
-        self.with_node(host, |node, clock| departure = Departure::begin(node, clock).ok());
+        self.with_node(host, |node, clock| departure = LeaveAttempt::begin(node, clock).ok());
         self.hosts[host].departure = departure;
         self.go_on_leaving(host);
     }

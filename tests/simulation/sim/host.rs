@@ -8,7 +8,7 @@ use vxmesh::core::Now;
 use vxmesh::core::cluster::entry::{EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
-use vxmesh::core::node::{self, Attachment, Changes, Departure};
+use vxmesh::core::node::{self, Attachment, DirtyRecords, LeaveAttempt};
 use vxmesh::core::tables::{Id, LocalUnderlay, Tables};
 
 use super::fleet::Round;
@@ -52,13 +52,13 @@ impl StoredIdentity {
 
 pub(crate) struct Host {
     /// `None` while the host does not run.
-    pub(crate) node: Option<node::Host>,
+    pub(crate) node: Option<node::NodeState>,
     stored_identity: StoredIdentity,
     pub(crate) disk: BTreeMap<EntryKey, SignedEntry>,
     /// The records of interfaces on the disk.
     attachments: BTreeMap<Id, Attachment>,
     /// Changed records that are not on the disk yet.
-    unsaved: Changes,
+    unsaved: DirtyRecords,
     pub(crate) disk_full: bool,
     /// Whether the host counts itself as a member of the cluster.
     pub(crate) joined: bool,
@@ -83,7 +83,7 @@ pub(crate) struct Host {
     /// The number of open calls except `Caller::Background`.
     pub(crate) commands: usize,
     /// The host's attempt to leave the cluster.
-    pub(crate) departure: Option<Departure>,
+    pub(crate) departure: Option<LeaveAttempt>,
     /// The host's questions to the listed hosts.
     pub(crate) round: Round,
 }
@@ -96,7 +96,7 @@ impl Host {
             stored_identity: StoredIdentity::new(dice.bytes()),
             disk: BTreeMap::new(),
             attachments: BTreeMap::new(),
-            unsaved: Changes::default(),
+            unsaved: DirtyRecords::default(),
             disk_full: false,
             joined: false,
             life: 0,
@@ -161,7 +161,7 @@ impl Host {
         self.wake = None;
         (self.calls, self.commands) = (0, 0);
         self.departure = None;
-        self.unsaved = Changes::default();
+        self.unsaved = DirtyRecords::default();
         let node = NodeBody {
             name: self.name.clone(),
             vtep: self.address.ip(),
@@ -188,7 +188,7 @@ impl Host {
         machine.stored(clock, EntryVersion::default());
         let underlay = LocalUnderlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
-        let mut node = node::Host::new(machine, tables, self.attachments.clone());
+        let mut node = node::NodeState::new(machine, tables, self.attachments.clone());
         node.follow_all(clock);
         node.release_incomplete();
         self.node = Some(node);
@@ -222,7 +222,7 @@ impl Host {
         self.life += 1;
         self.wake = None;
         (self.calls, self.commands) = (0, 0);
-        self.unsaved = Changes::default();
+        self.unsaved = DirtyRecords::default();
     }
 
     /// Erases the disk, and gives the host a new identity.

@@ -181,7 +181,7 @@ fn rest(world: &mut World) -> Result<(), String> {
 
 /// Returns whether a host's tables have other networks, services or endpoints than the cluster's entries, while
 /// all members answer.
-fn tables_differ(node: &node::Host) -> bool {
+fn tables_differ(node: &node::NodeState) -> bool {
     let (tables, machine) = (&node.tables, &node.machine);
     if machine.removed_by().is_some() {
         return false; // a removed host shows nobody else's endpoints

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use vxmesh::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use vxmesh::core::cluster::state::ClusterState;
-use vxmesh::core::node::NetworkChange;
+use vxmesh::core::node::ServiceNetworkChange;
 use vxmesh::core::tables::{Id, ServiceBody, ServiceRecord};
 
 use super::host::Host;
@@ -33,7 +33,7 @@ impl World {
         let Some(service) = self.some_service(host).filter(|_| !self.dice.chance(300)) else {
             return self.command(host, Command::Serve(network));
         };
-        let mut networks = NetworkChange::default();
+        let mut networks = ServiceNetworkChange::default();
         match self.dice.below(7) {
             0..3 => networks.add.push(network),
             3..5 => networks.rm.push(network),

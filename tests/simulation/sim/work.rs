@@ -9,7 +9,8 @@ use ipnet::IpNet;
 use vxmesh::core::Now;
 use vxmesh::core::cluster::rpc::RpcResponse;
 use vxmesh::core::node::{
-    self, Attachment, Errand, IpamResult, NamespaceId, NetworkChange, Sandbox, ServiceUpdate, Step, TapKind,
+    self, Allocation, AllocationStep, Attachment, IpamResult, NamespaceId, Sandbox, ServiceNetworkChange,
+    ServiceUpdate, TapKind,
 };
 use vxmesh::core::tables::{
     EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, ServiceRecord,
@@ -35,7 +36,7 @@ pub(crate) enum Command {
     /// Create a service on this network.
     Serve(Id),
     /// Change a service: its networks, and its time to drain.
-    Change(Id, NetworkChange, Option<u32>),
+    Change(Id, ServiceNetworkChange, Option<u32>),
 }
 
 /// The result of a command.
@@ -46,13 +47,13 @@ enum Made {
     Service(ServiceRecord),
 }
 
-type Decide = Box<dyn FnMut(&mut node::Host, Now) -> IpamResult<Made>>;
+type Decide = Box<dyn FnMut(&mut node::NodeState, Now) -> IpamResult<Made>>;
 
 /// A command under way.
 struct Job {
     host: usize,
     command: Command,
-    errand: Errand<Decide>,
+    errand: Allocation<Decide>,
     /// The number of retries after a refusal.
     retries: usize,
     /// The endpoint whose interface is being made.
@@ -88,7 +89,7 @@ impl World {
     /// Gives a command to a host.
     pub(crate) fn command(&mut self, host: usize, command: Command) {
         self.jobs.last += 1;
-        let errand = Errand::new(self.decision(&command));
+        let errand = Allocation::new(self.decision(&command));
         let job = Job { host, command, errand, retries: 0, attaching: None };
         self.jobs.under_way.insert(self.jobs.last, job);
         self.retry(self.jobs.last);
@@ -104,18 +105,18 @@ impl World {
         let step = self.change(host, |node, clock| job.errand.next(node, clock));
         match step {
             None => self.give_up(number, job),
-            Some(Step::Ask(call)) => {
+            Some(AllocationStep::Ask(call)) => {
                 self.jobs.shares += 1;
                 self.jobs.under_way.insert(number, job);
                 self.call(host, Caller::Job(number), call.exchange, call.at, call.request);
             }
-            Some(Step::Done(Made::Endpoint(endpoint))) => {
+            Some(AllocationStep::Done(Made::Endpoint(endpoint))) => {
                 job.attaching = Some(endpoint);
                 self.jobs.under_way.insert(number, job);
                 let time = self.dice.millis(1, 300);
                 self.after(host, time, What::Retry(number));
             }
-            Some(Step::Done(made)) => {
+            Some(AllocationStep::Done(made)) => {
                 self.jobs.done += 1;
                 self.note_made(host, made);
             }
@@ -157,7 +158,7 @@ impl World {
             self.jobs.refused += 1;
             return;
         }
-        job.errand = Errand::new(self.decision(&job.command));
+        job.errand = Allocation::new(self.decision(&job.command));
         self.after(job.host, Duration::from_millis(500), What::Retry(number));
         self.jobs.under_way.insert(number, job);
     }

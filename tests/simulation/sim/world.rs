@@ -215,7 +215,7 @@ impl World {
     }
 
     /// As [`World::with`], for commands.
-    pub(crate) fn with_node(&mut self, host: usize, work: impl FnOnce(&mut node::Host, Now)) -> bool {
+    pub(crate) fn with_node(&mut self, host: usize, work: impl FnOnce(&mut node::NodeState, Now)) -> bool {
         let clock = self.hosts[host].clock(self.now);
         let Some(node) = &mut self.hosts[host].node else { return false };
         work(node, clock);
@@ -226,7 +226,7 @@ impl World {
     pub(crate) fn change<T>(
         &mut self,
         host: usize,
-        work: impl FnOnce(&mut node::Host, Now) -> Result<T, Refusal>,
+        work: impl FnOnce(&mut node::NodeState, Now) -> Result<T, Refusal>,
     ) -> Option<T> {
         let mut changed = None;
         let stored = self.with_node(host, |node, clock| {

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use super::entry::{IpamResource, NodeId};
 use super::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
-use crate::core::ipam::{self, Pool};
+use crate::core::ipam::{self, IpamPool};
 use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
 
@@ -75,9 +75,9 @@ impl From<Refusal> for IpamError {
     }
 }
 
-/// Returns the numbers of a pool that no endpoint can get: the [reserved](Pool::all_reserved) addresses, and
+/// Returns the numbers of a pool that no endpoint can get: the [reserved](IpamPool::all_reserved) addresses, and
 /// those in `taken`. Addresses of other pools are left out.
-pub fn used_of_pool(pool: &Pool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
+pub fn used_of_pool(pool: &IpamPool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
     let taken = taken.into_iter().filter(|ip| pool.net.contains(ip));
     taken.chain(pool.all_reserved()).map(|ip| IpNet::from(ip).into()).collect()
 }
@@ -85,7 +85,7 @@ pub fn used_of_pool(pool: &Pool, taken: impl IntoIterator<Item = IpAddr>) -> Ran
 impl IpamView {
     /// Returns the lowest free address of the part of a pool that addresses are chosen from. `used` must come
     /// from [`used_of_pool`].
-    pub fn address(&self, pool: &Pool) -> IpamResult<IpAddr> {
+    pub fn address(&self, pool: &IpamPool) -> IpamResult<IpAddr> {
         let part = pool.part();
         let lack = format!("no address is free in {part}");
         let remedy = "detach an endpoint, or create a network with a larger subnet";

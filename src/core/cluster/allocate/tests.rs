@@ -35,8 +35,8 @@ fn nets(net: &str) -> NumberRange {
     net.parse::<IpNet>().unwrap().into()
 }
 
-fn pool(subnet: &str, range: Option<&str>) -> Pool {
-    Pool { net: net(subnet), gateway: default_gateway(net(subnet)), range: range.map(net) }
+fn pool(subnet: &str, range: Option<&str>) -> IpamPool {
+    IpamPool { net: net(subnet), gateway: default_gateway(net(subnet)), range: range.map(net) }
 }
 
 fn ask<T>(nodes: &[NodeId], want: RangeRequest) -> IpamResult<T> {
@@ -52,7 +52,7 @@ fn why<T: std::fmt::Debug>(found: IpamResult<T>) -> String {
 }
 
 /// Takes addresses until none is free. Returns them, and why there are no more.
-fn drain(pool: &Pool, taken: &[IpAddr]) -> (Vec<IpAddr>, String) {
+fn drain(pool: &IpamPool, taken: &[IpAddr]) -> (Vec<IpAddr>, String) {
     let mut view = cluster(&[pool.net.into()], &[], &[]);
     let mut order = Vec::new();
     loop {
@@ -103,7 +103,7 @@ proptest! {
         }.trunc();
         let (first, size) = (ipam::number(net.network()), 1u128 << (2 + small));
         let nth = |n: u8| ipam::address(first + u128::from(n) % size, net);
-        let pool = Pool { net, gateway: nth(gateway), range: None };
+        let pool = IpamPool { net, gateway: nth(gateway), range: None };
         let taken: Vec<IpAddr> = taken.into_iter().map(nth).collect();
         let expected: Vec<IpAddr> = (0..size)
             .map(|n| ipam::address(first + n, net))

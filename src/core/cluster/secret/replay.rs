@@ -26,7 +26,7 @@ pub const MAX_LIVE_REPLAY_SESSIONS: usize = 2;
 pub const MAX_RETIRED_REPLAY_SESSIONS: usize = 32;
 
 /// The last 1024 counters of a session.
-type GossipReplayWindow = window::Window<17>;
+type GossipReplayWindow = window::ReplayWindow<17>;
 
 /// The random half of the nonce, which identifies one run of a sender.
 pub type NoncePrefix = [u8; 16];

@@ -19,7 +19,7 @@ use super::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId};
-use crate::core::pmtu::Standing;
+use crate::core::pmtu::PathStatus;
 use crate::core::tables::Id;
 
 impl ClusterState {
@@ -67,9 +67,9 @@ impl ClusterState {
         let answers = match self.probes.prober.standing(*id) {
             // The probes went to another address.
             _ if self.probes.probed.get(id) != Some(&vtep) => 1,
-            Standing::Answers(_) => 2,
-            Standing::Unknown => 1,
-            Standing::Silent(_) => 0,
+            PathStatus::Answers(_) => 2,
+            PathStatus::Unknown => 1,
+            PathStatus::Silent(_) => 0,
         };
         let admitted = self.local.replica.entry(&EntryKey::Member(*id)).map(|entry| entry.version);
         let first = Reverse((admitted.unwrap_or_default(), *id));
@@ -121,7 +121,7 @@ impl ClusterState {
 
     /// The members that are up, but whose data path seems closed in one direction or both.
     pub fn suspect_paths(&self) -> BTreeSet<NodeId> {
-        let is_faulty = |path: DataPathState| matches!(path.standing, Standing::Silent(_)) || !path.is_heard;
+        let is_faulty = |path: DataPathState| matches!(path.standing, PathStatus::Silent(_)) || !path.is_heard;
         let up = self.data_peers().filter(|id| self.is_up(id));
         up.filter(|id| self.data_path(id).is_some_and(is_faulty)).collect()
     }

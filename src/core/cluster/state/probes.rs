@@ -15,7 +15,7 @@ use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::secret::envelope;
-use crate::core::pmtu::{self, Prober, Standing};
+use crate::core::pmtu::{self, PathStatus, PmtuProber};
 use crate::core::tables::Id;
 
 /// The time between a change and the next choice of hosts to probe.
@@ -47,7 +47,7 @@ pub enum ProbeDirection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataPathState {
     /// Whether this host's frames arrive at the other host.
-    pub standing: Standing,
+    pub standing: PathStatus,
     /// Whether the other host's frames arrive here, as far as that host knows.
     pub is_heard: bool,
     /// Whether the path MTU is smaller than the MTUs of both hosts.
@@ -57,7 +57,7 @@ pub struct DataPathState {
 /// The data paths, and the probes under way.
 #[derive(Debug)]
 pub(super) struct PathProbes {
-    pub(super) prober: Prober<NodeId>,
+    pub(super) prober: PmtuProber<NodeId>,
     /// The members whose paths are probed, with their VTEPs.
     pub(super) probed: BTreeMap<NodeId, IpAddr>,
     /// When to choose the probed members again. `None` if nothing has changed.
@@ -79,7 +79,7 @@ pub(super) struct PathProbes {
 impl PathProbes {
     pub(super) fn new(now: Now, nonce: u64) -> PathProbes {
         PathProbes {
-            prober: Prober::new(pmtu::Settings::default(), nonce),
+            prober: PmtuProber::new(pmtu::PmtuSettings::default(), nonce),
             probed: BTreeMap::new(),
             next_survey: Some(now),
             next_check: None,
@@ -163,7 +163,7 @@ impl PathProbes {
     pub(super) fn answer(&self, local: &mut ClusterContext, sender: NodeId, nonce: u64, back: bool) {
         let Some(node) = local.replica.node(&sender) else { return };
         let (vtep, control) = (node.vtep, node.control);
-        let unanswered = matches!(self.prober.standing(sender), Standing::Silent(_));
+        let unanswered = matches!(self.prober.standing(sender), PathStatus::Silent(_));
         let answer = GossipPacket::ProbeSeen { nonce, unanswered };
         if back {
             local.send_by_data_port(vtep, &answer);

@@ -9,25 +9,25 @@ use crate::core::cluster::replica;
 use crate::core::tables::{Mode, Protocol, Published, ServiceRecord};
 
 /// Makes a host's program one that knows extensions.
-fn upgrade(host: &mut Host, n: u8) {
+fn upgrade(host: &mut NodeState, n: u8) {
     host.machine.describe(NodeBody { program: "0.2.0".into(), ..node(n) });
     host.follow(NOW);
 }
 
 /// Begins to attach endpoint `n`, which may use further addresses.
-fn try_allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> Result<EndpointRecord, String> {
+fn try_allow(host: &mut NodeState, network: &Id, n: u8, allowed: &[&str]) -> Result<EndpointRecord, String> {
     let allowed: Vec<IpNet> = allowed.iter().map(|text| text.parse().unwrap()).collect();
     let new = NewEndpoint { default_name: Some(format!("c{n}")), allowed, ..NewEndpoint::default() };
     let (id, attachment) = (Id([n; 32]), attachment(&format!("eth{n}")));
-    let decide = |host: &mut Host, now| host.attach(now, network, &new, &id, &attachment, CREATED);
-    match Errand::new(decide).next(host, NOW) {
-        Ok(Step::Done(endpoint)) => Ok(endpoint),
-        Ok(Step::Ask(_)) => Err("asks another host".to_owned()),
+    let decide = |host: &mut NodeState, now| host.attach(now, network, &new, &id, &attachment, CREATED);
+    match Allocation::new(decide).next(host, NOW) {
+        Ok(AllocationStep::Done(endpoint)) => Ok(endpoint),
+        Ok(AllocationStep::Ask(_)) => Err("asks another host".to_owned()),
         Err(why) => Err(why.to_string()),
     }
 }
 
-fn allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> EndpointRecord {
+fn allow(host: &mut NodeState, network: &Id, n: u8, allowed: &[&str]) -> EndpointRecord {
     let endpoint = try_allow(host, network, n, allowed).unwrap();
     host.finish_attach(NOW, &endpoint, None, |_| {}).unwrap();
     host.follow(NOW);
@@ -35,7 +35,7 @@ fn allow(host: &mut Host, network: &Id, n: u8, allowed: &[&str]) -> EndpointReco
 }
 
 /// Gives all entries of one host to another.
-fn tell(from: &Host, to: &mut Host) {
+fn tell(from: &NodeState, to: &mut NodeState) {
     let entries = from.machine.replica().entries().cloned().collect();
     *to = start(2, entries);
 }
@@ -54,7 +54,7 @@ fn further_addresses_wait_for_the_last_upgrade() {
 fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
     let [mut one, mut other] = pair();
     let network = create(&mut one, "web", "10.1.0.0/24");
-    let publish = |host: &mut Host, n: u8| {
+    let publish = |host: &mut NodeState, n: u8| {
         let published = vec![Published::tcp(80, 8080)];
         let ips = vec![format!("10.1.0.{n}").parse().unwrap()];
         let new = NewEndpoint { default_name: Some(format!("c{n}")), ips, published, ..Default::default() };
@@ -102,7 +102,7 @@ fn thousands_of_ports_wait_for_the_last_upgrade() {
     let network = create(&mut host, "web", "10.1.0.0/24");
     upgrade(&mut host, 1);
     let many = with_ports(65, network);
-    let refused = Errand::new(|host: &mut Host, now| host.create_service(now, &many));
+    let refused = Allocation::new(|host: &mut NodeState, now| host.create_service(now, &many));
     let why = { refused }.next(&mut host, NOW).unwrap_err().to_string();
     assert!(why.contains("more than 64 ports") && why.contains("upgrade n2"), "{why}");
     // Hosts of version 0.1 read so many.
@@ -126,13 +126,13 @@ fn thousands_of_ports_reach_all_hosts_as_ranges() {
     let target = |target| Target { target, protocol: Protocol::Tcp };
     let published_rm = (10_050..12_000).map(target).collect();
     let fewer = ServiceUpdate { published_rm, ..ServiceUpdate::default() };
-    let networks = NetworkChange::default();
+    let networks = ServiceNetworkChange::default();
     decide(&mut host, |host, now| host.update_service(now, &service.id, &networks, &fewer));
     assert_eq!(host.tables.get_service(&service.id).unwrap().published, service.published[..50]);
     host.remove_service(NOW, &service.id).unwrap();
     host.follow(NOW);
     assert!(host.tables.get_service(&service.id).is_none());
-    let left = records::further_ports(&host.machine, None, Realm::Cluster, service.id);
+    let left = records::overflow_ports(&host.machine, None, Realm::Cluster, service.id);
     assert!(left.is_empty());
 }
 

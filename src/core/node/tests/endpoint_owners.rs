@@ -3,7 +3,7 @@
 use super::*;
 
 /// Starts `N` members of one cluster.
-fn cluster<const N: usize>() -> [Host; N] {
+fn cluster<const N: usize>() -> [NodeState; N] {
     let mut first = start(1, Vec::new());
     for n in 2..=N as u8 {
         let request = RpcRequest::to_join(&identity(n), start(n, Vec::new()).machine.own());
@@ -13,17 +13,17 @@ fn cluster<const N: usize>() -> [Host; N] {
     std::array::from_fn(|n| start(n as u8 + 1, entries.clone()))
 }
 
-fn entries(host: &Host) -> Vec<SignedEntry> {
+fn entries(host: &NodeState) -> Vec<SignedEntry> {
     host.machine.replica().entries().cloned().collect()
 }
 
-fn tell(from: &Host, to: &mut Host) -> Changes {
+fn tell(from: &NodeState, to: &mut NodeState) -> DirtyRecords {
     to.machine.absorb(NOW, from.machine.me(), RpcResponse::Entries(entries(from))).unwrap();
     to.follow(NOW)
 }
 
 /// The name and the node of the record that a host has for an id.
-fn shown(host: &Host, id: &Id) -> Option<(String, String)> {
+fn shown(host: &NodeState, id: &Id) -> Option<(String, String)> {
     host.tables.get_endpoint(id).map(|e| (e.name.clone(), host.node_of(e)))
 }
 
@@ -41,7 +41,7 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
             std::mem::swap(&mut holder, &mut other);
             records::write_endpoint(&mut holder.machine, NOW, network, id, Some(&endpoint));
         }
-        let of = |name: &str, host: &Host| Some((name.to_owned(), host.machine.own().name.clone()));
+        let of = |name: &str, host: &NodeState| Some((name.to_owned(), host.machine.own().name.clone()));
         tell(&holder, &mut other);
         tell(&holder, &mut third);
         let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };

@@ -16,13 +16,13 @@ fn a_removed_peer_is_gone_at_once() {
         world.send(2, 1, b"on its way").unwrap();
         let held = world.last(sealed::DATA);
         world.configure(1, config(1, &[1]));
-        assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
-        assert_eq!(world.play(1, held.from, &held.bytes), Err(Reason::SealedUnknownKey));
+        assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
+        assert_eq!(world.play(1, held.from, &held.bytes), Err(DropReason::SealedUnknownKey));
         assert!(world.host(1).seal.by_index.is_empty());
         assert!(world.host(1).seal.report(seconds(0)).is_empty());
         world.run(seconds(200));
         let drops = &world.host(1).drops;
-        assert!(drops.contains(&Reason::HandshakeStranger), "{drops:?}");
+        assert!(drops.contains(&DropReason::HandshakeStranger), "{drops:?}");
         assert_eq!(world.host(1).seal.due(), None);
     }
 }
@@ -35,7 +35,7 @@ fn a_peer_with_another_key_is_another() {
         let mut changed = config(2, &[1, 2]);
         changed.peers[0].public = public(9);
         world.configure(2, changed);
-        assert_eq!(world.send(2, 1, b"more"), Err(Reason::NoSession));
+        assert_eq!(world.send(2, 1, b"more"), Err(DropReason::NoSession));
         world.add(1, offer(backend), 2);
         world.configure(1, config(1, &[1, 2]));
         world.run(seconds(5));
@@ -57,7 +57,7 @@ fn this_hosts_own_key_may_change() {
         let mut world = SealTestWorld::pair(backend);
         world.run(seconds(1));
         world.configure(1, SealConfig { private: private(9), ..config(1, &[1, 2]) });
-        assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
+        assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
         let mut changed = config(2, &[1, 2]);
         changed.peers[0].public = public(9);
         world.configure(2, changed);
@@ -136,7 +136,7 @@ fn another_key_of_the_same_number_is_forged() {
         world.configure(1, SealConfig { keys, ..config(1, &[1, 2]) });
         world.run(seconds(5));
         assert_eq!(world.report(1, 2).session, None);
-        assert!(world.host(2).drops.iter().all(|reason| *reason == Reason::HandshakeForged));
+        assert!(world.host(2).drops.iter().all(|reason| *reason == DropReason::HandshakeForged));
         assert!(world.host(2).drops.len() > 1);
     }
 }
@@ -203,7 +203,7 @@ fn the_cipher_is_one_that_both_like() {
 fn without_a_common_cipher_both_say_so() {
     let (suite, mut world) = agree(&[CipherSuite::Aes256Gcm], &[CipherSuite::ChaCha20Poly1305]);
     assert_eq!(suite, None);
-    assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
+    assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
     for (n, other, sentence) in [
         (1, 2, "192.0.2.2 takes ChaCha20-Poly1305 and this host takes AES-256-GCM"),
         (2, 1, "192.0.2.1 takes AES-256-GCM and this host takes ChaCha20-Poly1305"),
@@ -212,7 +212,7 @@ fn without_a_common_cipher_both_say_so() {
         let trouble = report.trouble.unwrap();
         assert!(trouble.starts_with(sentence), "{trouble}");
         assert!(report.drops["handshake-cipher"] > 0);
-        assert_eq!(world.host(n).drops[0], Reason::HandshakeCipher);
+        assert_eq!(world.host(n).drops[0], DropReason::HandshakeCipher);
     }
     let before = world.count(sealed::INITIATION);
     world.run(seconds(600));
@@ -238,13 +238,13 @@ fn of_two_with_one_vtep_none_is_sealed_for() {
     let mut with = config(1, &[1, 2]);
     with.peers.push(double.clone());
     world.configure(1, with.clone());
-    assert_eq!(world.send(1, 2, b"whose"), Err(Reason::NoSession));
+    assert_eq!(world.send(1, 2, b"whose"), Err(DropReason::NoSession));
     for n in [2, 3] {
         let trouble = world.report(1, n).trouble.unwrap();
         assert!(trouble.contains("another member claims the VTEP 192.0.2.2"), "{trouble}");
     }
     world.run(seconds(30));
-    assert_eq!(world.send(1, 2, b"whose"), Err(Reason::NoSession), "nor when it begins");
+    assert_eq!(world.send(1, 2, b"whose"), Err(DropReason::NoSession), "nor when it begins");
 
     // Only one of the two shares an encrypted network with this host.
     with.peers[1].wanted = false;
@@ -257,7 +257,7 @@ fn of_two_with_one_vtep_none_is_sealed_for() {
     world.configure(3, config(3, &[1, 3]));
     world.host(3).outside = address(3);
     world.run(seconds(5));
-    assert!(world.host(1).drops.contains(&Reason::HandshakeStranger));
+    assert!(world.host(1).drops.contains(&DropReason::HandshakeStranger));
     assert_eq!(world.report(3, 1).session, None);
 }
 
@@ -272,7 +272,7 @@ fn of_two_with_one_key_none_is_sealed_for() {
     for n in [2, 3, 4] {
         assert_eq!(world.report(1, n).session, None);
         assert!(world.report(1, n).trouble.unwrap().contains("claims"));
-        assert_eq!(world.send(1, n, b"whose"), Err(Reason::NoSession));
+        assert_eq!(world.send(1, n, b"whose"), Err(DropReason::NoSession));
     }
 }
 

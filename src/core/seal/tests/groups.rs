@@ -24,7 +24,7 @@ impl ShardedSealPair {
             let grouped = grouped[usize::from(n) - 1];
             let mut common = Seal::new(now, grouped, offer(CipherBackend::Ring), 1, [n; 32]);
             common.configure(now, config(n, &[1, 2]));
-            let shards = Group::of_containers().filter(|_| grouped);
+            let shards = ShardId::of_containers().filter(|_| grouped);
             ShardedSealHost { common, shards: shards.map(|shard| ShardSeal::new(shard, 1)).collect() }
         });
         let mut pair = ShardedSealPair { now, sides };
@@ -52,8 +52,8 @@ impl ShardedSealPair {
         }
     }
 
-    fn seal(&mut self, side: usize, from: usize, to: usize) -> Result<Vec<u8>, Reason> {
-        let (mut bytes, to) = (datagram(b"frame"), (at(1 - side).ip(), Group::numbered(to)));
+    fn seal(&mut self, side: usize, from: usize, to: usize) -> Result<Vec<u8>, DropReason> {
+        let (mut bytes, to) = (datagram(b"frame"), (at(1 - side).ip(), ShardId::numbered(to)));
         match from {
             0 => self.sides[side].common.seal(self.now, to, vni(), &mut bytes)?,
             _ => self.sides[side].shards[from - 1].seal(self.now, to, vni(), &mut bytes)?,
@@ -62,13 +62,13 @@ impl ShardedSealPair {
     }
 
     /// Returns the group that has opened the datagram.
-    fn open(&mut self, side: usize, bytes: &[u8]) -> Result<usize, Reason> {
+    fn open(&mut self, side: usize, bytes: &[u8]) -> Result<usize, DropReason> {
         let group = opener(&Header::parse(bytes).unwrap()).index();
         let group = if self.sides[side].shards.is_empty() { 0 } else { group };
         self.open_in(side, group, bytes).map(|_| group)
     }
 
-    fn open_in(&mut self, side: usize, group: usize, bytes: &[u8]) -> Result<Option<OpenedFrame>, Reason> {
+    fn open_in(&mut self, side: usize, group: usize, bytes: &[u8]) -> Result<Option<OpenedFrame>, DropReason> {
         let (header, source) = (Header::parse(bytes).unwrap(), at(1 - side));
         let (ShardedSealHost { common, shards }, bytes) = (&mut self.sides[side], &mut bytes.to_vec());
         match group {
@@ -94,8 +94,8 @@ fn each_pair_of_groups_has_a_lane_and_no_group_takes_a_replay() {
         let bytes = pair.seal(0, from, to).unwrap();
         assert!(lanes.insert(bytes[1]));
         assert_eq!(pair.open(1, &bytes), Ok(to));
-        for group in 0..Group::COUNT {
-            let reason = if group == to { Reason::SealedReplay } else { Reason::SealedLane };
+        for group in 0..ShardId::COUNT {
+            let reason = if group == to { DropReason::SealedReplay } else { DropReason::SealedLane };
             assert_eq!(pair.open_in(1, group, &bytes), Err(reason));
         }
     }
@@ -108,7 +108,7 @@ fn each_pair_of_groups_has_a_lane_and_no_group_takes_a_replay() {
 fn a_host_with_one_worker_uses_one_row_and_always_reaches_the_same_group() {
     let mut pair = ShardedSealPair::new([true, false]);
     let mut openers = BTreeSet::new();
-    for group in 0..Group::COUNT {
+    for group in 0..ShardId::COUNT {
         let there = pair.seal(0, group, 7).unwrap();
         assert_eq!((usize::from(there[1]), pair.open(1, &there)), (group, Ok(0)));
         pair.now += millis(1);
@@ -143,6 +143,6 @@ fn a_removed_peer_has_no_session_in_any_group() {
     pair.open(0, &first).unwrap();
     pair.sides[0].common.configure(pair.now, config(1, &[1]));
     pair.pass(1);
-    assert_eq!(pair.open(0, &second), Err(Reason::SealedUnknownKey));
-    assert_eq!(pair.seal(0, 5, 2), Err(Reason::NoSession));
+    assert_eq!(pair.open(0, &second), Err(DropReason::SealedUnknownKey));
+    assert_eq!(pair.seal(0, 5, 2), Err(DropReason::NoSession));
 }

@@ -51,9 +51,9 @@ fn an_initiation_that_was_changed_is_refused() {
         for other in changed(&initiation.bytes, HANDSHAKE_MAC_LEN) {
             let refused = world.play(to, initiation.from, &other).unwrap_err();
             let expected = match other.len() {
-                INITIATION_LEN if other[0] == sealed::INITIATION => Reason::HandshakeForged,
-                INITIATION_LEN if other[0] == sealed::DATA => Reason::SealedUnknownKey,
-                _ => Reason::SealedMalformed,
+                INITIATION_LEN if other[0] == sealed::INITIATION => DropReason::HandshakeForged,
+                INITIATION_LEN if other[0] == sealed::DATA => DropReason::SealedUnknownKey,
+                _ => DropReason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
         }
@@ -74,10 +74,10 @@ fn a_response_that_was_changed_is_refused() {
             let refused = world.play(from, response.from, &other).unwrap_err();
             let expected = match other.len() {
                 HANDSHAKE_RESPONSE_LEN if other[0] == sealed::RESPONSE && other[1..5] == response.bytes[1..5] => {
-                    Reason::HandshakeForged
+                    DropReason::HandshakeForged
                 }
-                HANDSHAKE_RESPONSE_LEN if other[0] == sealed::RESPONSE => Reason::HandshakeReplay,
-                _ => Reason::SealedMalformed,
+                HANDSHAKE_RESPONSE_LEN if other[0] == sealed::RESPONSE => DropReason::HandshakeReplay,
+                _ => DropReason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
         }
@@ -100,7 +100,10 @@ fn nothing_is_taken_twice() {
             for packet in packets {
                 let to = if packet.to == address(1) { 1 } else { 2 };
                 let refused = world.play(to, packet.from, &packet.bytes).unwrap_err();
-                assert!(matches!(refused, Reason::HandshakeReplay | Reason::SealedReplay | Reason::SealedUnknownKey));
+                assert!(matches!(
+                    refused,
+                    DropReason::HandshakeReplay | DropReason::SealedReplay | DropReason::SealedUnknownKey
+                ));
             }
             assert_eq!(world.current(1, 2), settled);
             world.run(seconds(3));
@@ -118,7 +121,7 @@ fn replays_make_no_more_than_a_handshake_in_five_seconds() {
         let to = if old.to == address(1) { 1 } else { 2 };
         let before = world.count(sealed::INITIATION);
         for _ in 0..1_000 {
-            assert_eq!(world.play(to, old.from, &old.bytes), Err(Reason::HandshakeReplay));
+            assert_eq!(world.play(to, old.from, &old.bytes), Err(DropReason::HandshakeReplay));
             assert!(world.talks(1, 2));
             world.run(millis(50));
         }
@@ -136,19 +139,19 @@ fn a_member_cannot_change_what_another_writes() {
             other[at] ^= 1;
             ring().sign(&public(to), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
             let source = address(100 + (at % 100) as u8);
-            assert_eq!(world.play(to, source, &other), Err(Reason::HandshakeForged));
+            assert_eq!(world.play(to, source, &other), Err(DropReason::HandshakeForged));
             world.run(millis(10));
         }
         // A key of small order, with which the secret would be known.
         let mut other = initiation.bytes.clone();
         other[9..41].fill(0);
         ring().sign(&public(to), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
-        assert_eq!(world.play(to, initiation.from, &other), Err(Reason::HandshakeForged));
+        assert_eq!(world.play(to, initiation.from, &other), Err(DropReason::HandshakeForged));
         // Hosts that the message was not written to, and its sender.
         let mut other = initiation.bytes.clone();
-        assert_eq!(world.play(from, initiation.from, &other), Err(Reason::HandshakeForged));
+        assert_eq!(world.play(from, initiation.from, &other), Err(DropReason::HandshakeForged));
         ring().sign(&public(from), &mut other, INITIATION_LEN - 2 * HANDSHAKE_MAC_LEN);
-        assert_eq!(world.play(from, initiation.from, &other), Err(Reason::HandshakeForged));
+        assert_eq!(world.play(from, initiation.from, &other), Err(DropReason::HandshakeForged));
         world.run(seconds(10));
         assert!(world.talks(1, 2));
     }
@@ -165,7 +168,7 @@ fn a_member_cannot_answer_for_another() {
             ring().sign(&public(from), &mut other, HANDSHAKE_RESPONSE_LEN - HANDSHAKE_MAC_LEN);
             let refused = world.play(from, response.from, &other).unwrap_err();
             let looked_at = n < MAX_FORGED_RESPONSES as usize;
-            let expected = if looked_at { Reason::HandshakeForged } else { Reason::HandshakeFlood };
+            let expected = if looked_at { DropReason::HandshakeForged } else { DropReason::HandshakeFlood };
             assert_eq!(refused, expected);
         }
         assert_eq!(world.host(from).seal.exchanges() - before, u64::from(MAX_FORGED_RESPONSES));
@@ -199,7 +202,7 @@ fn a_host_with_the_ring_key_and_no_membership_is_a_stranger() {
         world.configure(3, config(3, &[1, 2, 3]));
         world.run(seconds(30));
         for n in [1, 2] {
-            assert!(world.host(n).drops.contains(&Reason::HandshakeStranger));
+            assert!(world.host(n).drops.contains(&DropReason::HandshakeStranger));
             assert_eq!(world.report(3, n).session, None);
             assert_eq!(world.report(n, 3 - n).trouble, None, "that one has a session");
         }
@@ -218,15 +221,17 @@ fn a_forged_cookie_is_nothing() {
         for other in changed(&good, 0) {
             let refused = world.play(from, address(to), &other).unwrap_err();
             let expected = match other.len() {
-                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => Reason::HandshakeForged,
-                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE => Reason::HandshakeReplay,
-                _ => Reason::SealedMalformed,
+                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE && other[1..5] == good[1..5] => {
+                    DropReason::HandshakeForged
+                }
+                COOKIE_REPLY_LEN if other[0] == sealed::COOKIE => DropReason::HandshakeReplay,
+                _ => DropReason::SealedMalformed,
             };
             assert_eq!(refused, expected, "{other:?}");
         }
         // For another initiation.
         let strange = ring().cookie_reply(&[5; 24], &[1; HANDSHAKE_MAC_LEN], index, [9; HANDSHAKE_MAC_LEN]);
-        assert_eq!(world.play(from, address(to), &strange), Err(Reason::HandshakeForged));
+        assert_eq!(world.play(from, address(to), &strange), Err(DropReason::HandshakeForged));
         // A member on the path can make a valid cookie. The two hosts still get a session.
         world.play(from, address(to), &good).unwrap();
         world.run(seconds(5));
@@ -241,12 +246,12 @@ fn data_before_its_session_is_refused() {
         let index = u32::from_be_bytes(initiation.bytes[5..9].try_into().unwrap());
         let head = sealed::Header { lane: 0, index, counter: 0 }.bytes();
         let data = [&head[..], &[0; 64]].concat();
-        assert_eq!(world.play(from, address(to), &data), Err(Reason::SealedUnknownKey));
+        assert_eq!(world.play(from, address(to), &data), Err(DropReason::SealedUnknownKey));
         assert_eq!(world.report(from, to).drops["sealed-unknown-key"], 1);
         for len in 0..HEADROOM + TAG {
             let refused = world.play(from, address(to), &data[..len]).unwrap_err();
             let life = len == sealed::HEADER + TAG;
-            let expected = if life { Reason::SealedUnknownKey } else { Reason::SealedMalformed };
+            let expected = if life { DropReason::SealedUnknownKey } else { DropReason::SealedMalformed };
             assert_eq!(refused, expected);
         }
     }

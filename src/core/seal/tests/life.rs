@@ -7,7 +7,7 @@ use crate::wire::sealed;
 fn a_session_comes_up_at_once() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);
-        assert_eq!(world.send(1, 2, b"early"), Err(Reason::NoSession));
+        assert_eq!(world.send(1, 2, b"early"), Err(DropReason::NoSession));
         world.run(millis(10));
         for (a, b) in [(1, 2), (2, 1)] {
             let session = world.report(a, b).session.unwrap();
@@ -85,7 +85,7 @@ fn a_worn_key_is_replaced() {
             let link = &mut world.host(worn).seal.links[0];
             let session = link.current.as_mut().unwrap();
             let limit = session.suite.rekey_after();
-            session.lanes.sender(Group::COMMON, DIRECT).unwrap().skip_to(limit - 2);
+            session.lanes.sender(ShardId::COMMON, DIRECT).unwrap().skip_to(limit - 2);
             for _ in 0..5 {
                 world.send(worn, other, b"much").unwrap();
             }
@@ -106,8 +106,8 @@ fn a_used_up_key_seals_nothing_any_more() {
         world.weather.lost = 100;
         let session = world.host(1).seal.links[0].current.as_mut().unwrap();
         let limit = session.suite.reject_after();
-        session.lanes.sender(Group::COMMON, DIRECT).unwrap().skip_to(limit);
-        assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
+        session.lanes.sender(ShardId::COMMON, DIRECT).unwrap().skip_to(limit);
+        assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
     }
 }
 
@@ -127,11 +127,11 @@ fn without_the_peer_a_session_ends_after_180_seconds() {
         assert!(trouble.contains("192.0.2.2:4789 has not answered"), "{trouble}");
 
         world.now = made + seconds(180);
-        assert_eq!(world.send(1, 2, b"late"), Err(Reason::NoSession));
-        assert_eq!(world.play(1, held.from, &held.bytes), Err(Reason::SealedExpired));
+        assert_eq!(world.send(1, 2, b"late"), Err(DropReason::NoSession));
+        assert_eq!(world.play(1, held.from, &held.bytes), Err(DropReason::SealedExpired));
         assert_eq!(world.report(1, 2).session, None);
         world.run(seconds(2));
-        assert_eq!(world.play(1, held.from, &held.bytes), Err(Reason::SealedUnknownKey));
+        assert_eq!(world.play(1, held.from, &held.bytes), Err(DropReason::SealedUnknownKey));
         assert_eq!(world.report(1, 2).drops["sealed-expired"], 1);
         let trouble = world.report(1, 2).trouble.unwrap();
         assert!(trouble.contains("UDP port 4789 is open"), "{trouble}");
@@ -244,7 +244,7 @@ fn who_is_not_wanted_gets_no_new_session() {
         world.run(seconds(150));
         assert!(world.talks(1, 2), "it lasts as long as it lasts");
         world.run(seconds(50));
-        assert_eq!(world.send(1, 2, b"more"), Err(Reason::NoSession));
+        assert_eq!(world.send(1, 2, b"more"), Err(DropReason::NoSession));
         assert_eq!(world.count(sealed::INITIATION), begun);
         let report = world.report(1, 2);
         assert_eq!((report.session, report.trouble), (None, None));
@@ -295,7 +295,7 @@ fn timers_follow_the_last_frame_of_a_batch() {
         let (now, before) = (world.now, world.report(1, 2));
         for step in batch.chars() {
             let (from, to) = if step == 's' { (1, 2) } else { (2, 1) };
-            let (mut bytes, peer) = (datagram(b"frame"), (address(to).ip(), Group::COMMON));
+            let (mut bytes, peer) = (datagram(b"frame"), (address(to).ip(), ShardId::COMMON));
             world.host(from).seal.seal(now, peer, vni(), &mut bytes).unwrap();
             world.host(to).seal.open(now, address(from), &mut bytes).unwrap();
         }

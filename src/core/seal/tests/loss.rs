@@ -84,7 +84,7 @@ fn soak(backend: CipherBackend, weather: LinkFaults, luck: u64, minutes: u64) {
     for (host, other) in [(1, 2), (2, 1)] {
         let frames: BTreeSet<_> = world.host(host).got.iter().cloned().collect();
         assert_eq!(frames.len(), world.host(host).got.len(), "nothing twice");
-        let unexpected = [Reason::HandshakeReplay, Reason::SealedReplay];
+        let unexpected = [DropReason::HandshakeReplay, DropReason::SealedReplay];
         let drops = &world.host(host).drops;
         assert!(drops.iter().all(|reason| unexpected.contains(reason)), "{drops:?}");
         assert!(world.host(host).seal.by_index.len() <= 6);

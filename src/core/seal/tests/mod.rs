@@ -20,8 +20,8 @@ use super::cipher::{CipherBackend, CipherSuite};
 use super::{CipherOffer, OpenedFrame, Seal, SealConfig, SealPeer, SealedRoute, SessionReport};
 use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, NodeId};
-use crate::core::drops::Reason;
-use crate::core::group::Group;
+use crate::core::drops::DropReason;
+use crate::core::shard::ShardId;
 use crate::wire::sealed::{HEADROOM, TAG};
 use crate::wire::vxlan::Vni;
 
@@ -106,7 +106,7 @@ struct SealTestHost {
     outside: SocketAddr,
     /// The received frames, with the sending VTEP.
     got: Vec<(IpAddr, Vec<u8>)>,
-    drops: Vec<Reason>,
+    drops: Vec<DropReason>,
 }
 
 #[derive(Clone, Debug)]
@@ -224,12 +224,12 @@ impl SealTestWorld {
     }
 
     /// Seals a frame from one host to another and sends it.
-    fn send(&mut self, from: u8, to: u8, text: &[u8]) -> Result<(), Reason> {
+    fn send(&mut self, from: u8, to: u8, text: &[u8]) -> Result<(), DropReason> {
         let mut bytes = datagram(text);
         let now = self.now;
         let host = self.host(from);
         let SealedRoute { to, translated } =
-            host.seal.seal(now, (address(to).ip(), Group::COMMON), vni(), &mut bytes)?;
+            host.seal.seal(now, (address(to).ip(), ShardId::COMMON), vni(), &mut bytes)?;
         let port = if translated { host.outside.port() } else { FRAME_SOURCE_PORT };
         let from = SocketAddr::new(host.outside.ip(), port);
         self.drain();
@@ -326,7 +326,7 @@ impl SealTestWorld {
     }
 
     /// Delivers a packet without faults, and returns the result.
-    fn play(&mut self, n: u8, from: SocketAddr, bytes: &[u8]) -> Result<(), Reason> {
+    fn play(&mut self, n: u8, from: SocketAddr, bytes: &[u8]) -> Result<(), DropReason> {
         let now = self.now;
         let seal = &mut self.host(n).seal;
         if bytes.first() == Some(&crate::wire::sealed::DATA) {

@@ -10,7 +10,7 @@ fn elsewhere(n: u8, port: u16) -> SocketAddr {
 fn route(world: &mut SealTestWorld, from: u8, to: u8) -> SealedRoute {
     let now = world.now;
     let vtep = address(to).ip();
-    world.host(from).seal.seal(now, (vtep, Group::COMMON), vni(), &mut datagram(b"where")).unwrap()
+    world.host(from).seal.seal(now, (vtep, ShardId::COMMON), vni(), &mut datagram(b"where")).unwrap()
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn an_address_that_does_not_answer_is_asked_once() {
         for _ in 0..60 {
             let mut bytes = datagram(b"frame");
             let now = world.now;
-            world.host(1).seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut bytes).unwrap();
+            world.host(1).seal.seal(now, (address(2).ip(), ShardId::COMMON), vni(), &mut bytes).unwrap();
             world.play(2, elsewhere(9, FRAME_SOURCE_PORT), &bytes).unwrap();
             world.run(seconds(1));
         }
@@ -118,9 +118,9 @@ fn a_vtep_that_changes_in_the_tables() {
         world.run(seconds(5));
         let now = world.now;
         let seal = &mut world.host(1).seal;
-        let route = seal.seal(now, (address(5).ip(), Group::COMMON), vni(), &mut datagram(b"new")).unwrap();
+        let route = seal.seal(now, (address(5).ip(), ShardId::COMMON), vni(), &mut datagram(b"new")).unwrap();
         assert_eq!(route, SealedRoute { to: address(5), translated: false });
-        let old = seal.seal(now, (address(2).ip(), Group::COMMON), vni(), &mut datagram(b"old"));
-        assert_eq!(old, Err(Reason::NoSession));
+        let old = seal.seal(now, (address(2).ip(), ShardId::COMMON), vni(), &mut datagram(b"old"));
+        assert_eq!(old, Err(DropReason::NoSession));
     }
 }

@@ -4,27 +4,27 @@
 use super::packet::{EchoKind, OutboundPacket, completed, container, outbound_key};
 use super::state::{NAT_STARTUP_GRACE, Nat};
 use crate::core::balance::{OriginalDestination, TransportPacket};
-use crate::core::conntrack::Ends;
-use crate::core::drops::Reason;
-use crate::core::edge::flows::Phase;
-use crate::core::edge::message::{self, Order};
-use crate::core::plan::{Entrance, Exit, Neighbor, Target};
+use crate::core::conntrack::FlowKey;
+use crate::core::drops::DropReason;
+use crate::core::edge::flows::NatFlowPhase;
+use crate::core::edge::message::{self, EdgeOrder};
+use crate::core::plan::{Egress, ForwardTarget, IngressTarget, Neighbor};
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::protocol;
 
 /// The longest echo request to the outside, in bytes. Must fit into a message to the edge process.
-const MAX_EGRESS_ECHO_LEN: usize = message::MAX - 64;
+const MAX_EGRESS_ECHO_LEN: usize = message::MAX_EDGE_MESSAGE_LEN - 64;
 
 impl Nat<'_> {
     /// Handles a packet from a container to an address outside its network.
     pub(crate) fn egress(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
         let FrameContext { network, view, .. } = arrival;
-        let (Some(egress), Target::Port(_)) = (&network.exit, arrival.from) else {
+        let (Some(egress), ForwardTarget::Port(_)) = (&network.exit, arrival.from) else {
             // The edge process will be there soon. An ICMP error would abort connections that are being opened, while
             // TCP retransmits dropped segments.
             return match network.awaits_exit && arrival.now <= NAT_STARTUP_GRACE {
-                true => FrameVerdict::Drop(Reason::NoEdge),
+                true => FrameVerdict::Drop(DropReason::NoEdge),
                 false => self.inside.replies.error(arrival, frame, IcmpError::NoRoute),
             };
         };
@@ -32,7 +32,7 @@ impl Nat<'_> {
             return self.inside.replies.error(arrival, frame, IcmpError::BeyondScope);
         }
         if network.shares_addresses() && !can_be_answered(arrival) {
-            return FrameVerdict::Drop(Reason::GuardIp);
+            return FrameVerdict::Drop(DropReason::GuardIp);
         }
         if view.ttl <= 1 {
             return self.inside.replies.error(arrival, frame, IcmpError::TimeExceeded);
@@ -46,13 +46,13 @@ impl Nat<'_> {
     }
 
     /// Handles a TCP segment or a UDP datagram to the outside, or a fragment of one.
-    fn egress_tcp_udp(&mut self, arrival: FrameContext, frame: &mut [u8], egress: &Exit) -> FrameVerdict {
+    fn egress_tcp_udp(&mut self, arrival: FrameContext, frame: &mut [u8], egress: &Egress) -> FrameVerdict {
         let FrameContext { network, view, .. } = arrival;
         if TransportPacket::read(frame, view) == TransportPacket::Short {
             return FrameVerdict::Drop(arrival.malformed());
         }
         let Some((ports, segment)) = self.outside.ports(arrival, frame, EchoKind::Request) else {
-            return FrameVerdict::Drop(Reason::LostFragment);
+            return FrameVerdict::Drop(DropReason::LostFragment);
         };
         if let Some(verdict) = self.hairpin_reply(arrival, frame) {
             return verdict;
@@ -60,13 +60,13 @@ impl Nat<'_> {
         let flow_key = outbound_key(network.vni, view, ports);
         let packet = &OutboundPacket { arrival, egress, flow_key, segment };
         let binding = egress.binding(flow_key.outside, flow_key.protocol);
-        let same_family = |to: &Entrance| to.to.is_ipv4() == flow_key.outside.is_ipv4();
+        let same_family = |to: &IngressTarget| to.to.is_ipv4() == flow_key.outside.is_ipv4();
         // Replies from the same network go straight to the client, so the client's shard keeps such flows.
-        let is_ours = |to: &Entrance| to.vni == network.vni || !self.inside.defers_to_common();
-        let is_direct = |_: &Entrance| !self.stays_in_egress(&flow_key);
+        let is_ours = |to: &IngressTarget| to.vni == network.vni || !self.inside.defers_to_common();
+        let is_direct = |_: &IngressTarget| !self.stays_in_egress(&flow_key);
         if let Some(ingress) = binding.filter(same_family).filter(is_ours).filter(is_direct) {
             let verdict = self.dnat_to_published_port(arrival, frame, ingress);
-            let may_be_egress = self.inside.defers_to_common() && verdict.reason() == Some(Reason::NoFlow);
+            let may_be_egress = self.inside.defers_to_common() && verdict.reason() == Some(DropReason::NoFlow);
             return if may_be_egress { FrameVerdict::Common } else { verdict };
         }
         if self.inside.defers_to_common() {
@@ -79,10 +79,10 @@ impl Nat<'_> {
         let opens = segment.is_some_and(|segment| segment.opens());
         let flows = &self.outside.flows;
         match flows.find(&flow_key).and_then(|flow| Some((flow, flows.get(flow)?.1))) {
-            Some((flow, Phase::Connecting(_))) => {
+            Some((flow, NatFlowPhase::Connecting(_))) => {
                 if segment.is_some_and(|segment| segment.rst()) {
                     self.outside.flows.remove(flow);
-                    self.outside.orders.push(Order::End { flow });
+                    self.outside.orders.push(EdgeOrder::End { flow });
                 }
                 // Otherwise the segment is a retransmitted SYN. The first one is still held.
                 FrameVerdict::Consumed
@@ -103,8 +103,8 @@ impl Nat<'_> {
     /// Only the common shard has these entries. For TCP, another shard answers `false`: its balancer refuses a
     /// segment in mid-stream, and the caller then defers. But any datagram can open a flow, so for UDP the shard asks
     /// the shared set first. Established direct flows never reach that lock.
-    fn stays_in_egress(&self, flow_key: &Ends) -> bool {
-        let Ends { vni, protocol, inside, outside } = *flow_key;
+    fn stays_in_egress(&self, flow_key: &FlowKey) -> bool {
+        let FlowKey { vni, protocol, inside, outside } = *flow_key;
         if !self.inside.defers_to_common() {
             return self.outside.flows.is_live(flow_key);
         }
@@ -126,9 +126,14 @@ impl Nat<'_> {
     /// DNAT for a container's packet to a host's published port. The packet goes directly to the service, with the
     /// container's source address. In the service's network, a container of another network counts as an external
     /// client.
-    fn dnat_to_published_port(&mut self, arrival: FrameContext, frame: &mut [u8], ingress: Entrance) -> FrameVerdict {
+    fn dnat_to_published_port(
+        &mut self,
+        arrival: FrameContext,
+        frame: &mut [u8],
+        ingress: IngressTarget,
+    ) -> FrameVerdict {
         let FrameContext { plan, network, .. } = arrival;
-        let Entrance { vni, to, .. } = ingress;
+        let IngressTarget { vni, to, .. } = ingress;
         let there = plan.network(vni).and_then(|there| Some((there, there.exit.as_ref()?)));
         let Some((there, egress)) = there else {
             return self.inside.replies.error(arrival, frame, IcmpError::HostUnreachable);
@@ -141,7 +146,7 @@ impl Nat<'_> {
             return self.inside.dnat(arrival, frame, called);
         }
         frame[6..12].copy_from_slice(&there.router_mac.0);
-        let from = Target::Port(egress.port);
+        let from = ForwardTarget::Port(egress.port);
         let verdict = self.inside.dnat(FrameContext { network: there, from, ..arrival }, frame, called);
         self.enter_tunnel(vni, verdict)
     }
@@ -159,47 +164,47 @@ impl Nat<'_> {
         let from = container(&flow_key);
         let to = flow_key.outside;
         let Some(segment) = segment else {
-            let Some(flow) = self.outside.flows.open(flow_key, Phase::Open) else {
-                return self.drop_egress(arrival, Reason::EdgeFull);
+            let Some(flow) = self.outside.flows.open(flow_key, NatFlowPhase::Open) else {
+                return self.drop_egress(arrival, DropReason::EdgeFull);
             };
-            self.outside.orders.push(Order::Relay { flow, from, to });
+            self.outside.orders.push(EdgeOrder::Relay { flow, from, to });
             return self.forward_to_edge(packet, frame, flow);
         };
         if !segment.opens() {
             // The connection may be older than this daemon. The edge process or another host may
             // still know it.
             return match self.outside.complete && arrival.now > NAT_STARTUP_GRACE {
-                true => self.inside.replies.reset(arrival, frame, Reason::NoFlow),
-                false => FrameVerdict::Drop(Reason::NoFlow),
+                true => self.inside.replies.reset(arrival, frame, DropReason::NoFlow),
+                false => FrameVerdict::Drop(DropReason::NoFlow),
             };
         }
         let syn = completed(frame, arrival.view, arrival.offload);
-        let Some(flow) = self.outside.flows.open(flow_key, Phase::Connecting(syn)) else {
-            return self.drop_egress(arrival, Reason::EdgeFull);
+        let Some(flow) = self.outside.flows.open(flow_key, NatFlowPhase::Connecting(syn)) else {
+            return self.drop_egress(arrival, DropReason::EdgeFull);
         };
-        self.outside.orders.push(Order::Connect { flow, from, to });
+        self.outside.orders.push(EdgeOrder::Connect { flow, from, to });
         FrameVerdict::Consumed
     }
 
     /// Rejects a packet to a destination on the egress deny list. For other networks of the cluster, the ICMP error
     /// says that there is no route.
-    fn forbid(&mut self, arrival: FrameContext, frame: &[u8], egress: &Exit) -> FrameVerdict {
+    fn forbid(&mut self, arrival: FrameContext, frame: &[u8], egress: &Egress) -> FrameVerdict {
         let destination = arrival.view.destination;
         if egress.rules.is_inside(destination) {
             return self.inside.replies.error(arrival, frame, IcmpError::NoRoute);
         }
-        self.drop_egress(arrival, Reason::Egress);
+        self.drop_egress(arrival, DropReason::Egress);
         self.inside.replies.error(arrival, frame, IcmpError::Prohibited)
     }
 
     /// Drops an egress packet, and records its container for `status`.
-    fn drop_egress(&mut self, arrival: FrameContext, reason: Reason) -> FrameVerdict {
+    fn drop_egress(&mut self, arrival: FrameContext, reason: DropReason) -> FrameVerdict {
         self.inside.refusals.note(arrival, arrival.view.destination, reason);
         FrameVerdict::Drop(reason)
     }
 
     /// Handles an ICMP message to the outside, or a fragment of one. Only echo requests may leave.
-    fn egress_icmp(&mut self, arrival: FrameContext, frame: &[u8], egress: &Exit) -> FrameVerdict {
+    fn egress_icmp(&mut self, arrival: FrameContext, frame: &[u8], egress: &Egress) -> FrameVerdict {
         let view = arrival.view;
         if !view.fragment {
             return self.ping(arrival, frame, egress, &frame[view.l4..view.end]);
@@ -211,7 +216,7 @@ impl Nat<'_> {
     }
 
     /// Handles a whole ICMP message. For an echo request, the edge process sends its own instead.
-    fn ping(&mut self, arrival: FrameContext, frame: &[u8], egress: &Exit, message: &[u8]) -> FrameVerdict {
+    fn ping(&mut self, arrival: FrameContext, frame: &[u8], egress: &Egress, message: &[u8]) -> FrameVerdict {
         let view = arrival.view;
         let Some((header, payload)) = message.split_first_chunk::<8>() else {
             return FrameVerdict::Drop(arrival.malformed());
@@ -225,13 +230,13 @@ impl Nat<'_> {
             return self.forbid(arrival, frame, egress);
         }
         let known = self.outside.flows.find(&flow_key);
-        let Some(flow) = known.or_else(|| self.outside.flows.open(flow_key, Phase::Open)) else {
-            return self.drop_egress(arrival, Reason::EdgeFull);
+        let Some(flow) = known.or_else(|| self.outside.flows.open(flow_key, NatFlowPhase::Open)) else {
+            return self.drop_egress(arrival, DropReason::EdgeFull);
         };
         let sequence = u16::from_be_bytes([high, low]);
         self.outside.flows.asked(flow, sequence);
         let (to, ttl, payload) = (view.destination, view.ttl - 1, payload.to_vec());
-        self.outside.orders.push(Order::Ping { flow, to, ttl, sequence, payload });
+        self.outside.orders.push(EdgeOrder::Ping { flow, to, ttl, sequence, payload });
         FrameVerdict::Consumed
     }
 }

@@ -7,10 +7,10 @@ use super::packet::{EchoKind, inbound_key, outbound_key};
 use super::state::{Nat, NatState};
 use crate::core::Now;
 use crate::core::balance::TransportPacket;
-use crate::core::conntrack::Ends;
-use crate::core::drops::Reason;
+use crate::core::conntrack::FlowKey;
+use crate::core::drops::DropReason;
 use crate::core::edge::{HOST_MAC, HOST_NEXT_HOP_MAC, HOST_TTL};
-use crate::core::plan::{PortId, Target};
+use crate::core::plan::{ForwardTarget, PortId};
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::tcp::RST;
 use crate::wire::frame::{View, protocol};
@@ -28,13 +28,13 @@ impl Nat<'_> {
         offload: &Offload,
     ) -> FrameVerdict {
         if view.ttl != HOST_TTL && view.dst != HOST_NEXT_HOP_MAC {
-            return FrameVerdict::Drop(Reason::HostForwarded);
+            return FrameVerdict::Drop(DropReason::HostForwarded);
         }
         let Nat { plan, now, .. } = *self;
         let network = plan.network_at(view.destination);
         let found = network.and_then(|n| Some((n, n.subnet_of(view.destination)?)));
-        let Some((network, subnet)) = found else { return FrameVerdict::Drop(Reason::NoRoute) };
-        let arrival = FrameContext { plan, network, now, from: Target::Port(port), view, offload };
+        let Some((network, subnet)) = found else { return FrameVerdict::Drop(DropReason::NoRoute) };
+        let arrival = FrameContext { plan, network, now, from: ForwardTarget::Port(port), view, offload };
         let icmp = matches!(view.protocol, protocol::ICMP | protocol::ICMPV6);
         let vip = network.vip(view.destination).is_some();
         if network.is_gateway(view.destination) || (icmp && vip) {
@@ -42,11 +42,11 @@ impl Nat<'_> {
         }
         let headed = self.outside.ports(arrival, frame, EchoKind::Request);
         let Some((ports, segment)) = headed else {
-            return FrameVerdict::Drop(Reason::GatewayClosed);
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
         };
         let program = SocketAddr::new(view.source, ports.0);
         let shown = SocketAddr::new(subnet.gateway, ports.0);
-        let flow_key = Ends { outside: shown, ..inbound_key(network.vni, view, ports) };
+        let flow_key = FlowKey { outside: shown, ..inbound_key(network.vni, view, ports) };
         let NatState { host_processes: programs, remote_clients: visitors, .. } = self.outside;
         if !flow_key.is_connection() {
             visitors.forget(&flow_key);
@@ -57,9 +57,9 @@ impl Nat<'_> {
         }
         // Processes of other hosts appear as the gateway too. If pings share an identifier, the latest gets the
         // replies.
-        let is_taken = |flow_key: &Ends| flow_key.is_connection() && visitors.has_client(flow_key, now);
+        let is_taken = |flow_key: &FlowKey| flow_key.is_connection() && visitors.has_client(flow_key, now);
         let Some(port) = programs.enter(flow_key, program, segment.as_ref(), now, is_taken) else {
-            return FrameVerdict::Drop(Reason::FlowClash);
+            return FrameVerdict::Drop(DropReason::FlowClash);
         };
         let shown = SocketAddr::new(shown.ip(), port);
         translate(frame, view, is_partial(offload, view), Side::Source, shown);

@@ -3,11 +3,11 @@
 use super::packet::{container, for_edge, inbound_key};
 use super::state::Nat;
 use crate::core::balance::TransportPacket;
-use crate::core::conntrack::{Ends, Segment};
-use crate::core::drops::Reason;
-use crate::core::edge::Flow;
-use crate::core::edge::message::{Order, Placement};
-use crate::core::plan::{PortId, Target};
+use crate::core::conntrack::{FlowKey, TcpSegment};
+use crate::core::drops::DropReason;
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::{EdgeOrder, IngressMapping};
+use crate::core::plan::{ForwardTarget, PortId};
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::View;
 use crate::wire::nat::{Side, is_partial, translate};
@@ -24,21 +24,21 @@ impl Nat<'_> {
         offload: &Offload,
     ) -> FrameVerdict {
         let Nat { plan, now, .. } = *self;
-        let Some(flow) = Flow::at(view.destination) else {
+        let Some(flow) = EdgeFlowId::at(view.destination) else {
             // The kernel in the edge's namespace sends router solicitations and multicast reports.
             return FrameVerdict::Consumed;
         };
         let Some(flow_key) = self.outside.flows.ends(flow) else {
-            return FrameVerdict::Drop(Reason::NoFlow);
+            return FrameVerdict::Drop(DropReason::NoFlow);
         };
         let Some(network) = plan.network(flow_key.vni) else {
-            return FrameVerdict::Drop(Reason::NoEndpoint);
+            return FrameVerdict::Drop(DropReason::NoEndpoint);
         };
         let partial = is_partial(offload, view);
         translate(frame, view, partial, Side::Source, flow_key.outside);
         translate(frame, view, partial, Side::Destination, flow_key.inside);
         let view = &View { source: flow_key.outside.ip(), destination: flow_key.inside.ip(), ..*view };
-        let arrival = FrameContext { plan, network, now, from: Target::Port(port), view, offload };
+        let arrival = FrameContext { plan, network, now, from: ForwardTarget::Port(port), view, offload };
         let packet = TransportPacket::read(frame, view);
         let opens = matches!(packet, TransportPacket::Headed { segment: Some(tcp), .. } if tcp.opens());
         let verdict = self.ingress(arrival, frame);
@@ -52,24 +52,24 @@ impl Nat<'_> {
     }
 
     /// Records that `frame` is retried at another backend, if its client is external.
-    pub(crate) fn note_move(&mut self, flow_key: &Ends, frame: &[u8]) {
+    pub(crate) fn note_move(&mut self, flow_key: &FlowKey, frame: &[u8]) {
         if let Some(flow) = self.outside.flows.find(flow_key) {
             self.report_backend(flow, flow_key, frame);
         }
     }
 
     /// Tells the edge process which backend a client has got. The edge process reports that to the next daemon.
-    fn report_backend(&mut self, flow: Flow, flow_key: &Ends, frame: &[u8]) {
+    fn report_backend(&mut self, flow: EdgeFlowId, flow_key: &FlowKey, frame: &[u8]) {
         let Ok(view) = View::parse(frame) else { return };
         let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, &view) else { return };
         let backend = view.destination;
-        let seen = Ends { protocol: flow_key.protocol, ..inbound_key(flow_key.vni, &view, ports) };
+        let seen = FlowKey { protocol: flow_key.protocol, ..inbound_key(flow_key.vni, &view, ports) };
         self.outside.remote_clients.forget(&seen);
-        if let Some(syn) = segment.filter(Segment::opens) {
+        if let Some(syn) = segment.filter(TcpSegment::opens) {
             self.outside.handshakes.call(seen, &syn, Some(flow), self.now);
         }
-        let at = Placement { client: flow_key.outside, service: container(flow_key), backend };
-        self.outside.orders.push(Order::Placed { flow, at });
+        let at = IngressMapping { client: flow_key.outside, service: container(flow_key), backend };
+        self.outside.orders.push(EdgeOrder::Placed { flow, at });
     }
 
     /// Forwards a packet from outside to a container or a virtual IP. The packet already has the
@@ -86,7 +86,7 @@ impl Nat<'_> {
                 }
                 None => {
                     self.inside.ask_for_holder(arrival);
-                    FrameVerdict::Drop(Reason::HostUnreachable)
+                    FrameVerdict::Drop(DropReason::HostUnreachable)
                 }
             },
         };
@@ -97,7 +97,7 @@ impl Nat<'_> {
     /// network.
     pub(super) fn enter_tunnel(&mut self, vni: Vni, verdict: FrameVerdict) -> FrameVerdict {
         match verdict {
-            FrameVerdict::To(Target::Vtep(vtep)) => {
+            FrameVerdict::To(ForwardTarget::Vtep(vtep)) => {
                 self.outside.entered = Some(vni);
                 FrameVerdict::Tunnel(vtep)
             }

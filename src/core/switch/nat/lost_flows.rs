@@ -6,9 +6,9 @@
 
 use super::state::Nat;
 use crate::core::balance::{GeneratedFrame, reset};
-use crate::core::drops::Reason;
-use crate::core::edge::Flow;
-use crate::core::plan::Target;
+use crate::core::drops::DropReason;
+use crate::core::edge::EdgeFlowId;
+use crate::core::plan::ForwardTarget;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::{View, protocol, tcp};
 use crate::wire::vnet::Offload;
@@ -25,7 +25,7 @@ impl Nat<'_> {
         }
     }
 
-    fn probe_lost_flow(&mut self, flow: Flow) {
+    fn probe_lost_flow(&mut self, flow: EdgeFlowId) {
         let flows = &self.outside.flows;
         let Some(flow_key) = flows.ends(flow).filter(|_| flows.is_lost(flow)) else { return };
         let Nat { plan, now, .. } = *self;
@@ -36,18 +36,18 @@ impl Nat<'_> {
         let mut frame = Vec::new();
         reset::write(&mut frame, macs, (flow_key.outside, flow_key.inside), (0, 0, tcp::ACK));
         let Ok(view) = View::parse(&frame) else { return };
-        let (from, offload) = (Target::Port(egress.port), &Offload::NONE);
+        let (from, offload) = (ForwardTarget::Port(egress.port), &Offload::NONE);
         let arrival = FrameContext { plan, network, now, from, view: &view, offload };
         let target = match self.ingress(arrival, &mut frame) {
             FrameVerdict::To(target) => target,
-            FrameVerdict::Tunnel(vtep) => Target::Vtep(vtep),
+            FrameVerdict::Tunnel(vtep) => ForwardTarget::Vtep(vtep),
             _ => return,
         };
         self.inside.notices.push(GeneratedFrame { vni: flow_key.vni, target, frame });
     }
 
     /// Tells the balancer that a TCP connection is over.
-    pub(super) fn close(&mut self, flow: Flow) {
+    pub(super) fn close(&mut self, flow: EdgeFlowId) {
         if let Some(flow_key) = self.outside.flows.ends(flow).filter(|e| e.protocol == protocol::TCP) {
             self.inside.balancer.close(flow_key.vni, (flow_key.outside, flow_key.inside));
         }
@@ -55,8 +55,8 @@ impl Nat<'_> {
 
     /// Resets a container's connection that the edge process has lost. The flow stays: the process's last data may
     /// have crossed this segment, and then only the reset for a later one counts.
-    pub(super) fn reset_lost(&mut self, arrival: FrameContext, frame: &[u8], flow: Flow) -> FrameVerdict {
+    pub(super) fn reset_lost(&mut self, arrival: FrameContext, frame: &[u8], flow: EdgeFlowId) -> FrameVerdict {
         self.close(flow);
-        self.inside.replies.reset_always(arrival, frame, Reason::NoFlow)
+        self.inside.replies.reset_always(arrival, frame, DropReason::NoFlow)
     }
 }

@@ -31,8 +31,8 @@ use std::net::IpAddr;
 
 use super::arrival::FrameVerdict;
 use crate::core::balance::{GeneratedFrame, TransportPacket};
-use crate::core::drops::Reason;
-use crate::core::plan::{Plan, PortId, Target};
+use crate::core::drops::DropReason;
+use crate::core::plan::{ForwardTarget, Plan, PortId};
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
 use packet::{for_edge, outbound_key};
@@ -54,7 +54,7 @@ impl Nat<'_> {
         } else if plan.host() == Some(port) {
             self.take_from_host(port, frame, view, offload)
         } else {
-            FrameVerdict::Drop(Reason::NoEndpoint)
+            FrameVerdict::Drop(DropReason::NoEndpoint)
         }
     }
 }
@@ -64,12 +64,12 @@ impl NatState {
     /// processes.
     pub(super) fn translate_notices(&mut self, plan: &Plan, notices: &mut [GeneratedFrame]) {
         for notice in notices.iter_mut() {
-            if self.host.is_some_and(|host| notice.target == Target::Port(host)) {
+            if self.host.is_some_and(|host| notice.target == ForwardTarget::Port(host)) {
                 self.notify_program(&mut notice.frame, notice.vni);
             }
         }
         let Some(port) = self.port else { return };
-        for notice in notices.iter_mut().filter(|notice| notice.target == Target::Port(port)) {
+        for notice in notices.iter_mut().filter(|notice| notice.target == ForwardTarget::Port(port)) {
             let Ok(view) = View::parse(&notice.frame) else { continue };
             let TransportPacket::Headed { ports, .. } = TransportPacket::read(&notice.frame, &view) else { continue };
             let flow_key = outbound_key(notice.vni, &view, ports);

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use super::state::NatState;
 use crate::core::balance::TransportPacket;
-use crate::core::conntrack::{Ends, Segment};
-use crate::core::edge::message::Container;
-use crate::core::edge::{self, Flow};
-use crate::core::plan::Exit;
+use crate::core::conntrack::{FlowKey, TcpSegment};
+use crate::core::edge::message::ContainerSocket;
+use crate::core::edge::{self, EdgeFlowId};
+use crate::core::plan::Egress;
 use crate::core::switch::arrival::FrameContext;
 use crate::core::switch::icmp::{self, IcmpPeek};
 use crate::core::switch::router::rewrite;
@@ -17,14 +17,14 @@ use crate::wire::vnet::{self, Offload};
 use crate::wire::vxlan::Vni;
 
 /// Source and destination port, and the header of TCP.
-type PortsAndSegment = ((u16, u16), Option<Segment>);
+type PortsAndSegment = ((u16, u16), Option<TcpSegment>);
 
 /// A container's packet to the outside, or to a host process.
 pub(super) struct OutboundPacket<'a> {
     pub(super) arrival: FrameContext<'a>,
-    pub(super) egress: &'a Exit,
-    pub(super) flow_key: Ends,
-    pub(super) segment: Option<Segment>,
+    pub(super) egress: &'a Egress,
+    pub(super) flow_key: FlowKey,
+    pub(super) segment: Option<TcpSegment>,
 }
 
 /// The ICMP echo type that a caller expects.
@@ -70,40 +70,40 @@ fn headed(frame: &[u8], view: &View, echo: EchoKind) -> Option<PortsAndSegment> 
 
 /// The flow key of a packet from a container.
 #[inline]
-pub(super) fn outbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+pub(super) fn outbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> FlowKey {
     let inside = SocketAddr::new(view.source, ports.0);
     let outside = SocketAddr::new(view.destination, ports.1);
-    Ends { vni, protocol: view.protocol, inside, outside }
+    FlowKey { vni, protocol: view.protocol, inside, outside }
 }
 
 /// The flow key of a packet to a container.
 #[inline]
-pub(super) fn inbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> Ends {
+pub(super) fn inbound_key(vni: Vni, view: &View, ports: (u16, u16)) -> FlowKey {
     let flow_key = outbound_key(vni, view, ports);
-    Ends { inside: flow_key.outside, outside: flow_key.inside, ..flow_key }
+    FlowKey { inside: flow_key.outside, outside: flow_key.inside, ..flow_key }
 }
 
-pub(super) fn container(flow_key: &Ends) -> Container {
-    Container { vni: flow_key.vni.get(), at: flow_key.inside }
+pub(super) fn container(flow_key: &FlowKey) -> ContainerSocket {
+    ContainerSocket { vni: flow_key.vni.get(), at: flow_key.inside }
 }
 
 /// Translates a frame that the switch has written for the edge's namespace. Its checksum must be complete.
-pub(super) fn for_edge(frame: &mut [u8], flow_key: &Ends, flow: Flow) {
+pub(super) fn for_edge(frame: &mut [u8], flow_key: &FlowKey, flow: EdgeFlowId) {
     let Ok(view) = View::parse(frame) else { return };
     let (v6, tcp) = (flow_key.inside.is_ipv6(), flow_key.protocol == protocol::TCP);
-    let there = SocketAddr::new(flow.address(v6), edge::PORT);
+    let there = SocketAddr::new(flow.address(v6), edge::EDGE_FLOW_PORT);
     translate(frame, &view, false, Side::Source, there);
     translate(frame, &view, false, Side::Destination, flow.edge(v6, tcp));
 }
 
 /// Translates a container's packet for the edge's namespace.
-pub(super) fn to_edge(arrival: FrameContext, frame: &mut [u8], egress: &Exit, flow: Flow) {
+pub(super) fn to_edge(arrival: FrameContext, frame: &mut [u8], egress: &Egress, flow: EdgeFlowId) {
     let FrameContext { network, view, .. } = arrival;
     let partial = arrival.is_partial(frame);
     let v6 = view.net == Net::V6;
     let tcp = view.protocol == protocol::TCP;
     rewrite(frame, view, network.router_mac, egress.mac);
-    let there = SocketAddr::new(flow.address(v6), edge::PORT);
+    let there = SocketAddr::new(flow.address(v6), edge::EDGE_FLOW_PORT);
     translate(frame, view, partial, Side::Source, there);
     translate(frame, view, partial, Side::Destination, flow.edge(v6, tcp));
 }

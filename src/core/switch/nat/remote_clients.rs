@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use super::packet::{EchoKind, inbound_key};
 use super::state::{Nat, NatState};
-use crate::core::conntrack::{Ends, Segment};
-use crate::core::drops::Reason;
-use crate::core::plan::Target;
+use crate::core::conntrack::{FlowKey, TcpSegment};
+use crate::core::drops::DropReason;
+use crate::core::plan::ForwardTarget;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::nat::{Side, translate};
 use crate::wire::partial::looks_partial;
@@ -17,9 +17,9 @@ impl Nat<'_> {
     /// other networks may reach published ports. Processes of that host, which appear as the gateway, may reach any
     /// port.
     pub(crate) fn admit_remote_client(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Result<(), FrameVerdict> {
-        let refused = Err(FrameVerdict::Drop(Reason::SpoofedIp));
+        let refused = Err(FrameVerdict::Drop(DropReason::SpoofedIp));
         let FrameContext { plan, network, view, now, from, .. } = arrival;
-        let (Some(egress), Target::Vtep(vtep)) = (&network.exit, from) else { return refused };
+        let (Some(egress), ForwardTarget::Vtep(vtep)) = (&network.exit, from) else { return refused };
         if view.src != network.router_mac || !egress.hosts.contains(&vtep) {
             return refused;
         }
@@ -39,7 +39,7 @@ impl Nat<'_> {
             programs.forget(&flow_key);
         }
         // Whether the container's replies would go to another client that entered at this host.
-        let is_taken = |flow_key: &Ends| {
+        let is_taken = |flow_key: &FlowKey| {
             if !flow_key.is_connection() {
                 return false; // the latest ping gets the replies
             }
@@ -54,7 +54,7 @@ impl Nat<'_> {
         if view.is_later_fragment(frame) && !visitors.is_known(&flow_key, by) {
             return refused;
         }
-        let syn = segment.filter(Segment::opens);
+        let syn = segment.filter(TcpSegment::opens);
         // For TCP, the ingress host chooses another source port if this one is taken, and remembers it over restarts.
         // For UDP and host processes, the port is translated here.
         let port = match segment.filter(|_| !program) {
@@ -70,7 +70,7 @@ impl Nat<'_> {
                 None => refused,
             };
         };
-        let shown = Ends { outside: SocketAddr::new(view.source, port), ..flow_key };
+        let shown = FlowKey { outside: SocketAddr::new(view.source, port), ..flow_key };
         if program && (syn.is_some() || segment.is_none()) {
             // A closed connection of this host's processes would get the replies.
             self.outside.host_processes.forget(&shown);
@@ -90,16 +90,16 @@ impl Nat<'_> {
 
     /// Tells the ingress host that the source port is taken, with a challenge ACK as the container's kernel would send.
     /// See [`handshakes`](crate::core::edge::handshakes).
-    fn refuse_port(&mut self, arrival: FrameContext, ports: (u16, u16), syn: &Segment) -> FrameVerdict {
+    fn refuse_port(&mut self, arrival: FrameContext, ports: (u16, u16), syn: &TcpSegment) -> FrameVerdict {
         if !self.inside.replies.allow_segment(arrival) {
-            return FrameVerdict::Drop(Reason::PortInUse);
+            return FrameVerdict::Drop(DropReason::PortInUse);
         }
         self.inside.replies.write_segment(arrival, ports, syn.of_another());
-        FrameVerdict::Reply(Some(Reason::PortInUse))
+        FrameVerdict::Reply(Some(DropReason::PortInUse))
     }
 
     /// Forgets the client's earlier connections through this host, which are over.
-    fn make_room(&mut self, flow_key: &Ends) {
+    fn make_room(&mut self, flow_key: &FlowKey) {
         if let Some(flow) = self.outside.flows.find(flow_key) {
             self.outside.flows.remove(flow);
         }

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use super::packet::to_edge;
 use super::state::{Nat, NatState};
 use crate::core::balance::{GeneratedFrame, TransportPacket};
-use crate::core::conntrack::Ends;
-use crate::core::drops::Reason;
-use crate::core::edge::flows::Phase;
-use crate::core::edge::message::{Failure, Order, Origin, Placement, Report};
-use crate::core::edge::{Flow, INCOMING};
-use crate::core::envelope::{Envelope, HOP_LIMIT};
-use crate::core::plan::{Entrance, Exit, Network, Target};
+use crate::core::conntrack::FlowKey;
+use crate::core::drops::DropReason;
+use crate::core::edge::flows::NatFlowPhase;
+use crate::core::edge::message::{EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
+use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW};
+use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::plan::{Egress, ForwardTarget, IngressTarget, NetworkPlan};
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::{View, protocol};
@@ -19,45 +19,46 @@ use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
 impl Nat<'_> {
-    pub(crate) fn hear(&mut self, report: Report) {
+    pub(crate) fn hear(&mut self, report: EdgeReport) {
         match report {
-            Report::Connected { flow } => self.connected(flow),
-            Report::Failed { flow, failure } => self.failed(flow, failure),
-            Report::Error { flow, from, failure } => self.error(flow, from, failure),
-            Report::Echoed { flow, sequence, payload } => self.echoed(flow, sequence, &payload),
-            Report::Ended { flow } => {
+            EdgeReport::Connected { flow } => self.connected(flow),
+            EdgeReport::Failed { flow, failure } => self.failed(flow, failure),
+            EdgeReport::Error { flow, from, failure } => self.error(flow, from, failure),
+            EdgeReport::Echoed { flow, sequence, payload } => self.echoed(flow, sequence, &payload),
+            EdgeReport::Ended { flow } => {
                 self.close(flow);
                 self.outside.flows.end(flow, self.now);
             }
-            Report::Known { flow, origin: Origin::Container { from, to, udp } } => {
+            EdgeReport::Known { flow, origin: EdgeFlowOrigin::Container { from, to, udp } } => {
                 let Some(vni) = Vni::new(from.vni) else { return };
                 let protocol = if udp { protocol::UDP } else { protocol::TCP };
-                let flow_key = Ends { vni, protocol, inside: from.at, outside: to };
+                let flow_key = FlowKey { vni, protocol, inside: from.at, outside: to };
                 self.known_container(flow, flow_key);
             }
-            Report::Known { flow, origin: Origin::Client { placed: Some(at), udp, .. } } => {
+            EdgeReport::Known { flow, origin: EdgeFlowOrigin::Client { placed: Some(at), udp, .. } } => {
                 self.known_client(flow, at, udp);
             }
-            Report::Incoming { flow, listener, client, .. }
-            | Report::Known { flow, origin: Origin::Client { listener, client, .. } } => {
+            EdgeReport::Incoming { flow, listener, client, .. }
+            | EdgeReport::Known { flow, origin: EdgeFlowOrigin::Client { listener, client, .. } } => {
                 self.admit_client(flow, listener, client);
             }
-            Report::Complete => {
+            EdgeReport::Complete => {
                 self.outside.complete = true;
                 self.inside.balancer.all_adopted();
             }
-            Report::Room { flows } => self.outside.flows.set_most(flows as usize),
-            Report::Full(full) => self.outside.full.push(full),
-            Report::Hello | Report::Listening { .. } | Report::Program { .. } | Report::Shortage(_) => {}
+            EdgeReport::Room { flows } => self.outside.flows.set_most(flows as usize),
+            EdgeReport::Full(full) => self.outside.full.push(full),
+            EdgeReport::Hello | EdgeReport::Listening { .. } | EdgeReport::Program { .. } | EdgeReport::Shortage(_) => {
+            }
         }
     }
 
     /// Creates the ingress flow of an external client that has connected to a published port.
-    fn admit_client(&mut self, flow: Flow, listener: u32, client: SocketAddr) {
+    fn admit_client(&mut self, flow: EdgeFlowId, listener: u32, client: SocketAddr) {
         let ingress = self.plan.entrance(listener);
         let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
-        let Some((Entrance { vni, to, udp }, network)) = place else {
-            return self.outside.orders.push(Order::End { flow });
+        let Some((IngressTarget { vni, to, udp }, network)) = place else {
+            return self.outside.orders.push(EdgeOrder::End { flow });
         };
         // SNAT to the gateway if the container cannot reply to the client's address.
         let ip = client.ip().to_canonical();
@@ -68,49 +69,49 @@ impl Nat<'_> {
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let outside = SocketAddr::new(shown, client.port());
         let NatState { flows, remote_clients: visitors, .. } = self.outside;
-        let flow_key = Ends { vni, protocol, inside: to, outside };
+        let flow_key = FlowKey { vni, protocol, inside: to, outside };
         if !flows.call(flow, flow_key, |flow_key| visitors.has_client(flow_key, self.now)) {
-            self.outside.orders.push(Order::End { flow });
+            self.outside.orders.push(EdgeOrder::End { flow });
         }
     }
 
     /// Takes a container's flow from the edge process. If a TFTP server has begun the flow, no daemon may have checked
     /// the server's port yet.
-    fn known_container(&mut self, flow: Flow, flow_key: Ends) {
+    fn known_container(&mut self, flow: EdgeFlowId, flow_key: FlowKey) {
         let egress = self.plan.network(flow_key.vni).and_then(with_exit);
-        match flow.0 < INCOMING || egress.is_some_and(|(_, egress)| egress.rules.allow(flow_key.outside)) {
-            true => self.outside.flows.insert(flow, flow_key, Phase::Open),
-            false => self.outside.orders.push(Order::End { flow }),
+        match flow.0 < FIRST_INGRESS_FLOW || egress.is_some_and(|(_, egress)| egress.rules.allow(flow_key.outside)) {
+            true => self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open),
+            false => self.outside.orders.push(EdgeOrder::End { flow }),
         }
     }
 
     /// Restores the flow of an external client that was connected before this daemon started.
-    fn known_client(&mut self, flow: Flow, at: Placement, udp: bool) {
-        let Placement { client, service, backend } = at;
+    fn known_client(&mut self, flow: EdgeFlowId, at: IngressMapping, udp: bool) {
+        let IngressMapping { client, service, backend } = at;
         let Some(vni) = Vni::new(service.vni) else { return };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
-        let flow_key = Ends { vni, protocol, inside: service.at, outside: client };
-        self.outside.flows.insert(flow, flow_key, Phase::Open);
+        let flow_key = FlowKey { vni, protocol, inside: service.at, outside: client };
+        self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open);
         if backend != service.at.ip() {
             self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
         }
     }
 
     /// The edge process has connected: forwards the container's SYN to it.
-    fn connected(&mut self, flow: Flow) {
+    fn connected(&mut self, flow: EdgeFlowId) {
         let Nat { plan, now, .. } = *self;
         let Some(mut syn) = self.outside.flows.connected(flow) else { return };
         let Ok(view) = View::parse(&syn) else { return };
         let Some(flow_key) = self.outside.flows.ends(flow) else { return };
         let Some((network, egress)) = plan.network(flow_key.vni).and_then(with_exit) else { return };
-        let from = Target::Port(egress.port);
+        let from = ForwardTarget::Port(egress.port);
         let arrival = FrameContext { plan, network, now, from, view: &view, offload: &Offload::NONE };
         to_edge(arrival, &mut syn, egress, flow);
         self.inside.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: syn });
     }
 
     /// The edge process could not connect: answers the held SYN with an RST or an ICMP error.
-    fn failed(&mut self, flow: Flow, failure: Failure) {
+    fn failed(&mut self, flow: EdgeFlowId, failure: EgressFailure) {
         let syn = self.outside.flows.connected(flow);
         let vni = self.outside.flows.get(flow).map(|(flow_key, _)| flow_key.vni);
         self.outside.flows.remove(flow);
@@ -121,14 +122,14 @@ impl Nat<'_> {
 
     /// Sends a container an ICMP error about its datagram. The datagram is gone, so the quoted headers are rebuilt from
     /// the flow.
-    fn error(&mut self, flow: Flow, from: IpAddr, failure: Failure) {
+    fn error(&mut self, flow: EdgeFlowId, from: IpAddr, failure: EgressFailure) {
         let Some(flow_key) = self.outside.flows.ends(flow) else { return };
         if from.is_ipv4() != flow_key.outside.is_ipv4() {
             return; // no router answers in another family
         }
         let Some(network) = self.plan.network(flow_key.vni) else { return };
         let Some(neighbor) = network.neighbor(flow_key.inside.ip()) else { return };
-        let envelope = Envelope {
+        let envelope = FrameEnvelope {
             from: (neighbor.mac, flow_key.inside.ip()),
             to: (network.router_mac, flow_key.outside.ip()),
             hop_limit: 1,
@@ -147,21 +148,21 @@ impl Nat<'_> {
         }
         // Errors from this host's own kernel have the destination as their source.
         let router = Some(from).filter(|from| *from != flow_key.outside.ip());
-        let router = if failure == Failure::Refused { Some(from) } else { router };
+        let router = if failure == EgressFailure::Refused { Some(from) } else { router };
         self.answer_failure(flow_key.vni, &quoted, failure, router);
     }
 
     /// Answers a container's packet that could not reach its destination. `from` is the router
     /// outside that has reported the error, if any.
-    fn answer_failure(&mut self, vni: Vni, frame: &[u8], failure: Failure, from: Option<IpAddr>) {
+    fn answer_failure(&mut self, vni: Vni, frame: &[u8], failure: EgressFailure, from: Option<IpAddr>) {
         let Nat { plan, now, .. } = *self;
         let (Some(network), Ok(view)) = (plan.network(vni), View::parse(frame)) else { return };
         let Some(target) = network.lookup(view.src) else { return };
         let arrival = FrameContext { plan, network, now, from: target, view: &view, offload: &Offload::NONE };
         let verdict = match (failure, TransportPacket::read(frame, &view)) {
-            (Failure::Silence, _) => return,
-            (Failure::Refused, TransportPacket::Headed { segment: Some(_), .. }) => {
-                self.inside.replies.reset(arrival, frame, Reason::NoBackend)
+            (EgressFailure::Silence, _) => return,
+            (EgressFailure::Refused, TransportPacket::Headed { segment: Some(_), .. }) => {
+                self.inside.replies.reset(arrival, frame, DropReason::NoBackend)
             }
             _ => self.inside.replies.error_from(arrival, frame, icmp_error(failure), from),
         };
@@ -172,14 +173,14 @@ impl Nat<'_> {
     }
 
     /// Answers a container's echo request.
-    fn echoed(&mut self, flow: Flow, sequence: u16, payload: &[u8]) {
+    fn echoed(&mut self, flow: EdgeFlowId, sequence: u16, payload: &[u8]) {
         let Some(flow_key) = self.outside.flows.ends(flow) else { return };
         let Some(network) = self.plan.network(flow_key.vni) else { return };
         let Some(neighbor) = network.neighbor(flow_key.inside.ip()) else { return };
-        let envelope = Envelope {
+        let envelope = FrameEnvelope {
             from: (network.router_mac, flow_key.outside.ip()),
             to: (neighbor.mac, flow_key.inside.ip()),
-            hop_limit: HOP_LIMIT,
+            hop_limit: DEFAULT_HOP_LIMIT,
         };
         let (_, kind) = icmp::echo_types(flow_key.inside.ip());
         let [a, b] = flow_key.inside.port().to_be_bytes();
@@ -190,17 +191,17 @@ impl Nat<'_> {
     }
 }
 
-fn with_exit(network: &Network) -> Option<(&Network, &Exit)> {
+fn with_exit(network: &NetworkPlan) -> Option<(&NetworkPlan, &Egress)> {
     Some((network, network.exit.as_deref()?))
 }
 
-fn icmp_error(failure: Failure) -> IcmpError {
+fn icmp_error(failure: EgressFailure) -> IcmpError {
     match failure {
-        Failure::NoNetwork => IcmpError::NoRoute,
-        Failure::NoHost | Failure::Silence => IcmpError::HostUnreachable,
-        Failure::Prohibited => IcmpError::Prohibited,
-        Failure::Refused => IcmpError::PortUnreachable,
-        Failure::TooBig(mtu) => IcmpError::TooBig(mtu),
-        Failure::HopLimit => IcmpError::TimeExceeded,
+        EgressFailure::NoNetwork => IcmpError::NoRoute,
+        EgressFailure::NoHost | EgressFailure::Silence => IcmpError::HostUnreachable,
+        EgressFailure::Prohibited => IcmpError::Prohibited,
+        EgressFailure::Refused => IcmpError::PortUnreachable,
+        EgressFailure::TooBig(mtu) => IcmpError::TooBig(mtu),
+        EgressFailure::HopLimit => IcmpError::TimeExceeded,
     }
 }

@@ -13,10 +13,10 @@ use super::packet::{EchoKind, OutboundPacket, outbound_key};
 use super::state::{NAT_STARTUP_GRACE, Nat, NatState};
 use crate::core::Now;
 use crate::core::balance::{GeneratedFrame, reset};
-use crate::core::drops::Reason;
-use crate::core::edge::return_paths::SavedPath;
+use crate::core::drops::DropReason;
+use crate::core::edge::return_paths::SavedPathEntry;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
-use crate::core::plan::{Exit, Target};
+use crate::core::plan::{Egress, ForwardTarget};
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::tcp;
 
@@ -24,8 +24,8 @@ use crate::wire::frame::tcp;
 /// last.
 #[derive(Serialize, Deserialize)]
 enum SavedReturnPath {
-    Program(SavedPath),
-    RemoteClient(SavedPath),
+    Program(SavedPathEntry),
+    RemoteClient(SavedPathEntry),
     /// The node ids of the VTEPs in the remote clients' paths. A host may have another address by the next start.
     Nodes(Vec<([u8; 32], IpAddr)>),
 }
@@ -80,18 +80,18 @@ impl Nat<'_> {
         let flow_key = outbound_key(network.vni, view, ports);
         let NatState { host_processes: programs, remote_clients: visitors, .. } = self.outside;
         let is_answer = programs.has_client(&flow_key, now) || visitors.has_client(&flow_key, now);
-        is_answer.then_some(FrameVerdict::Drop(Reason::NoEdge))
+        is_answer.then_some(FrameVerdict::Drop(DropReason::NoEdge))
     }
 
     /// Floods a reply to all hosts. Just after a start, this host does not know where the client entered. The right
     /// host forwards the reply, and the client's next packet restores the path.
-    pub(super) fn flood_reply(&mut self, arrival: FrameContext, egress: &Exit) -> FrameVerdict {
+    pub(super) fn flood_reply(&mut self, arrival: FrameContext, egress: &Egress) -> FrameVerdict {
         if !self.inside.flood.allow(arrival) {
-            return FrameVerdict::Drop(Reason::NoFlow);
+            return FrameVerdict::Drop(DropReason::NoFlow);
         }
         self.inside.flood.targets.clear();
         let others = egress.hosts.iter().filter(|host| !egress.rules.own.contains(host));
-        self.inside.flood.targets.extend(others.copied().map(Target::Vtep));
+        self.inside.flood.targets.extend(others.copied().map(ForwardTarget::Vtep));
         FrameVerdict::Flood
     }
 
@@ -114,10 +114,10 @@ impl Nat<'_> {
             let probe = (flow_key.inside, SocketAddr::new(host, flow_key.outside.port()));
             let mut frame = Vec::new();
             reset::write(&mut frame, (network.router_mac, HOST_MAC), probe, (0, 0, tcp::ACK));
-            self.inside.notices.push(GeneratedFrame { vni: network.vni, target: Target::Port(port), frame });
+            self.inside.notices.push(GeneratedFrame { vni: network.vni, target: ForwardTarget::Port(port), frame });
         }
         // Processes of all hosts appear as the gateway.
-        let is_local = matches!(arrival.from, Target::Port(_));
+        let is_local = matches!(arrival.from, ForwardTarget::Port(_));
         (is_local && egress.hosts.len() > 1).then(|| self.flood_reply(arrival, egress))
     }
 }

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use super::packet::{EchoKind, OutboundPacket, completed, outbound_key, to_edge};
 use super::state::{Nat, NatState};
 use crate::core::balance::{self, GeneratedFrame, TransportPacket};
-use crate::core::conntrack::Ends;
-use crate::core::edge::message::Order;
-use crate::core::edge::{Flow, HOST_MAC};
-use crate::core::plan::Target;
+use crate::core::conntrack::FlowKey;
+use crate::core::edge::message::EdgeOrder;
+use crate::core::edge::{EdgeFlowId, HOST_MAC};
+use crate::core::plan::ForwardTarget;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::router::rewrite;
 use crate::core::switch::services::{hairpin, rewrite_tuple};
@@ -56,7 +56,7 @@ impl Nat<'_> {
         translate(frame, view, partial, Side::Destination, program);
         frame[..6].copy_from_slice(&HOST_MAC.0);
         frame[6..12].copy_from_slice(&arrival.network.router_mac.0);
-        Some(FrameVerdict::To(Target::Port(egress.host?)))
+        Some(FrameVerdict::To(ForwardTarget::Port(egress.host?)))
     }
 
     /// Handles a reply to a client of a published port. `None` if there is no such client.
@@ -69,13 +69,18 @@ impl Nat<'_> {
     }
 
     /// Forwards a container's packet to the edge process, unless the process has lost the connection.
-    pub(super) fn forward_to_edge(&mut self, packet: &OutboundPacket, frame: &mut [u8], flow: Flow) -> FrameVerdict {
+    pub(super) fn forward_to_edge(
+        &mut self,
+        packet: &OutboundPacket,
+        frame: &mut [u8],
+        flow: EdgeFlowId,
+    ) -> FrameVerdict {
         let OutboundPacket { arrival, egress, segment, .. } = *packet;
         if segment.is_some() && self.outside.flows.is_lost(flow) {
             return self.reset_lost(arrival, frame, flow);
         }
         to_edge(arrival, frame, egress, flow);
-        FrameVerdict::To(Target::Port(egress.port))
+        FrameVerdict::To(ForwardTarget::Port(egress.port))
     }
 
     /// Handles a challenge ACK: the container has a connection that is older than this daemon, with the same source
@@ -89,11 +94,11 @@ impl Nat<'_> {
         visitors.forget(flow_key);
         let Some(flow) = flow else { return };
         if !flows.rename(flow, |flow_key| visitors.has_client(flow_key, arrival.now)) {
-            return self.outside.orders.push(Order::End { flow });
+            return self.outside.orders.push(EdgeOrder::End { flow });
         }
         let mut frame = completed(frame, arrival.view, arrival.offload);
         to_edge(FrameContext { offload: &Offload::NONE, ..arrival }, &mut frame, egress, flow);
-        let target = Target::Port(egress.port);
+        let target = ForwardTarget::Port(egress.port);
         self.inside.notices.push(GeneratedFrame { vni: arrival.network.vni, target, frame });
     }
 
@@ -101,7 +106,7 @@ impl Nat<'_> {
     fn reply_via_ingress_host(&mut self, packet: &OutboundPacket, frame: &mut [u8]) -> Option<FrameVerdict> {
         let OutboundPacket { arrival, ref flow_key, segment, .. } = *packet;
         let (vtep, port) = self.outside.remote_clients.back(flow_key, segment.as_ref(), arrival.now)?;
-        let verdict = self.inside.forward(arrival, frame, Target::Vtep(vtep));
+        let verdict = self.inside.forward(arrival, frame, ForwardTarget::Vtep(vtep));
         if matches!(verdict, FrameVerdict::To(_)) && port != flow_key.outside.port() {
             let client = SocketAddr::new(flow_key.outside.ip(), port);
             let partial = arrival.is_partial(frame);
@@ -116,11 +121,11 @@ impl Nat<'_> {
         &mut self,
         arrival: FrameContext,
         frame: &mut [u8],
-        flow_key: &Ends,
+        flow_key: &FlowKey,
     ) -> Option<FrameVerdict> {
         let quote = Quote::read(frame, arrival.view)?;
         let (vtep, port) = self.outside.remote_clients.back(flow_key, None, arrival.now)?;
-        let verdict = self.inside.forward(arrival, frame, Target::Vtep(vtep));
+        let verdict = self.inside.forward(arrival, frame, ForwardTarget::Vtep(vtep));
         if port != flow_key.outside.port() {
             let mut sent = (flow_key.outside, flow_key.inside);
             sent.0.set_port(port);
@@ -134,7 +139,7 @@ impl Nat<'_> {
         let FrameContext { plan, view, .. } = arrival;
         let home = plan.network_at(view.destination)?;
         let caller = home.neighbor(view.destination)?;
-        let Target::Port(_) = caller.target else { return None };
+        let ForwardTarget::Port(_) = caller.target else { return None };
         let ends = self.reverse_dnat(arrival, frame)?;
         rewrite_tuple(arrival, frame, ends);
         rewrite(frame, view, home.router_mac, caller.mac);
@@ -157,7 +162,7 @@ impl Nat<'_> {
     }
 
     /// Finds the ingress flow of a backend's reply, if the flow goes through a virtual IP.
-    fn ingress_flow_of_reply(&mut self, packet: &OutboundPacket, frame: &[u8]) -> Option<Flow> {
+    fn ingress_flow_of_reply(&mut self, packet: &OutboundPacket, frame: &[u8]) -> Option<EdgeFlowId> {
         if !self.inside.balancer.is_busy(packet.arrival.network) {
             return None;
         }
@@ -166,9 +171,9 @@ impl Nat<'_> {
     }
 
     /// The flow key of a container's reply as its client sees it: with the virtual IP instead of the backend.
-    fn key_before_dnat(&mut self, packet: &OutboundPacket, frame: &[u8]) -> Ends {
+    fn key_before_dnat(&mut self, packet: &OutboundPacket, frame: &[u8]) -> FlowKey {
         match self.reverse_dnat(packet.arrival, frame) {
-            Some((inside, outside)) => Ends { inside, outside, ..packet.flow_key },
+            Some((inside, outside)) => FlowKey { inside, outside, ..packet.flow_key },
             None => packet.flow_key,
         }
     }

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use crate::core::Now;
 use crate::core::balance::FragmentTracker;
 use crate::core::conntrack::SharedFlowKeys;
-use crate::core::edge::Flow;
-use crate::core::edge::flows::{Flows, Stats};
-use crate::core::edge::handshakes::Handshakes;
-use crate::core::edge::message::{Full, Order};
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::flows::{NatStats, NatTable};
+use crate::core::edge::handshakes::IngressHandshakes;
+use crate::core::edge::message::{EdgeOrder, EdgeQuotaReached};
 use crate::core::edge::return_paths::ReturnPaths;
-use crate::core::plan::{Exit, Plan, PortId};
+use crate::core::plan::{Egress, Plan, PortId};
 use crate::core::switch::overlay::OverlayState;
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
@@ -20,23 +20,23 @@ pub(super) const NAT_STARTUP_GRACE: Now = Now::from_secs(60);
 
 /// The switch's NAT state: for the edge process, for remote clients and for host processes.
 pub struct NatState {
-    pub(super) flows: Flows,
+    pub(super) flows: NatTable,
     /// For each client that entered at another host: that host's VTEP, and the client's source port there.
     pub(super) remote_clients: ReturnPaths<(IpAddr, u16)>,
     /// Ingress SYNs that no container has answered yet.
-    pub(super) handshakes: Handshakes,
+    pub(super) handshakes: IngressHandshakes,
     /// The real addresses of this host's processes, which containers see as the gateway.
     pub(super) host_processes: ReturnPaths<SocketAddr>,
     /// Ports of first fragments. Later fragments have none, and follow the first.
     pub(super) fragments: FragmentTracker<(u16, u16)>,
     /// Limits of the edge process that were reached.
-    pub(super) full: Vec<Full>,
-    pub(super) orders: Vec<Order>,
+    pub(super) full: Vec<EdgeQuotaReached>,
+    pub(super) orders: Vec<EdgeOrder>,
     /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
     /// of them.
     pub(super) complete: bool,
     /// Connections that were lost with an edge process, and whose containers still need a reset.
-    pub(super) lost: Vec<Flow>,
+    pub(super) lost: Vec<EdgeFlowId>,
     /// The network that the last packet from outside has entered.
     pub(super) entered: Option<Vni>,
     /// The edge's TAP.
@@ -58,9 +58,9 @@ pub(in crate::core::switch) struct Nat<'a> {
 impl NatState {
     pub(crate) fn new(seed: u64) -> NatState {
         NatState {
-            flows: Flows::new(seed),
+            flows: NatTable::new(seed),
             remote_clients: ReturnPaths::new(seed),
-            handshakes: Handshakes::new(seed),
+            handshakes: IngressHandshakes::new(seed),
             host_processes: ReturnPaths::new(seed),
             fragments: FragmentTracker::new(seed),
             full: Vec::new(),
@@ -95,14 +95,14 @@ impl NatState {
         };
         for flow in self.flows.stranded(is_there) {
             self.flows.end(flow, now);
-            self.orders.push(Order::End { flow });
+            self.orders.push(EdgeOrder::End { flow });
         }
     }
 
     /// Updates return paths when a host's address has changed. Its processes, and its containers that use a published
     /// port, keep their connections.
     fn follow_moved_hosts(&mut self, plan: &Plan) {
-        let has_changed = |egress: &&Exit| !egress.nodes().eq(self.nodes.iter().copied());
+        let has_changed = |egress: &&Egress| !egress.nodes().eq(self.nodes.iter().copied());
         let Some(egress) = plan.exit().filter(has_changed) else { return };
         let moved = egress.moved_hosts(&self.nodes);
         self.nodes = egress.nodes().collect();
@@ -136,10 +136,10 @@ impl NatState {
 
     /// Whether a packet of the edge process belongs to a known flow.
     pub fn knows_flow(&self, view: &View) -> bool {
-        Flow::at(view.destination).is_some_and(|flow| self.flows.get(flow).is_some())
+        EdgeFlowId::at(view.destination).is_some_and(|flow| self.flows.get(flow).is_some())
     }
 
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> NatStats {
         self.flows.stats()
     }
 
@@ -149,7 +149,7 @@ impl NatState {
     }
 
     /// Takes the edge process's limits that were reached since the last call.
-    pub fn take_full(&mut self) -> Vec<Full> {
+    pub fn take_full(&mut self) -> Vec<EdgeQuotaReached> {
         std::mem::take(&mut self.full)
     }
 
@@ -159,7 +159,7 @@ impl NatState {
     }
 
     /// Takes the orders for the edge process since the last call. Send them before any frame.
-    pub fn take_orders(&mut self) -> Vec<Order> {
+    pub fn take_orders(&mut self) -> Vec<EdgeOrder> {
         std::mem::take(&mut self.orders)
     }
 

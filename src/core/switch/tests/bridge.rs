@@ -6,9 +6,11 @@ const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
 fn unicast_goes_where_the_plan_says() {
     for ip in BOTH {
         let from = (a().mac, ip(a()));
-        for (to, target) in
-            [(b(), Target::Port(B)), (remote(), Target::Vtep(member())), (remote2(), Target::Vtep(member2()))]
-        {
+        for (to, target) in [
+            (b(), ForwardTarget::Port(B)),
+            (remote(), ForwardTarget::Vtep(member())),
+            (remote2(), ForwardTarget::Vtep(member2())),
+        ] {
             let frame = udp(from, (to.mac, ip(to)), 100);
             let mut sent = frame.clone();
             assert_eq!(Lab::closed().port(A, &mut sent), FrameVerdict::To(target));
@@ -22,7 +24,7 @@ fn unicast_to_nobody_or_oneself_is_dropped() {
     let nobody = Mac([2, 0, 0, 0, 0, 9]);
     for ip in BOTH {
         let from = (a().mac, ip(a()));
-        let dropped = FrameVerdict::Drop(Reason::UnknownUnicast);
+        let dropped = FrameVerdict::Drop(DropReason::UnknownUnicast);
         for mut lab in [Lab::closed(), Lab::multicast()] {
             assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), dropped);
         }
@@ -47,7 +49,7 @@ fn group(ip: IpAddr) -> (Mac, IpAddr) {
 fn multicast_is_replicated_only_where_asked_for() {
     for ip in BOTH {
         let frame = udp((a().mac, ip(a())), group(ip(a())), 100);
-        let dropped = FrameVerdict::Drop(Reason::Multicast);
+        let dropped = FrameVerdict::Drop(DropReason::Multicast);
         assert_eq!(Lab::closed().port(A, &mut frame.clone()), dropped);
 
         let mut lab = Lab::open();
@@ -56,15 +58,15 @@ fn multicast_is_replicated_only_where_asked_for() {
 
         // A VTEP that is both a member and foreign gets one copy.
         let foreign = vec![member(), foreign()];
-        let mut lab = Lab::new(Spec { multicast: true, foreign, ..spec() });
+        let mut lab = Lab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
-        let mut all = [Target::Port(B), Target::Port(C)].to_vec();
-        all.extend([member(), member2(), self::foreign()].map(Target::Vtep));
+        let mut all = [ForwardTarget::Port(B), ForwardTarget::Port(C)].to_vec();
+        all.extend([member(), member2(), self::foreign()].map(ForwardTarget::Vtep));
         all.sort();
         assert_eq!(lab.targets(), all);
     }
     let mut broadcast = ethernet(a().mac, Mac::BROADCAST, 0x88cc, &[0; 50]);
-    let dropped = FrameVerdict::Drop(Reason::Multicast);
+    let dropped = FrameVerdict::Drop(DropReason::Multicast);
     assert_eq!(Lab::closed().port(A, &mut broadcast), dropped);
     assert_eq!(Lab::multicast().port(A, &mut broadcast), FrameVerdict::Flood);
 }
@@ -82,7 +84,7 @@ fn multicast_is_capped_for_each_container_then_for_the_network() {
         lab.now += Duration::from_millis(1);
         let mut frame = udp((a().mac, a().v4), group(a().v4), 100);
         assert_eq!(lab.port(A, &mut frame), FrameVerdict::Flood);
-        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(Reason::MulticastRate));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(DropReason::MulticastRate));
     }
 }
 
@@ -105,9 +107,9 @@ fn what_does_not_fit_the_path_is_answered() {
 
         let mut lab = Lab::closed();
         let fits = udp(from, to, mtu - overhead);
-        assert_eq!(lab.port(A, &mut fits.clone()), FrameVerdict::To(Target::Vtep(member())));
+        assert_eq!(lab.port(A, &mut fits.clone()), FrameVerdict::To(ForwardTarget::Vtep(member())));
         let long = udp(from, to, mtu - overhead + 1);
-        assert_eq!(lab.port(A, &mut long.clone()), FrameVerdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(lab.port(A, &mut long.clone()), FrameVerdict::Reply(Some(DropReason::TooBig)));
         let reply = lab.reply();
         assert_eq!(reply.kind, kind);
         assert_eq!(reply.rest, u32::from(MTU).to_be_bytes());
@@ -117,20 +119,20 @@ fn what_does_not_fit_the_path_is_answered() {
         assert_eq!(reply.body, long[View::L3..][..room], "as much as may be quoted");
 
         let near = udp(from, (b().mac, ip(b())), mtu);
-        assert_eq!(lab.port(A, &mut near.clone()), FrameVerdict::To(Target::Port(B)), "local");
+        assert_eq!(lab.port(A, &mut near.clone()), FrameVerdict::To(ForwardTarget::Port(B)), "local");
 
         let small = udp(from, to, 8 + 100);
         let verdict = lab.offloaded(A, &mut small.clone(), gso(&small, u16::MAX));
-        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(member())), "one short segment");
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Vtep(member())), "one short segment");
         let big = udp(from, to, 8 + 40_000);
         let segment = (mtu - overhead - 8) as u16;
         let verdict = lab.offloaded(A, &mut big.clone(), gso(&big, segment));
-        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(member())));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Vtep(member())));
         let verdict = lab.offloaded(A, &mut big.clone(), gso(&big, segment + 1));
-        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::TooBig)));
     }
     let mut other = ethernet(a().mac, remote().mac, 0x88cc, &[0; MTU as usize + 1]);
-    assert_eq!(Lab::closed().port(A, &mut other), FrameVerdict::Drop(Reason::TooBig), "no IP, no ICMP");
+    assert_eq!(Lab::closed().port(A, &mut other), FrameVerdict::Drop(DropReason::TooBig), "no IP, no ICMP");
 }
 
 #[test]
@@ -158,17 +160,17 @@ fn the_underlays_refusal_is_answered() {
 
 #[test]
 fn vteps_are_admitted_by_network() {
-    let spec = Spec { foreign: vec![foreign()], ..spec() };
+    let spec = NetworkPlanSpec { foreign: vec![foreign()], ..spec() };
     let plan = plan(spec);
     for (vtep, n, admitted) in [
         (member(), VNI, Ok(())),
         (member2(), VNI, Ok(())),
         (foreign(), VNI, Ok(())),
-        (foreign(), OTHER, Err(Reason::Stranger)),
-        (foreign2(), VNI, Err(Reason::Stranger)),
-        (own_vtep(), VNI, Err(Reason::OwnAddress)),
-        (own_vtep(), 9, Err(Reason::OwnAddress)),
-        (member(), 9, Err(Reason::UnknownVni)),
+        (foreign(), OTHER, Err(DropReason::Stranger)),
+        (foreign2(), VNI, Err(DropReason::Stranger)),
+        (own_vtep(), VNI, Err(DropReason::OwnAddress)),
+        (own_vtep(), 9, Err(DropReason::OwnAddress)),
+        (member(), 9, Err(DropReason::UnknownVni)),
     ] {
         assert_eq!(Switch::admit(&plan, vtep, vni(n), Encap::Plain).map(drop), admitted, "{vtep} in {n}");
     }
@@ -176,10 +178,10 @@ fn vteps_are_admitted_by_network() {
 
 #[test]
 fn frames_come_as_their_network_wants_them() {
-    let encrypted = Spec { encrypted: Some(Arc::default()), ..spec() };
+    let encrypted = NetworkPlanSpec { encrypted: Some(Arc::default()), ..spec() };
     for (spec, right, wrong, reason) in [
-        (spec(), Encap::Plain, Encap::Sealed, Reason::SealedOnPlain),
-        (encrypted, Encap::Sealed, Encap::Plain, Reason::ClearOnEncrypted),
+        (spec(), Encap::Plain, Encap::Sealed, DropReason::SealedOnPlain),
+        (encrypted, Encap::Sealed, Encap::Plain, DropReason::ClearOnEncrypted),
     ] {
         let plan = plan(spec);
         let admit = |vtep, encap| Switch::admit(&plan, vtep, vni(VNI), encap).map(drop);
@@ -199,10 +201,10 @@ fn frames_come_as_their_network_wants_them() {
 fn out_of_vxlan_only_to_containers_here() {
     for ip in BOTH {
         let from = (remote().mac, ip(remote()));
-        let not_here = FrameVerdict::Drop(Reason::NotHere);
+        let not_here = FrameVerdict::Drop(DropReason::NotHere);
         for (to, verdict) in [
-            (a(), FrameVerdict::To(Target::Port(A))),
-            (b(), FrameVerdict::To(Target::Port(B))),
+            (a(), FrameVerdict::To(ForwardTarget::Port(A))),
+            (b(), FrameVerdict::To(ForwardTarget::Port(B))),
             (remote2(), not_here),
             (stranger(), not_here),
         ] {
@@ -221,10 +223,10 @@ fn out_of_vxlan_only_to_containers_here() {
 fn a_vtep_may_not_use_macs_of_this_host_or_of_nobody() {
     for ip in BOTH {
         for (src, reason) in [
-            (b().mac, Reason::SpoofedMac),
-            (Mac([0; 6]), Reason::InnerMalformed),
-            (Mac::BROADCAST, Reason::InnerMalformed),
-            (Mac([1, 0, 0x5e, 0, 0, 1]), Reason::InnerMalformed),
+            (b().mac, DropReason::SpoofedMac),
+            (Mac([0; 6]), DropReason::InnerMalformed),
+            (Mac::BROADCAST, DropReason::InnerMalformed),
+            (Mac([1, 0, 0x5e, 0, 0, 1]), DropReason::InnerMalformed),
         ] {
             for vtep in [member(), foreign()] {
                 let mut frame = udp((src, ip(b())), (a().mac, ip(a())), 100);
@@ -247,7 +249,7 @@ fn neighbors_and_redirects_from_members_end_here() {
     ] {
         assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Consumed);
     }
-    let here = FrameVerdict::To(Target::Port(A));
+    let here = FrameVerdict::To(ForwardTarget::Port(A));
     assert_eq!(lab.vtep(member(), &mut arp(ANSWER, from4, a().mac, a().v4)), here);
     assert_eq!(lab.vtep(member(), &mut advertise(from6, (a().mac, a().v6))), here);
     for (vtep, host) in [(member(), remote()), (foreign(), stranger())] {
@@ -257,10 +259,10 @@ fn neighbors_and_redirects_from_members_end_here() {
             icmp((mac, host.v6), to, 255, (137, 0), [0; 4], &[0; 32]),
             icmp((mac, host.v4), (a().mac, a().v4), 64, (5, 1), [0; 4], &[0; 28]),
         ] {
-            assert_eq!(lab.vtep(vtep, &mut frame), FrameVerdict::Drop(Reason::GuardRa));
+            assert_eq!(lab.vtep(vtep, &mut frame), FrameVerdict::Drop(DropReason::GuardRa));
         }
         let mut fragment = fragment(&advertise((mac, host.v6), to), 0, true, 58);
-        assert_eq!(lab.vtep(vtep, &mut fragment), FrameVerdict::Drop(Reason::GuardNd));
+        assert_eq!(lab.vtep(vtep, &mut fragment), FrameVerdict::Drop(DropReason::GuardNd));
     }
 }
 
@@ -268,15 +270,15 @@ fn neighbors_and_redirects_from_members_end_here() {
 fn multicast_out_of_vxlan_goes_to_containers_only() {
     for ip in BOTH {
         let frame = udp((remote().mac, ip(remote())), group(ip(a())), 100);
-        let dropped = FrameVerdict::Drop(Reason::Multicast);
+        let dropped = FrameVerdict::Drop(DropReason::Multicast);
         assert_eq!(Lab::open().vtep(member(), &mut frame.clone()), dropped);
         let foreign = vec![foreign()];
-        let mut lab = Lab::new(Spec { multicast: true, foreign, ..spec() });
+        let mut lab = Lab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
         for _ in 0..1000 {
             assert_eq!(lab.vtep(member(), &mut frame.clone()), FrameVerdict::Flood);
-            assert_eq!(lab.targets(), [A, B, C].map(Target::Port));
+            assert_eq!(lab.targets(), [A, B, C].map(ForwardTarget::Port));
         }
-        let over = FrameVerdict::Drop(Reason::MulticastRate);
+        let over = FrameVerdict::Drop(DropReason::MulticastRate);
         assert_eq!(lab.vtep(member(), &mut frame.clone()), over);
     }
 }

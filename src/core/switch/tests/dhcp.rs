@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr, EthernetAddress};
 
 use super::*;
-use crate::core::envelope::Envelope;
+use crate::core::envelope::FrameEnvelope;
 
 const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
@@ -41,8 +41,11 @@ fn message_from(client: Host, own: Ipv4Addr, kind: DhcpMessageType, requested: O
     let mut bytes = vec![0; repr.buffer_len()];
     repr.emit(&mut DhcpPacket::new_unchecked(&mut bytes)).unwrap();
     let udp = [&[0, 68, 0, 67][..], &(8 + bytes.len() as u16).to_be_bytes(), &[0, 0]].concat();
-    let envelope =
-        Envelope { from: (client.mac, own.into()), to: (Mac::BROADCAST, Ipv4Addr::BROADCAST.into()), hop_limit: 64 };
+    let envelope = FrameEnvelope {
+        from: (client.mac, own.into()),
+        to: (Mac::BROADCAST, Ipv4Addr::BROADCAST.into()),
+        hop_limit: 64,
+    };
     let mut frame = Vec::new();
     envelope.write(&mut frame, protocol::UDP, &[&udp, &bytes], 6);
     frame
@@ -90,7 +93,7 @@ fn a_vm_without_a_default_route_gets_routes_to_the_other_subnets() {
     };
     assert_eq!(routes(Lab::closed()), Some(vec![24, 10, 0, 2, 10, 0, 1, 1]));
     // A client that gets the option ignores the default route.
-    assert_eq!(routes(Lab::new(Spec { awaits_exit: true, ..spec() })), None);
+    assert_eq!(routes(Lab::new(NetworkPlanSpec { awaits_exit: true, ..spec() })), None);
 }
 
 /// The client's kernel takes no broadcast for an address that it has already.
@@ -107,7 +110,7 @@ fn a_renewed_lease_goes_to_the_clients_address() {
 fn questions_in_anothers_name_get_no_answer() {
     let mut lab = Lab::closed();
     let mut forged = message(b(), DhcpMessageType::Discover, None);
-    assert_eq!(lab.port(A, &mut forged), FrameVerdict::Drop(Reason::GuardMac));
+    assert_eq!(lab.port(A, &mut forged), FrameVerdict::Drop(DropReason::GuardMac));
     let mut release = message(a(), DhcpMessageType::Release, None);
-    assert_eq!(lab.port(A, &mut release), FrameVerdict::Drop(Reason::GuardIp));
+    assert_eq!(lab.port(A, &mut release), FrameVerdict::Drop(DropReason::GuardIp));
 }

@@ -1,7 +1,7 @@
 //! Router advertisements and DHCPv6, as the clients of virtual machines use them.
 
 use super::*;
-use crate::core::envelope::Envelope;
+use crate::core::envelope::FrameEnvelope;
 
 const CLIENT: [u8; 10] = [0, 3, 0, 1, 2, 66, 10, 0, 1, 10];
 /// The number that the client gives its interface.
@@ -16,7 +16,7 @@ fn message(client: Host, kind: u8, more: &[u8]) -> Vec<u8> {
     let wanted = option(3, &[&INTERFACE[..], &[0; 8]].concat());
     let message = [&[kind, 1, 2, 3], &option(1, &CLIENT)[..], &wanted, more].concat();
     let header = [546, 547, 8 + message.len() as u16, 0].map(u16::to_be_bytes).concat();
-    let envelope = Envelope {
+    let envelope = FrameEnvelope {
         from: (client.mac, client.mac.link_local().into()),
         to: (Mac([0x33, 0x33, 0, 1, 0, 2]), ip("ff02::1:2")),
         hop_limit: 1,
@@ -53,11 +53,11 @@ fn a_machine_gets_its_ipv6_address() {
     assert_eq!(answer(&mut lab, message(a(), 5, &server)), (7, all));
     let advertisements = lab.switch.notices(&lab.plan);
     assert_eq!(advertisements.len(), 3);
-    assert_eq!(advertisements[0].target, Target::Port(A));
+    assert_eq!(advertisements[0].target, ForwardTarget::Port(A));
     // The client knows an address from another network.
     let status = [&server[..], &option(13, &[0, 4])].concat();
     assert_eq!(answer(&mut lab, message(a(), 4, &[])), (7, status));
     // Another server was meant.
     let mut other = message(a(), 3, &option(2, &[1, 2, 3]));
-    assert_eq!(lab.port(A, &mut other), FrameVerdict::Drop(Reason::Multicast));
+    assert_eq!(lab.port(A, &mut other), FrameVerdict::Drop(DropReason::Multicast));
 }

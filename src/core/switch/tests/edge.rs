@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::core::balance::SharedFlowState;
-use crate::core::edge::message::{Container, Failure, Order, Origin, Report};
-use crate::core::edge::{EDGE_V4, EDGE_V6, Flow, INCOMING, PORT};
-use crate::core::group::Group;
-use crate::core::plan::{Entrance, Exit, Rules};
+use crate::core::edge::message::{ContainerSocket, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure};
+use crate::core::edge::{EDGE_FLOW_PORT, EDGE_V4, EDGE_V6, EdgeFlowId, FIRST_INGRESS_FLOW};
+use crate::core::plan::{Egress, EgressDenyList, IngressTarget};
+use crate::core::shard::ShardId;
 use crate::wire::nat::{Side, readdress, translate};
 use crate::wire::partial::{is_complete, looks_partial};
 use crate::wire::testing::{Packet, Sum, flag};
@@ -15,11 +15,11 @@ use crate::wire::testing::{Packet, Sum, flag};
 const EDGE: PortId = PortId(4);
 const EDGE_MAC: Mac = Mac([2, 0x76, 0, 0, 0, 1]);
 
-fn exit() -> Option<Arc<Exit>> {
+fn exit() -> Option<Arc<Egress>> {
     let subnets = spec().subnets.iter().map(|subnet| subnet.net).collect();
-    let rules = Rules { subnets, ..Rules::default() };
+    let rules = EgressDenyList { subnets, ..EgressDenyList::default() };
     let (hosts, entrances, bindings) = (vec![member(), member2()], Default::default(), Default::default());
-    Some(Arc::new(Exit {
+    Some(Arc::new(Egress {
         port: EDGE,
         host: None,
         mac: EDGE_MAC,
@@ -32,8 +32,8 @@ fn exit() -> Option<Arc<Exit>> {
 }
 
 fn lab() -> Lab {
-    let mut lab = Lab::new(Spec { exit: exit(), ..spec() });
-    lab.hear(Report::Complete);
+    let mut lab = Lab::new(NetworkPlanSpec { exit: exit(), ..spec() });
+    lab.hear(EdgeReport::Complete);
     lab
 }
 
@@ -43,7 +43,7 @@ fn server(v6: bool) -> IpAddr {
 }
 
 impl Lab {
-    fn hear(&mut self, report: Report) {
+    fn hear(&mut self, report: EdgeReport) {
         self.switch.hear(&self.plan, self.now, report);
     }
 
@@ -59,20 +59,20 @@ impl Lab {
         frame
     }
 
-    fn orders(&mut self) -> Vec<Order> {
+    fn orders(&mut self) -> Vec<EdgeOrder> {
         self.switch.outside.take_orders()
     }
 
     /// Frames that the switch sends on its own.
-    fn noticed(&mut self) -> Vec<(Target, Vec<u8>)> {
+    fn noticed(&mut self) -> Vec<(ForwardTarget, Vec<u8>)> {
         self.switch.notices(&self.plan).into_iter().map(|notice| (notice.target, notice.frame)).collect()
     }
 
     /// Opens a connection of container A, and gives its number.
-    fn connect(&mut self, v6: bool) -> Flow {
+    fn connect(&mut self, v6: bool) -> EdgeFlowId {
         let mut syn = self.sent(v6, syn(), Sum::Complete);
         assert_eq!(self.port(A, &mut syn), FrameVerdict::Consumed);
-        let [Order::Connect { flow, to, .. }] = self.orders()[..] else { panic!("no order") };
+        let [EdgeOrder::Connect { flow, to, .. }] = self.orders()[..] else { panic!("no order") };
         assert_eq!(to, SocketAddr::new(server(v6), 80));
         flow
     }
@@ -98,12 +98,12 @@ fn a_syn_waits_until_the_server_has_accepted() {
         assert_eq!(lab.port(A, &mut again), FrameVerdict::Consumed);
         assert_eq!((lab.orders(), lab.noticed()), (vec![], vec![]));
 
-        lab.hear(Report::Connected { flow });
+        lab.hear(EdgeReport::Connected { flow });
         let noticed = lab.noticed();
-        let [(Target::Port(EDGE), frame)] = &noticed[..] else { panic!("{noticed:?}") };
+        let [(ForwardTarget::Port(EDGE), frame)] = &noticed[..] else { panic!("{noticed:?}") };
         let edge = if v6 { EDGE_V6.into() } else { EDGE_V4.into() };
-        let there = SocketAddr::new(flow.address(v6), PORT);
-        assert_eq!(ends(frame), (there, SocketAddr::new(edge, PORT)));
+        let there = SocketAddr::new(flow.address(v6), EDGE_FLOW_PORT);
+        assert_eq!(ends(frame), (there, SocketAddr::new(edge, EDGE_FLOW_PORT)));
         let view = View::parse(frame).unwrap();
         assert!(is_complete(frame, &view));
         assert_eq!((view.dst, view.src), (EDGE_MAC, lab.router_mac()));
@@ -111,9 +111,9 @@ fn a_syn_waits_until_the_server_has_accepted() {
         // The edge answers, and the container sees the server.
         let mut answer = Packet { v6, ..Packet::tcp(b"") }.build(Sum::Complete);
         let back = View::parse(&answer).unwrap();
-        translate(&mut answer, &back, false, Side::Source, SocketAddr::new(edge, PORT));
+        translate(&mut answer, &back, false, Side::Source, SocketAddr::new(edge, EDGE_FLOW_PORT));
         translate(&mut answer, &back, false, Side::Destination, there);
-        assert_eq!(lab.port(EDGE, &mut answer), FrameVerdict::To(Target::Port(A)));
+        assert_eq!(lab.port(EDGE, &mut answer), FrameVerdict::To(ForwardTarget::Port(A)));
         let container = if v6 { a().v6 } else { a().v4 };
         let expected = (SocketAddr::new(server(v6), 80), SocketAddr::new(container, 40_000));
         assert_eq!(ends(&answer), expected);
@@ -128,7 +128,7 @@ fn what_follows_is_translated_whatever_its_checksum_holds() {
     for (v6, sum) in [(false, Sum::Complete), (false, Sum::Partial), (true, Sum::Partial)] {
         let mut lab = lab();
         let flow = lab.connect(v6);
-        lab.hear(Report::Connected { flow });
+        lab.hear(EdgeReport::Connected { flow });
         let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"GET /") };
         let mut frame = lab.sent(v6, data, sum);
         let view = View::parse(&frame).unwrap();
@@ -136,7 +136,7 @@ fn what_follows_is_translated_whatever_its_checksum_holds() {
             Sum::Partial => Offload::partial(Kind::Tcp, &view),
             _ => Offload::NONE,
         };
-        assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.offloaded(A, &mut frame, offload), FrameVerdict::To(ForwardTarget::Port(EDGE)));
         let view = View::parse(&frame).unwrap();
         assert!(if sum == Sum::Partial { looks_partial(&frame, &view) } else { is_complete(&frame, &view) });
         assert_eq!(view.ttl, 63);
@@ -148,26 +148,26 @@ fn the_container_hears_why_there_is_no_connection() {
     for v6 in [false, true] {
         let mut lab = lab();
         let flow = lab.connect(v6);
-        lab.hear(Report::Failed { flow, failure: Failure::Refused });
+        lab.hear(EdgeReport::Failed { flow, failure: EgressFailure::Refused });
         let noticed = lab.noticed();
-        let [(Target::Port(A), reset)] = &noticed[..] else { panic!("{noticed:?}") };
+        let [(ForwardTarget::Port(A), reset)] = &noticed[..] else { panic!("{noticed:?}") };
         let view = View::parse(reset).unwrap();
         assert_eq!(reset[view.l4 + 13], flag::RST | flag::ACK);
         assert_eq!(ends(reset).0, SocketAddr::new(server(v6), 80));
 
         for (failure, kind) in [
-            (Failure::NoNetwork, if v6 { (1, 0) } else { (3, 0) }),
-            (Failure::NoHost, if v6 { (1, 3) } else { (3, 1) }),
-            (Failure::Prohibited, if v6 { (1, 1) } else { (3, 13) }),
+            (EgressFailure::NoNetwork, if v6 { (1, 0) } else { (3, 0) }),
+            (EgressFailure::NoHost, if v6 { (1, 3) } else { (3, 1) }),
+            (EgressFailure::Prohibited, if v6 { (1, 1) } else { (3, 13) }),
         ] {
             let flow = lab.connect(v6);
-            lab.hear(Report::Failed { flow, failure });
+            lab.hear(EdgeReport::Failed { flow, failure });
             let noticed = lab.noticed();
-            let [(Target::Port(A), error)] = &noticed[..] else { panic!("{noticed:?}") };
+            let [(ForwardTarget::Port(A), error)] = &noticed[..] else { panic!("{noticed:?}") };
             assert_eq!(Reply::read(error).kind, kind);
         }
         let flow = lab.connect(v6);
-        lab.hear(Report::Failed { flow, failure: Failure::Silence });
+        lab.hear(EdgeReport::Failed { flow, failure: EgressFailure::Silence });
         assert_eq!(lab.noticed(), []);
         lab.connect(v6);
     }
@@ -177,19 +177,19 @@ fn the_container_hears_why_there_is_no_connection() {
 fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() {
     let mut lab = lab();
     let flow = lab.connect(false);
-    lab.hear(Report::Connected { flow });
+    lab.hear(EdgeReport::Connected { flow });
     let mut egress = Arc::into_inner(exit().unwrap()).unwrap();
-    let ingress = Entrance { vni: vni(VNI), to: SocketAddr::new(b().v4, 80), udp: false };
+    let ingress = IngressTarget { vni: vni(VNI), to: SocketAddr::new(b().v4, 80), udp: false };
     egress.bindings.insert((SocketAddr::new(server(false), 80), protocol::TCP), ingress);
-    lab.plan = plan(Spec { exit: Some(Arc::new(egress)), ..spec() });
+    lab.plan = plan(NetworkPlanSpec { exit: Some(Arc::new(egress)), ..spec() });
     let data = Packet { flags: flag::ACK, ..syn() };
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
     let mut later = lab.sent(false, Packet { ports: (40_001, 80), ..syn() }, Sum::Complete);
-    assert_eq!(lab.port(A, &mut later), FrameVerdict::To(Target::Port(B)));
+    assert_eq!(lab.port(A, &mut later), FrameVerdict::To(ForwardTarget::Port(B)));
 
     // With several workers, only the common group knows the flow.
-    lab.switch = Switch::of_group(3, Group::of(a().mac), SharedFlowState::default());
+    lab.switch = Switch::of_group(3, ShardId::of(a().mac), SharedFlowState::default());
     let mut frame = lab.sent(false, data, Sum::Complete);
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Common);
 }
@@ -198,21 +198,21 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
 fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
     let shared = SharedFlowState::default();
     let shard = |shard_id| Lab { switch: Switch::of_group(3, shard_id, shared.clone()), ..lab() };
-    let (mut common, mut own) = (shard(Group::COMMON), shard(Group::of(a().mac)));
+    let (mut common, mut own) = (shard(ShardId::COMMON), shard(ShardId::of(a().mac)));
     let send = |lab: &mut Lab, port| {
         let mut frame = lab.sent(false, Packet { ports: (port, 53), ..Packet::udp(b"query") }, Sum::Complete);
         lab.port(A, &mut frame)
     };
     assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
-    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(Target::Port(EDGE)));
-    let [Order::Relay { flow, from, to }] = common.orders()[..] else { panic!("no order") };
+    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(ForwardTarget::Port(EDGE)));
+    let [EdgeOrder::Relay { flow, from, to }] = common.orders()[..] else { panic!("no order") };
 
     let mut egress = Arc::into_inner(exit().unwrap()).unwrap();
     let backend = SocketAddr::new(remote().v4, 5353);
-    egress.bindings.insert((to, protocol::UDP), Entrance { vni: vni(VNI), to: backend, udp: true });
+    egress.bindings.insert((to, protocol::UDP), IngressTarget { vni: vni(VNI), to: backend, udp: true });
     let (egress, ports) = (Arc::new(egress), Arc::new([(protocol::UDP, backend.port())].into()));
     let published = || {
-        plan(Spec {
+        plan(NetworkPlanSpec {
             exit: Some(egress.clone()),
             published: [(backend.ip(), Arc::clone(&ports))].into_iter().collect(),
             ..spec()
@@ -220,27 +220,27 @@ fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_
     };
     (common.plan, own.plan) = (published(), published());
     assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
-    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(Target::Port(EDGE)));
+    assert_eq!(send(&mut common, 40_000), FrameVerdict::To(ForwardTarget::Port(EDGE)));
 
     // A new flow goes directly, in the container's own shard, which also translates the replies.
-    let direct = FrameVerdict::To(Target::Vtep(member()));
+    let direct = FrameVerdict::To(ForwardTarget::Vtep(member()));
     assert_eq!([send(&mut own, 40_001), send(&mut own, 40_001)], [direct; 2]);
     let client = SocketAddr::new(a().v4, 40_001);
     let mut reply = udp((remote().mac, backend.ip()), (a().mac, client.ip()), 20);
     let view = View::parse(&reply).unwrap();
     translate(&mut reply, &view, false, Side::Source, backend);
     translate(&mut reply, &view, false, Side::Destination, client);
-    assert_eq!(own.vtep(member(), &mut reply), FrameVerdict::To(Target::Port(A)));
+    assert_eq!(own.vtep(member(), &mut reply), FrameVerdict::To(ForwardTarget::Port(A)));
     assert_eq!(ends(&reply), (to, client));
 
     // The next daemon knows the flow only from the edge process.
     let shared = SharedFlowState::default();
     let restarted =
         |shard_id| Lab { switch: Switch::of_group(4, shard_id, shared.clone()), plan: published(), ..lab() };
-    let (mut common, mut own) = (restarted(Group::COMMON), restarted(Group::of(a().mac)));
-    common.hear(Report::Known { flow, origin: Origin::Container { from, to, udp: true } });
+    let (mut common, mut own) = (restarted(ShardId::COMMON), restarted(ShardId::of(a().mac)));
+    common.hear(EdgeReport::Known { flow, origin: EdgeFlowOrigin::Container { from, to, udp: true } });
     assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
-    common.hear(Report::Ended { flow });
+    common.hear(EdgeReport::Ended { flow });
     assert_eq!(send(&mut own, 40_000), direct);
 }
 
@@ -250,8 +250,8 @@ fn a_container_that_gives_up_ends_the_attempt() {
     let flow = lab.connect(false);
     let mut reset = lab.sent(false, Packet { flags: flag::RST, ..syn() }, Sum::Complete);
     assert_eq!(lab.port(A, &mut reset), FrameVerdict::Consumed);
-    assert_eq!(lab.orders(), [Order::End { flow }]);
-    lab.hear(Report::Connected { flow });
+    assert_eq!(lab.orders(), [EdgeOrder::End { flow }]);
+    lab.hear(EdgeReport::Connected { flow });
     assert_eq!(lab.noticed(), []);
 }
 
@@ -261,22 +261,22 @@ fn datagrams_need_no_permission_of_the_server() {
         let mut lab = lab();
         let datagram = Packet { ports: (5353, 53), ..Packet::udp(b"question") };
         let mut frame = lab.sent(v6, datagram.clone(), Sum::Complete);
-        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
         let orders = lab.orders();
-        let [Order::Relay { flow, from, to }] = orders[..] else { panic!("{orders:?}") };
+        let [EdgeOrder::Relay { flow, from, to }] = orders[..] else { panic!("{orders:?}") };
         let container = if v6 { a().v6 } else { a().v4 };
         assert_eq!((from.vni, from.at), (VNI, SocketAddr::new(container, 5353)));
         assert_eq!(to, SocketAddr::new(server(v6), 53));
-        assert_eq!(ends(&frame).0, SocketAddr::new(flow.address(v6), PORT));
+        assert_eq!(ends(&frame).0, SocketAddr::new(flow.address(v6), EDGE_FLOW_PORT));
         let mut next = lab.sent(v6, datagram, Sum::Complete);
-        assert_eq!(lab.port(A, &mut next), FrameVerdict::To(Target::Port(EDGE)));
+        assert_eq!(lab.port(A, &mut next), FrameVerdict::To(ForwardTarget::Port(EDGE)));
         assert_eq!(lab.orders(), []);
 
         // A router on the path sends an ICMP error.
         let router = ip(if v6 { "2001:db8:9::1" } else { "198.51.100.1" });
-        lab.hear(Report::Error { flow, from: router, failure: Failure::HopLimit });
+        lab.hear(EdgeReport::Error { flow, from: router, failure: EgressFailure::HopLimit });
         let noticed = lab.noticed();
-        let [(Target::Port(A), error)] = &noticed[..] else { panic!("{noticed:?}") };
+        let [(ForwardTarget::Port(A), error)] = &noticed[..] else { panic!("{noticed:?}") };
         let error = Reply::read(error);
         assert_eq!(error.kind, if v6 { (3, 0) } else { (11, 0) });
         assert_eq!(error.view.source, router);
@@ -292,27 +292,27 @@ fn fragments_are_translated_as_the_first_one() {
         let mut lab = lab();
         let datagram = Packet { ports: (5353, 53), ..Packet::udp(&[7; 80]) };
         let whole = lab.sent(v6, datagram, Sum::Complete);
-        let lost = FrameVerdict::Drop(Reason::LostFragment);
+        let lost = FrameVerdict::Drop(DropReason::LostFragment);
         assert_eq!(lab.port(A, &mut pieces(&whole, 1)[1]), lost, "before the first");
         let mut sent = pieces(&whole, 2);
         for piece in &mut sent {
-            assert_eq!(lab.port(A, piece), FrameVerdict::To(Target::Port(EDGE)));
+            assert_eq!(lab.port(A, piece), FrameVerdict::To(ForwardTarget::Port(EDGE)));
         }
         let orders = lab.orders();
-        let [Order::Relay { flow, .. }] = orders[..] else { panic!("{orders:?}") };
+        let [EdgeOrder::Relay { flow, .. }] = orders[..] else { panic!("{orders:?}") };
         for piece in &sent {
             let view = View::parse(piece).unwrap();
             let edge = flow.edge(v6, false).ip();
             assert_eq!((view.source, view.destination), (flow.address(v6), edge));
         }
         // The edge's own fragments go back to the container.
-        let there = (flow.edge(v6, false), SocketAddr::new(flow.address(v6), PORT));
+        let there = (flow.edge(v6, false), SocketAddr::new(flow.address(v6), EDGE_FLOW_PORT));
         let mut answer = Packet { v6, ..Packet::udp(&[8; 80]) }.build(Sum::Complete);
         let view = View::parse(&answer).unwrap();
         translate(&mut answer, &view, false, Side::Source, there.0);
         translate(&mut answer, &view, false, Side::Destination, there.1);
         for piece in &mut pieces(&answer, 3) {
-            assert_eq!(lab.port(EDGE, piece), FrameVerdict::To(Target::Port(A)));
+            assert_eq!(lab.port(EDGE, piece), FrameVerdict::To(ForwardTarget::Port(A)));
             let view = View::parse(piece).unwrap();
             let container = if v6 { a().v6 } else { a().v4 };
             assert_eq!((view.source, view.destination), (server(v6), container));
@@ -329,7 +329,7 @@ fn long_pings_are_put_together() {
         let kind = if v6 { 128 } else { 8 };
         let whole = icmp(ends.0, ends.1, 64, (kind, 0), [1, 2, 0, 3], &[9; 80]);
         let [first, last] = pieces(&whole, 5).try_into().unwrap();
-        let lost = FrameVerdict::Drop(Reason::LostFragment);
+        let lost = FrameVerdict::Drop(DropReason::LostFragment);
         assert_eq!(lab.port(A, &mut last.clone()), lost);
         assert_eq!(lab.port(A, &mut first.clone()), FrameVerdict::Consumed);
         assert_eq!(lab.port(A, &mut pieces(&whole, 6)[1]), lost, "of another packet");
@@ -338,7 +338,7 @@ fn long_pings_are_put_together() {
             assert_eq!(lab.port(A, &mut piece), FrameVerdict::Consumed);
         }
         let orders = lab.orders();
-        let [Order::Ping { to, sequence: 3, payload, .. }] = &orders[..] else { panic!("{orders:?}") };
+        let [EdgeOrder::Ping { to, sequence: 3, payload, .. }] = &orders[..] else { panic!("{orders:?}") };
         assert_eq!((*to, &payload[..]), (server(v6), &[9; 80][..]));
     }
 }
@@ -351,11 +351,11 @@ fn pings_are_sent_by_the_edge() {
         let mut request = ping((a().mac, container), (lab.router_mac(), server(v6)));
         assert_eq!(lab.port(A, &mut request), FrameVerdict::Consumed);
         let orders = lab.orders();
-        let [Order::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else { panic!("{orders:?}") };
+        let [EdgeOrder::Ping { flow, to, ttl, sequence, payload }] = &orders[..] else { panic!("{orders:?}") };
         assert_eq!((*to, *ttl, *sequence, &payload[..]), (server(v6), 63, 3, &b"payload"[..]));
-        lab.hear(Report::Echoed { flow: *flow, sequence: 3, payload: payload.clone() });
+        lab.hear(EdgeReport::Echoed { flow: *flow, sequence: 3, payload: payload.clone() });
         let noticed = lab.noticed();
-        let [(Target::Port(A), answer)] = &noticed[..] else { panic!("{noticed:?}") };
+        let [(ForwardTarget::Port(A), answer)] = &noticed[..] else { panic!("{noticed:?}") };
         let answer = Reply::read(answer);
         assert_eq!(answer.kind, if v6 { (129, 0) } else { (0, 0) });
         assert_eq!((answer.rest, &answer.body[..]), ([1, 2, 0, 3], &b"payload"[..]));
@@ -367,14 +367,15 @@ fn pings_are_sent_by_the_edge() {
 fn each_network_has_the_rules_of_its_own_exit() {
     let with = |allowed: &[IpAddr]| {
         let allowed = allowed.iter().map(|ip| (*ip).into()).collect();
-        let rules = Rules { own: vec![server(false)], allowed, ..Rules::default() };
-        Some(Arc::new(Exit { rules, ..Exit::clone(&exit().unwrap()) }))
+        let rules = EgressDenyList { own: vec![server(false)], allowed, ..EgressDenyList::default() };
+        Some(Arc::new(Egress { rules, ..Egress::clone(&exit().unwrap()) }))
     };
     let (open, closed) = (with(&[server(false)]), with(&[]));
-    let refused = FrameVerdict::Reply(Some(Reason::Egress));
+    let refused = FrameVerdict::Reply(Some(DropReason::Egress));
     for (own, other, verdict) in [(&open, &closed, FrameVerdict::Consumed), (&closed, &open, refused)] {
-        let other = Network::new(1, vni(999), Spec { exit: other.clone(), ..Spec::default() });
-        let own = Network::new(1, vni(VNI), Spec { exit: own.clone(), ..spec() });
+        let other =
+            NetworkPlan::new(1, vni(999), NetworkPlanSpec { exit: other.clone(), ..NetworkPlanSpec::default() });
+        let own = NetworkPlan::new(1, vni(VNI), NetworkPlanSpec { exit: own.clone(), ..spec() });
         let mut lab = lab();
         lab.plan = Plan::new(1, lab.plan.vtep, [other, own].map(Arc::new));
         let mut frame = lab.sent(false, syn(), Sum::Complete);
@@ -388,43 +389,43 @@ fn some_places_are_closed_and_networks_may_be() {
     for _ in 0..3 {
         let mut frame = lab.sent(false, syn(), Sum::Complete);
         frame[View::L3 + 16..View::L3 + 20].copy_from_slice(&[169, 254, 169, 254]);
-        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::Egress)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::Egress)));
         assert_eq!((lab.reply().kind, lab.orders()), ((3, 13), vec![]));
     }
     assert_eq!(lab.switch.outside.stats().out_refused, 3);
-    let refusal = RefusedPacket { port: A, address: ip("169.254.169.254"), reason: Reason::Egress };
+    let refusal = RefusedPacket { port: A, address: ip("169.254.169.254"), reason: DropReason::Egress };
     assert_eq!(lab.switch.take_refusals(), [refusal], "reported once");
 
     let mut frame = lab.sent(true, syn(), Sum::Complete);
     let view = View::parse(&frame).unwrap();
     readdress(&mut frame, &view, false, Side::Source, a().link_local());
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
     assert_eq!(lab.orders(), []);
 
     let mut internal = Lab::closed();
     let mut frame = internal.sent(false, syn(), Sum::Complete);
-    assert_eq!(internal.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(internal.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
     assert_eq!(internal.orders(), []);
 }
 
 #[test]
 fn connections_of_before_go_on_with_a_new_daemon() {
     let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
-    let mut lab = Lab::new(Spec { exit: exit(), ..spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { exit: exit(), ..spec() });
     let mut early = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut early), FrameVerdict::Drop(Reason::NoFlow), "not reset");
-    let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
+    assert_eq!(lab.port(A, &mut early), FrameVerdict::Drop(DropReason::NoFlow), "not reset");
+    let from = ContainerSocket { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
     let to = SocketAddr::new(server(false), 80);
-    let origin = Origin::Container { from, to, udp: false };
-    lab.hear(Report::Known { flow: Flow(99), origin });
-    lab.hear(Report::Complete);
+    let origin = EdgeFlowOrigin::Container { from, to, udp: false };
+    lab.hear(EdgeReport::Known { flow: EdgeFlowId(99), origin });
+    lab.hear(EdgeReport::Complete);
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
-    assert_eq!(ends(&frame).0.ip(), Flow(99).address(false));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
+    assert_eq!(ends(&frame).0.ip(), EdgeFlowId(99).address(false));
 
     // Unknown connections are reset now.
     let mut stray = lab.sent(false, Packet { ports: (40_001, 80), ..data }, Sum::Complete);
-    assert_eq!(lab.port(A, &mut stray), FrameVerdict::Reply(Some(Reason::NoFlow)));
+    assert_eq!(lab.port(A, &mut stray), FrameVerdict::Reply(Some(DropReason::NoFlow)));
 }
 
 #[test]
@@ -432,13 +433,13 @@ fn connections_that_the_edge_process_has_lost_are_reset() {
     for v6 in [false, true] {
         let mut lab = lab();
         let flow = lab.connect(v6);
-        lab.hear(Report::Connected { flow });
+        lab.hear(EdgeReport::Connected { flow });
         lab.noticed();
         lab.switch.outside.lose_edge(lab.now);
         assert_eq!(lab.switch.due(), Some(Now::ZERO));
         lab.switch.tick(&lab.plan, lab.now);
         let noticed = lab.noticed();
-        let [(Target::Port(A), question)] = &noticed[..] else { panic!("{noticed:?}") };
+        let [(ForwardTarget::Port(A), question)] = &noticed[..] else { panic!("{noticed:?}") };
         let container = SocketAddr::new(if v6 { a().v6 } else { a().v4 }, 40_000);
         assert_eq!(ends(question), (SocketAddr::new(server(v6), 80), container));
         assert_eq!(View::parse(question).unwrap().dst, a().mac);
@@ -447,7 +448,7 @@ fn connections_that_the_edge_process_has_lost_are_reset() {
         for ack in [77, 78] {
             let answer = Packet { flags: flag::ACK, ack: ack.into(), ..syn() };
             let mut answer = lab.sent(v6, answer, Sum::Complete);
-            assert_eq!(lab.port(A, &mut answer), FrameVerdict::Reply(Some(Reason::NoFlow)));
+            assert_eq!(lab.port(A, &mut answer), FrameVerdict::Reply(Some(DropReason::NoFlow)));
             let reset = lab.switch.reply();
             let tcp = &reset[View::parse(reset).unwrap().l4..];
             assert_eq!((&tcp[4..8], tcp[13] & flag::RST), (&[0, 0, 0, ack][..], flag::RST));
@@ -462,19 +463,19 @@ fn connections_that_the_edge_process_has_lost_are_reset() {
 fn connections_go_on_with_another_line_to_the_edge_process() {
     let mut lab = lab();
     let flow = lab.connect(false);
-    lab.hear(Report::Connected { flow });
+    lab.hear(EdgeReport::Connected { flow });
     lab.noticed();
     lab.switch.outside.forget_edge();
     lab.switch.tick(&lab.plan, lab.now);
     let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
     let mut frame = lab.sent(false, data.clone(), Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(Reason::NoFlow), "not reset");
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(DropReason::NoFlow), "not reset");
     assert_eq!(lab.noticed(), []);
-    let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
-    let origin = Origin::Container { from, to: SocketAddr::new(server(false), 80), udp: false };
-    lab.hear(Report::Known { flow, origin });
+    let from = ContainerSocket { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
+    let origin = EdgeFlowOrigin::Container { from, to: SocketAddr::new(server(false), 80), udp: false };
+    lab.hear(EdgeReport::Known { flow, origin });
     let mut frame = lab.sent(false, data, Sum::Complete);
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
 }
 
 #[test]
@@ -484,9 +485,9 @@ fn datagrams_after_a_pause_begin_a_new_flow() {
     for _ in 0..2 {
         let datagram = Packet { ports: (123, 123), ..Packet::udp(b"what time is it?") };
         let mut frame = lab.sent(false, datagram, Sum::Complete);
-        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(Target::Port(EDGE)));
-        let [Order::Relay { flow, .. }] = lab.orders()[..] else { panic!("no order") };
-        lab.hear(Report::Ended { flow });
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
+        let [EdgeOrder::Relay { flow, .. }] = lab.orders()[..] else { panic!("no order") };
+        lab.hear(EdgeReport::Ended { flow });
         numbers.push(flow);
     }
     assert_ne!(numbers[0], numbers[1]);
@@ -497,24 +498,24 @@ fn datagrams_after_a_pause_begin_a_new_flow() {
 fn connections_of_a_container_that_is_gone_end() {
     let mut lab = lab();
     let flow = lab.connect(false);
-    let without = Spec { exit: exit(), ports: Vec::new(), ..spec() };
+    let without = NetworkPlanSpec { exit: exit(), ports: Vec::new(), ..spec() };
     lab.plan = Lab::new(without).plan;
     lab.switch.replan(&lab.plan, Now::from_secs(59));
     assert_eq!(lab.orders(), []);
     lab.switch.replan(&lab.plan, Now::from_secs(61));
-    assert_eq!(lab.orders(), [Order::End { flow }]);
+    assert_eq!(lab.orders(), [EdgeOrder::End { flow }]);
     lab.switch.replan(&lab.plan, Now::from_secs(62));
     assert_eq!(lab.orders(), []);
 }
 
 #[test]
 fn a_tftp_server_opens_no_way_to_a_closed_place() {
-    let from = Container { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
-    let flow = Flow(INCOMING);
-    for (to, orders) in [(server(false), vec![]), (b().v4, vec![Order::End { flow }])] {
+    let from = ContainerSocket { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
+    let flow = EdgeFlowId(FIRST_INGRESS_FLOW);
+    for (to, orders) in [(server(false), vec![]), (b().v4, vec![EdgeOrder::End { flow }])] {
         let mut lab = lab();
-        let origin = Origin::Container { from, to: SocketAddr::new(to, 5000), udp: true };
-        lab.hear(Report::Known { flow, origin });
+        let origin = EdgeFlowOrigin::Container { from, to: SocketAddr::new(to, 5000), udp: true };
+        lab.hear(EdgeReport::Known { flow, origin });
         assert_eq!(lab.orders(), orders);
     }
 }

@@ -11,7 +11,7 @@ fn ports_of(network: u32) -> &'static [PortId] {
 
 /// Checks the targets of a frame: ports of its network except the sender's, and VTEPs of its
 /// network.
-fn assert_contained(lab: &Lab, n: u32, from: Target, verdict: FrameVerdict) {
+fn assert_contained(lab: &Lab, n: u32, from: ForwardTarget, verdict: FrameVerdict) {
     let targets = match verdict {
         FrameVerdict::To(target) => vec![target],
         FrameVerdict::Tunnel(..) => panic!("no frame here is the edge's"),
@@ -31,10 +31,10 @@ fn assert_contained(lab: &Lab, n: u32, from: Target, verdict: FrameVerdict) {
     for target in targets {
         assert_ne!(target, from);
         match target {
-            Target::Port(id) => assert!(ports_of(n).contains(&id), "{id:?} is not of {n}"),
-            Target::Vtep(vtep) => {
+            ForwardTarget::Port(id) => assert!(ports_of(n).contains(&id), "{id:?} is not of {n}"),
+            ForwardTarget::Vtep(vtep) => {
                 assert!(network.is_member(vtep) || network.is_foreign(vtep));
-                assert!(matches!(from, Target::Port(_)), "split horizon");
+                assert!(matches!(from, ForwardTarget::Port(_)), "split horizon");
             }
         }
     }
@@ -151,7 +151,7 @@ proptest! {
     ) {
         let foreign = if open { vec![foreign(), foreign2()] } else { Vec::new() };
         let narrow = vec![(member(), 700), (foreign2(), 1300)];
-        let mut lab = Lab::new(Spec { multicast, foreign, narrow, ..spec() });
+        let mut lab = Lab::new(NetworkPlanSpec { multicast, foreign, narrow, ..spec() });
         for (ingress, mut frame, header, lie, pause) in arrivals {
             lab.now += Duration::from_millis(u64::from(pause >> 12));
             let Ok(view) = View::parse(&frame) else { continue };
@@ -161,12 +161,12 @@ proptest! {
                 Ingress::Port(id) => {
                     let offload = offload.unwrap_or(Offload::NONE);
                     let verdict = switch.from_port(plan, *now, id, &mut frame, &view, &offload);
-                    (if id == X { OTHER } else { VNI }, Target::Port(id), verdict)
+                    (if id == X { OTHER } else { VNI }, ForwardTarget::Port(id), verdict)
                 }
                 Ingress::Vtep(vtep, n) => {
                     let Ok(admission) = Switch::admit(plan, vtep, vni(n), Encap::Plain) else { continue };
                     let verdict = switch.from_vtep(plan, *now, admission, &mut frame, &view);
-                    (n, Target::Vtep(vtep), verdict)
+                    (n, ForwardTarget::Vtep(vtep), verdict)
                 }
             };
             assert_contained(&lab, n, from, verdict);

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::core::plan::{Network, Port, Remote, Spec, Subnet};
+use crate::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, RemoteEndpoint, RoutedSubnet};
 use crate::wire::checksum;
 use crate::wire::frame::{ARP, IPV4, IPV6, protocol};
 use crate::wire::mac::Mac;
@@ -111,11 +111,11 @@ fn vni(n: u32) -> Vni {
     Vni::new(n).unwrap()
 }
 
-fn spec() -> Spec {
-    let subnet = |net: &str, gateway| Subnet { net: net.parse().unwrap(), gateway: ip(gateway) };
-    let port = |id, host: Host| Port { id, mac: host.mac, addresses: host.addresses(), machine: true };
-    let far = |host: Host, vtep| Remote { mac: host.mac, addresses: host.addresses(), vtep };
-    Spec {
+fn spec() -> NetworkPlanSpec {
+    let subnet = |net: &str, gateway| RoutedSubnet { net: net.parse().unwrap(), gateway: ip(gateway) };
+    let port = |id, host: Host| LocalPort { id, mac: host.mac, addresses: host.addresses(), machine: true };
+    let far = |host: Host, vtep| RemoteEndpoint { mac: host.mac, addresses: host.addresses(), vtep };
+    NetworkPlanSpec {
         mtu: MTU,
         subnets: vec![
             subnet("10.0.1.0/24", "10.0.1.1"),
@@ -139,10 +139,11 @@ fn spec() -> Spec {
     }
 }
 
-fn plan(spec: Spec) -> Plan {
+fn plan(spec: NetworkPlanSpec) -> Plan {
     let mut other = self::spec();
-    other.ports = vec![Port { id: X, ..other.ports[0].clone() }];
-    let networks = [(VNI, spec), (OTHER, other)].map(|(n, spec)| Arc::new(Network::new(u64::from(n), vni(n), spec)));
+    other.ports = vec![LocalPort { id: X, ..other.ports[0].clone() }];
+    let networks =
+        [(VNI, spec), (OTHER, other)].map(|(n, spec)| Arc::new(NetworkPlan::new(u64::from(n), vni(n), spec)));
     Plan::new(1, own_vtep(), networks)
 }
 
@@ -154,7 +155,7 @@ struct Lab {
 }
 
 impl Lab {
-    fn new(spec: Spec) -> Lab {
+    fn new(spec: NetworkPlanSpec) -> Lab {
         Lab { plan: plan(spec), switch: Switch::new(3), now: Duration::from_secs(1000) }
     }
 
@@ -163,11 +164,11 @@ impl Lab {
     }
 
     fn multicast() -> Lab {
-        Lab::new(Spec { multicast: true, ..spec() })
+        Lab::new(NetworkPlanSpec { multicast: true, ..spec() })
     }
 
     fn open() -> Lab {
-        Lab::new(Spec { foreign: vec![foreign2(), foreign()], ..spec() })
+        Lab::new(NetworkPlanSpec { foreign: vec![foreign2(), foreign()], ..spec() })
     }
 
     fn router_mac(&self) -> Mac {
@@ -191,7 +192,7 @@ impl Lab {
         }
     }
 
-    fn targets(&self) -> Vec<Target> {
+    fn targets(&self) -> Vec<ForwardTarget> {
         let mut targets = self.switch.targets().to_vec();
         targets.sort();
         targets
@@ -203,7 +204,8 @@ impl Lab {
     }
 }
 
-const FOREIGN_ONLY: fn() -> Vec<Target> = || vec![Target::Vtep(foreign()), Target::Vtep(foreign2())];
+const FOREIGN_ONLY: fn() -> Vec<ForwardTarget> =
+    || vec![ForwardTarget::Vtep(foreign()), ForwardTarget::Vtep(foreign2())];
 
 /// An ICMP message that the switch wrote.
 #[derive(Debug)]

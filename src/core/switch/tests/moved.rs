@@ -15,14 +15,14 @@ fn asked() -> Lab {
 }
 
 /// Gives the switch another plan, and returns what it says.
-fn replanned(lab: &mut Lab, spec: Spec) -> Vec<GeneratedFrame> {
+fn replanned(lab: &mut Lab, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);
     lab.switch.notices(&lab.plan)
 }
 
 /// The MACs that containers hear for an address, by container.
-fn heard(notices: &[GeneratedFrame], ip: IpAddr) -> Vec<(Target, Mac)> {
+fn heard(notices: &[GeneratedFrame], ip: IpAddr) -> Vec<(ForwardTarget, Mac)> {
     let of = |notice: &GeneratedFrame| {
         let view = View::parse(&notice.frame).unwrap();
         let message = crate::core::switch::neighbor::read(&notice.frame, &view).unwrap().unwrap();
@@ -39,13 +39,13 @@ fn containers_hear_of_an_address_with_another_mac() {
         let mut lab = asked();
         if gap {
             // Nobody has the address for a while.
-            assert_eq!(replanned(&mut lab, Spec { remotes: Vec::new(), ..spec() }), []);
+            assert_eq!(replanned(&mut lab, NetworkPlanSpec { remotes: Vec::new(), ..spec() }), []);
         }
         let mut moved = spec();
         moved.remotes.iter_mut().filter(|r| r.mac == remote().mac).for_each(|r| r.mac = other);
         let said = replanned(&mut lab, moved.clone());
         for ip in [remote().v4, remote().v6] {
-            assert_eq!(heard(&said, ip), [A, B, C].map(|port| (Target::Port(port), other)));
+            assert_eq!(heard(&said, ip), [A, B, C].map(|port| (ForwardTarget::Port(port), other)));
         }
         assert_eq!(said.len(), 6, "nothing else has changed");
         assert_eq!(replanned(&mut lab, moved), [], "once");
@@ -58,25 +58,25 @@ fn a_service_and_a_container_may_follow_each_other() {
     let router = lab.router_mac();
     let (scheduler, affinity) = (Scheduler::RoundRobin, None);
     let vip = VipSpec { ip: b().v4, version: 1, scheduler, affinity, backends: Vec::new() };
-    let mut service = Spec { vips: vec![Arc::new(Vip::new(vip))], ..spec() };
+    let mut service = NetworkPlanSpec { vips: vec![Arc::new(Vip::new(vip))], ..spec() };
     service.ports.retain(|port| port.id != B);
     let said = replanned(&mut lab, service);
-    assert_eq!(heard(&said, b().v4), [A, C].map(|port| (Target::Port(port), router)));
+    assert_eq!(heard(&said, b().v4), [A, C].map(|port| (ForwardTarget::Port(port), router)));
     // The new owner does not hear of its own address.
     let said = replanned(&mut lab, spec());
-    assert_eq!(heard(&said, b().v4), [A, C].map(|port| (Target::Port(port), b().mac)));
+    assert_eq!(heard(&said, b().v4), [A, C].map(|port| (ForwardTarget::Port(port), b().mac)));
 }
 
 #[test]
 fn foreign_vteps_hear_of_this_hosts_containers() {
-    let open = |spec| Spec { foreign: vec![foreign()], ..spec };
+    let open = |spec| NetworkPlanSpec { foreign: vec![foreign()], ..spec };
     let mut lab = asked();
     replanned(&mut lab, open(spec()));
     let mut moved = open(spec());
     let other = Mac([2, 9, 9, 9, 9, 9]);
     moved.ports.iter_mut().filter(|port| port.id == B).for_each(|port| port.mac = other);
     let said = replanned(&mut lab, moved);
-    assert!(heard(&said, b().v4).contains(&(Target::Vtep(foreign()), other)));
+    assert!(heard(&said, b().v4).contains(&(ForwardTarget::Vtep(foreign()), other)));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn containers_hear_of_a_foreign_hosts_new_mac() {
         for mac in [stranger().mac, other] {
             lab.vtep(foreign(), &mut frame((mac, ip)));
             let said = lab.switch.notices(&lab.plan);
-            assert_eq!(heard(&said, ip), [A, B, C].map(|port| (Target::Port(port), mac)));
+            assert_eq!(heard(&said, ip), [A, B, C].map(|port| (ForwardTarget::Port(port), mac)));
             lab.vtep(foreign(), &mut frame((mac, ip)));
             assert_eq!(lab.switch.notices(&lab.plan), [], "once");
         }
@@ -106,7 +106,7 @@ fn a_foreign_host_is_not_announced_at_a_virtual_ip() {
     let (ip, scheduler) = (stranger().v4, Scheduler::RoundRobin);
     let vip = VipSpec { ip, version: 1, scheduler, affinity: None, backends: Vec::new() };
     let vips = vec![Arc::new(Vip::new(vip))];
-    let mut lab = Lab::new(Spec { vips, foreign: vec![foreign()], ..spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { vips, foreign: vec![foreign()], ..spec() });
     lab.vtep(foreign(), &mut arp(REQUEST, (stranger().mac, ip), Mac::BROADCAST, ip));
     assert_eq!(lab.switch.notices(&lab.plan), []);
 }

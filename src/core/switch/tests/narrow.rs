@@ -6,7 +6,7 @@ const NARROW: u16 = 1350;
 
 /// The way to `member()` is narrower than the network.
 fn lab() -> Lab {
-    Lab::new(Spec { narrow: vec![(member(), NARROW)], ..spec() })
+    Lab::new(NetworkPlanSpec { narrow: vec![(member(), NARROW)], ..spec() })
 }
 
 /// A SYN that announces 1,410 bytes, with a checksum that is complete or partial.
@@ -44,13 +44,13 @@ fn what_does_not_fit_a_narrow_path_is_answered() {
         let mtu = usize::from(NARROW);
         let from = (a().mac, ip(a()));
         for (to, from_there) in [
-            ((remote().mac, ip(remote())), FrameVerdict::To(Target::Vtep(member()))),
-            ((lab().router_mac(), ip(remote())), FrameVerdict::To(Target::Vtep(member()))),
+            ((remote().mac, ip(remote())), FrameVerdict::To(ForwardTarget::Vtep(member()))),
+            ((lab().router_mac(), ip(remote())), FrameVerdict::To(ForwardTarget::Vtep(member()))),
         ] {
             let mut lab = lab();
             assert_eq!(lab.port(A, &mut udp(from, to, mtu - header)), from_there);
             let long = udp(from, to, mtu - header + 1);
-            assert_eq!(lab.port(A, &mut long.clone()), FrameVerdict::Reply(Some(Reason::TooBig)));
+            assert_eq!(lab.port(A, &mut long.clone()), FrameVerdict::Reply(Some(DropReason::TooBig)));
             assert_eq!(lab.reply().rest, u32::from(NARROW).to_be_bytes());
             assert_eq!(lab.reply().view.dst, a().mac);
 
@@ -58,11 +58,11 @@ fn what_does_not_fit_a_narrow_path_is_answered() {
             let segment = (mtu - header - 8) as u16;
             assert_eq!(lab.offloaded(A, &mut big.clone(), gso(&big, segment)), from_there);
             let verdict = lab.offloaded(A, &mut big.clone(), gso(&big, segment + 1));
-            assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::TooBig)));
+            assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::TooBig)));
         }
         let wide = (remote2().mac, ip(remote2()));
         let verdict = lab().port(A, &mut udp(from, wide, usize::from(MTU) - header));
-        assert_eq!(verdict, FrameVerdict::To(Target::Vtep(member2())), "the other path is wide");
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Vtep(member2())), "the other path is wide");
     }
 }
 
@@ -85,7 +85,7 @@ fn connections_over_a_narrow_path_hear_of_it() {
             }
             for (from, vtep, size) in [(remote(), member(), size), (remote2(), member2(), 1410)] {
                 let (mut frame, offload) = syn((from.mac, ip(from)), here, complete);
-                assert_eq!(lab().vtep(vtep, &mut frame), FrameVerdict::To(Target::Port(A)));
+                assert_eq!(lab().vtep(vtep, &mut frame), FrameVerdict::To(ForwardTarget::Port(A)));
                 assert_eq!(announced(frame, offload), size, "from {from:?}, {complete}");
             }
         }

@@ -94,7 +94,7 @@ fn what_the_table_does_not_know_only_foreign_vteps_may() {
     ] {
         for mut lab in [Lab::closed(), Lab::multicast()] {
             let verdict = lab.port(A, &mut frame.clone());
-            assert_eq!(verdict, FrameVerdict::Drop(Reason::UnknownNeighbour));
+            assert_eq!(verdict, FrameVerdict::Drop(DropReason::UnknownNeighbour));
         }
         let mut lab = Lab::open();
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
@@ -130,7 +130,7 @@ fn answers_go_where_their_destination_is() {
     let own4 = (a().mac, a().v4);
     let own6 = (a().mac, a().v6);
     let mut lab = Lab::closed();
-    for (to, target) in [(b(), Target::Port(B)), (remote(), Target::Vtep(member()))] {
+    for (to, target) in [(b(), ForwardTarget::Port(B)), (remote(), ForwardTarget::Vtep(member()))] {
         let verdict = FrameVerdict::To(target);
         assert_eq!(lab.port(A, &mut arp(ANSWER, own4, to.mac, to.v4)), verdict);
         assert_eq!(lab.port(A, &mut advertise(own6, (to.mac, to.v6))), verdict);
@@ -147,7 +147,7 @@ fn the_router_advertises_itself_and_the_subnets() {
     let routers = (Mac([0x33, 0x33, 0, 0, 0, 2]), ip("ff02::2"));
     let option = [&[1, 1], a().mac.0.as_slice()].concat();
     let mut solicitation = icmp(link_local, routers, 255, (133, 0), [0; 4], &option);
-    let mut lab = Lab::new(Spec { awaits_exit: true, ..spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { awaits_exit: true, ..spec() });
     assert_eq!(lab.port(A, &mut solicitation), FrameVerdict::Reply(None));
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();

@@ -30,7 +30,7 @@ fn the_gateway_is_asked_for_names() {
         }
         let mut broken = question(&lab, v6, Sum::Complete);
         *broken.last_mut().unwrap() ^= 1;
-        assert_eq!(lab.port(A, &mut broken), FrameVerdict::Drop(Reason::Malformed));
+        assert_eq!(lab.port(A, &mut broken), FrameVerdict::Drop(DropReason::Malformed));
     }
 }
 
@@ -39,9 +39,9 @@ fn only_a_gateway_of_ones_own_network_is_asked() {
     let mut lab = Lab::closed();
     let elsewhere = (lab.router_mac(), ip("10.0.9.1"));
     let mut frame = packet((a().mac, a().v4), elsewhere, 17, 64, &question(&lab, false, Sum::Zero)[34..]);
-    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::NoRoute)));
+    assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
     let mut other = udp((a().mac, a().v4), (lab.router_mac(), ip("10.0.1.1")), 30);
-    assert_eq!(lab.port(A, &mut other), FrameVerdict::Reply(Some(Reason::GatewayClosed)), "port 80");
+    assert_eq!(lab.port(A, &mut other), FrameVerdict::Reply(Some(DropReason::GatewayClosed)), "port 80");
 }
 
 #[test]
@@ -54,5 +54,5 @@ fn questions_of_one_container_are_limited() {
     }
     let asked = verdicts.iter().filter(|v| **v == FrameVerdict::Question).count();
     assert_eq!(asked, 1000, "the burst");
-    assert_eq!(verdicts[1099], FrameVerdict::Drop(Reason::QuestionRate));
+    assert_eq!(verdicts[1099], FrameVerdict::Drop(DropReason::QuestionRate));
 }

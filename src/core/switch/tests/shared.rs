@@ -15,20 +15,20 @@ fn behind_b() -> IpAddr {
 
 fn lab() -> Lab {
     let at = |host: Host, target| Neighbor { mac: host.mac, target };
-    let [a, c] = [at(a(), Target::Port(A)), at(c(), Target::Port(C))];
-    let remote = at(remote(), Target::Vtep(member()));
+    let [a, c] = [at(a(), ForwardTarget::Port(A)), at(c(), ForwardTarget::Port(C))];
+    let remote = at(remote(), ForwardTarget::Vtep(member()));
     let may_have = |prefix: &str, by| (prefix.parse().unwrap(), by);
     let mut allowed: Vec<_> = ["10.0.1.100/32", "fd00:1::100/128"]
         .into_iter()
         .flat_map(|prefix| [a, c, remote].map(|by| may_have(prefix, by)))
         .collect();
-    let b = at(b(), Target::Port(B));
+    let b = at(b(), ForwardTarget::Port(B));
     allowed.extend(["172.16.0.0/16", "0.0.0.0/0"].map(|prefix| may_have(prefix, b)));
-    Lab::new(Spec { allowed, foreign: vec![foreign()], ..spec() })
+    Lab::new(NetworkPlanSpec { allowed, foreign: vec![foreign()], ..spec() })
 }
 
-fn vtep(ip: IpAddr) -> Target {
-    Target::Vtep(ip)
+fn vtep(ip: IpAddr) -> ForwardTarget {
+    ForwardTarget::Vtep(ip)
 }
 
 /// The frames with which a container announces an address.
@@ -52,18 +52,18 @@ fn a_container_uses_an_allowed_address_and_no_other() {
     let (a, b, c) = (a(), b(), c());
     for ip in floating() {
         let to = if ip.is_ipv4() { b.v4 } else { b.v6 };
-        assert_eq!(lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)), FrameVerdict::To(Target::Port(B)));
+        assert_eq!(lab.port(A, &mut udp((a.mac, ip), (b.mac, to), 20)), FrameVerdict::To(ForwardTarget::Port(B)));
         let forged = lab.port(B, &mut udp((b.mac, ip), (a.mac, to), 20));
         // B may send packets of anybody in IPv4, except those of other containers.
-        assert_eq!(forged == FrameVerdict::Drop(Reason::GuardIp), ip.is_ipv6());
+        assert_eq!(forged == FrameVerdict::Drop(DropReason::GuardIp), ip.is_ipv6());
     }
     for own in [c.v4, ip("10.0.1.1"), ip("127.0.0.1"), ip("224.0.0.9"), ip("255.255.255.255")] {
         let verdict = lab.port(B, &mut udp((b.mac, own), (a.mac, a.v4), 20));
-        assert_eq!(verdict, FrameVerdict::Drop(Reason::GuardIp), "{own}");
+        assert_eq!(verdict, FrameVerdict::Drop(DropReason::GuardIp), "{own}");
     }
     // A router cannot claim the addresses that it may send from.
     let claim = lab.port(B, &mut arp(REQUEST, (b.mac, floating()[0]), Mac::BROADCAST, floating()[0]));
-    assert_eq!(claim, FrameVerdict::Drop(Reason::GuardArp));
+    assert_eq!(claim, FrameVerdict::Drop(DropReason::GuardArp));
 }
 
 #[test]
@@ -74,10 +74,10 @@ fn everybody_hears_who_has_an_address_now() {
                 let mut lab = lab();
                 assert_eq!(lab.port(port, &mut frame), FrameVerdict::Flood, "{ip}");
                 let mut all = vec![vtep(member()), vtep(member2()), vtep(foreign())];
-                all.extend([A, B, C].into_iter().filter(|p| *p != port).map(Target::Port));
+                all.extend([A, B, C].into_iter().filter(|p| *p != port).map(ForwardTarget::Port));
                 all.sort();
                 assert_eq!(lab.targets(), all);
-                assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(Target::Port(port)));
+                assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(ForwardTarget::Port(port)));
             }
         }
         // The container on the other host takes the address over.
@@ -85,7 +85,7 @@ fn everybody_hears_who_has_an_address_now() {
             let mut lab = lab();
             lab.port(A, &mut announcements(a().mac, ip)[0]);
             assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Flood, "{ip}");
-            assert_eq!(lab.targets(), [A, B, C].map(Target::Port));
+            assert_eq!(lab.targets(), [A, B, C].map(ForwardTarget::Port));
             assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(vtep(member())));
         }
     }
@@ -96,8 +96,8 @@ fn the_containers_themselves_answer_for_a_shared_address() {
     let mut lab = lab();
     let [v4, v6] = floating();
     let asks = [
-        (arp(REQUEST, (b().mac, b().v4), Mac::BROADCAST, v4), [A, C].map(Target::Port)),
-        (solicit((b().mac, b().v6), v6), [A, C].map(Target::Port)),
+        (arp(REQUEST, (b().mac, b().v4), Mac::BROADCAST, v4), [A, C].map(ForwardTarget::Port)),
+        (solicit((b().mac, b().v6), v6), [A, C].map(ForwardTarget::Port)),
     ];
     for (mut frame, here) in asks {
         assert_eq!(lab.port(B, &mut frame), FrameVerdict::Flood);
@@ -107,25 +107,25 @@ fn the_containers_themselves_answer_for_a_shared_address() {
     }
     let mut from_there = arp(REQUEST, (remote().mac, remote().v4), Mac::BROADCAST, v4);
     assert_eq!(lab.vtep(member(), &mut from_there), FrameVerdict::Flood);
-    assert_eq!(lab.targets(), [A, C].map(Target::Port));
+    assert_eq!(lab.targets(), [A, C].map(ForwardTarget::Port));
     // Before a container takes the address, its kernel looks for another holder.
     let mut probe = solicit((a().mac, ip("::")), v6);
     assert_eq!(lab.port(A, &mut probe), FrameVerdict::Flood);
-    assert_eq!(lab.targets(), [Target::Port(C), vtep(member())]);
+    assert_eq!(lab.targets(), [ForwardTarget::Port(C), vtep(member())]);
 }
 
 #[test]
 fn the_router_asks_who_has_an_address() {
     for ip in floating() {
         let mut lab = lab();
-        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::Drop(Reason::HostUnreachable));
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::Drop(DropReason::HostUnreachable));
         let mut asked = lab.switch.notices(&lab.plan);
-        let places: Vec<Target> = asked.iter().map(|notice| notice.target).collect();
-        assert_eq!(places, [Target::Port(A), Target::Port(C), vtep(member())]);
+        let places: Vec<ForwardTarget> = asked.iter().map(|notice| notice.target).collect();
+        assert_eq!(places, [ForwardTarget::Port(A), ForwardTarget::Port(C), vtep(member())]);
         // The other host's switch passes the question on, and its container's answer comes back.
         let question = &mut asked[0].frame;
         assert_eq!(lab.vtep(member2(), question), FrameVerdict::Flood, "{ip}");
-        assert_eq!(lab.targets(), [A, C].map(Target::Port));
+        assert_eq!(lab.targets(), [A, C].map(ForwardTarget::Port));
         let router = lab.router_mac();
         let mut answer = match ip {
             IpAddr::V4(_) => arp(ANSWER, (c().mac, ip), router, self::ip("10.0.1.1")),
@@ -133,7 +133,7 @@ fn the_router_asks_who_has_an_address() {
         };
         assert_eq!(lab.port(C, &mut answer.clone()), FrameVerdict::Flood);
         assert!(lab.targets().contains(&vtep(member())));
-        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(Target::Port(C)));
+        assert_eq!(routed(&mut lab, (B, b()), ip), FrameVerdict::To(ForwardTarget::Port(C)));
         answer[6..12].copy_from_slice(&remote().mac.0);
         assert!(matches!(lab.vtep(member(), &mut answer), FrameVerdict::Drop(_)), "another's MAC");
     }
@@ -142,12 +142,12 @@ fn the_router_asks_who_has_an_address() {
 #[test]
 fn a_network_behind_one_container_is_routed_to_it() {
     let mut lab = lab();
-    assert_eq!(routed(&mut lab, (A, a()), behind_b()), FrameVerdict::To(Target::Port(B)));
+    assert_eq!(routed(&mut lab, (A, a()), behind_b()), FrameVerdict::To(ForwardTarget::Port(B)));
     // The router returns no packet of B to B, and sends B nothing for unknown addresses.
-    assert_eq!(routed(&mut lab, (B, b()), behind_b()), FrameVerdict::Drop(Reason::UnknownUnicast));
-    assert_ne!(routed(&mut lab, (A, a()), ip("198.51.100.1")), FrameVerdict::To(Target::Port(B)));
+    assert_eq!(routed(&mut lab, (B, b()), behind_b()), FrameVerdict::Drop(DropReason::UnknownUnicast));
+    assert_ne!(routed(&mut lab, (A, a()), ip("198.51.100.1")), FrameVerdict::To(ForwardTarget::Port(B)));
     let mut answer = udp((b().mac, behind_b()), (a().mac, a().v4), 20);
-    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(Target::Port(A)));
+    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(ForwardTarget::Port(A)));
 }
 
 #[test]
@@ -156,14 +156,14 @@ fn other_hosts_use_shared_addresses_for_their_containers_only() {
     let [v4, _] = floating();
     let router = lab.router_mac();
     let (to, there) = ((a().mac, a().v4), remote().mac);
-    assert_eq!(lab.vtep(member(), &mut udp((there, v4), to, 20)), FrameVerdict::To(Target::Port(A)));
-    assert_eq!(lab.vtep(member(), &mut udp((router, v4), to, 20)), FrameVerdict::To(Target::Port(A)));
+    assert_eq!(lab.vtep(member(), &mut udp((there, v4), to, 20)), FrameVerdict::To(ForwardTarget::Port(A)));
+    assert_eq!(lab.vtep(member(), &mut udp((router, v4), to, 20)), FrameVerdict::To(ForwardTarget::Port(A)));
     for (name, from, frame, reason) in [
-        ("no container there may", member2(), udp((remote2().mac, v4), to, 20), Reason::SpoofedIp),
-        ("nor by its router", member2(), udp((router, v4), to, 20), Reason::SpoofedIp),
-        ("another's own", member(), udp((there, b().v4), to, 20), Reason::SpoofedIp),
-        ("a foreign VTEP", foreign(), udp((stranger().mac, v4), to, 20), Reason::SpoofedIp),
-        ("a foreign claim", foreign(), arp(REQUEST, (stranger().mac, v4), Mac::BROADCAST, v4), Reason::GuardArp),
+        ("no container there may", member2(), udp((remote2().mac, v4), to, 20), DropReason::SpoofedIp),
+        ("nor by its router", member2(), udp((router, v4), to, 20), DropReason::SpoofedIp),
+        ("another's own", member(), udp((there, b().v4), to, 20), DropReason::SpoofedIp),
+        ("a foreign VTEP", foreign(), udp((stranger().mac, v4), to, 20), DropReason::SpoofedIp),
+        ("a foreign claim", foreign(), arp(REQUEST, (stranger().mac, v4), Mac::BROADCAST, v4), DropReason::GuardArp),
     ] {
         assert_eq!(lab.vtep(from, &mut frame.clone()), FrameVerdict::Drop(reason), "{name}");
     }
@@ -179,5 +179,5 @@ fn a_container_with_a_foreign_address_is_reported() {
     lab.port(B, &mut arp(REQUEST, (b.mac, address), Mac::BROADCAST, address));
     let reports = lab.switch.take_refusals();
     let report = |port, reason| RefusedPacket { port, address, reason };
-    assert_eq!(reports, [report(A, Reason::GuardIp), report(B, Reason::GuardArp)]);
+    assert_eq!(reports, [report(A, DropReason::GuardIp), report(B, DropReason::GuardArp)]);
 }

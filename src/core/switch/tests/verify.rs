@@ -10,7 +10,7 @@ fn hand_in(lab: &mut Lab, mut bytes: Vec<u8>) -> FrameVerdict {
 
 #[test]
 fn a_question_over_an_encrypted_network_is_answered() {
-    let mut lab = Lab::new(Spec { encrypted: Some(Arc::default()), ..spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { encrypted: Some(Arc::default()), ..spec() });
     let router = lab.plan.network(vni(VNI)).unwrap().router_mac;
     assert_eq!(hand_in(&mut lab, frame(router, Kind::Request, b"mark")), FrameVerdict::Reply(None));
     let reply = lab.switch.reply().to_vec();
@@ -19,7 +19,7 @@ fn a_question_over_an_encrypted_network_is_answered() {
     assert_eq!(hand_in(&mut lab, reply), FrameVerdict::Verified);
     // The answers have a rate limit.
     let verdicts: Vec<FrameVerdict> = (0..200).map(|_| hand_in(&mut lab, frame(router, Kind::Request, b""))).collect();
-    assert!(verdicts.contains(&FrameVerdict::Drop(Reason::VerifyRate)));
+    assert!(verdicts.contains(&FrameVerdict::Drop(DropReason::VerifyRate)));
 }
 
 #[test]
@@ -28,9 +28,9 @@ fn elsewhere_and_from_containers_it_is_a_frame_like_any_other() {
     let router = lab.plan.network(vni(VNI)).unwrap().router_mac;
     let question = frame(router, Kind::Request, b"mark");
     assert!(matches!(hand_in(&mut lab, question.clone()), FrameVerdict::Drop(_)));
-    let mut lab = Lab::new(Spec { encrypted: Some(Arc::default()), ..spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { encrypted: Some(Arc::default()), ..spec() });
     let (mut bytes, view) = (question.clone(), View::parse(&question).unwrap());
     let Lab { plan, switch, now } = &mut lab;
     let verdict = switch.from_port(plan, *now, A, &mut bytes, &view, &Offload::NONE);
-    assert_eq!(verdict, FrameVerdict::Drop(Reason::GuardMac));
+    assert_eq!(verdict, FrameVerdict::Drop(DropReason::GuardMac));
 }

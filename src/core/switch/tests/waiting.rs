@@ -4,8 +4,8 @@ use super::*;
 use crate::core::balance::GeneratedFrame;
 
 /// The cluster before this host knows the remote endpoint.
-fn without_remote() -> Spec {
-    Spec { remotes: Vec::new(), ..spec() }
+fn without_remote() -> NetworkPlanSpec {
+    NetworkPlanSpec { remotes: Vec::new(), ..spec() }
 }
 
 /// An ARP and an ND request of A for the remote endpoint.
@@ -17,11 +17,11 @@ fn questions() -> [Vec<u8>; 2] {
 fn prompt_answer(question: &[u8]) -> GeneratedFrame {
     let mut lab = Lab::closed();
     assert_eq!(lab.port(A, &mut question.to_vec()), FrameVerdict::Reply(None));
-    GeneratedFrame { vni: vni(VNI), target: Target::Port(A), frame: lab.switch.reply().to_vec() }
+    GeneratedFrame { vni: vni(VNI), target: ForwardTarget::Port(A), frame: lab.switch.reply().to_vec() }
 }
 
 /// The switch's notices when this plan comes after a delay.
-fn said_after(lab: &mut Lab, later: Duration, spec: Spec) -> Vec<GeneratedFrame> {
+fn said_after(lab: &mut Lab, later: Duration, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
     lab.now += later;
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);
@@ -35,7 +35,7 @@ fn a_question_is_answered_once_by_the_first_plan_that_can() {
     for question in questions() {
         let mut lab = Lab::new(without_remote());
         let verdict = lab.port(A, &mut question.clone());
-        assert_eq!(verdict, FrameVerdict::Drop(Reason::UnknownNeighbour));
+        assert_eq!(verdict, FrameVerdict::Drop(DropReason::UnknownNeighbour));
         assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT / 2, without_remote()), []);
         assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT / 2, spec()), [prompt_answer(&question)]);
         assert_eq!(said_after(&mut lab, Duration::ZERO, spec()), []);
@@ -44,7 +44,7 @@ fn a_question_is_answered_once_by_the_first_plan_that_can() {
 
 #[test]
 fn a_question_to_foreign_vteps_is_answered_too() {
-    let open = |spec| Spec { foreign: vec![foreign()], ..spec };
+    let open = |spec| NetworkPlanSpec { foreign: vec![foreign()], ..spec };
     for question in questions() {
         let mut lab = Lab::new(open(without_remote()));
         assert_eq!(lab.port(A, &mut question.clone()), FrameVerdict::Flood);
@@ -77,7 +77,7 @@ fn the_answer_is_for_who_asked_and_nobody_else() {
     // The container is now on another network, which has the address too.
     let mut lab = Lab::new(without_remote());
     lab.port(A, &mut question.clone());
-    let other = Network::new(1, vni(OTHER), spec());
+    let other = NetworkPlan::new(1, vni(OTHER), spec());
     lab.plan = Plan::new(1, own_vtep(), [Arc::new(other)]);
     lab.switch.replan(&lab.plan, lab.now);
     assert_eq!(lab.switch.notices(&lab.plan), []);
@@ -93,12 +93,12 @@ fn a_container_that_asks_for_everybody_loses_only_its_own_questions() {
     }
     let far = |n| {
         let Host { mac, v4, .. } = host(1, n);
-        Remote { mac, addresses: vec![v4], vtep: member() }
+        RemoteEndpoint { mac, addresses: vec![v4], vtep: member() }
     };
-    let all = Spec { remotes: (100..200).map(far).collect(), ..spec() };
+    let all = NetworkPlanSpec { remotes: (100..200).map(far).collect(), ..spec() };
     let said = said_after(&mut lab, BEFORE_RETRANSMIT, all);
     let answered = |to| {
-        let frames = said.iter().filter(|n| n.target == Target::Port(to)).map(|n| &n.frame);
+        let frames = said.iter().filter(|n| n.target == ForwardTarget::Port(to)).map(|n| &n.frame);
         // The sender of an ARP answer.
         let mut hosts: Vec<u8> = frames.map(|frame| frame[31]).collect();
         hosts.sort_unstable();

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 
-use crate::core::ipam::{Pool, default_gateway, overlap};
+use crate::core::ipam::{IpamPool, default_gateway, overlap};
 use crate::core::tables::name::{check_name, check_not_dockers};
 use crate::core::tables::network::{check_options, rfc3339, smallest_mtu};
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, Tables, listed};
@@ -113,7 +113,7 @@ impl Tables {
         subnets: &[IpNet],
         gateways: &[IpAddr],
         host_routes: &[IpNet],
-    ) -> Result<Vec<Pool>, Refusal> {
+    ) -> Result<Vec<IpamPool>, Refusal> {
         check_count(&network.name, network.pools.len() + subnets.len())?;
         let (subnets, gateways) = (subnets.to_vec(), gateways.to_vec());
         let pools = self.pools(&NewNetwork { subnets, gateways, ..NewNetwork::default() }, host_routes)?;
@@ -129,8 +129,8 @@ impl Tables {
         Ok(pools)
     }
 
-    fn pools(&self, new: &NewNetwork, host_routes: &[IpNet]) -> Result<Vec<Pool>, Refusal> {
-        let mut pools: Vec<Pool> = Vec::new();
+    fn pools(&self, new: &NewNetwork, host_routes: &[IpNet]) -> Result<Vec<IpamPool>, Refusal> {
+        let mut pools: Vec<IpamPool> = Vec::new();
         for &net in &new.subnets {
             check_subnet(net)?;
             if let Some(other) = pools.iter().find(|p| overlap(p.net, net)) {
@@ -140,7 +140,7 @@ impl Tables {
                 )));
             }
             self.check_overlap(net, host_routes)?;
-            pools.push(Pool { net, gateway: default_gateway(net), range: None });
+            pools.push(IpamPool { net, gateway: default_gateway(net), range: None });
         }
         place_gateways(&mut pools, &new.gateways)?;
         place_range(&mut pools, new.ip_range)?;
@@ -201,7 +201,7 @@ fn check_subnet(net: IpNet) -> Result<(), Refusal> {
 }
 
 /// Replaces the default gateways of pools.
-fn place_gateways(pools: &mut [Pool], gateways: &[IpAddr]) -> Result<(), Refusal> {
+fn place_gateways(pools: &mut [IpamPool], gateways: &[IpAddr]) -> Result<(), Refusal> {
     let mut placed: Vec<IpAddr> = Vec::new();
     for &gateway in gateways {
         let Some(pool) = pools.iter_mut().find(|p| p.net.contains(&gateway)) else {
@@ -224,7 +224,7 @@ fn place_gateways(pools: &mut [Pool], gateways: &[IpAddr]) -> Result<(), Refusal
     Ok(())
 }
 
-fn place_range(pools: &mut [Pool], range: Option<IpNet>) -> Result<(), Refusal> {
+fn place_range(pools: &mut [IpamPool], range: Option<IpNet>) -> Result<(), Refusal> {
     let Some(range) = range else { return Ok(()) };
     if range != range.trunc() {
         return Err(Refusal::Invalid(format!(

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::core::plan::Entrance;
+use crate::core::plan::IngressTarget;
 use crate::core::tables::{Bind, Id, NetworkRecord, Protocol, PublishMode, Published};
 use crate::wire::frame::protocol;
 
@@ -32,7 +32,7 @@ pub struct PublishedPortState {
     pub port: Published,
     /// The sockets to open on this host, each with its destination; or the reason why there are
     /// none.
-    pub bindings: Result<Vec<(ListenSocket, Entrance)>, PortClosedReason>,
+    pub bindings: Result<Vec<(ListenSocket, IngressTarget)>, PortClosedReason>,
 }
 
 /// Why a published port is closed on this host.
@@ -70,7 +70,7 @@ pub(super) fn bindings(
     network: Option<&NetworkRecord>,
     targets: &[IpAddr],
     own: &[InterfaceAddress],
-) -> Result<Vec<(ListenSocket, Entrance)>, PortClosedReason> {
+) -> Result<Vec<(ListenSocket, IngressTarget)>, PortClosedReason> {
     if !port.protocol.opens_on_hosts() {
         return Err(PortClosedReason::Protocol(port.protocol));
     }
@@ -92,7 +92,7 @@ pub(super) fn sockets_with_targets(
     port: &Published,
     places: &[IpAddr],
     targets: &[IpAddr],
-) -> Vec<(ListenSocket, Entrance)> {
+) -> Vec<(ListenSocket, IngressTarget)> {
     let number = port.published.unwrap_or_default();
     let udp = port.protocol == Protocol::Udp;
     let binding = |place: &IpAddr| {
@@ -100,7 +100,7 @@ pub(super) fn sockets_with_targets(
         let ip = targets.iter().max_by_key(|ip| ip.is_ipv6() == place.is_ipv6())?;
         let to = SocketAddr::new(*ip, port.target);
         let binding = ListenSocket { at: SocketAddr::new(*place, number), udp };
-        Some((binding, Entrance { vni: network.vni, to, udp }))
+        Some((binding, IngressTarget { vni: network.vni, to, udp }))
     };
     places.iter().filter_map(binding).collect()
 }

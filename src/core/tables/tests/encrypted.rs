@@ -1,8 +1,8 @@
 //! Encrypted networks.
 
 use super::*;
-use crate::core::group::Group;
-use crate::core::ledger::Reading;
+use crate::core::ledger::EncryptionStats;
+use crate::core::shard::ShardId;
 
 fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
     NewNetwork { options: [("encrypted".to_owned(), value.to_owned())].into(), ..named(name, subnets) }
@@ -86,27 +86,27 @@ fn a_ledger_is_kept_for_as_long_as_its_network() {
     let (mut tables, red) = red();
     let plain = create(&mut tables, 2, named("web", &["10.2.0.0/24"])).unwrap();
     attach(&mut tables, &plain, 11);
-    assert_eq!(tables.ledger(&red.id), Some(Reading::default()), "before there is a plan");
+    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats::default()), "before there is a plan");
     assert_eq!((tables.ledger(&plain.id), tables.ledger(&id(9))), (None, None));
     let plan = tables.plan();
-    plan.ledger(red.vni).unwrap().count_sealed(Group::numbered(3), 3);
+    plan.ledger(red.vni).unwrap().count_sealed(ShardId::numbered(3), 3);
     assert!(plan.ledger(plain.vni).is_none());
     // The network is built again, updated, and leaves this host for a while.
     attach(&mut tables, &red, 12);
-    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(4), 4);
+    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(4), 4);
     tables.put_network(NetworkRecord { name: "redder".into(), ..red.clone() });
-    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(5), 5);
+    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(5), 5);
     let ports = [10, 12].map(|n| (n, tables.unbind(&id(n)).unwrap()));
     assert!(tables.plan().ledger(red.vni).is_none());
     ports.into_iter().for_each(|(n, port)| tables.bind(&id(n), port));
-    tables.plan().ledger(red.vni).unwrap().count_sealed(Group::numbered(6), 6);
-    assert_eq!(tables.ledger(&red.id), Some(Reading { sealed: 18, ..Reading::default() }));
+    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(6), 6);
+    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats { sealed: 18, ..EncryptionStats::default() }));
 
     tables.remove_network(&red.id);
     assert_eq!(tables.ledger(&red.id), None);
     tables.put_network(red.clone());
     tables.plan();
-    assert_eq!(tables.ledger(&red.id), Some(Reading::default()));
+    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats::default()));
 }
 
 /// The data plane identifies networks by their VNI. A member can give an encrypted network's VNI to

@@ -17,7 +17,7 @@ fn own() -> Vec<InterfaceAddress> {
 
 /// Each opening as `PLACE>TARGET …`, or as the reason why it is closed.
 fn openings(tables: &mut Tables) -> Vec<String> {
-    let shown = |(binding, to): &(ListenSocket, crate::core::plan::Entrance)| format!("{}>{}", binding.at, to.to);
+    let shown = |(binding, to): &(ListenSocket, crate::core::plan::IngressTarget)| format!("{}>{}", binding.at, to.to);
     let openings = tables.openings(&own()).into_iter().map(|opening| match opening.bindings {
         Ok(bindings) => bindings.iter().map(shown).collect::<Vec<_>>().join(" "),
         Err(reason) => reason.to_string(),
@@ -79,7 +79,7 @@ fn a_port_is_closed_while_its_containers_are_out_of_reach() {
 }
 
 fn of_shop() -> ServiceMembership {
-    ServiceMembership { service: id(2), weight: 1, standing: crate::core::balance::Standing::Ready }
+    ServiceMembership { service: id(2), weight: 1, standing: crate::core::balance::BackendHealth::Ready }
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn containers_that_stop_do_not_move_a_port_to_another_network() {
     create(&mut tables, 3, named("back", &["10.2.0.0/24"])).unwrap();
     let (networks, published) = (vec![id(3), id(1)], vec![Published::tcp(80, 8080)]);
     put(&mut tables, ServiceRecord { networks, published, ..service(2, "shop") }, &["10.1.0.100"]);
-    let stopping = ServiceMembership { standing: crate::core::balance::Standing::Draining, ..of_shop() };
+    let stopping = ServiceMembership { standing: crate::core::balance::BackendHealth::Draining, ..of_shop() };
     for (network, n, address, backing) in
         [(1, 10, "10.1.0.10", &of_shop()), (3, 11, "10.2.0.11", &stopping), (3, 12, "10.2.0.12", &stopping)]
     {

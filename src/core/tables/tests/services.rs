@@ -1,12 +1,12 @@
 //! Services: their names beside others', their virtual IPs, and what follows.
 
 use super::*;
-use crate::core::balance::{Scheduler, Standing, Vip};
+use crate::core::balance::{BackendHealth, Scheduler, Vip};
 use crate::core::dns::{DnsTransport, DnsVerdict, DnsView, answer};
 
 /// The membership of a healthy endpoint in a service.
 fn of(n: u8) -> ServiceMembership {
-    ServiceMembership { service: id(n), weight: 1, standing: Standing::Ready }
+    ServiceMembership { service: id(n), weight: 1, standing: BackendHealth::Ready }
 }
 
 /// A service on network 1.
@@ -107,7 +107,7 @@ fn the_order_in_which_things_are_heard_of_does_not_matter() {
     put(&mut tables, service(3, "late"), &["10.1.0.101"]);
     assert_eq!(resolve(&mut tables, "tasks.late"), Some(vec![ip("10.1.0.10")]));
     // The endpoint changes its service and its state.
-    far.service = Some(ServiceMembership { standing: Standing::Unhealthy, ..of(3) });
+    far.service = Some(ServiceMembership { standing: BackendHealth::Unhealthy, ..of(3) });
     tables.put_endpoint(far.clone());
     assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends.len(), 0);
     assert_eq!(vip(&mut tables, "10.1.0.101").unwrap().backends.len(), 2);
@@ -254,14 +254,14 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
         let vip = vip(tables, "10.1.0.100").unwrap();
         vip.backends.iter().map(|b| b.standing).collect::<Vec<_>>()
     };
-    assert_eq!(standings(&mut tables), [Standing::Ready; 2]);
+    assert_eq!(standings(&mut tables), [BackendHealth::Ready; 2]);
 
     assert!(tables.put_endpoint(EndpointRecord { silent: true, ..far.clone() }));
-    assert_eq!(standings(&mut tables), [Standing::Ready, Standing::Silent]);
+    assert_eq!(standings(&mut tables), [BackendHealth::Ready, BackendHealth::Silent]);
     let plan = tables.plan();
     let network = plan.network(Vni::new(4096).unwrap()).unwrap();
     assert!(network.is_member(ip("192.0.2.2")));
-    assert_eq!(network.lookup(far.mac), Some(Target::Vtep(ip("192.0.2.2"))));
+    assert_eq!(network.lookup(far.mac), Some(ForwardTarget::Vtep(ip("192.0.2.2"))));
     assert_eq!(network.mac_of(ip("10.1.0.11")), Some(far.mac));
     assert_eq!(tables.mtu(tables.network("web").unwrap()), mtu, "packets fit when it is back");
 
@@ -272,11 +272,11 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     refused(tables.endpoint(&id(11).to_string()), "there is no endpoint");
 
     assert!(tables.put_endpoint(far.clone()));
-    assert_eq!(standings(&mut tables), [Standing::Ready; 2]);
+    assert_eq!(standings(&mut tables), [BackendHealth::Ready; 2]);
     assert_eq!(resolve(&mut tables, "far"), Some(vec![ip("10.1.0.11")]));
     tables.put_endpoint(EndpointRecord { silent: true, ..far });
     assert!(tables.remove_endpoint(&id(11)));
-    assert_eq!(standings(&mut tables), [Standing::Ready]);
+    assert_eq!(standings(&mut tables), [BackendHealth::Ready]);
 }
 
 #[test]
@@ -287,10 +287,10 @@ fn an_endpoint_out_of_reach_keeps_its_name_and_takes_no_new_flows() {
     let far = EndpointRecord { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") };
     tables.put_endpoint(far.clone());
     for (why, standing, tasks) in [
-        (None, Standing::Ready, 2),
-        (Some(UnreachableReason::PathClosed), Standing::Silent, 1),
+        (None, BackendHealth::Ready, 2),
+        (Some(UnreachableReason::PathClosed), BackendHealth::Silent, 1),
         // The network is not encrypted.
-        (Some(UnreachableReason::NoSession), Standing::Ready, 2),
+        (Some(UnreachableReason::NoSession), BackendHealth::Ready, 2),
     ] {
         tables.set_unreachable(why.map(|why| (ip("192.0.2.2"), why)).into_iter().collect());
         assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends[1].standing, standing);
@@ -314,5 +314,5 @@ fn an_endpoint_takes_the_place_of_one_of_a_silent_host() {
     assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.12")]));
     let plan = tables.plan();
     let network = plan.network(Vni::new(4096).unwrap()).unwrap();
-    assert_eq!(network.lookup(old.mac), Some(Target::Vtep(ip("192.0.2.3"))));
+    assert_eq!(network.lookup(old.mac), Some(ForwardTarget::Vtep(ip("192.0.2.3"))));
 }

@@ -14,7 +14,7 @@ use super::super::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReas
 use super::accept::MAX_VERSION_JUMP;
 use super::write::OWN_TOMBSTONE_THRESHOLD;
 use super::*;
-use crate::core::ipam::Pool;
+use crate::core::ipam::IpamPool;
 use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -56,7 +56,7 @@ fn network(n: u8, name: &str) -> EntryBody {
         created: "2024-05-01T00:00:00Z".into(),
         vni: Vni::new(4096).unwrap(),
         mtu: None,
-        pools: vec![Pool { net, gateway: IpAddr::from([10, n, 0, 1]), range: None }],
+        pools: vec![IpamPool { net, gateway: IpAddr::from([10, n, 0, 1]), range: None }],
         allocator: Default::default(),
         internal: false,
         options: Default::default(),

@@ -29,7 +29,7 @@ use crate::core::cluster::owned::{NumberRange, OwnedRanges, RangeRequest};
 use crate::core::cluster::replica::EntryRefusal;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
-use crate::core::ipam::Pool;
+use crate::core::ipam::IpamPool;
 use crate::core::tables::{Id, NetworkBody};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -80,7 +80,7 @@ fn network(n: u8) -> NetworkBody {
         created: String::new(),
         vni: Vni::new(4096 + u32::from(n)).unwrap(),
         mtu: None,
-        pools: vec![Pool { net, gateway: IpAddr::from([10, n, 0, 1]), range: None }],
+        pools: vec![IpamPool { net, gateway: IpAddr::from([10, n, 0, 1]), range: None }],
         allocator: Default::default(),
         internal: false,
         options: Default::default(),

@@ -1,7 +1,7 @@
 //! Path MTUs, and when a host forgets them.
 
 use super::*;
-use crate::core::pmtu::Standing;
+use crate::core::pmtu::PathStatus;
 
 pub(super) fn endpoint(n: usize) -> EndpointBody {
     EndpointBody {
@@ -79,13 +79,13 @@ fn an_address_that_is_taken_over_keeps_its_path() {
 fn a_closed_data_port_is_known_to_both_hosts_and_its_end_too() {
     let mut mesh = mesh(2);
     let path = |mesh: &Mesh, n: usize| mesh.hosts[n].data_path(&id(1 - n)).unwrap();
-    let is_well = |path: DataPathState| path.is_heard && matches!(path.standing, Standing::Answers(_));
+    let is_well = |path: DataPathState| path.is_heard && matches!(path.standing, PathStatus::Answers(_));
     assert!([0, 1].into_iter().all(|n| is_well(path(&mesh, n))));
     mesh.closed.insert((0, 1));
     mesh.run(9000);
-    assert!(matches!(path(&mesh, 0).standing, Standing::Silent(_)));
+    assert!(matches!(path(&mesh, 0).standing, PathStatus::Silent(_)));
     assert!(path(&mesh, 0).is_heard && !path(&mesh, 1).is_heard);
-    assert!(matches!(path(&mesh, 1).standing, Standing::Answers(_)));
+    assert!(matches!(path(&mesh, 1).standing, PathStatus::Answers(_)));
     mesh.closed.clear();
     mesh.run(5000);
     assert!([0, 1].into_iter().all(|n| is_well(path(&mesh, n))));

@@ -13,9 +13,9 @@ fn every_flipped_bit_is_noticed() {
                 let mut flipped = datagram.clone();
                 flipped[bit / 8] ^= 1 << (bit % 8);
                 let expected = match bit / 8 {
-                    0 => Reason::SealedMalformed,
-                    1 if flipped[1] >= LANES_PER_ROW => Reason::SealedLane,
-                    _ => Reason::SealedForged,
+                    0 => DropReason::SealedMalformed,
+                    1 if flipped[1] >= LANES_PER_ROW => DropReason::SealedLane,
+                    _ => DropReason::SealedForged,
                 };
                 assert_eq!(ends.open(&flipped), Err(expected), "{}, bit {bit}", ends.what);
             }
@@ -34,8 +34,8 @@ fn every_other_length_is_noticed() {
             for len in (0..longer.len()).filter(|len| *len != datagram.len()) {
                 let other = &longer[..len];
                 let expected = match Header::parse(other) {
-                    None => Reason::SealedMalformed,
-                    Some(_) => Reason::SealedForged,
+                    None => DropReason::SealedMalformed,
+                    Some(_) => DropReason::SealedForged,
                 };
                 assert_eq!(ends.open(other), Err(expected), "{}, {len} bytes", ends.what);
             }
@@ -51,11 +51,11 @@ fn lengths_that_no_header_has_are_refused_too() {
         let header = Header { lane: 3, index: INDEX, counter: 0 };
         for len in 0..HEADER + TAG {
             let refused = ends.receiver.open(&header, &mut vec![0; len]);
-            assert_eq!(refused, Err(Reason::SealedMalformed), "{} {len}", ends.what);
+            assert_eq!(refused, Err(DropReason::SealedMalformed), "{} {len}", ends.what);
         }
         for len in HEADER + TAG..HEADROOM + 1 + TAG {
             let refused = ends.receiver.open(&header, &mut vec![0; len]);
-            assert_eq!(refused, Err(Reason::SealedForged), "{} {len}", ends.what);
+            assert_eq!(refused, Err(DropReason::SealedForged), "{} {len}", ends.what);
         }
     }
 }
@@ -67,7 +67,7 @@ fn a_lane_that_does_not_exist_is_refused() {
         for lane in LANES_PER_ROW..=u8::MAX {
             let mut other = datagram.clone();
             other[1] = lane;
-            assert_eq!(ends.open(&other), Err(Reason::SealedLane), "{} {lane}", ends.what);
+            assert_eq!(ends.open(&other), Err(DropReason::SealedLane), "{} {lane}", ends.what);
         }
         assert_eq!(ends.receiver.lanes.iter().flatten().count(), 0);
     }
@@ -80,18 +80,18 @@ fn a_datagram_belongs_to_its_lane_session_direction_and_cipher() {
         for lane in (0..LANES_PER_ROW).filter(|lane| *lane != 3) {
             let mut other = datagram.clone();
             other[1] = lane;
-            assert_eq!(ends.open(&other), Err(Reason::SealedForged), "{} {lane}", ends.what);
+            assert_eq!(ends.open(&other), Err(DropReason::SealedForged), "{} {lane}", ends.what);
         }
         let mut other = datagram.clone();
         other[2..6].copy_from_slice(&(INDEX + 1).to_be_bytes());
-        assert_eq!(ends.open(&other), Err(Reason::SealedForged), "{}", ends.what);
+        assert_eq!(ends.open(&other), Err(DropReason::SealedForged), "{}", ends.what);
 
         for (backend, suite) in every() {
             let mut another = LaneReceiver::new(backend, suite, &secret(2)).unwrap();
-            assert_eq!(open(&mut another, &datagram), Err(Reason::SealedForged), "{}", ends.what);
+            assert_eq!(open(&mut another, &datagram), Err(DropReason::SealedForged), "{}", ends.what);
             if suite != ends.sender.suite {
                 let mut another = LaneReceiver::new(backend, suite, &secret(1)).unwrap();
-                assert_eq!(open(&mut another, &datagram), Err(Reason::SealedForged));
+                assert_eq!(open(&mut another, &datagram), Err(DropReason::SealedForged));
             }
         }
         ends.open(&datagram).unwrap();
@@ -105,7 +105,7 @@ fn a_forged_counter_does_not_move_the_window() {
         for counter in [1, LANE_REPLAY_WINDOW, 1 << 27, 1 << 40, u64::MAX - 1, u64::MAX] {
             let mut forged = datagram.clone();
             forged[6..14].copy_from_slice(&counter.to_be_bytes());
-            assert_eq!(ends.open(&forged), Err(Reason::SealedForged), "{} {counter}", ends.what);
+            assert_eq!(ends.open(&forged), Err(DropReason::SealedForged), "{} {counter}", ends.what);
         }
         assert_eq!(ends.open(&datagram), frame(b"frame"), "{}", ends.what);
     }

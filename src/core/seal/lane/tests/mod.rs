@@ -40,7 +40,7 @@ impl LanePair {
         seal(&mut self.sender, frame).unwrap()
     }
 
-    fn open(&mut self, datagram: &[u8]) -> Result<Content, Reason> {
+    fn open(&mut self, datagram: &[u8]) -> Result<Content, DropReason> {
         open(&mut self.receiver, datagram)
     }
 
@@ -64,18 +64,18 @@ fn every_ends() -> impl Iterator<Item = LanePair> {
 /// Network and frame. `None` means a keepalive.
 type Content = Option<(Vni, Vec<u8>)>;
 
-fn frame(bytes: &[u8]) -> Result<Content, Reason> {
+fn frame(bytes: &[u8]) -> Result<Content, DropReason> {
     Ok(Some((network(), bytes.to_vec())))
 }
 
-fn seal(sender: &mut LaneSender, frame: &[u8]) -> Result<Vec<u8>, Reason> {
+fn seal(sender: &mut LaneSender, frame: &[u8]) -> Result<Vec<u8>, DropReason> {
     let mut datagram = [&[0xee; HEADROOM], frame, &[0xee; TAG]].concat();
     sender.seal(network(), &mut datagram).map(|()| datagram)
 }
 
 /// Opens a datagram as the worker does.
-fn open(receiver: &mut LaneReceiver, datagram: &[u8]) -> Result<Content, Reason> {
-    let header = Header::parse(datagram).ok_or(Reason::SealedMalformed)?;
+fn open(receiver: &mut LaneReceiver, datagram: &[u8]) -> Result<Content, DropReason> {
+    let header = Header::parse(datagram).ok_or(DropReason::SealedMalformed)?;
     let mut datagram = datagram.to_vec();
     let vni = receiver.open(&header, &mut datagram)?;
     Ok(vni.map(|vni| (vni, datagram[HEADROOM..datagram.len() - TAG].to_vec())))
@@ -120,7 +120,7 @@ fn a_keepalive_has_nothing_in_it_and_counts() {
         let datagram = ends.sender.keepalive().unwrap();
         assert_eq!(datagram.len(), HEADER + TAG);
         assert_eq!(ends.open(&datagram), Ok(None), "{}", ends.what);
-        assert_eq!(ends.open(&datagram), Err(Reason::SealedReplay), "{}", ends.what);
+        assert_eq!(ends.open(&datagram), Err(DropReason::SealedReplay), "{}", ends.what);
         assert_eq!((ends.sender.sealed(), ends.receiver.opened()), (1, 1));
         let next = ends.seal(b"frame");
         assert_eq!(ends.open(&next), frame(b"frame"), "{}", ends.what);
@@ -137,7 +137,7 @@ fn lanes_do_not_know_of_each_other() {
             // All with counter 0.
             let datagram = seal(&mut sender, b"frame").unwrap();
             assert_eq!(open(&mut receiver, &datagram), frame(b"frame"));
-            assert_eq!(open(&mut receiver, &datagram), Err(Reason::SealedReplay));
+            assert_eq!(open(&mut receiver, &datagram), Err(DropReason::SealedReplay));
             texts.push(datagram[HEADER..].to_vec());
         }
         texts.sort();
@@ -175,9 +175,9 @@ fn sealing_ends_at_the_limit() {
         for _ in 0..3 {
             let mut datagram = [0x55; HEADROOM + 5 + TAG];
             let refused = ends.sender.seal(network(), &mut datagram);
-            assert_eq!(refused, Err(Reason::SealedExpired), "{}", ends.what);
+            assert_eq!(refused, Err(DropReason::SealedExpired), "{}", ends.what);
             assert_eq!(datagram[HEADROOM..], [0x55; 5 + TAG], "the key was not used");
-            assert_eq!(ends.sender.keepalive(), Err(Reason::SealedExpired));
+            assert_eq!(ends.sender.keepalive(), Err(DropReason::SealedExpired));
             assert_eq!(ends.sender.sealed(), limit);
         }
         assert_eq!(ends.open(&last), frame(b"frame"), "{}", ends.what);
@@ -191,13 +191,13 @@ fn opening_ends_at_the_limit() {
         let zero = ends.seal(b"first");
         for counter in [limit, limit + 1, u64::MAX - 1, u64::MAX, u64::MAX] {
             let late = ends.seal_as(counter, b"late");
-            assert_eq!(ends.open(&late), Err(Reason::SealedExpired), "{} {counter}", ends.what);
+            assert_eq!(ends.open(&late), Err(DropReason::SealedExpired), "{} {counter}", ends.what);
         }
         // The forged datagrams have not moved the window.
         assert_eq!(ends.open(&zero), frame(b"first"), "{}", ends.what);
         let last = ends.seal_as(limit - 1, b"last");
         assert_eq!(ends.open(&last), frame(b"last"), "{}", ends.what);
-        assert_eq!(ends.open(&last), Err(Reason::SealedReplay), "{}", ends.what);
+        assert_eq!(ends.open(&last), Err(DropReason::SealedReplay), "{}", ends.what);
         assert_eq!(ends.receiver.opened(), 2);
     }
 }
@@ -207,7 +207,7 @@ fn without_a_frame_there_is_nothing_to_seal() {
     for mut ends in every_ends() {
         for len in 0..=HEADROOM + TAG {
             let refused = ends.sender.seal(network(), &mut vec![0; len]);
-            assert_eq!(refused, Err(Reason::Malformed), "{} {len}", ends.what);
+            assert_eq!(refused, Err(DropReason::Malformed), "{} {len}", ends.what);
         }
         assert_eq!(ends.sender.sealed(), 0);
     }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const REPLAY: Result<Content, Reason> = Err(Reason::SealedReplay);
+const REPLAY: Result<Content, DropReason> = Err(DropReason::SealedReplay);
 
 #[test]
 fn what_comes_again_is_refused() {

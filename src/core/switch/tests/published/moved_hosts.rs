@@ -31,10 +31,10 @@ fn answers_follow_a_host_to_its_new_address() {
         move_hosts(&mut lab, protocol, [member(), new]);
         for (host, shown) in [(member(), program), (new, at("10.0.1.1:7001"))] {
             let mut news = packet(protocol, backend_at(a()), shown, (a().mac, router), flag::ACK);
-            assert_eq!(lab.port(A, &mut news), FrameVerdict::To(Target::Vtep(host)));
+            assert_eq!(lab.port(A, &mut news), FrameVerdict::To(ForwardTarget::Vtep(host)));
             assert_eq!(ends(&news).1, program);
             let mut next = call(flag::ACK);
-            assert_eq!(lab.vtep(host, &mut next), FrameVerdict::To(Target::Port(A)));
+            assert_eq!(lab.vtep(host, &mut next), FrameVerdict::To(ForwardTarget::Port(A)));
             assert_eq!(ends(&next).0, shown);
         }
     }
@@ -54,9 +54,9 @@ fn saved_paths_follow_a_host_that_has_moved_since() {
         let new = ip("192.0.2.77");
         move_hosts(&mut lab, protocol, [member(), new]);
         let mut news = packet(protocol, backend_at(a()), program, (a().mac, router), flag::ACK);
-        assert_eq!(lab.port(A, &mut news), FrameVerdict::To(Target::Vtep(new)));
+        assert_eq!(lab.port(A, &mut news), FrameVerdict::To(ForwardTarget::Vtep(new)));
         let mut next = call(flag::ACK);
-        assert_eq!(lab.vtep(new, &mut next), FrameVerdict::To(Target::Port(A)));
+        assert_eq!(lab.vtep(new, &mut next), FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(ends(&next).0, program);
     }
 }
@@ -69,5 +69,5 @@ fn a_node_that_has_named_anothers_address_takes_no_clients_along() {
     move_hosts(&mut lab, protocol::UDP, [member(), member()]);
     move_hosts(&mut lab, protocol::UDP, [member(), member2()]);
     let mut news = datagram(backend_at(a()), client(), (a().mac, router));
-    assert_eq!(lab.port(A, &mut news), FrameVerdict::To(Target::Vtep(member())));
+    assert_eq!(lab.port(A, &mut news), FrameVerdict::To(ForwardTarget::Vtep(member())));
 }

@@ -2,16 +2,16 @@
 
 use super::*;
 use crate::core::balance::{SaveScope, deal_saved, join_saved};
-use crate::core::group::Group;
+use crate::core::shard::ShardId;
 
 /// Replaces the switch as a restart does, by way of a daemon with several workers.
 fn restart(lab: &mut Lab, elapsed: Duration) -> (usize, bool) {
     let saved = join_saved(vec![lab.switch.save_flows(lab.now), vec![1]]);
-    let (parts, _) = deal_saved(&saved, &|_, _| Group::COMMON);
+    let (parts, _) = deal_saved(&saved, &|_, _| ShardId::COMMON);
     (lab.switch, lab.now) = (Switch::new(7), Now::ZERO);
-    let restored = lab.switch.restore_flows(&parts[Group::COMMON.index()], elapsed, lab.now);
+    let restored = lab.switch.restore_flows(&parts[ShardId::COMMON.index()], elapsed, lab.now);
     lab.switch.replan(&lab.plan, lab.now);
-    lab.switch.hear(&lab.plan, lab.now, Report::Complete);
+    lab.switch.hear(&lab.plan, lab.now, EdgeReport::Complete);
     restored
 }
 
@@ -36,7 +36,7 @@ fn programs_of_the_host_go_on() {
             lab.port(PROGRAMS, &mut packet(protocol, program(), to, (HOST_MAC, router), flag::SYN));
             assert!(restart(&mut lab, Duration::ZERO).1);
             let mut news = packet(protocol, backend_at(b()), gateway(), (b().mac, router), flag::ACK);
-            assert_eq!(lab.port(B, &mut news), FrameVerdict::To(Target::Port(PROGRAMS)));
+            assert_eq!(lab.port(B, &mut news), FrameVerdict::To(ForwardTarget::Port(PROGRAMS)));
             assert_eq!(ends(&news), (to, program()));
         }
     }
@@ -57,10 +57,10 @@ fn clients_of_other_hosts_keep_their_hosts_and_ports() {
         for (host, shown) in [member(), member2()].into_iter().zip(shown).rev() {
             let flags = flag::ACK;
             let mut news = packet(protocol, backend_at(a()), shown, (a().mac, router), flags);
-            assert_eq!(lab.port(A, &mut news), FrameVerdict::To(Target::Vtep(host)));
+            assert_eq!(lab.port(A, &mut news), FrameVerdict::To(ForwardTarget::Vtep(host)));
             assert_eq!(ends(&news).1, client);
             let mut next = call(flags);
-            assert_eq!(lab.vtep(host, &mut next), FrameVerdict::To(Target::Port(A)));
+            assert_eq!(lab.vtep(host, &mut next), FrameVerdict::To(ForwardTarget::Port(A)));
             assert_eq!(ends(&next).0, shown);
         }
     }
@@ -74,7 +74,7 @@ fn a_container_of_another_network_goes_on() {
     lab.port(CALLER, &mut segment(own, called, (caller().mac, blue), flag::SYN));
     assert_eq!(restart(&mut lab, Duration::ZERO), (1, true));
     let mut news = segment(backend_at(b()), own, (b().mac, lab.router_mac()), flag::ACK);
-    assert_eq!(lab.port(B, &mut news), FrameVerdict::To(Target::Port(CALLER)));
+    assert_eq!(lab.port(B, &mut news), FrameVerdict::To(ForwardTarget::Port(CALLER)));
     assert_eq!(ends(&news), (called, own));
 }
 
@@ -126,10 +126,10 @@ fn an_answer_before_the_hosts_interface_is_open_gets_no_error() {
     let mut lab = published(b(), protocol::UDP);
     let router = lab.router_mac();
     lab.port(PROGRAMS, &mut datagram(program(), backend_at(b()), (HOST_MAC, router)));
-    lab.plan = plan(Spec { exit: None, awaits_exit: true, ..publishing(b(), protocol::UDP) });
+    lab.plan = plan(NetworkPlanSpec { exit: None, awaits_exit: true, ..publishing(b(), protocol::UDP) });
     restart(&mut lab, Duration::ZERO);
     let mut news = datagram(backend_at(b()), gateway(), (b().mac, router));
-    assert_eq!(lab.port(B, &mut news), FrameVerdict::Drop(Reason::NoEdge));
+    assert_eq!(lab.port(B, &mut news), FrameVerdict::Drop(DropReason::NoEdge));
 }
 
 /// The connection began after the last checkpoint before `kill -9`.
@@ -139,9 +139,9 @@ fn a_lost_path_is_asked_for() {
     let router = lab.router_mac();
     let news = segment(backend_at(b()), gateway(), (b().mac, router), flag::ACK);
     assert_eq!(lab.port(B, &mut news.clone()), FrameVerdict::Flood);
-    assert_eq!(lab.switch.targets(), [Target::Vtep(member()), Target::Vtep(member2())]);
+    assert_eq!(lab.switch.targets(), [ForwardTarget::Vtep(member()), ForwardTarget::Vtep(member2())]);
     let notices = lab.switch.notices(&lab.plan);
-    assert_eq!((notices.len(), notices[0].target), (1, Target::Port(PROGRAMS)));
+    assert_eq!((notices.len(), notices[0].target), (1, ForwardTarget::Port(PROGRAMS)));
     assert_eq!(ends(&notices[0].frame), (backend_at(b()), program()));
 
     // A kernel without the connection says so, and one with it shows the path.
@@ -149,7 +149,7 @@ fn a_lost_path_is_asked_for() {
     assert_eq!(lab.port(PROGRAMS, &mut answer(flag::RST)), FrameVerdict::Consumed);
     assert_eq!(lab.port(B, &mut news.clone()), FrameVerdict::Flood);
     lab.port(PROGRAMS, &mut answer(flag::ACK));
-    assert_eq!(lab.port(B, &mut news.clone()), FrameVerdict::To(Target::Port(PROGRAMS)));
+    assert_eq!(lab.port(B, &mut news.clone()), FrameVerdict::To(ForwardTarget::Port(PROGRAMS)));
 }
 
 #[test]
@@ -161,5 +161,5 @@ fn an_ended_connection_of_this_host_does_not_get_the_answers_for_another() {
     }
     lab.vtep(member(), &mut segment(gateway(), backend_at(b()), (router, b().mac), flag::SYN));
     let mut answer = segment(backend_at(b()), gateway(), (b().mac, router), flag::SYN | flag::ACK);
-    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(Target::Vtep(member())));
+    assert_eq!(lab.port(B, &mut answer), FrameVerdict::To(ForwardTarget::Vtep(member())));
 }

@@ -4,7 +4,7 @@ use super::*;
 fn assert_reset(lab: &mut Lab, family: Family, backend: Option<Host>) {
     let said = lab.settle();
     assert_eq!(said.len(), 1 + usize::from(backend.is_some()));
-    assert_eq!(said[0].target, Target::Port(A));
+    assert_eq!(said[0].target, ForwardTarget::Port(A));
     assert_eq!(addressed(&said[0].frame), (vip(lab, family), client(family)));
     let want = Read { ports: (80, 40_000), flags: RST_ACK, sequence: 5000, ack: 1008 };
     assert_eq!(read(&said[0].frame), want, "what the client takes as the next");
@@ -34,13 +34,13 @@ fn an_idle_connection_is_reset_when_its_backend_goes() {
         for vips in [Service { version: 2, ..Service::of(&[b()]) }.vips(), Vec::new()] {
             let mut lab = Service::of(&[remote()]).lab();
             connect(&mut lab, family, 40_000, remote());
-            lab.replan(Spec { vips, ..spec_of() });
+            lab.replan(NetworkPlanSpec { vips, ..spec_of() });
             assert_reset(&mut lab, family, Some(remote()));
         }
     }
 }
 
-fn spec_of() -> Spec {
+fn spec_of() -> NetworkPlanSpec {
     super::super::spec()
 }
 
@@ -50,17 +50,18 @@ fn the_next_packet_is_answered_before_the_sweep_comes() {
         let mut lab = Service::of(&[remote()]).lab();
         connect(&mut lab, family, 40_000, remote());
         lab.plan = plan(Service { version: 2, ..Service::of(&[b()]) }.spec());
-        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::Drop(Reason::BackendGone));
+        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::Drop(DropReason::BackendGone));
         assert_reset(&mut lab, family, Some(remote()));
         let verdict = send(&mut lab, family, 40_000, DATA).0;
-        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoFlow)), "and whoever missed it hears again");
+        assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::NoFlow)), "and whoever missed it hears again");
     }
 }
 
 #[test]
 fn connections_outlive_the_health_of_their_backend() {
     for family in FAMILIES {
-        let standings = [Standing::Unhealthy, Standing::Draining, Standing::Starting, Standing::Silent];
+        let standings =
+            [BackendHealth::Unhealthy, BackendHealth::Draining, BackendHealth::Starting, BackendHealth::Silent];
         for standing in standings {
             let both = Service::of(&[remote()]);
             let mut lab = both.lab();
@@ -69,7 +70,7 @@ fn connections_outlive_the_health_of_their_backend() {
             assert!(lab.settle().is_empty());
             assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::To(home(remote())));
             let verdict = send(&mut lab, family, 40_001, SYN).0;
-            assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoBackend)), "no new ones");
+            assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::NoBackend)), "no new ones");
         }
     }
 }
@@ -79,10 +80,10 @@ fn datagrams_go_to_another_backend_unless_theirs_drains() {
     for family in FAMILIES {
         for swept in [false, true] {
             for (standing, stays) in [
-                (Some(Standing::Draining), true),
-                (Some(Standing::Starting), true),
-                (Some(Standing::Unhealthy), false),
-                (Some(Standing::Silent), false),
+                (Some(BackendHealth::Draining), true),
+                (Some(BackendHealth::Starting), true),
+                (Some(BackendHealth::Unhealthy), false),
+                (Some(BackendHealth::Silent), false),
                 (None, false),
             ] {
                 let mut lab = Service::of(&[remote()]).lab();
@@ -112,7 +113,7 @@ fn datagrams_wait_half_a_minute_for_a_silent_backend_that_has_answered() {
             let from = (remote().mac, family.of(remote()));
             let reply = datagram(from, client(family), (53, 40_000), b"reply");
             from_home(&mut lab, remote(), summed(reply, Sum::Complete).0);
-            let silent = Service::of(&[remote(), b()]).standing(remote(), Standing::Silent);
+            let silent = Service::of(&[remote(), b()]).standing(remote(), BackendHealth::Silent);
             lab.replan(silent.spec());
             if swept {
                 assert!(lab.settle().is_empty());
@@ -129,9 +130,9 @@ fn datagrams_wait_half_a_minute_for_a_silent_backend_that_has_answered() {
 fn an_unanswered_syn_is_tried_elsewhere() {
     for family in FAMILIES {
         for after in [
-            Service::of(&[remote(), b()]).standing(remote(), Standing::Unhealthy),
-            Service::of(&[remote(), b()]).standing(remote(), Standing::Draining),
-            Service::of(&[remote(), b()]).standing(remote(), Standing::Silent),
+            Service::of(&[remote(), b()]).standing(remote(), BackendHealth::Unhealthy),
+            Service::of(&[remote(), b()]).standing(remote(), BackendHealth::Draining),
+            Service::of(&[remote(), b()]).standing(remote(), BackendHealth::Silent),
             Service { version: 2, ..Service::of(&[b()]) },
         ] {
             let mut lab = Service::of(&[remote()]).lab();

@@ -30,7 +30,7 @@ fn errors_about_packets_to_a_backend_are_shown_as_of_the_vip() {
                 let error = about(family, (mac, server.1), client(family), quote);
                 let (verdict, frame) = from_home(&mut lab, backend, error);
                 if quoted_ports(quote) {
-                    assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+                    assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
                     assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
                     let inner = quoted(&frame);
                     let (inner, want) = (&inner[View::L3..], ask_bytes(&lab, family));
@@ -85,23 +85,23 @@ fn errors_about_what_never_was_are_dropped() {
         ] {
             let mut error = about(family, client, vip, &quote);
             let before = error.clone();
-            assert_eq!(lab.port(A, &mut error), FrameVerdict::Drop(Reason::StrayError));
+            assert_eq!(lab.port(A, &mut error), FrameVerdict::Drop(DropReason::StrayError));
             assert_eq!(error, before);
         }
         let kind = if family == Family::V4 { (11, 0) } else { (3, 0) };
         let mut empty = icmp(client, vip, 64, kind, [0; 4], &[]);
-        assert_eq!(lab.port(A, &mut empty), FrameVerdict::Drop(Reason::StrayError));
+        assert_eq!(lab.port(A, &mut empty), FrameVerdict::Drop(DropReason::StrayError));
         // About direct traffic it passes as it is.
         let server = (remote().mac, family.of(remote()));
         let direct = datagram(client, server, (41_000, 53), b"direct");
         let error = about(family, server, client, &direct);
         let (verdict, frame) = from_home(&mut lab, remote(), error.clone());
-        assert_eq!((verdict, frame), (FrameVerdict::To(Target::Port(A)), error));
+        assert_eq!((verdict, frame), (FrameVerdict::To(ForwardTarget::Port(A)), error));
         // Errors from other containers are not translated.
         let (_, sent) = ask(&mut lab, family, 40_000);
         let error = about(family, other, client, &sent);
         let (verdict, frame) = from_home(&mut lab, b(), error.clone());
-        assert_eq!((verdict, frame), (FrameVerdict::To(Target::Port(A)), error));
+        assert_eq!((verdict, frame), (FrameVerdict::To(ForwardTarget::Port(A)), error));
     }
 }
 
@@ -109,11 +109,11 @@ fn errors_about_what_never_was_are_dropped() {
 fn what_is_too_big_is_shown_as_it_was_sent() {
     for family in FAMILIES {
         let narrow = vec![(member(), 1300)];
-        let mut lab = Lab::new(Spec { narrow, ..Service::of(&[remote()]).spec() });
+        let mut lab = Lab::new(NetworkPlanSpec { narrow, ..Service::of(&[remote()]).spec() });
         let (client, vip) = (client(family), vip(&lab, family));
         let sent = summed(datagram(client, vip, (40_000, 53), &[5; 1350]), Sum::Complete).0;
         let mut frame = sent.clone();
-        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(Reason::TooBig)));
+        assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::TooBig)));
         let reply = lab.reply();
         assert_eq!(reply.body, sent[View::L3..][..reply.body.len()]);
 

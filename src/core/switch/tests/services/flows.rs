@@ -31,7 +31,7 @@ fn a_container_opens_flows_at_a_limited_rate() {
     let mut lab = Service::of(&[b()]).lab();
     let refused = |lab: &mut Lab| {
         let verdicts = (1..=u16::MAX).map(|port| ask(lab, Family::V4, port).0);
-        verdicts.filter(|verdict| *verdict == FrameVerdict::Drop(Reason::FlowRate)).count()
+        verdicts.filter(|verdict| *verdict == FrameVerdict::Drop(DropReason::FlowRate)).count()
     };
     assert_eq!(refused(&mut lab), 55_535);
     // Packets of flows that are open pass.
@@ -93,7 +93,7 @@ fn a_client_keeps_its_backend() {
         lab.now += Duration::from_secs(9);
         assert!(shares(&mut lab, Family::V4, 40..60).contains_key(&kept));
         let kept = [b(), remote(), remote2()].into_iter().find(|h| h.v4 == kept).unwrap();
-        lab.replan(service.clone().standing(kept, Standing::Draining).spec());
+        lab.replan(service.clone().standing(kept, BackendHealth::Draining).spec());
         let moved = shares(&mut lab, Family::V4, 60..80);
         assert!(moved.len() == 1 && !moved.contains_key(&kept.v4), "{scheduler:?}: {moved:?}");
         if scheduler == Scheduler::RoundRobin {
@@ -150,7 +150,7 @@ fn timers_are_those_of_the_rfcs() {
         make(&mut lab);
         lab.now += Duration::from_secs(patience + 1);
         let verdict = send(&mut lab, Family::V4, 40_000, DATA).0;
-        assert_eq!(verdict, FrameVerdict::Reply(Some(Reason::NoFlow)), "{name}");
+        assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::NoFlow)), "{name}");
         assert_eq!(lab.switch.flow_stats().expired, 1);
     }
     let mut lab = Service::of(&[b(), remote()]).lab();
@@ -190,11 +190,11 @@ fn flows_outlive_the_daemon() {
         next.replan(super::super::spec());
         assert!(next.settle().is_empty());
         let (verdict, frame) = answer(&mut next, family, 40_000, remote(), ANSWER);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(addressed(&frame).0, vip(&next, family), "also without the service");
         next.replan(Service { version: 5, ..Service::of(&[b()]) }.spec());
         assert!(next.settle().is_empty());
-        assert_eq!(send(&mut next, family, 40_000, DATA).0, FrameVerdict::Drop(Reason::BackendGone));
+        assert_eq!(send(&mut next, family, 40_000, DATA).0, FrameVerdict::Drop(DropReason::BackendGone));
         next.replan(Service { version: 6, ..service }.spec());
         assert_eq!(send(&mut next, family, 40_000, DATA).0, FrameVerdict::To(home(remote())));
         assert_eq!(ask(&mut next, family, 40_001).0, FrameVerdict::To(home(remote())));
@@ -240,7 +240,7 @@ fn least_conn_counts_the_flows_of_all_groups() {
     let shared = crate::core::balance::SharedFlowState::default();
     let mut chosen = Vec::new();
     // Each group has one flow, so its own table says nothing about the backends.
-    for shard in (1..=12).map(crate::core::group::Group::numbered) {
+    for shard in (1..=12).map(crate::core::shard::ShardId::numbered) {
         let mut lab = Lab { switch: Switch::of_group(3, shard, shared.clone()), ..service.lab() };
         let (_, frame) = send(&mut lab, Family::V4, 1000, SYN);
         chosen.push(addressed(&frame).1.1);

@@ -30,7 +30,7 @@ fn fragments_follow_the_first_both_ways() {
             let whole = summed(write(server, client, (80, 40_000)), Sum::Complete).0;
             let mut back = pieces(&whole, 78);
             for piece in &mut back {
-                assert_eq!(lab.vtep(member(), piece), FrameVerdict::To(Target::Port(A)));
+                assert_eq!(lab.vtep(member(), piece), FrameVerdict::To(ForwardTarget::Port(A)));
                 assert_eq!(addressed(piece), (vip, client));
                 assert_sound_header(piece);
             }
@@ -50,7 +50,7 @@ fn a_fragment_without_its_first_is_dropped() {
     for family in FAMILIES {
         let mut lab = Service::of(&[remote()]).lab();
         let (client, vip) = (client(family), vip(&lab, family));
-        let lost = FrameVerdict::Drop(Reason::LostFragment);
+        let lost = FrameVerdict::Drop(DropReason::LostFragment);
         let whole = datagram(client, vip, (40_000, 53), &[9; 50]);
         let of = |id| pieces(&whole, id);
         assert_eq!(lab.port(A, &mut of(1)[1]), lost, "before the first");
@@ -64,7 +64,7 @@ fn a_fragment_without_its_first_is_dropped() {
         let whole = datagram(server, client, (53, 40_000), &[9; 50]);
         let mut late = pieces(&whole, 9).remove(1);
         let before = late.clone();
-        assert_eq!(lab.vtep(member(), &mut late), FrameVerdict::To(Target::Port(A)));
+        assert_eq!(lab.vtep(member(), &mut late), FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(late, before);
     }
 }
@@ -77,5 +77,5 @@ fn a_first_fragment_without_its_header_is_malformed() {
     let whole = tcp(client, vip, (40_000, 80), SYN);
     let mut tiny = packet(client, vip, protocol::TCP, 64, &whole[34..42]);
     tiny[20] = 0x20;
-    assert_eq!(lab.port(A, &mut tiny), FrameVerdict::Drop(Reason::Malformed));
+    assert_eq!(lab.port(A, &mut tiny), FrameVerdict::Drop(DropReason::Malformed));
 }

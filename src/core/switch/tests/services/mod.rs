@@ -11,7 +11,7 @@ mod refused;
 mod way;
 
 use super::*;
-use crate::core::balance::{Backend, Scheduler, Standing, Vip, VipSpec};
+use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
 use crate::wire::testing::{flag, ones_sum};
 
 /// The last byte of the virtual IP, in the first subnet.
@@ -40,16 +40,16 @@ struct Service {
     version: u64,
     scheduler: Scheduler,
     affinity: Option<Duration>,
-    backends: Vec<(Host, u16, Standing)>,
+    backends: Vec<(Host, u16, BackendHealth)>,
 }
 
 impl Service {
     fn of(backends: &[Host]) -> Service {
-        let backends = backends.iter().map(|host| (*host, 1, Standing::Ready)).collect();
+        let backends = backends.iter().map(|host| (*host, 1, BackendHealth::Ready)).collect();
         Service { version: 1, scheduler: Scheduler::RoundRobin, affinity: None, backends }
     }
 
-    fn standing(mut self, host: Host, standing: Standing) -> Service {
+    fn standing(mut self, host: Host, standing: BackendHealth) -> Service {
         let known = self.backends.iter_mut().find(|(h, ..)| h.mac == host.mac);
         known.unwrap().2 = standing;
         self.version += 1;
@@ -58,7 +58,7 @@ impl Service {
 
     fn vips(&self) -> Vec<Arc<Vip>> {
         let vip = |family: Family| {
-            let backend = |(host, weight, standing): &(Host, u16, Standing)| Backend {
+            let backend = |(host, weight, standing): &(Host, u16, BackendHealth)| VipBackend {
                 ip: family.of(*host),
                 weight: *weight,
                 standing: *standing,
@@ -70,8 +70,8 @@ impl Service {
         FAMILIES.map(vip).to_vec()
     }
 
-    fn spec(&self) -> Spec {
-        Spec { vips: self.vips(), ..spec() }
+    fn spec(&self) -> NetworkPlanSpec {
+        NetworkPlanSpec { vips: self.vips(), ..spec() }
     }
 
     fn lab(&self) -> Lab {
@@ -81,7 +81,7 @@ impl Service {
 
 impl Lab {
     /// Gives the switch another plan.
-    fn replan(&mut self, spec: Spec) {
+    fn replan(&mut self, spec: NetworkPlanSpec) {
         self.plan = plan(spec);
         self.switch.replan(&self.plan, self.now);
     }
@@ -218,20 +218,20 @@ fn ask(lab: &mut Lab, family: Family, port: u16) -> (FrameVerdict, Vec<u8>) {
 /// Sends a frame from an endpoint's host.
 fn from_home(lab: &mut Lab, of: Host, mut frame: Vec<u8>) -> (FrameVerdict, Vec<u8>) {
     let verdict = match home(of) {
-        Target::Port(port) => lab.port(port, &mut frame),
-        Target::Vtep(vtep) => lab.vtep(vtep, &mut frame),
+        ForwardTarget::Port(port) => lab.port(port, &mut frame),
+        ForwardTarget::Vtep(vtep) => lab.vtep(vtep, &mut frame),
     };
     (verdict, frame)
 }
 
 /// Where an endpoint is.
-fn home(of: Host) -> Target {
+fn home(of: Host) -> ForwardTarget {
     [
-        (a(), Target::Port(A)),
-        (b(), Target::Port(B)),
-        (c(), Target::Port(C)),
-        (remote(), Target::Vtep(member())),
-        (remote2(), Target::Vtep(member2())),
+        (a(), ForwardTarget::Port(A)),
+        (b(), ForwardTarget::Port(B)),
+        (c(), ForwardTarget::Port(C)),
+        (remote(), ForwardTarget::Vtep(member())),
+        (remote2(), ForwardTarget::Vtep(member2())),
     ]
     .into_iter()
     .find(|(host, _)| host.mac == of.mac)
@@ -243,7 +243,7 @@ fn home(of: Host) -> Target {
 fn connect(lab: &mut Lab, family: Family, port: u16, backend: Host) {
     assert!(matches!(send(lab, family, port, SYN).0, FrameVerdict::To(_)));
     let (verdict, frame) = answer(lab, family, port, backend, SYN_ACK);
-    assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+    assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
     assert_eq!(addressed(&frame).0, vip(lab, family));
     assert!(matches!(send(lab, family, port, DATA).0, FrameVerdict::To(_)));
 }

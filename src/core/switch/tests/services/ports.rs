@@ -15,11 +15,11 @@ struct Places {
 impl Places {
     fn new(family: Family, backend: Host) -> Places {
         let mut vips = Service::of(&[backend]).vips();
-        let backends = vec![Backend { ip: family.of(backend), weight: 1, standing: Standing::Ready }];
+        let backends = vec![VipBackend { ip: family.of(backend), weight: 1, standing: BackendHealth::Ready }];
         let (scheduler, affinity) = (Scheduler::RoundRobin, None);
         let ip = family.of(host(1, 101));
         vips.push(Arc::new(Vip::new(VipSpec { ip, version: 9, scheduler, affinity, backends })));
-        Places { lab: Lab::new(Spec { vips, ..spec() }), family, backend }
+        Places { lab: Lab::new(NetworkPlanSpec { vips, ..spec() }), family, backend }
     }
 
     fn all(&self) -> [(Mac, IpAddr); 3] {
@@ -43,7 +43,7 @@ impl Places {
     /// The backend answers to a port. Returns who the client takes for the sender.
     fn answer(&mut self, port: u16, seg: Seg) -> (Mac, IpAddr) {
         let (verdict, frame) = answer(&mut self.lab, self.family, port, self.backend, seg);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(read(&frame).ports, (80, PORT));
         addressed(&frame).0
     }

@@ -58,7 +58,7 @@ fn a_refused_connection_tries_all_backends() {
                 }
                 // The last refusal is the client's.
                 let (verdict, frame) = answer(&mut lab, family, PORT, receiver(&frame), REFUSAL);
-                assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+                assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
                 assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
                 assert_eq!((sent_on(&mut lab), lab.switch.flow_stats().made), (None, 1));
             }
@@ -74,13 +74,13 @@ fn the_next_backend_serves_the_client() {
         answer(&mut lab, family, PORT, receiver(&frame), REFUSAL);
         let backend = receiver(&sent_on(&mut lab).unwrap().frame);
         let (verdict, frame) = answer(&mut lab, family, PORT, backend, SYN_ACK);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
         assert_eq!(send(&mut lab, family, PORT, DATA).0, FrameVerdict::To(home(backend)));
         // A connection that has begun ends with its backend's reset.
         let reset = Seg { flags: RST_ACK, ..ANSWER };
         let (verdict, _) = answer(&mut lab, family, PORT, backend, reset);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
         let stats = lab.switch.flow_stats();
         assert_eq!((stats.made, stats.moved, stats.active, sent_on(&mut lab)), (1, 1, 1, None));
     }
@@ -93,7 +93,7 @@ fn resets_about_other_segments_do_not_count() {
     let (_, frame) = send(&mut lab, Family::V4, PORT, SYN);
     for reset in [Seg { ack: 998, ..REFUSAL }, Seg { flags: RST, ..REFUSAL }] {
         let (verdict, _) = answer(&mut lab, Family::V4, PORT, receiver(&frame), reset);
-        assert_eq!((verdict, sent_on(&mut lab)), (FrameVerdict::To(Target::Port(A)), None));
+        assert_eq!((verdict, sent_on(&mut lab)), (FrameVerdict::To(ForwardTarget::Port(A)), None));
     }
 }
 
@@ -140,7 +140,7 @@ fn a_refused_datagram_goes_to_another_backend() {
         assert_eq!(second[View::parse(&second).unwrap().l4 + 8..], *b"question");
         let error = unreachable(family, &second, 1000);
         let (verdict, _) = from_home(&mut lab, receiver(&second), error);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)), "all have refused");
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)), "all have refused");
         // The client may ask again later. By then, the first one may listen.
         let (_, third) = ask(&mut lab, family, PORT);
         let error = unreachable(family, &third, 1000);
@@ -210,7 +210,7 @@ fn a_connection_refused_after_a_restart_waits_for_the_client() {
 #[test]
 fn a_connection_that_goes_on_fits_the_new_path() {
     let narrow = vec![(member(), 1300)];
-    let mut lab = Lab::new(Spec { narrow, ..Service::of(&[b(), remote()]).spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { narrow, ..Service::of(&[b(), remote()]).spec() });
     loop {
         let mut frame = syn(&lab, Family::V4);
         lab.port(A, &mut frame);
@@ -272,7 +272,7 @@ fn the_only_backend_is_always_asked() {
         for port in [PORT, PORT, PORT + 1] {
             assert_eq!(send(&mut lab, family, port, SYN).0, FrameVerdict::To(home(remote())));
             let (verdict, frame) = answer(&mut lab, family, port, remote(), REFUSAL);
-            assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+            assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
             assert_eq!(addressed(&frame), (vip(&lab, family), client(family)));
             assert_eq!(sent_on(&mut lab), None);
         }
@@ -287,7 +287,7 @@ fn a_client_that_only_meets_refusals_hears_of_them() {
         let (_, frame) = send(&mut lab, Family::V4, PORT + n, SYN);
         let (verdict, _) = answer(&mut lab, Family::V4, PORT + n, receiver(&frame), REFUSAL);
         sent_on(&mut lab);
-        verdict == FrameVerdict::To(Target::Port(A))
+        verdict == FrameVerdict::To(ForwardTarget::Port(A))
     });
     assert_eq!(refused.count(), 1000);
 }

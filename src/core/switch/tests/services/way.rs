@@ -35,18 +35,18 @@ fn there_and_back(family: Family, backend: Host, sum: Sum, udp: bool) {
     assert_eq!(frame[new.payload..], before[new.payload..], "{name}");
 
     // Another subnet's replies were routed by the backend's own host.
-    let far = matches!(home(backend), Target::Vtep(_));
+    let far = matches!(home(backend), ForwardTarget::Vtep(_));
     let routed = backend.mac == remote2().mac || backend.mac == c().mac;
     let from = if far && routed { (vip.0, server.1) } else { server };
     let to = if !far && routed { (vip.0, client.1) } else { client };
     let (reply, offload) = summed(write(from, to, (80, 40_000), SYN_ACK), sum);
     let mut frame = reply;
     let verdict = match home(backend) {
-        Target::Port(port) => lab.offloaded(port, &mut frame, offload),
+        ForwardTarget::Port(port) => lab.offloaded(port, &mut frame, offload),
         // The sums of a kernel's VTEP may be partial.
-        Target::Vtep(vtep) => lab.vtep(vtep, &mut frame),
+        ForwardTarget::Vtep(vtep) => lab.vtep(vtep, &mut frame),
     };
-    assert_eq!(verdict, FrameVerdict::To(Target::Port(A)), "{name}");
+    assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)), "{name}");
     assert_eq!(addressed(&frame), (vip, client), "{name}");
     assert_sound(&frame, sum);
 }
@@ -81,7 +81,7 @@ fn sctp_has_no_pseudo_header() {
         let body = [&[0, 80, 0x9c, 0x40][..], &[1, 2, 3, 4, 0xde, 0xad, 0xbe, 0xef], &[9; 20]];
         let reply = packet(server, client(family), 132, 64, &body.concat());
         let (verdict, frame) = from_home(&mut lab, remote(), reply);
-        assert_eq!(verdict, FrameVerdict::To(Target::Port(A)));
+        assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
         assert_eq!(addressed(&frame).0, vip(&lab, family));
     }
 }
@@ -107,7 +107,7 @@ fn the_router_answers_for_a_virtual_ip() {
         assert_eq!((reply.view.src, reply.view.source), vip);
         assert_eq!(reply.body, b"payload");
         let mut reply = icmp(from, vip, 64, (if family == Family::V4 { 0 } else { 129 }, 0), [0; 4], &[]);
-        assert_eq!(lab.port(A, &mut reply), FrameVerdict::Drop(Reason::GatewayClosed));
+        assert_eq!(lab.port(A, &mut reply), FrameVerdict::Drop(DropReason::GatewayClosed));
     }
 }
 
@@ -125,7 +125,7 @@ fn a_ping_in_fragments_is_answered() {
         let answer = lab.reply();
         assert_eq!((answer.kind, answer.rest, answer.body), ((reply, 0), [1, 2, 0, 3], payload.clone()));
         assert_eq!((answer.view.src, answer.view.source), vip);
-        assert_eq!(lab.port(A, &mut second), FrameVerdict::Drop(Reason::LostFragment));
+        assert_eq!(lab.port(A, &mut second), FrameVerdict::Drop(DropReason::LostFragment));
     }
 }
 
@@ -162,7 +162,7 @@ fn a_moved_backend_is_followed() {
         let mut spec = Service { version: 2, ..Service::of(&[remote()]) }.spec();
         spec.remotes[0].vtep = member2();
         lab.replan(spec);
-        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::To(Target::Vtep(member2())));
+        assert_eq!(send(&mut lab, family, 40_000, DATA).0, FrameVerdict::To(ForwardTarget::Vtep(member2())));
         assert!(lab.settle().is_empty());
     }
 }
@@ -170,12 +170,12 @@ fn a_moved_backend_is_followed() {
 #[test]
 fn foreign_hosts_do_not_see_services() {
     let service = Service::of(&[b()]);
-    let mut lab = Lab::new(Spec { foreign: vec![foreign()], ..service.spec() });
+    let mut lab = Lab::new(NetworkPlanSpec { foreign: vec![foreign()], ..service.spec() });
     let from = (stranger().mac, stranger().v4);
     let mut who_has = arp(REQUEST, from, Mac([0xff; 6]), self::service().v4);
     assert_eq!(lab.vtep(foreign(), &mut who_has), FrameVerdict::Consumed);
     let mut frame = datagram(from, vip(&lab, Family::V4), (40_000, 53), b"question");
-    assert_eq!(lab.vtep(foreign(), &mut frame), FrameVerdict::Reply(Some(Reason::HostUnreachable)));
+    assert_eq!(lab.vtep(foreign(), &mut frame), FrameVerdict::Reply(Some(DropReason::HostUnreachable)));
 }
 
 #[test]
@@ -185,10 +185,10 @@ fn nobody_speaks_as_a_virtual_ip() {
         let vip = family.of(service());
         let to = client(family);
         let mut frame = datagram((b().mac, vip), to, (53, 40_000), b"reply");
-        assert_eq!(lab.port(B, &mut frame), FrameVerdict::Drop(Reason::GuardIp));
+        assert_eq!(lab.port(B, &mut frame), FrameVerdict::Drop(DropReason::GuardIp));
         for mac in [remote().mac, lab.router_mac()] {
             let mut frame = datagram((mac, vip), to, (53, 40_000), b"reply");
-            assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Drop(Reason::SpoofedIp));
+            assert_eq!(lab.vtep(member(), &mut frame), FrameVerdict::Drop(DropReason::SpoofedIp));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 
 /// The addresses of cloud metadata services that are not link-local. They hand out the instance's credentials.
-const METADATA: [IpAddr; 4] = [
+const CLOUD_METADATA_ADDRESSES: [IpAddr; 4] = [
     IpAddr::V4(std::net::Ipv4Addr::new(100, 100, 100, 200)), // Alibaba
     IpAddr::V4(std::net::Ipv4Addr::new(168, 63, 129, 16)),   // Azure
     IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 0, 192)),     // Oracle
@@ -14,7 +14,7 @@ const METADATA: [IpAddr; 4] = [
 
 /// The destinations outside their network that containers of this host may not reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct EgressDenyList {
     /// The subnets of the cluster's networks. Always denied.
     pub subnets: Vec<IpNet>,
     /// The VXLAN and gossip ports of members and foreign VTEPs. After SNAT, a container's packets would seem to
@@ -28,15 +28,15 @@ pub struct Rules {
     pub allowed: Vec<IpNet>,
 }
 
-impl Rules {
+impl EgressDenyList {
     /// Whether a container may send to an address. Port 0 stands for a protocol without ports.
     pub fn allow(&self, to: SocketAddr) -> bool {
         let ip = to.ip();
         let allowed = self.allowed.iter().any(|net| net.contains(&ip));
-        !is_nobody(ip)
+        !is_martian(ip)
             && !self.is_inside(ip)
             && !self.underlay.contains(&to)
-            && (allowed || !(is_near(ip) || self.own.contains(&ip) || self.metrics.contains(&to)))
+            && (allowed || !(is_link_local_or_metadata(ip) || self.own.contains(&ip) || self.metrics.contains(&to)))
     }
 
     /// Whether an address is in one of the cluster's networks.
@@ -46,7 +46,7 @@ impl Rules {
 }
 
 /// Whether an address is not unicast, is reserved, or means the local host to a socket.
-fn is_nobody(ip: IpAddr) -> bool {
+fn is_martian(ip: IpAddr) -> bool {
     let special = match ip {
         IpAddr::V4(ip) => ip.is_broadcast() || ip.octets()[0] == 0 || ip.octets()[0] >= 240,
         // IPv4-mapped and IPv4-compatible addresses.
@@ -56,20 +56,20 @@ fn is_nobody(ip: IpAddr) -> bool {
 }
 
 /// Link-local addresses and cloud metadata services.
-fn is_near(ip: IpAddr) -> bool {
+fn is_link_local_or_metadata(ip: IpAddr) -> bool {
     let link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    link_local || METADATA.contains(&ip)
+    link_local || CLOUD_METADATA_ADDRESSES.contains(&ip)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rules() -> Rules {
-        Rules {
+    fn rules() -> EgressDenyList {
+        EgressDenyList {
             subnets: vec!["10.0.0.0/8".parse().unwrap(), "fd76::/16".parse().unwrap()],
             underlay: ["192.0.2.2:4789", "192.0.2.2:7946"].map(|at| at.parse().unwrap()).to_vec(),
             own: vec!["192.0.2.1".parse().unwrap()],
@@ -78,7 +78,7 @@ mod tests {
         }
     }
 
-    fn allowed(rules: &Rules, to: &str) -> bool {
+    fn allowed(rules: &EgressDenyList, to: &str) -> bool {
         rules.allow(to.parse().unwrap())
     }
 
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn some_addresses_are_refused_whatever_is_allowed() {
         let everything = ["0.0.0.0/0", "::/0"].map(|net| net.parse().unwrap()).to_vec();
-        let generous = Rules { allowed: everything, ..rules() };
+        let generous = EgressDenyList { allowed: everything, ..rules() };
         for to in [
             "10.1.2.3:80",
             "[fd76::1]:80",
@@ -121,7 +121,7 @@ mod tests {
         for to in close.iter().chain(&others) {
             assert!(!allowed(&rules(), to), "{to}");
             let to: SocketAddr = to.parse().unwrap();
-            let opened = Rules { allowed: vec![to.ip().into()], ..rules() };
+            let opened = EgressDenyList { allowed: vec![to.ip().into()], ..rules() };
             assert!(opened.allow(to), "{to}");
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::Host;
+use super::NodeState;
 use crate::core::Now;
 use crate::core::cluster::allocate::{IpamError, IpamResult, RangeShortage};
 use crate::core::cluster::entry::{IpamResource, NodeId};
@@ -14,19 +14,19 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::Refusal;
 
 /// The most retries for one resource. More would indicate a bug.
-const ATTEMPTS: usize = 8;
+const MAX_RANGE_REQUESTS: usize = 8;
 
-/// What the driver of an [`Errand`] does next.
+/// What the driver of an [`Allocation`] does next.
 #[derive(Debug)]
-pub enum Step<T> {
+pub enum AllocationStep<T> {
     Done(T),
-    /// Send a request, and pass the answer to [`Errand::answered`].
-    Ask(Call),
+    /// Send a request, and pass the answer to [`Allocation::answered`].
+    Ask(PeerRpc),
 }
 
 /// An RPC to another node.
 #[derive(Debug)]
-pub struct Call {
+pub struct PeerRpc {
     /// The peer's X25519 public key.
     pub exchange: [u8; 32],
     /// The peer's control address.
@@ -36,7 +36,7 @@ pub struct Call {
 
 /// A command in progress. `F` is the command, and runs again after each range transfer.
 #[derive(Debug)]
-pub struct Errand<F> {
+pub struct Allocation<F> {
     decide: F,
     /// How often each resource was exhausted.
     attempts: BTreeMap<IpamResource, usize>,
@@ -46,23 +46,23 @@ pub struct Errand<F> {
     answers: Vec<String>,
 }
 
-impl<T, F: FnMut(&mut Host, Now) -> IpamResult<T>> Errand<F> {
-    pub fn new(decide: F) -> Errand<F> {
-        Errand { decide, attempts: BTreeMap::new(), missing: None, asked: None, answers: Vec::new() }
+impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
+    pub fn new(decide: F) -> Allocation<F> {
+        Allocation { decide, attempts: BTreeMap::new(), missing: None, asked: None, answers: Vec::new() }
     }
 
     /// Runs the command, or returns the next request. The node's state changes only if the command succeeds.
-    pub fn next(&mut self, host: &mut Host, now: Now) -> Result<Step<T>, Refusal> {
+    pub fn next(&mut self, host: &mut NodeState, now: Now) -> Result<AllocationStep<T>, Refusal> {
         if self.missing.is_none() {
             host.check_belongs()?;
             host.machine.check_sole().map_err(Refusal::Conflict)?;
             match (self.decide)(host, now) {
-                Ok(made) => return Ok(Step::Done(made)),
+                Ok(made) => return Ok(AllocationStep::Done(made)),
                 Err(IpamError::Refused(refusal)) => return Err(refusal),
                 Err(IpamError::Share(share)) => {
                     let attempts = self.attempts.entry(share.resource).or_default();
                     *attempts += 1;
-                    if *attempts > ATTEMPTS {
+                    if *attempts > MAX_RANGE_REQUESTS {
                         let why = "cannot allocate: concurrent requests used up each new range; try again".to_owned();
                         return Err(Refusal::Conflict(why));
                     }
@@ -70,17 +70,17 @@ impl<T, F: FnMut(&mut Host, Now) -> IpamResult<T>> Errand<F> {
                 }
             }
         }
-        self.ask_next(host).map(Step::Ask)
+        self.ask_next(host).map(AllocationStep::Ask)
     }
 
-    fn ask_next(&mut self, host: &Host) -> Result<Call, Refusal> {
+    fn ask_next(&mut self, host: &NodeState) -> Result<PeerRpc, Refusal> {
         while let Some(share) = &mut self.missing
             && let Some(node) = share.nodes.pop_front()
         {
             let Some((exchange, at)) = host.machine.contact(&node) else { continue };
             let request = host.machine.ask_for_share(share.resource, share.want);
             self.asked = Some(node);
-            return Ok(Call { exchange, at, request: request.map_err(Refusal::Conflict)? });
+            return Ok(PeerRpc { exchange, at, request: request.map_err(Refusal::Conflict)? });
         }
         let answers = match self.answers.is_empty() {
             true => "none could be asked".to_owned(),
@@ -96,7 +96,7 @@ impl<T, F: FnMut(&mut Host, Now) -> IpamResult<T>> Errand<F> {
     /// the resource.
     pub fn answered(
         &mut self,
-        host: &mut Host,
+        host: &mut NodeState,
         now: Now,
         answer: Result<RpcResponse, String>,
     ) -> Option<(NodeId, IpamResource)> {

@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 use std::iter;
 
-use super::{Before, Changes, EndpointOwner, Host, records};
+use super::{DirtyRecords, EndpointOwner, NodeState, UndoLog, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
 
-impl Host {
+impl NodeState {
     /// Updates the tables after a change. Returns all records that have changed since the last call.
-    pub fn follow(&mut self, now: Now) -> Changes {
+    pub fn follow(&mut self, now: Now) -> DirtyRecords {
         let entries = self.machine.take_changes();
         self.note_owners(&entries);
         self.apply(now, &entries);
-        self.before = Before::default();
-        Changes { entries, ..std::mem::take(&mut self.changes) }
+        self.before = UndoLog::default();
+        DirtyRecords { entries, ..std::mem::take(&mut self.changes) }
     }
 
     /// Whether this host itself has made one of these changes.
-    pub fn has_made(&self, changes: &Changes) -> bool {
+    pub fn has_made(&self, changes: &DirtyRecords) -> bool {
         let replica = self.machine.replica();
         let own = |key: &EntryKey| replica.entry(key).is_some_and(|e| e.author == replica.me());
         let records = changes.attachments.len() + changes.vteps.len();
@@ -148,7 +148,7 @@ impl Host {
         self.stale |= self.tables.put_endpoint(endpoint);
     }
 
-    /// The record of an owner's entry. `None` if the entry is gone, or has no [`Host::holder`].
+    /// The record of an owner's entry. `None` if the entry is gone, or has no [`NodeState::holder`].
     fn record(&self, now: Now, owner: EndpointOwner, id: Id) -> Option<EndpointRecord> {
         let (machine, EndpointOwner { node, network }) = (&self.machine, owner);
         let body: &EndpointBody = machine.replica().content(&owner.key(id))?;
@@ -205,7 +205,7 @@ impl Host {
         }
     }
 
-    /// As [`Host::endpoint`], but a name that one container has on several networks stands for all its endpoints.
+    /// As [`NodeState::endpoint`], but a name that one container has on several networks stands for all its endpoints.
     pub fn endpoints_meant(&self, now: Now, reference: &str) -> Result<Vec<&EndpointRecord>, Refusal> {
         let named = self.tables.endpoints_named(reference);
         match named.split_first() {

@@ -10,49 +10,49 @@ use crate::wire::mac::Mac;
 
 /// Identifies one of the 15 container shards, or the common shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Group(u8);
+pub struct ShardId(u8);
 
 /// A value for each shard.
-pub type ByGroup<T> = [T; Group::COUNT];
+pub type PerShard<T> = [T; ShardId::COUNT];
 
 /// More workers would have no shard.
-pub const MOST_WORKERS: usize = Group::COUNT - 1;
+pub const MAX_WORKERS: usize = ShardId::COUNT - 1;
 
-impl Group {
+impl ShardId {
     /// Handles egress and ingress, the gateways, broadcasts and handshakes. With one worker, this shard handles
     /// everything.
-    pub const COMMON: Group = Group(0);
+    pub const COMMON: ShardId = ShardId(0);
     /// Including the common shard.
     pub const COUNT: usize = 16;
 
     /// The shard of a container. Adjacent addresses land in different shards, and so do the first containers of
     /// adjacent subnets.
     #[inline]
-    pub fn of(Mac([.., a, b, c]): Mac) -> Group {
+    pub fn of(Mac([.., a, b, c]): Mac) -> ShardId {
         let sum = usize::from(a) + usize::from(b) + usize::from(c);
-        Group::numbered(1 + sum % (Group::COUNT - 1))
+        ShardId::numbered(1 + sum % (ShardId::COUNT - 1))
     }
 
     /// The shard that the lowest four bits name.
     #[inline]
-    pub const fn numbered(number: usize) -> Group {
-        Group((number % Group::COUNT) as u8)
+    pub const fn numbered(number: usize) -> ShardId {
+        ShardId((number % ShardId::COUNT) as u8)
     }
 
-    /// Below [`Group::COUNT`].
+    /// Below [`ShardId::COUNT`].
     #[inline]
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 
     /// All shards, the common one first.
-    pub fn all() -> impl Iterator<Item = Group> {
-        (0..Group::COUNT).map(Group::numbered)
+    pub fn all() -> impl Iterator<Item = ShardId> {
+        (0..ShardId::COUNT).map(ShardId::numbered)
     }
 
     /// All shards but the common one.
-    pub fn of_containers() -> impl Iterator<Item = Group> {
-        Group::all().skip(1)
+    pub fn of_containers() -> impl Iterator<Item = ShardId> {
+        ShardId::all().skip(1)
     }
 }
 
@@ -65,58 +65,58 @@ pub fn workers_for(cores: usize) -> usize {
 }
 
 /// A worker with more busy time per second gives a shard away.
-const BUSY: Duration = Duration::from_millis(900);
+const REBALANCE_BUSY_THRESHOLD: Duration = Duration::from_millis(900);
 /// A worker with less busy time per second accepts a shard.
-const IDLE: Duration = Duration::from_millis(500);
+const REBALANCE_IDLE_THRESHOLD: Duration = Duration::from_millis(500);
 /// The smallest drop in peak load that justifies moving a shard.
-const WORTH: Duration = Duration::from_millis(50);
+const REBALANCE_MIN_GAIN: Duration = Duration::from_millis(50);
 
 /// Maps container shards to workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct ShardMap {
     workers: usize,
-    homes: ByGroup<usize>,
+    homes: PerShard<usize>,
 }
 
-impl Roster {
+impl ShardMap {
     /// Assigns the shards round-robin. `workers` must not be 0.
-    pub fn new(workers: usize) -> Roster {
-        Roster { workers, homes: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
+    pub fn new(workers: usize) -> ShardMap {
+        ShardMap { workers, homes: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
     }
 
-    pub fn assign(&mut self, group: Group, worker: usize) {
-        self.homes[group.index()] = worker % self.workers;
+    pub fn assign(&mut self, shard: ShardId, worker: usize) {
+        self.homes[shard.index()] = worker % self.workers;
     }
 
     /// The worker that serves a shard. `stuck` has, for each worker, the shard that stalls it. Free workers serve a
     /// stalled worker's other shards meanwhile.
-    pub fn worker(&self, group: Group, stuck: &[Option<Group>]) -> usize {
-        let home = self.homes[group.index()];
-        let holder = stuck.iter().position(|held| *held == Some(group));
+    pub fn worker(&self, shard: ShardId, stuck: &[Option<ShardId>]) -> usize {
+        let home = self.homes[shard.index()];
+        let holder = stuck.iter().position(|held| *held == Some(shard));
         let free: Vec<usize> = (0..self.workers).filter(|w| stuck[*w].is_none()).collect();
         match holder {
             Some(holder) => holder,
             None if stuck[home].is_none() || free.is_empty() => home,
-            None => free[group.index() % free.len()],
+            None => free[shard.index() % free.len()],
         }
     }
 
     /// Rebalances: moves at most one shard from a busy worker to the idlest. `loads` are the shards' busy times in
     /// the last second.
-    pub fn relieve(&mut self, loads: &ByGroup<Duration>) {
+    pub fn relieve(&mut self, loads: &PerShard<Duration>) {
         let homes = self.homes;
-        let groups = |worker| Group::of_containers().filter(move |g| homes[g.index()] == worker);
-        let load = |worker| groups(worker).map(|group| loads[group.index()]).sum::<Duration>();
+        let shards = |worker| ShardId::of_containers().filter(move |g| homes[g.index()] == worker);
+        let load = |worker| shards(worker).map(|shard| loads[shard.index()]).sum::<Duration>();
         let idlest = (0..self.workers).map(|worker| (load(worker), worker)).min();
-        let Some((low, idle)) = idlest.filter(|(low, _)| *low < IDLE) else { return };
-        let reliefs = Group::of_containers().filter_map(|group| {
-            let (high, own) = (load(self.homes[group.index()]), loads[group.index()]);
+        let Some((low, idle)) = idlest.filter(|(low, _)| *low < REBALANCE_IDLE_THRESHOLD) else { return };
+        let reliefs = ShardId::of_containers().filter_map(|shard| {
+            let (high, own) = (load(self.homes[shard.index()]), loads[shard.index()]);
             // How much the larger of the two workers' loads would fall.
             let relief = high.checked_sub((high - own).max(low + own))?;
-            (high > BUSY && relief >= WORTH).then_some((relief, group))
+            (high > REBALANCE_BUSY_THRESHOLD && relief >= REBALANCE_MIN_GAIN).then_some((relief, shard))
         });
-        if let Some((_, group)) = reliefs.max() {
-            self.assign(group, idle);
+        if let Some((_, shard)) = reliefs.max() {
+            self.assign(shard, idle);
         }
     }
 }
@@ -129,11 +129,11 @@ mod tests {
 
     #[test]
     fn neighbours_fill_all_groups_of_containers() {
-        let group = |ip: [u8; 4]| Group::of(Mac::for_ip(ip.into()));
-        let all: BTreeSet<Group> = Group::of_containers().collect();
-        assert_eq!(all, (2..17).map(|n| group([10, 1, 0, n])).collect());
-        assert_eq!(all, (0..15).map(|n| group([10, 0, n, 2])).collect());
-        assert_eq!(group([10, 1, 0, 2]).index(), 4, "other hosts count on this rule");
+        let shard = |ip: [u8; 4]| ShardId::of(Mac::for_ip(ip.into()));
+        let all: BTreeSet<ShardId> = ShardId::of_containers().collect();
+        assert_eq!(all, (2..17).map(|n| shard([10, 1, 0, n])).collect());
+        assert_eq!(all, (0..15).map(|n| shard([10, 0, n, 2])).collect());
+        assert_eq!(shard([10, 1, 0, 2]).index(), 4, "other hosts count on this rule");
     }
 
     #[test]
@@ -143,9 +143,9 @@ mod tests {
 
     /// The shards that move under these loads in milliseconds, which begin with shard 1.
     fn moved(workers: usize, millis: &[u64]) -> Vec<(usize, usize)> {
-        let mut loads = [Duration::ZERO; Group::COUNT];
+        let mut loads = [Duration::ZERO; ShardId::COUNT];
         loads[1..].iter_mut().zip(millis).for_each(|(to, n)| *to = Duration::from_millis(*n));
-        let (before, mut after) = (Roster::new(workers), Roster::new(workers));
+        let (before, mut after) = (ShardMap::new(workers), ShardMap::new(workers));
         after.relieve(&loads);
         after.homes.into_iter().enumerate().filter(|(g, home)| before.homes[*g] != *home).collect()
     }
@@ -165,8 +165,8 @@ mod tests {
 
     #[test]
     fn others_stand_in_for_a_worker_that_is_held_up() {
-        let (roster, [one, two, three]) = (Roster::new(2), [1, 2, 3].map(Group::numbered));
-        let workers = |stuck: [_; 2]| [one, two, three].map(|group| roster.worker(group, &stuck));
+        let (shard_map, [one, two, three]) = (ShardMap::new(2), [1, 2, 3].map(ShardId::numbered));
+        let workers = |stuck: [_; 2]| [one, two, three].map(|shard| shard_map.worker(shard, &stuck));
         assert_eq!(workers([None, None]), [0, 1, 0]);
         assert_eq!(workers([Some(one), None]), [0, 1, 1]);
         assert_eq!(workers([None, Some(three)]), [0, 0, 1]);
