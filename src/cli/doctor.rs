@@ -270,10 +270,10 @@ PORT       FOR          STATE
 
     #[test]
     fn each_fallback_has_a_line_of_80_columns_at_most() {
-        use crate::dataplane::fallback::Feature;
-        let fallbacks = Feature::ALL.map(|feature| Fallback::of(feature, "refused")).into();
+        use crate::dataplane::fallback::KernelFeature;
+        let fallbacks = KernelFeature::ALL.map(|feature| Fallback::of(feature, "refused")).into();
         let page = plain(&Findings { fallbacks, ..report(&[], &[Engine::Vxmesh]) });
-        for feature in Feature::ALL {
+        for feature in KernelFeature::ALL {
             let line = page.lines().find(|line| line.starts_with(feature.name())).unwrap();
             assert!(line.ends_with(feature.fallback()) && line.len() <= 80, "{line}");
         }

@@ -7,7 +7,7 @@ use clap::Args;
 use nix::net::if_::if_nametoindex;
 
 use super::output;
-use crate::dataplane::monitor::Monitor;
+use crate::dataplane::vm_socket::VmSocketBridge;
 use crate::host::socket_file;
 
 /// Serve a virtual machine's TAP on a Unix socket
@@ -33,7 +33,7 @@ impl TapSocket {
         if if_nametoindex(self.tap.as_str()).is_err() {
             bail!("there is no TAP {0}: `vxmesh attach NETWORK --tap {0}` makes it", self.tap);
         }
-        let monitor = Monitor::open(&self.tap)?;
+        let monitor = VmSocketBridge::open(&self.tap)?;
         let path = self.path.display();
         let (listener, _file) =
             socket_file::listen(&self.path, None).with_context(|| format!("cannot listen at {path}"))?;

@@ -16,7 +16,7 @@ use crate::core::node::{Attachment, TapKind};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
-use crate::dataplane::Answer;
+use crate::dataplane::PendingReply;
 use crate::dataplane::tap::Tap;
 use crate::host::config::Mode;
 use crate::host::error::{Error, failed};
@@ -230,7 +230,7 @@ impl Control {
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
     /// the result.
-    pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<Answer<Option<Tap>>> {
+    pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<PendingReply<Option<Tap>>> {
         let port = state.host.tables.unbind(id)?;
         self.publish(state);
         // Queue the removal under the lock: once that is released, another endpoint may reuse the port id.
@@ -291,7 +291,7 @@ impl Control {
             }
             (state.host.attachments.get(id).cloned(), endpoint, tap)
         };
-        let tap = tap.and_then(Answer::wait);
+        let tap = tap.and_then(PendingReply::wait);
         if let Some(attachment) = attachment {
             delete_interface(&attachment, &endpoint, tap);
         }

@@ -21,7 +21,7 @@ use super::state::{self, Shared};
 use super::{Control, address, change, metrics, names};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
-use crate::dataplane::{self, Dataplane, Event, NoWaiting};
+use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
 use crate::host::ciphers::Ability;
 use crate::host::config::{Mode, Options};
@@ -167,7 +167,7 @@ async fn live(
 
 /// Starts the underlay and the data plane, and restores the stored endpoints. Call this on the runtime. It blocks,
 /// which is harmless while no task runs yet.
-pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver<Event>), Error> {
+pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver<DataplaneEvent>), Error> {
     let ability = Ability::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
     let (underlay, no_address) = address::at_start(&own, &options, &store)?;
@@ -177,7 +177,7 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
     let facts = tables::LocalUnderlay { vtep: underlay.vtep, mtu: underlay.mtu };
     let tables = Tables::new(seed, facts);
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(seed, underlay.vtep, [])));
-    let config = dataplane::Config {
+    let config = dataplane::DataplaneConfig {
         vtep: underlay.vtep,
         port: options.data_port,
         no_udp_gso: match options.udp_gso {
@@ -257,7 +257,7 @@ async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Rec
 }
 
 /// Handles the data plane's events, and runs the sweep.
-async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
+async fn watch(control: Arc<Control>, mut events: Receiver<DataplaneEvent>) {
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut listening = true;
@@ -271,11 +271,11 @@ async fn watch(control: Arc<Control>, mut events: Receiver<Event>) {
         };
         let control = control.clone();
         let look = move || match event {
-            Some(Event::PortGone(port)) => control.port_gone(port),
-            Some(Event::PortSlow(port)) => control.port_slow(port),
-            Some(Event::EdgeGone) => control.edge.tend(),
-            Some(Event::EdgeFull(full)) => control.edge.limit_reached(&full),
-            Some(Event::Refused(refusal)) => control.edge.container_refused(refusal),
+            Some(DataplaneEvent::PortGone(port)) => control.port_gone(port),
+            Some(DataplaneEvent::PortSlow(port)) => control.port_slow(port),
+            Some(DataplaneEvent::EdgeGone) => control.edge.tend(),
+            Some(DataplaneEvent::EdgeFull(full)) => control.edge.limit_reached(&full),
+            Some(DataplaneEvent::Refused(refusal)) => control.edge.container_refused(refusal),
             None => control.sweep(),
         };
         if let Err(e) = tokio::task::spawn_blocking(look).await {

@@ -17,17 +17,17 @@ use crate::wire::frame::{Net, View, protocol, tcp};
 use crate::wire::vnet::{Kind, Offload};
 
 /// The kernel usually sends the RST within the write. With RPS another CPU does, which may be busy.
-const RESET_TIMEOUT_MS: u16 = 2000;
-const SEGMENT: u16 = 1200;
+const PROBE_RST_TIMEOUT_MS: u16 = 2000;
+const BIG_TCP_PROBE_MSS: u16 = 1200;
 
 /// The address families in which TAPs take BIG TCP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BigTcp {
+pub(crate) struct BigTcpFamilies {
     pub(crate) ipv4: bool,
     pub(crate) ipv6: bool,
 }
 
-impl BigTcp {
+impl BigTcpFamilies {
     pub(super) fn has(self, net: Net) -> bool {
         if net == Net::V4 { self.ipv4 } else { self.ipv6 }
     }
@@ -42,7 +42,7 @@ pub(crate) fn probe(tap: &Tap, envelope: &FrameEnvelope) -> io::Result<()> {
     let big = send(tap, envelope, MAX_BIG_TCP_PACKET).map_err(|e| refused(&e))?;
     // A flow is not reordered. If the big frame was dropped, the RST for this ordinary one arrives first, and saves the
     // timeout.
-    send(tap, envelope, 2 * usize::from(SEGMENT))?;
+    send(tap, envelope, 2 * usize::from(BIG_TCP_PROBE_MSS))?;
     match next_reset(tap, envelope)? {
         acknowledged if acknowledged == big => Ok(()),
         _ => Err(refused(&"TCP does not get it")),
@@ -61,7 +61,7 @@ fn send(tap: &Tap, envelope: &FrameEnvelope, len: usize) -> io::Result<usize> {
     view.put_end(&mut frame, View::L3 + len);
     frame.resize(View::L3 + len, 0);
     // The kernel does not verify the checksum of a super-frame.
-    let virtio = Offload::super_frame(Kind::Tcp, SEGMENT, &view).header(&view).to_bytes();
+    let virtio = Offload::super_frame(Kind::Tcp, BIG_TCP_PROBE_MSS, &view).header(&view).to_bytes();
     tap.write(&[IoSlice::new(&virtio), IoSlice::new(&frame)])?;
     Ok(frame.len() - view.payload)
 }
@@ -71,7 +71,7 @@ fn send(tap: &Tap, envelope: &FrameEnvelope, len: usize) -> io::Result<usize> {
 fn next_reset(tap: &Tap, envelope: &FrameEnvelope) -> io::Result<usize> {
     let mut slot = [0; 2048];
     loop {
-        match poll(&mut [PollFd::new(tap.as_fd(), PollFlags::POLLIN)], RESET_TIMEOUT_MS) {
+        match poll(&mut [PollFd::new(tap.as_fd(), PollFlags::POLLIN)], PROBE_RST_TIMEOUT_MS) {
             Ok(0) => return Err(io::Error::other("the kernel does not answer the probe")),
             Err(Errno::EINTR) => continue,
             ready => ready?,

@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// `struct bpf_insn` of linux/bpf.h.
 #[repr(C)]
 #[derive(Clone, Copy)]
-pub(crate) struct Instruction {
+pub(crate) struct BpfInsn {
     code: u8,
     /// `dst_reg` in the low four bits, `src_reg` in the high four.
     registers: u8,
@@ -18,15 +18,15 @@ pub(crate) struct Instruction {
     value: i32,
 }
 
-pub(crate) const fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> Instruction {
+pub(crate) const fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> BpfInsn {
     // These are C bit-fields, whose order is reversed on big-endian CPUs.
     let registers = if cfg!(target_endian = "big") { to << 4 | from } else { from << 4 | to };
-    Instruction { code, registers, offset, value }
+    BpfInsn { code, registers, offset, value }
 }
 
 /// The part of `union bpf_attr` for BPF_MAP_CREATE.
 #[repr(C)]
-pub(crate) struct NewMap {
+pub(crate) struct BpfMapAttr {
     /// `enum bpf_map_type`.
     pub(crate) kind: u32,
     pub(crate) key_size: u32,
@@ -37,16 +37,16 @@ pub(crate) struct NewMap {
     pub(crate) flags: u32,
 }
 
-pub(crate) fn make_map(map: &NewMap) -> io::Result<OwnedFd> {
-    const MAP_CREATE: libc::c_int = 0;
-    new_descriptor(MAP_CREATE, map)
+pub(crate) fn make_map(map: &BpfMapAttr) -> io::Result<OwnedFd> {
+    const BPF_MAP_CREATE: libc::c_int = 0;
+    new_descriptor(BPF_MAP_CREATE, map)
 }
 
 /// Stores a socket's descriptor in a sockmap.
 pub(crate) fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io::Result<()> {
-    const MAP_UPDATE_ELEM: libc::c_int = 2;
+    const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
     #[repr(C)]
-    struct Update {
+    struct BpfMapUpdateAttr {
         map: u32,
         padding: u32,
         key: u64,
@@ -56,18 +56,18 @@ pub(crate) fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io:
     let value = socket.as_raw_fd();
     let (key, value) = (ptr::from_ref(&key) as u64, ptr::from_ref(&value) as u64);
     let map = map.as_raw_fd() as u32;
-    call(MAP_UPDATE_ELEM, &Update { map, padding: 0, key, value, flags: 0 }).map(drop)
+    call(BPF_MAP_UPDATE_ELEM, &BpfMapUpdateAttr { map, padding: 0, key, value, flags: 0 }).map(drop)
 }
 
 /// An `enum bpf_prog_type`, and its `expected_attach_type`.
 #[derive(Clone, Copy)]
-pub(crate) struct Kind(pub(crate) u32, pub(crate) u32);
+pub(crate) struct BpfProgType(pub(crate) u32, pub(crate) u32);
 
-pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Result<OwnedFd> {
-    const PROG_LOAD: libc::c_int = 5;
+pub(crate) fn load(BpfProgType(kind, place): BpfProgType, program: &[BpfInsn]) -> io::Result<OwnedFd> {
+    const BPF_PROG_LOAD: libc::c_int = 5;
     /// The part of `union bpf_attr` for BPF_PROG_LOAD.
     #[repr(C)]
-    struct NewProgram {
+    struct BpfProgAttr {
         kind: u32,
         count: u32,
         instructions: u64,
@@ -77,8 +77,8 @@ pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Resu
         place: u32,
     }
     new_descriptor(
-        PROG_LOAD,
-        &NewProgram {
+        BPF_PROG_LOAD,
+        &BpfProgAttr {
             kind,
             count: program.len() as u32,
             instructions: program.as_ptr() as u64,
@@ -90,15 +90,19 @@ pub(crate) fn load(Kind(kind, place): Kind, program: &[Instruction]) -> io::Resu
 }
 
 /// Attaches a program to a network namespace with a BPF link. Closing the returned descriptor detaches it.
-pub(crate) fn attach(Kind(_, place): Kind, program: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    const LINK_CREATE: libc::c_int = 28;
-    new_descriptor(LINK_CREATE, &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0])
+pub(crate) fn attach(
+    BpfProgType(_, place): BpfProgType,
+    program: &OwnedFd,
+    namespace: BorrowedFd<'_>,
+) -> io::Result<OwnedFd> {
+    const BPF_LINK_CREATE: libc::c_int = 28;
+    new_descriptor(BPF_LINK_CREATE, &[program.as_raw_fd() as u32, namespace.as_raw_fd() as u32, place, 0])
 }
 
 /// Calls bpf(2) with a command that returns a descriptor.
 fn new_descriptor<T>(command: libc::c_int, attributes: &T) -> io::Result<OwnedFd> {
-    static RAISED: Once = Once::new();
-    RAISED.call_once(raise_memlock_limit);
+    static MEMLOCK_RAISED: Once = Once::new();
+    MEMLOCK_RAISED.call_once(raise_memlock_limit);
     let fd = call(command, attributes).map_err(explain)?;
     // SAFETY: a new descriptor that nobody else has. The kernel sets close-on-exec.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })

@@ -2,7 +2,7 @@
 //!
 //! An idle CPU halts, and takes tens of microseconds to wake up, especially in a VM. A request and its response pass
 //! two daemons each, so four such wake-ups make up about half of the round-trip latency. If the last wait was short,
-//! the worker therefore spins for up to [`CLOSE`], with sched_yield(2) between polls. If it does not get the CPU back
+//! the worker therefore spins for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the CPU back
 //! soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later than one
 //! that is woken.
 
@@ -13,45 +13,45 @@ use std::time::{Duration, Instant};
 use mio::{Events, Poll};
 
 /// A wait up to this long is short. After a short wait, the next one polls for as long.
-const CLOSE: Duration = Duration::from_micros(100);
+const BUSY_POLL_WINDOW: Duration = Duration::from_micros(100);
 /// If `yield_now` takes longer than this, the CPU is contended.
-const ABSENCE: Duration = Duration::from_millis(1);
+const MAX_YIELD_TIME: Duration = Duration::from_millis(1);
 /// No busy polling for this long after contention.
-const CROWDED: Duration = Duration::from_millis(100);
+const BUSY_POLL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Decides from the last waits whether to poll or to sleep.
 #[derive(Debug, Default)]
 pub(super) struct BusyPoll {
     /// Whether the last wait was short.
-    close: bool,
+    last_wait_was_short: bool,
     /// The end of the backoff after contention.
-    crowded: Option<Instant>,
+    backoff_until: Option<Instant>,
 }
 
 impl BusyPoll {
     /// Waits until there are events, or `patience` has passed. `None` waits forever.
-    pub(super) fn wait(&mut self, poll: &mut Poll, events: &mut Events, patience: Option<Duration>) -> io::Result<()> {
-        if patience == Some(Duration::ZERO) {
-            return poll.poll(events, patience);
+    pub(super) fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
+        if timeout == Some(Duration::ZERO) {
+            return poll.poll(events, timeout);
         }
         let start = Instant::now();
-        if !self.is_worthwhile(start) || !self.watch(poll, events, start, patience)? {
-            let left = patience.map(|patience| patience.saturating_sub(start.elapsed()));
+        if !self.is_worthwhile(start) || !self.spin(poll, events, start, timeout)? {
+            let left = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
             poll.poll(events, left)?;
         }
-        self.close = !events.is_empty() && start.elapsed() <= CLOSE;
+        self.last_wait_was_short = !events.is_empty() && start.elapsed() <= BUSY_POLL_WINDOW;
         Ok(())
     }
 
-    /// Polls for up to [`CLOSE`]. Returns whether there were events.
-    fn watch(
+    /// Polls for up to [`BUSY_POLL_WINDOW`]. Returns whether there were events.
+    fn spin(
         &mut self,
         poll: &mut Poll,
         events: &mut Events,
         start: Instant,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> io::Result<bool> {
-        let limit = patience.unwrap_or(CLOSE).min(CLOSE);
+        let limit = timeout.unwrap_or(BUSY_POLL_WINDOW).min(BUSY_POLL_WINDOW);
         let mut before = start;
         while before - start < limit && self.is_worthwhile(before) {
             poll.poll(events, Some(Duration::ZERO))?;
@@ -60,19 +60,19 @@ impl BusyPoll {
             }
             thread::yield_now();
             let now = Instant::now();
-            self.note_absence(now, now - before);
+            self.note_yield_time(now, now - before);
             before = now;
         }
         Ok(false)
     }
 
     fn is_worthwhile(&self, now: Instant) -> bool {
-        self.close && self.crowded.is_none_or(|until| now >= until)
+        self.last_wait_was_short && self.backoff_until.is_none_or(|until| now >= until)
     }
 
-    fn note_absence(&mut self, now: Instant, length: Duration) {
-        if length > ABSENCE {
-            self.crowded = Some(now + CROWDED);
+    fn note_yield_time(&mut self, now: Instant, length: Duration) {
+        if length > MAX_YIELD_TIME {
+            self.backoff_until = Some(now + BUSY_POLL_BACKOFF);
         }
     }
 }
@@ -96,8 +96,8 @@ mod tests {
             assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
         }
         let start = Instant::now();
-        busy_poll.wait(&mut poll, &mut events, Some(2 * CLOSE)).unwrap();
-        assert!(events.is_empty() && start.elapsed() >= 2 * CLOSE, "patience is kept");
+        busy_poll.wait(&mut poll, &mut events, Some(2 * BUSY_POLL_WINDOW)).unwrap();
+        assert!(events.is_empty() && start.elapsed() >= 2 * BUSY_POLL_WINDOW, "patience is kept");
         assert!(!busy_poll.is_worthwhile(Instant::now()), "nothing came");
     }
 
@@ -114,9 +114,9 @@ mod tests {
         for close in [true, false] {
             // Something else may send this thread to sleep, but not each time.
             let awake = (0..20).any(|_| {
-                let mut busy_poll = BusyPoll { close, crowded: None };
+                let mut busy_poll = BusyPoll { last_wait_was_short: close, backoff_until: None };
                 let before = sleeps();
-                busy_poll.wait(&mut poll, &mut events, Some(CLOSE / 2)).unwrap();
+                busy_poll.wait(&mut poll, &mut events, Some(BUSY_POLL_WINDOW / 2)).unwrap();
                 sleeps() == before
             });
             assert_eq!(awake, close, "after a short wait: {close}");
@@ -127,21 +127,21 @@ mod tests {
     fn what_comes_while_it_watches_is_found() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
-        let mut busy_poll = BusyPoll { close: true, crowded: None };
+        let mut busy_poll = BusyPoll { last_wait_was_short: true, backoff_until: None };
         waker.wake().unwrap();
-        assert!(busy_poll.watch(&mut poll, &mut events, Instant::now(), None).unwrap());
+        assert!(busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
         assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
-        assert!(!busy_poll.watch(&mut poll, &mut events, Instant::now(), None).unwrap());
+        assert!(!busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
     }
 
     #[test]
     fn a_core_that_others_want_is_left_to_them() {
         let now = Instant::now();
-        let mut busy_poll = BusyPoll { close: true, crowded: None };
-        busy_poll.note_absence(now, ABSENCE);
+        let mut busy_poll = BusyPoll { last_wait_was_short: true, backoff_until: None };
+        busy_poll.note_yield_time(now, MAX_YIELD_TIME);
         assert!(busy_poll.is_worthwhile(now), "a moment is no crowd");
-        busy_poll.note_absence(now, 2 * ABSENCE);
-        assert!(!busy_poll.is_worthwhile(now + CROWDED / 2));
-        assert!(busy_poll.is_worthwhile(now + CROWDED));
+        busy_poll.note_yield_time(now, 2 * MAX_YIELD_TIME);
+        assert!(!busy_poll.is_worthwhile(now + BUSY_POLL_BACKOFF / 2));
+        assert!(busy_poll.is_worthwhile(now + BUSY_POLL_BACKOFF));
     }
 }

@@ -16,12 +16,12 @@ use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
 
 /// Most bytes that wait for a capture's reader. Further frames are only counted.
-const ROOM: usize = 8 << 20;
+const MAX_CAPTURE_QUEUE_BYTES: usize = 8 << 20;
 /// Bytes charged to each queued frame beyond its length.
-const OVERHEAD: usize = 128;
+const CAPTURED_FRAME_OVERHEAD: usize = 128;
 
 #[derive(Clone, Debug)]
-pub struct Captured {
+pub struct CaptureRecord {
     /// When the worker had the frame.
     pub time: SystemTime,
     /// Whether the container has sent or received the frame.
@@ -34,25 +34,25 @@ pub struct Captured {
 
 /// A queue from the workers to one reader. No worker waits for the reader.
 #[derive(Debug)]
-pub struct Capture {
+pub struct CaptureQueue {
     owner: LocalEndpointKey,
-    queue: SegQueue<Captured>,
+    queue: SegQueue<CaptureRecord>,
     bytes: AtomicUsize,
     lost: AtomicU64,
 }
 
-impl Capture {
-    pub fn new(owner: LocalEndpointKey) -> Capture {
-        Capture { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
+impl CaptureQueue {
+    pub fn new(owner: LocalEndpointKey) -> CaptureQueue {
+        CaptureQueue { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
     }
 
     /// Takes the oldest frames, until they have `bytes` bytes.
-    pub fn take(&self, bytes: usize) -> Vec<Captured> {
+    pub fn take(&self, bytes: usize) -> Vec<CaptureRecord> {
         let (mut taken, mut sum) = (Vec::new(), 0);
         while sum < bytes
             && let Some(captured) = self.queue.pop()
         {
-            sum += captured.frame.len() + OVERHEAD;
+            sum += captured.frame.len() + CAPTURED_FRAME_OVERHEAD;
             taken.push(captured);
         }
         self.bytes.fetch_sub(sum, Relaxed);
@@ -64,33 +64,33 @@ impl Capture {
         self.lost.swap(0, Relaxed)
     }
 
-    fn put(&self, way: TapDirection, dropped: Option<DropReason>, frame: &[IoSlice<'_>]) {
-        if self.bytes.load(Relaxed) >= ROOM {
+    fn put(&self, direction: TapDirection, dropped: Option<DropReason>, frame: &[IoSlice<'_>]) {
+        if self.bytes.load(Relaxed) >= MAX_CAPTURE_QUEUE_BYTES {
             self.lost.fetch_add(1, Relaxed);
             return;
         }
         let frame = tap::concat(frame);
-        self.bytes.fetch_add(frame.len() + OVERHEAD, Relaxed);
-        self.queue.push(Captured { time: SystemTime::now(), way, dropped, frame });
+        self.bytes.fetch_add(frame.len() + CAPTURED_FRAME_OVERHEAD, Relaxed);
+        self.queue.push(CaptureRecord { time: SystemTime::now(), way: direction, dropped, frame });
     }
 }
 
 /// The captures that a shard feeds.
 #[derive(Default)]
-pub(super) struct Captures {
-    pub(super) all: Vec<Arc<Capture>>,
+pub(super) struct ShardCaptures {
+    pub(super) all: Vec<Arc<CaptureQueue>>,
     /// A container's frame as it was before the switch rewrote it.
     held: Vec<u8>,
 }
 
-impl Captures {
+impl ShardCaptures {
     #[inline(always)]
     pub(super) fn are_on(&self) -> bool {
         !self.all.is_empty()
     }
 
     /// Whether this TAP is being captured.
-    pub(super) fn watch(&self, plan: &Plan, port: PortId) -> bool {
+    pub(super) fn is_capturing(&self, plan: &Plan, port: PortId) -> bool {
         self.are_on() && self.of(plan, port).next().is_some()
     }
 
@@ -100,11 +100,11 @@ impl Captures {
         self.of(plan, port).for_each(|capture| capture.put(TapDirection::Received, None, frame));
     }
 
-    /// Saves a container's frame until [`Captures::sent`] knows the verdict.
+    /// Saves a container's frame until [`ShardCaptures::sent`] knows the verdict.
     #[cold]
     pub(super) fn hold(&mut self, plan: &Plan, port: PortId, frame: &[u8]) {
         self.held.clear();
-        if self.watch(plan, port) {
+        if self.is_capturing(plan, port) {
             self.held.extend_from_slice(frame);
         }
     }
@@ -116,7 +116,7 @@ impl Captures {
         self.of(plan, port).for_each(|capture| capture.put(TapDirection::Sent, dropped, &frame));
     }
 
-    fn of(&self, plan: &Plan, port: PortId) -> impl Iterator<Item = &Arc<Capture>> {
+    fn of(&self, plan: &Plan, port: PortId) -> impl Iterator<Item = &Arc<CaptureQueue>> {
         let owner = LocalEndpointKey::at(plan, port);
         self.all.iter().filter(move |capture| Some(capture.owner) == owner)
     }
@@ -130,8 +130,9 @@ mod tests {
 
     #[test]
     fn a_slow_reader_loses_the_latest_frames_and_hears_how_many() {
-        let capture = Capture::new(LocalEndpointKey { vni: Vni::new(7).unwrap(), mac: Mac([2; 6]) });
-        let put = |n: u8| capture.put(TapDirection::Sent, None, &[IoSlice::new(&[n; (1 << 16) - OVERHEAD])]);
+        let capture = CaptureQueue::new(LocalEndpointKey { vni: Vni::new(7).unwrap(), mac: Mac([2; 6]) });
+        let put =
+            |n: u8| capture.put(TapDirection::Sent, None, &[IoSlice::new(&[n; (1 << 16) - CAPTURED_FRAME_OVERHEAD])]);
         (0..200).for_each(put);
         assert_eq!((capture.take_lost(), capture.take_lost()), (72, 0));
         assert_eq!(capture.take(1).len(), 1);

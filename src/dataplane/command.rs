@@ -14,9 +14,9 @@ use socket2::Socket;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::big_tcp::BigTcp;
-use super::capture::Capture;
-use super::edge::Link;
+use super::big_tcp::BigTcpFamilies;
+use super::capture::CaptureQueue;
+use super::edge::EdgeLink;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::balance::SaveScope;
@@ -29,14 +29,14 @@ use crate::core::traffic::TrafficTotals;
 use crate::wire::vxlan::Vni;
 
 /// The serialized flows and the TAPs that are left at the end.
-pub(super) type Left = (Vec<u8>, Vec<(PortId, Tap)>);
+pub(super) type FlowsAndTaps = (Vec<u8>, Vec<(PortId, Tap)>);
 
 /// The latest peers that the worker has not taken yet.
 pub(super) type PendingPeers = AtomicCell<Option<Box<seal::SealConfig>>>;
 
 /// From a shard to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum DataplaneEvent {
     /// The port's interface is gone: somebody deleted it or its namespace. No worker
     /// reads it any more.
     PortGone(PortId),
@@ -52,7 +52,7 @@ pub enum Event {
 }
 
 /// From the daemon to a shard.
-pub(super) enum Command {
+pub(super) enum ShardCommand {
     /// Serve this TAP.
     Add(PortId, Tap),
     /// Give the TAP back, if there is one.
@@ -68,9 +68,9 @@ pub(super) enum Command {
     /// Send a frame of a network to a VTEP.
     Send(IpAddr, Vni, Vec<u8>),
     /// Send replies to `network verify` to this channel.
-    Hear(channel::Sender<Vec<u8>>),
+    VerifyReplies(channel::Sender<Vec<u8>>),
     /// Send DNS queries to this channel.
-    Questions(mpsc::Sender<(PortId, Vec<u8>)>),
+    DnsQueries(mpsc::Sender<(PortId, Vec<u8>)>),
     /// Send other hosts' path probes to this channel.
     Probes(mpsc::Sender<Vec<u8>>),
     /// Send the reports about connections to this channel.
@@ -78,11 +78,11 @@ pub(super) enum Command {
     /// List the next page of connections.
     Connections(ConnectionCursor, channel::Sender<(Vec<ConnectionSnapshot>, Option<ConnectionCursor>)>),
     /// Feed these captures, and no others.
-    Capture(Vec<Arc<Capture>>),
+    Capture(Vec<Arc<CaptureQueue>>),
     /// Coalesce TCP past 64 KiB in these address families.
-    BigTcp(BigTcp),
+    BigTcp(BigTcpFamilies),
     /// Write a frame to a TAP.
-    Answer(PortId, Vec<u8>),
+    WriteFrame(PortId, Vec<u8>),
     /// Report the state of all sessions.
     Sessions(channel::Sender<Vec<seal::SessionReport>>),
     /// Report the traffic with each VTEP.
@@ -96,11 +96,11 @@ pub(super) enum Command {
     /// Take over flows that were saved this long ago. Report their number, and whether all could be read.
     RestoreFlows(Vec<u8>, Duration, channel::Sender<(usize, bool)>),
     /// Use this socket to the edge process, or none.
-    SetEdge(Option<Link>),
+    SetEdge(Option<EdgeLink>),
     /// Read neither TAPs nor sockets any more. Frames of other shards still pass.
     Halt(channel::Sender<()>),
     /// Forward the last frames of other shards, serialize all flows, give all TAPs back, and end.
-    End(channel::Sender<Left>),
+    End(channel::Sender<FlowsAndTaps>),
     /// End without saving anything.
     Stop,
 }

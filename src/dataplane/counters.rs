@@ -254,23 +254,23 @@ impl Counters {
     }
 
     /// The numbers as they are now. `socket_overflow` is the kernel's own count.
-    pub(super) fn snapshot(&self, socket_overflow: u64) -> Snapshot {
+    pub(super) fn snapshot(&self, socket_overflow: u64) -> CounterSnapshot {
         let mut traffic = self.traffic();
         traffic.push((SOCKET_OVERFLOW, socket_overflow));
-        Snapshot { traffic, drops: self.drops.frames.each_ref().map(Counter::get) }
+        CounterSnapshot { traffic, drops: self.drops.frames.each_ref().map(Counter::get) }
     }
 }
 
 /// All counters at one moment; they start from 0 with the data plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct CounterSnapshot {
     traffic: Vec<(&'static str, u64)>,
     drops: [u64; DropReason::ALL.len()],
 }
 
-impl Snapshot {
+impl CounterSnapshot {
     /// Adds the numbers of another shard.
-    pub(super) fn plus(mut self, other: Snapshot) -> Snapshot {
+    pub(super) fn plus(mut self, other: CounterSnapshot) -> CounterSnapshot {
         let own = self.traffic.iter_mut().map(|(_, n)| n).chain(&mut self.drops);
         let more = other.traffic.iter().map(|(_, n)| n).chain(&other.drops);
         own.zip(more).for_each(|(sum, n)| *sum = sum.wrapping_add(*n));

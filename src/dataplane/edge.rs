@@ -10,11 +10,11 @@ use socket2::Socket;
 use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 
 /// Bytes of orders that may wait while the edge process is busy. More orders are lost.
-const WAITING: usize = 1 << 20;
+const MAX_EDGE_BACKLOG_BYTES: usize = 1 << 20;
 
 /// A connected SOCK_SEQPACKET socket.
 #[derive(Debug)]
-pub struct Link {
+pub struct EdgeLink {
     socket: Socket,
     /// Messages that the socket has not taken yet.
     waiting: VecDeque<Vec<u8>>,
@@ -24,15 +24,15 @@ pub struct Link {
     early: Vec<EdgeReport>,
 }
 
-impl Link {
+impl EdgeLink {
     /// Takes a socket, and the reports that were already read from it.
     ///
     /// # Errors
     /// If the socket cannot be made non-blocking.
-    pub fn new(socket: Socket, early: Vec<EdgeReport>) -> io::Result<Link> {
+    pub fn new(socket: Socket, early: Vec<EdgeReport>) -> io::Result<EdgeLink> {
         socket.set_nonblocking(true)?;
         let (waiting, buffer) = (VecDeque::new(), vec![0; message::MAX_EDGE_MESSAGE_LEN]);
-        Ok(Link { socket, waiting, waiting_bytes: 0, buffer, early })
+        Ok(EdgeLink { socket, waiting, waiting_bytes: 0, buffer, early })
     }
 
     pub(super) fn as_raw_fd(&self) -> RawFd {
@@ -61,7 +61,7 @@ impl Link {
         if self.waiting.is_empty() && self.socket.send(&message).is_ok() {
             return true;
         }
-        let has_room = self.waiting_bytes + message.len() <= WAITING;
+        let has_room = self.waiting_bytes + message.len() <= MAX_EDGE_BACKLOG_BYTES;
         if has_room {
             self.waiting_bytes += message.len();
             self.waiting.push_back(message);

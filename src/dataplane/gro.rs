@@ -1,13 +1,13 @@
 //! Software GRO: coalesces the frames of a flow into one write to a TAP.
 //!
-//! Up to [`FLOWS`] flows are open at a time. All are flushed at the end of the batch, so no frame waits for later ones.
+//! Up to [`MAX_GRO_FLOWS`] flows are open at a time. All are flushed at the end of the batch, so no frame waits for later ones.
 //! A frame that does not continue its flow flushes the flow first, so nothing is reordered.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::ops::Range;
 
-use super::ports::Ports;
+use super::ports::TapPorts;
 use crate::core::Now;
 use crate::core::plan::PortId;
 use crate::wire::coalesce::{Append, Checksum, GroFlow};
@@ -15,13 +15,13 @@ use crate::wire::frame::View;
 use crate::wire::vnet::{Kind, Offload};
 use crate::wire::vxlan;
 
-const FLOWS: usize = 8;
+const MAX_GRO_FLOWS: usize = 8;
 
 /// The open flows.
 #[derive(Default)]
 pub(super) struct Gro {
     /// The oldest first. Closing the oldest moves no others.
-    open: VecDeque<Open>,
+    open: VecDeque<OpenGroFlow>,
     /// The flow that took the last frame, if [`Gro::push_unparsed`] may compare the next frame with
     /// it.
     last: Option<usize>,
@@ -29,7 +29,7 @@ pub(super) struct Gro {
     spare: Vec<Vec<Range<usize>>>,
 }
 
-struct Open {
+struct OpenGroFlow {
     port: PortId,
     view: View,
     flow: GroFlow,
@@ -49,7 +49,7 @@ impl Gro {
     pub(super) fn push_unparsed(
         &mut self,
         now: Now,
-        ports: &mut Ports,
+        ports: &mut TapPorts,
         memory: &mut [u8],
         range: Range<usize>,
     ) -> bool {
@@ -71,13 +71,13 @@ impl Gro {
     pub(super) fn push_run(
         &mut self,
         now: Now,
-        ports: &mut Ports,
+        ports: &mut TapPorts,
         memory: &mut [u8],
         rest: Range<usize>,
         size: usize,
     ) -> usize {
         let Some(i) = self.last else { return 0 };
-        let Open { view, flow, pieces, .. } = &mut self.open[i];
+        let OpenGroFlow { view, flow, pieces, .. } = &mut self.open[i];
         let header = memory[rest.start - size..].first_chunk::<{ vxlan::LEN }>();
         let (before, mut appended) = (pieces.len(), Append::No);
         for (start, datagram) in rest.clone().step_by(size).zip(memory[rest].chunks_exact(size)) {
@@ -104,7 +104,7 @@ impl Gro {
     pub(super) fn push(
         &mut self,
         now: Now,
-        ports: &mut Ports,
+        ports: &mut TapPorts,
         memory: &mut [u8],
         port: PortId,
         range: Range<usize>,
@@ -117,7 +117,7 @@ impl Gro {
             _ => None,
         };
         // Flows nearly always differ in their ports, which are compared fastest.
-        let is_same = |o: &Open| o.port == port && o.view.flow() == view.flow();
+        let is_same = |o: &OpenGroFlow| o.port == port && o.view.flow() == view.flow();
         if let Some(i) = self.open.iter().position(|o| o.view.ports == view.ports && is_same(o)) {
             let open = &mut self.open[i];
             let appended = match checksum {
@@ -142,29 +142,29 @@ impl Gro {
         if ports.takes_big_tcp(port, view.net, now) {
             flow.allow_big_tcp();
         }
-        if self.open.len() == FLOWS {
+        if self.open.len() == MAX_GRO_FLOWS {
             self.close(0, now, ports, memory);
         }
         let mut pieces = self.spare.pop().unwrap_or_default();
         pieces.push(range.start..range.start + view.end);
         self.last = Some(self.open.len());
-        self.open.push_back(Open { port, view: *view, flow, pieces });
+        self.open.push_back(OpenGroFlow { port, view: *view, flow, pieces });
     }
 
     /// Writes all open flows to their TAPs.
-    pub(super) fn flush(&mut self, now: Now, ports: &mut Ports, memory: &mut [u8]) {
+    pub(super) fn flush(&mut self, now: Now, ports: &mut TapPorts, memory: &mut [u8]) {
         while !self.open.is_empty() {
             self.close(0, now, ports, memory);
         }
     }
 
-    fn close(&mut self, i: usize, now: Now, ports: &mut Ports, memory: &mut [u8]) {
+    fn close(&mut self, i: usize, now: Now, ports: &mut TapPorts, memory: &mut [u8]) {
         self.last = None;
-        let Some(Open { port, view, flow, mut pieces }) = self.open.remove(i) else { return };
+        let Some(OpenGroFlow { port, view, flow, mut pieces }) = self.open.remove(i) else { return };
         let mut offload = flow.finish(&mut memory[pieces[0].clone()]);
         match &pieces[..] {
             [frame] => ports.deliver(now, port, &mut memory[frame.clone()], &view, &mut offload),
-            _ => ports.deliver_joined(now, port, memory, &pieces, &view, &offload),
+            _ => ports.deliver_coalesced(now, port, memory, &pieces, &view, &offload),
         }
         pieces.clear();
         self.spare.push(pieces);

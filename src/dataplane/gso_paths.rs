@@ -10,12 +10,12 @@ use crate::core::Now;
 use crate::wire::vxlan;
 
 /// The backoff after the kernel has refused an offload.
-pub(super) const RETRY: Duration = Duration::from_secs(60);
+pub(super) const OFFLOAD_RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Most destinations that are remembered. Others are tried each time.
-const MOST: usize = 1024;
+const MAX_GSO_PATHS: usize = 1024;
 
 /// The last refusal of UDP_SEGMENT, as a message for `status`.
-pub(super) type GsoTrouble = Arc<Mutex<Option<String>>>;
+pub(super) type LastGsoError = Arc<Mutex<Option<String>>>;
 
 /// One for each shard.
 #[derive(Debug)]
@@ -24,11 +24,11 @@ pub(super) struct GsoPaths {
     never: bool,
     refused: BTreeMap<IpAddr, Now>,
     mtus: BTreeMap<IpAddr, (u16, Now)>,
-    report: GsoTrouble,
+    report: LastGsoError,
 }
 
 impl GsoPaths {
-    pub(super) fn new(never: bool, report: GsoTrouble) -> GsoPaths {
+    pub(super) fn new(never: bool, report: LastGsoError) -> GsoPaths {
         GsoPaths { never, refused: BTreeMap::new(), mtus: BTreeMap::new(), report }
     }
 
@@ -46,13 +46,13 @@ impl GsoPaths {
 
     /// Records that UDP_SEGMENT has failed for this VTEP, while single datagrams have passed.
     pub(super) fn refuse(&mut self, to: IpAddr, now: Now, error: &io::Error) {
-        if self.refused.len() < MOST {
-            self.refused.insert(to, now + RETRY);
+        if self.refused.len() < MAX_GSO_PATHS {
+            self.refused.insert(to, now + OFFLOAD_RETRY_BACKOFF);
         }
         self.publish(Some(format!(
             "the kernel does not segment datagrams to {to} ({error}); they are sent one by one, \
              the next attempt is in {} s",
-            RETRY.as_secs()
+            OFFLOAD_RETRY_BACKOFF.as_secs()
         )));
     }
 
@@ -70,7 +70,7 @@ impl GsoPaths {
         }
         let overhead = if to.is_ipv4() { vxlan::OVERHEAD_V4 } else { vxlan::OVERHEAD_V6 };
         let mtu = probe().ok()?.checked_sub(overhead)?;
-        if self.mtus.len() >= MOST {
+        if self.mtus.len() >= MAX_GSO_PATHS {
             self.mtus.clear();
         }
         self.mtus.insert(to, (mtu, now + Duration::from_secs(1)));
@@ -87,26 +87,26 @@ mod tests {
 
     #[test]
     fn a_refusal_concerns_one_vtep_and_is_forgotten() {
-        let report = GsoTrouble::default();
+        let report = LastGsoError::default();
         let mut paths = GsoPaths::new(false, report.clone());
         let start = Duration::from_secs(5);
         assert!(paths.segments(PEER, start));
         paths.refuse(PEER, start, &io::Error::from_raw_os_error(libc::EIO));
-        assert!(!paths.segments(PEER, start + RETRY / 2));
+        assert!(!paths.segments(PEER, start + OFFLOAD_RETRY_BACKOFF / 2));
         assert!(paths.segments(OTHER, start));
         assert!(report.lock().unwrap().as_ref().unwrap().contains("10.0.0.2"));
-        assert!(paths.segments(PEER, start + RETRY));
+        assert!(paths.segments(PEER, start + OFFLOAD_RETRY_BACKOFF));
         assert_eq!(*report.lock().unwrap(), None);
     }
 
     #[test]
     fn never_is_never() {
-        assert!(!GsoPaths::new(true, GsoTrouble::default()).segments(PEER, Duration::ZERO));
+        assert!(!GsoPaths::new(true, LastGsoError::default()).segments(PEER, Duration::ZERO));
     }
 
     #[test]
     fn the_mtu_is_asked_once_a_second() {
-        let mut paths = GsoPaths::new(false, GsoTrouble::default());
+        let mut paths = GsoPaths::new(false, LastGsoError::default());
         let at = Duration::from_secs;
         assert_eq!(paths.inner_mtu(PEER, at(1), || Ok(1500)), Some(1450));
         assert_eq!(paths.inner_mtu(PEER, at(1), || unreachable!()), Some(1450));

@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use crossbeam::queue::SegQueue;
 use mio::{Poll, Token, Waker};
 
-use super::datagrams::Tunnel;
+use super::encap::TunnelKey;
 use crate::core::connections::ConnectionKey;
 use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
@@ -25,29 +25,29 @@ use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
 /// The token of the mailbox's waker in the shard's epoll.
-pub(super) const BELL: Token = Token(usize::MAX);
+pub(super) const MAILBOX_TOKEN: Token = Token(usize::MAX);
 
-const QUEUES: usize = u64::BITS as usize;
+const MAILBOX_QUEUES: usize = u64::BITS as usize;
 /// Bytes charged to each frame beyond its length, for its label.
-const OVERHEAD: usize = 256;
+const MAILBOX_FRAME_OVERHEAD: usize = 256;
 /// The bytes guaranteed to each queue, and its round-robin quantum.
-const SHARE: usize = 256 << 10;
+const MAILBOX_QUANTUM_BYTES: usize = 256 << 10;
 /// Most bytes of a queue: more than the window of a TCP stream.
-const QUEUE: usize = 8 << 20;
-/// Above this many bytes in all queues together, each is limited to [`SHARE`].
-const TOTAL: usize = 24 << 20;
+const MAX_MAILBOX_QUEUE_BYTES: usize = 8 << 20;
+/// Above this many bytes in all queues together, each is limited to [`MAILBOX_QUANTUM_BYTES`].
+const MAX_MAILBOX_BYTES: usize = 24 << 20;
 
 /// A container's TAP, with the container's identity: the port's number may be reused while a frame is queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Address {
+pub(super) struct PortIdentity {
     pub(super) port: PortId,
     vni: Vni,
     mac: Mac,
 }
 
-impl Address {
-    pub(super) fn of(plan: &Plan, port: PortId) -> Option<Address> {
-        plan.port(port).map(|(network, at)| Address { port, vni: network.vni, mac: at.mac })
+impl PortIdentity {
+    pub(super) fn of(plan: &Plan, port: PortId) -> Option<PortIdentity> {
+        plan.port(port).map(|(network, at)| PortIdentity { port, vni: network.vni, mac: at.mac })
     }
 
     pub(super) fn group(&self) -> ShardId {
@@ -56,99 +56,99 @@ impl Address {
 
     /// The TAP, if it still is the same container's.
     pub(super) fn check(self, plan: &Plan) -> Option<PortId> {
-        (Address::of(plan, self.port) == Some(self)).then_some(self.port)
+        (PortIdentity::of(plan, self.port) == Some(self)).then_some(self.port)
     }
 }
 
 /// What the receiving shard must do with a frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Label {
+pub(super) enum HandoffAction {
     /// Write a frame to one of its containers.
-    ToPort(Address, Offload),
+    ToPort(PortIdentity, Offload),
     /// Switch a container's frame.
-    FromPort(Address, Offload),
+    FromPort(PortIdentity, Offload),
     /// Switch a VTEP's frame. The number is the segment size of a kernel VTEP's UDP super-frame.
-    FromVtep(Tunnel, Option<u16>),
+    FromVtep(TunnelKey, Option<u16>),
     /// Decrypt a datagram from this source, which has arrived at another shard's socket.
     Sealed(SocketAddr, Ecn),
     /// Add an entry to the FDB. There is no frame.
-    Lesson(FdbUpdate),
+    FdbUpdate(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.
-    Dropped(Address, ConnectionKey, DropReason),
+    Dropped(PortIdentity, ConnectionKey, DropReason),
 }
 
 /// A batch's frames, in contiguous memory.
 #[derive(Debug, Default)]
-pub(super) struct Parcel {
+pub(super) struct FrameBatch {
     /// The label and the length of each frame.
-    pub(super) labels: VecDeque<(Label, usize)>,
+    pub(super) labels: VecDeque<(HandoffAction, usize)>,
     pub(super) bytes: BytesMut,
 }
 
-impl Parcel {
+impl FrameBatch {
     fn weight(&self) -> usize {
-        self.bytes.len() + self.labels.len() * OVERHEAD
+        self.bytes.len() + self.labels.len() * MAILBOX_FRAME_OVERHEAD
     }
 }
 
 /// The index of the queue that a source of frames uses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Source(usize);
+pub(super) struct MailboxSource(usize);
 
-impl Source {
+impl MailboxSource {
     /// A shard's socket, mailbox and timers.
-    pub(super) fn group(group: ShardId) -> Source {
-        Source(group.index())
+    pub(super) fn group(shard: ShardId) -> MailboxSource {
+        MailboxSource(shard.index())
     }
 
     /// A TAP.
-    pub(super) fn port(port: PortId) -> Source {
-        Source(ShardId::COUNT + port.0 as usize % (QUEUES - ShardId::COUNT))
+    pub(super) fn port(port: PortId) -> MailboxSource {
+        MailboxSource(ShardId::COUNT + port.0 as usize % (MAILBOX_QUEUES - ShardId::COUNT))
     }
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    parcels: SegQueue<Parcel>,
+struct MailboxQueue {
+    batches: SegQueue<FrameBatch>,
     weight: AtomicUsize,
 }
 
 #[derive(Debug)]
 pub(super) struct Mailbox {
-    queues: Vec<Queue>,
+    queues: Vec<MailboxQueue>,
     /// A bit for each queue that may be non-empty.
     filled: AtomicU64,
     weight: AtomicUsize,
-    bell: Waker,
+    waker: Waker,
 }
 
 impl Mailbox {
     /// `poll` is the shard's.
     pub(super) fn new(poll: &Poll) -> io::Result<Mailbox> {
-        let bell = Waker::new(poll.registry(), BELL)?;
-        let queues = (0..QUEUES).map(|_| Queue::default()).collect();
-        Ok(Mailbox { queues, filled: 0.into(), weight: 0.into(), bell })
+        let bell = Waker::new(poll.registry(), MAILBOX_TOKEN)?;
+        let queues = (0..MAILBOX_QUEUES).map(|_| MailboxQueue::default()).collect();
+        Ok(Mailbox { queues, filled: 0.into(), weight: 0.into(), waker: bell })
     }
 
     /// Wakes the shard.
-    pub(super) fn ring(&self) {
+    pub(super) fn wake(&self) {
         // Fails only if the shard has ended.
-        let _ = self.bell.wake();
+        let _ = self.waker.wake();
     }
 
     /// Whether a source may push another batch.
-    pub(super) fn has_room(&self, Source(at): Source) -> bool {
+    pub(super) fn has_room(&self, MailboxSource(at): MailboxSource) -> bool {
         let own = self.queues[at].weight.load(Relaxed);
-        own < SHARE || own < QUEUE && self.weight.load(Relaxed) < TOTAL
+        own < MAILBOX_QUANTUM_BYTES || own < MAX_MAILBOX_QUEUE_BYTES && self.weight.load(Relaxed) < MAX_MAILBOX_BYTES
     }
 
-    pub(super) fn put(&self, Source(at): Source, parcel: Parcel) {
-        self.weight.fetch_add(parcel.weight(), Relaxed);
-        self.queues[at].weight.fetch_add(parcel.weight(), Relaxed);
-        self.queues[at].parcels.push(parcel);
+    pub(super) fn put(&self, MailboxSource(at): MailboxSource, frames: FrameBatch) {
+        self.weight.fetch_add(frames.weight(), Relaxed);
+        self.queues[at].weight.fetch_add(frames.weight(), Relaxed);
+        self.queues[at].batches.push(frames);
         // If any bit was set, the shard is awake, or has been woken.
         if self.filled.fetch_or(1 << at, SeqCst) == 0 {
-            self.ring();
+            self.wake();
         }
     }
 
@@ -158,19 +158,19 @@ impl Mailbox {
     }
 
     /// Takes one quantum from each queue.
-    pub(super) fn take(&self, into: &mut VecDeque<Parcel>) {
+    pub(super) fn take(&self, into: &mut VecDeque<FrameBatch>) {
         let filled = self.filled.swap(0, SeqCst);
         for (at, queue) in self.queues.iter().enumerate().filter(|(at, _)| filled >> at & 1 == 1) {
             let mut taken = 0;
-            while taken < SHARE
-                && let Some(parcel) = queue.parcels.pop()
+            while taken < MAILBOX_QUANTUM_BYTES
+                && let Some(frames) = queue.batches.pop()
             {
-                taken += parcel.weight();
-                into.push_back(parcel);
+                taken += frames.weight();
+                into.push_back(frames);
             }
             queue.weight.fetch_sub(taken, Relaxed);
             self.weight.fetch_sub(taken, Relaxed);
-            if taken >= SHARE {
+            if taken >= MAILBOX_QUANTUM_BYTES {
                 self.filled.fetch_or(1 << at, SeqCst);
             }
         }
@@ -183,9 +183,9 @@ mod tests {
 
     /// Adds parcels of 64 KiB with this mark until there is no room. Returns their bytes.
     fn flood(mailbox: &Mailbox, mark: u8) -> usize {
-        let (source, mut bytes) = (Source::port(PortId(mark.into())), 0);
+        let (source, mut bytes) = (MailboxSource::port(PortId(mark.into())), 0);
         while mailbox.has_room(source) {
-            mailbox.put(source, Parcel { bytes: [mark; 1 << 16][..].into(), ..Parcel::default() });
+            mailbox.put(source, FrameBatch { bytes: [mark; 1 << 16][..].into(), ..FrameBatch::default() });
             bytes += 1 << 16;
         }
         bytes
@@ -194,15 +194,18 @@ mod tests {
     #[test]
     fn floods_are_bounded_and_leave_others_room_and_turns() {
         let mailbox = Mailbox::new(&Poll::new().unwrap()).unwrap();
-        assert_eq!([1, 2, 3, 4].map(|mark| flood(&mailbox, mark)), [QUEUE, QUEUE, QUEUE, SHARE]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|mark| flood(&mailbox, mark)),
+            [MAX_MAILBOX_QUEUE_BYTES, MAX_MAILBOX_QUEUE_BYTES, MAX_MAILBOX_QUEUE_BYTES, MAILBOX_QUANTUM_BYTES]
+        );
         let mut taken = VecDeque::new();
         mailbox.take(&mut taken);
-        let marks: Vec<u8> = taken.iter().map(|parcel| parcel.bytes[0]).collect();
+        let marks: Vec<u8> = taken.iter().map(|frames| frames.bytes[0]).collect();
         assert_eq!(marks, [[1; 4], [2; 4], [3; 4], [4; 4]].concat());
         while mailbox.is_filled() {
             mailbox.take(&mut taken);
         }
-        assert_eq!(taken.len() << 16, TOTAL + SHARE);
-        assert_eq!(flood(&mailbox, 4), QUEUE);
+        assert_eq!(taken.len() << 16, MAX_MAILBOX_BYTES + MAILBOX_QUANTUM_BYTES);
+        assert_eq!(flood(&mailbox, 4), MAX_MAILBOX_QUEUE_BYTES);
     }
 }

@@ -11,14 +11,14 @@ use socket2::{SockAddr, Socket};
 use crate::wire::ecn::Ecn;
 
 /// Bytes set aside for each received message; no UDP payload is longer.
-const SLOT: usize = 1 << 16;
+const RECEIVE_SLOT_BYTES: usize = 1 << 16;
 /// Messages taken by one call.
-pub(super) const RECEIVE_BATCH: usize = 16;
+pub(super) const RECVMMSG_BATCH: usize = 16;
 
 /// Datagrams of equal size to one address. Only the last may be shorter. The kernel takes the
 /// datagrams as one message, and segments it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Message<'a> {
+pub(super) struct UdpSendMessage<'a> {
     /// Index of the sending socket.
     pub(super) sender: usize,
     pub(super) to: SocketAddr,
@@ -34,14 +34,14 @@ pub(super) struct Message<'a> {
     pub(super) fragments: bool,
 }
 
-impl<'a> Message<'a> {
+impl<'a> UdpSendMessage<'a> {
     pub(super) fn datagrams(&self) -> usize {
         self.bytes.len().div_ceil(self.size)
     }
 
     /// Each datagram as a message of its own.
-    pub(super) fn alone(self) -> impl Iterator<Item = Message<'a>> {
-        let alone = move |(i, bytes)| Message { bytes, first: self.first + i, ..self };
+    pub(super) fn split(self) -> impl Iterator<Item = UdpSendMessage<'a>> {
+        let alone = move |(i, bytes)| UdpSendMessage { bytes, first: self.first + i, ..self };
         self.bytes.chunks(self.size).enumerate().map(alone)
     }
 }
@@ -49,20 +49,20 @@ impl<'a> Message<'a> {
 /// A cmsg with up to one word of data. CMSG_ALIGN pads to words, so an array of this type is a valid control buffer.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Control {
+struct Cmsg {
     header: libc::cmsghdr,
     data: [u8; size_of::<usize>()],
 }
 
-impl Control {
-    const NONE: Control = Control {
+impl Cmsg {
+    const NONE: Cmsg = Cmsg {
         // SAFETY: cmsghdr is three integers (and padding) for which 0 is a value.
         header: unsafe { std::mem::zeroed() },
         data: [0; size_of::<usize>()],
     };
 
-    fn new<const N: usize>(level: libc::c_int, kind: libc::c_int, data: [u8; N]) -> Control {
-        let mut control = Control::NONE;
+    fn new<const N: usize>(level: libc::c_int, kind: libc::c_int, data: [u8; N]) -> Cmsg {
+        let mut control = Cmsg::NONE;
         control.header.cmsg_level = level;
         control.header.cmsg_type = kind;
         control.header.cmsg_len = (size_of::<libc::cmsghdr>() + N) as _;
@@ -77,21 +77,21 @@ impl Control {
 }
 
 /// sendmmsg(2). Returns how many messages the kernel took. An error concerns the first message.
-pub(super) fn send(socket: &Socket, messages: &[Message<'_>]) -> io::Result<usize> {
+pub(super) fn send(socket: &Socket, messages: &[UdpSendMessage<'_>]) -> io::Result<usize> {
     if let [message] = messages {
         return send_one(socket, message).map(|()| 1);
     }
     let mut names: Vec<SockAddr> = messages.iter().map(|m| m.to.into()).collect();
-    let mut controls: Vec<[Control; 2]> = Vec::with_capacity(messages.len());
-    let mut pieces: Vec<IoSlice<'_>> = messages.iter().map(|m| IoSlice::new(m.bytes)).collect();
+    let mut controls: Vec<[Cmsg; 2]> = Vec::with_capacity(messages.len());
+    let mut iov: Vec<IoSlice<'_>> = messages.iter().map(|m| IoSlice::new(m.bytes)).collect();
     let mut headers: Vec<libc::mmsghdr> = Vec::with_capacity(messages.len());
-    for ((message, name), piece) in messages.iter().zip(&mut names).zip(&mut pieces) {
+    for ((message, name), iovec) in messages.iter().zip(&mut names).zip(&mut iov) {
         let (control, used) = send_control(message);
         controls.push(control);
         let control = controls.last_mut().map_or(ptr::null_mut(), |c| c.as_mut_ptr());
         headers.push(header(
             (name.as_ptr().cast_mut().cast(), name.len()),
-            ((&raw mut *piece).cast(), 1),
+            ((&raw mut *iovec).cast(), 1),
             (if used == 0 { ptr::null_mut() } else { control }, used),
         ));
     }
@@ -102,12 +102,12 @@ pub(super) fn send(socket: &Socket, messages: &[Message<'_>]) -> io::Result<usiz
 }
 
 /// sendmsg(2) for a lone request, response or ACK, without the four allocations that sendmmsg needs.
-fn send_one(socket: &Socket, message: &Message<'_>) -> io::Result<()> {
-    let (name, mut piece) = (SockAddr::from(message.to), IoSlice::new(message.bytes));
+fn send_one(socket: &Socket, message: &UdpSendMessage<'_>) -> io::Result<()> {
+    let (name, mut iovec) = (SockAddr::from(message.to), IoSlice::new(message.bytes));
     let (mut controls, used) = send_control(message);
     let header = header(
         (name.as_ptr().cast_mut().cast(), name.len()),
-        ((&raw mut piece).cast(), 1),
+        ((&raw mut iovec).cast(), 1),
         (if used == 0 { ptr::null_mut() } else { controls.as_mut_ptr() }, used),
     );
     // SAFETY: `header` points to a name, an iovec and controls that outlive the call; IoSlice has the layout of iovec;
@@ -116,12 +116,12 @@ fn send_one(socket: &Socket, message: &Message<'_>) -> io::Result<()> {
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-fn send_control(message: &Message<'_>) -> ([Control; 2], usize) {
-    let mut controls = [Control::NONE; 2];
+fn send_control(message: &UdpSendMessage<'_>) -> ([Cmsg; 2], usize) {
+    let mut controls = [Cmsg::NONE; 2];
     let mut used = 0;
     if message.datagrams() > 1 {
         let size = message.size as u16;
-        controls[used] = Control::new(libc::SOL_UDP, libc::UDP_SEGMENT, size.to_ne_bytes());
+        controls[used] = Cmsg::new(libc::SOL_UDP, libc::UDP_SEGMENT, size.to_ne_bytes());
         used += 1;
     }
     if message.ecn != Ecn::NotEct {
@@ -129,7 +129,7 @@ fn send_control(message: &Message<'_>) -> ([Control; 2], usize) {
             SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_TOS),
             SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_TCLASS),
         };
-        controls[used] = Control::new(level, kind, (message.ecn as libc::c_int).to_ne_bytes());
+        controls[used] = Cmsg::new(level, kind, (message.ecn as libc::c_int).to_ne_bytes());
         used += 1;
     }
     (controls, used)
@@ -138,7 +138,7 @@ fn send_control(message: &Message<'_>) -> ([Control; 2], usize) {
 fn header(
     name: (*mut libc::c_void, libc::socklen_t),
     pieces: (*mut libc::iovec, usize),
-    controls: (*mut Control, usize),
+    controls: (*mut Cmsg, usize),
 ) -> libc::mmsghdr {
     // SAFETY: mmsghdr is pointers and integers for which 0 is a value.
     let mut header: libc::mmsghdr = unsafe { std::mem::zeroed() };
@@ -147,23 +147,23 @@ fn header(
     header.msg_hdr.msg_iov = pieces.0;
     header.msg_hdr.msg_iovlen = pieces.1 as _;
     header.msg_hdr.msg_control = controls.0.cast();
-    header.msg_hdr.msg_controllen = (controls.1 * size_of::<Control>()) as _;
+    header.msg_hdr.msg_controllen = (controls.1 * size_of::<Cmsg>()) as _;
     header
 }
 
 /// The buffers and results of one recvmmsg(2).
-pub(super) struct Inbox {
-    /// The messages' bytes; [`Arrival::range`] says which.
+pub(super) struct UdpInbox {
+    /// The messages' bytes; [`UdpReceivedMessage::range`] says which.
     pub(super) memory: Vec<u8>,
     names: Vec<libc::sockaddr_storage>,
-    controls: Vec<[Control; 2]>,
-    arrivals: Vec<Arrival>,
+    controls: Vec<[Cmsg; 2]>,
+    arrivals: Vec<UdpReceivedMessage>,
 }
 
 /// One received message: a datagram, or several that UDP_GRO has coalesced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Arrival {
-    /// The message's place in [`Inbox::memory`].
+pub(super) struct UdpReceivedMessage {
+    /// The message's place in [`UdpInbox::memory`].
     pub(super) range: Range<usize>,
     pub(super) source: SocketAddr,
     /// The outer header's ECN mark.
@@ -173,33 +173,33 @@ pub(super) struct Arrival {
     pub(super) gro_size: Option<usize>,
 }
 
-impl Inbox {
-    pub(super) fn new() -> Inbox {
+impl UdpInbox {
+    pub(super) fn new() -> UdpInbox {
         // SAFETY: sockaddr_storage is integers for which 0 is a value.
         let name: libc::sockaddr_storage = unsafe { std::mem::zeroed() };
-        Inbox {
-            memory: vec![0; SLOT * RECEIVE_BATCH],
-            names: vec![name; RECEIVE_BATCH],
-            controls: vec![[Control::NONE; 2]; RECEIVE_BATCH],
-            arrivals: Vec::with_capacity(RECEIVE_BATCH),
+        UdpInbox {
+            memory: vec![0; RECEIVE_SLOT_BYTES * RECVMMSG_BATCH],
+            names: vec![name; RECVMMSG_BATCH],
+            controls: vec![[Cmsg::NONE; 2]; RECVMMSG_BATCH],
+            arrivals: Vec::with_capacity(RECVMMSG_BATCH),
         }
     }
 
-    /// Receives up to [`RECEIVE_BATCH`] messages. If it receives fewer, the socket is empty.
+    /// Receives up to [`RECVMMSG_BATCH`] messages. If it receives fewer, the socket is empty.
     /// `WouldBlock` means that there was no message at all.
     pub(super) fn receive(&mut self, socket: &Socket) -> io::Result<usize> {
         self.arrivals.clear();
-        let mut pieces: [libc::iovec; RECEIVE_BATCH] =
-            [libc::iovec { iov_base: ptr::null_mut(), iov_len: SLOT }; RECEIVE_BATCH];
-        let mut headers: [libc::mmsghdr; RECEIVE_BATCH] = std::array::from_fn(|i| {
-            pieces[i].iov_base = self.memory[i * SLOT..][..SLOT].as_mut_ptr().cast();
+        let mut pieces: [libc::iovec; RECVMMSG_BATCH] =
+            [libc::iovec { iov_base: ptr::null_mut(), iov_len: RECEIVE_SLOT_BYTES }; RECVMMSG_BATCH];
+        let mut headers: [libc::mmsghdr; RECVMMSG_BATCH] = std::array::from_fn(|i| {
+            pieces[i].iov_base = self.memory[i * RECEIVE_SLOT_BYTES..][..RECEIVE_SLOT_BYTES].as_mut_ptr().cast();
             header(
                 ((&raw mut self.names[i]).cast(), size_of::<libc::sockaddr_storage>() as _),
                 (&raw mut pieces[i], 1),
                 (self.controls[i].as_mut_ptr(), self.controls[i].len()),
             )
         });
-        // SAFETY: each header points to its own name, iovec of `SLOT` bytes and two controls, which outlive the call.
+        // SAFETY: each header points to its own name, iovec of `RECEIVE_SLOT_BYTES` bytes and two controls, which outlive the call.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -217,15 +217,15 @@ impl Inbox {
         Ok(received)
     }
 
-    fn arrival(&self, i: usize, header: &libc::mmsghdr) -> Arrival {
-        let mut arrival = Arrival {
-            range: i * SLOT..i * SLOT + (header.msg_len as usize).min(SLOT),
+    fn arrival(&self, i: usize, header: &libc::mmsghdr) -> UdpReceivedMessage {
+        let mut arrival = UdpReceivedMessage {
+            range: i * RECEIVE_SLOT_BYTES..i * RECEIVE_SLOT_BYTES + (header.msg_len as usize).min(RECEIVE_SLOT_BYTES),
             source: source(&self.names[i]),
             ecn: Ecn::NotEct,
             gro_size: None,
         };
         let used: usize = header.msg_hdr.msg_controllen as _;
-        for control in self.controls[i].iter().take(used / size_of::<Control>()) {
+        for control in self.controls[i].iter().take(used / size_of::<Cmsg>()) {
             match (control.header.cmsg_level, control.header.cmsg_type) {
                 (libc::SOL_UDP, libc::UDP_GRO) => {
                     arrival.gro_size = usize::try_from(control.int()).ok().filter(|s| *s > 0);
@@ -241,7 +241,7 @@ impl Inbox {
     }
 
     /// The messages of the last call.
-    pub(super) fn arrivals(&self) -> &[Arrival] {
+    pub(super) fn arrivals(&self) -> &[UdpReceivedMessage] {
         &self.arrivals
     }
 }
@@ -266,11 +266,11 @@ fn source(name: &libc::sockaddr_storage) -> SocketAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataplane::udp::Underlay;
+    use crate::dataplane::udp::UnderlaySockets;
 
-    fn pair(ip: &str) -> (Underlay, SocketAddr) {
+    fn pair(ip: &str) -> (UnderlaySockets, SocketAddr) {
         let vtep = ip.parse().unwrap();
-        let underlay = Underlay::bind(vtep, 0, 5, false).unwrap();
+        let underlay = UnderlaySockets::bind(vtep, 0, 5, false).unwrap();
         let to = underlay.receivers[0].local_addr().unwrap().as_socket().unwrap();
         (underlay, to)
     }
@@ -286,13 +286,13 @@ mod tests {
         let batch = [&[1u8; 100][..], &[2; 100], &[3; 7]].concat();
         let single = [4; 55];
         let messages = [
-            Message { sender: 3, to, ecn: Ecn::Ect0, bytes: &batch, size: 100, first: 0, fragments: false },
-            Message { sender: 3, to, ecn: Ecn::NotEct, bytes: &single, size: 55, first: 3, fragments: false },
+            UdpSendMessage { sender: 3, to, ecn: Ecn::Ect0, bytes: &batch, size: 100, first: 0, fragments: false },
+            UdpSendMessage { sender: 3, to, ecn: Ecn::NotEct, bytes: &single, size: 55, first: 3, fragments: false },
         ];
         let sender = underlay.senders.with(3, &underlay.receivers[0], Socket::try_clone).unwrap();
         let from = sender.local_addr().unwrap().as_socket().unwrap();
         assert_eq!(send(&sender, &messages).unwrap(), 2);
-        let mut inbox = Inbox::new();
+        let mut inbox = UdpInbox::new();
         let (mut bytes, mut marks) = (Vec::new(), Vec::new());
         while bytes.len() < 262 {
             wait(&underlay.receivers[0]);
@@ -327,9 +327,9 @@ mod tests {
     #[test]
     fn a_message_falls_apart_into_its_datagrams() {
         let (to, ecn) = ("127.0.0.1:1".parse().unwrap(), Ecn::NotEct);
-        let message = Message { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5, fragments: false };
+        let message = UdpSendMessage { sender: 0, to, ecn, bytes: &[0; 39], size: 28, first: 5, fragments: false };
         assert_eq!(message.datagrams(), 2);
-        let alone: Vec<_> = message.alone().map(|m| (m.first, m.bytes.len())).collect();
+        let alone: Vec<_> = message.split().map(|m| (m.first, m.bytes.len())).collect();
         assert_eq!(alone, [(5, 28), (6, 11)]);
     }
 }

@@ -20,7 +20,7 @@
 //! | forwarder | reads a batch, asks the switch, writes the frames |
 //! | [`tap`] | TAP devices, with and without offloads |
 //! | packet_socket | the AF_PACKET socket on a VM's TAP |
-//! | [`monitor`] | a VM's TAP, served at a unix socket |
+//! | [`vm_socket`] | a VM's TAP, served at a unix socket |
 //! | read_ahead | batched reads from a TAP, by io_uring |
 //! | queue_limit, bpf | the byte limit of a TAP's queue, and its eBPF loader |
 //! | ports, gro | writes to TAPs: GRO, checksums, software fallbacks |
@@ -37,33 +37,31 @@
 //! | [`edge`] | the control socket to the edge process |
 //! | peer_traffic, [`counters`] | traffic by VTEP, traffic in total, drops |
 
-mod answer;
 pub(crate) mod big_tcp;
 pub(crate) mod bpf;
-mod budget;
 mod busy_poll;
 mod capture;
 mod command;
 pub mod counters;
-mod crew;
-mod datagrams;
 pub mod edge;
+mod encap;
 pub(crate) mod fallback;
 mod forwarder;
 mod gro;
+mod gro_layout;
 mod gso_paths;
 mod handle;
+mod handoff;
 mod heartbeat;
-mod layout;
 mod mailbox;
 mod mmsg;
-pub mod monitor;
 mod outbox;
-mod packet;
-mod peers;
+mod packet_socket;
+mod peer_traffic;
 mod ports;
-mod post;
+mod queue_limit;
 mod read_ahead;
+mod reply;
 mod sender;
 mod sessions;
 mod shard;
@@ -73,12 +71,14 @@ mod stalls;
 mod steering;
 pub mod tap;
 mod udp;
+pub mod vm_socket;
 mod worker;
+mod worker_pool;
 
-pub use answer::{Answer, NoWaiting};
-pub use capture::{Capture, Captured};
-pub use command::Event;
-pub use handle::{Config, Dataplane, OffloadState, WorkerState};
+pub use capture::{CaptureQueue, CaptureRecord};
+pub use command::DataplaneEvent;
+pub use handle::{Dataplane, DataplaneConfig, OffloadStatus, WorkerState};
 pub(crate) use read_ahead::try_read_ahead;
+pub use reply::{NoWaiting, PendingReply};
 pub use udp::{gso_distrust, never_fragment};
 pub(crate) use udp::{gso_unsupported, try_underlay};

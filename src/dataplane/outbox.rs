@@ -1,6 +1,6 @@
 //! A shard's transmit queue to other VTEPs: segmentation, source port hashing, and batching for UDP GSO.
 //!
-//! Frames are read straight into the outbox's memory, and encapsulated into [`Datagrams`]. All datagrams leave at the
+//! Frames are read straight into the outbox's memory, and encapsulated into [`EncapBuffer`]. All datagrams leave at the
 //! end of the batch, in as few sendmmsg calls as possible. A super-frame is segmented at once, so that the next frame
 //! is read into memory that is still in the cache. Small frames of equal size to a VTEP leave as one UDP_SEGMENT
 //! message, also across flows ([`arrange`]).
@@ -15,12 +15,12 @@ use std::ops::Range;
 
 use foldhash::fast::FixedState;
 
-use super::datagrams::{Datagrams, Tunnel, Written};
-use super::mmsg::Message;
-use super::peers::PeerTraffic;
-use super::sender::Sender;
+use super::encap::{EncapBuffer, Encapsulated, TunnelKey};
+use super::mmsg::UdpSendMessage;
+use super::peer_traffic::VtepTrafficTable;
+use super::sender::UnderlaySender;
 use super::tap::Tap;
-use super::udp::{SENDERS, VXLAN_PORT, WAYS};
+use super::udp::{SOURCE_PORTS_PER_SHARD, VXLAN_PORT_SOCKET, VXLAN_SOURCE_PORTS};
 use crate::core::Now;
 use crate::core::drops::DropReason;
 use crate::core::plan::{NetworkPlan, Plan, PortId};
@@ -39,14 +39,14 @@ use crate::wire::vnet::{self, Gso, Offload};
 use crate::wire::vxlan::{self, Vni};
 
 /// Room for one read: a virtio header, Ethernet, and the longest IP packet.
-const SLOT: usize = Tap::HEADROOM + (1 << 16) + 64;
+const TAP_READ_SLOT_BYTES: usize = Tap::HEADROOM + (1 << 16) + 64;
 /// Room for a batch of ordinary frames, and for one more read.
-const MEMORY: usize = (512 << 10) + SLOT;
+const OUTBOX_BYTES: usize = (512 << 10) + TAP_READ_SLOT_BYTES;
 /// Most frames that wait for the end of a batch.
-const QUEUE: usize = 256;
+const MAX_OUTBOX_FRAMES: usize = 256;
 /// Number of source ports for all flows but TCP's. With fewer ports, more frames of one size can
 /// share a message.
-const SHARED: usize = 2;
+const NON_TCP_SOURCE_PORTS: usize = 2;
 
 /// A frame for other hosts, which lies in the outbox's slot.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ pub(super) struct OutFrame<'a> {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
     /// The shard that takes the frame at a host with several workers.
-    pub(super) group: ShardId,
+    pub(super) shard: ShardId,
     /// The TAP that the frame was read from. `None` for locally generated frames.
     pub(super) port: Option<PortId>,
     pub(super) len: usize,
@@ -64,7 +64,7 @@ pub(super) struct OutFrame<'a> {
 
 /// A frame that is larger than the path MTU to its VTEP.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TooBig {
+pub(super) struct OversizedFrame {
     /// The TAP that the frame came from.
     pub(super) port: PortId,
     /// The frame; of a super-frame, its first segment.
@@ -75,12 +75,12 @@ pub(super) struct TooBig {
 
 /// The frame being read, and the frames waiting to be sent.
 pub(super) struct Outbox {
-    pub(super) sender: Sender,
+    pub(super) sender: UnderlaySender,
     /// The encapsulated frames, and the encrypted sessions.
-    pub(super) datagrams: Datagrams,
-    pub(super) peers: PeerTraffic,
+    pub(super) datagrams: EncapBuffer,
+    pub(super) peers: VtepTrafficTable,
     /// The outbox's shard. `None` on a host with one worker.
-    group: Option<ShardId>,
+    shard: Option<ShardId>,
     hash: FixedState,
     /// Holds the frames as they were read.
     pub(super) memory: Vec<u8>,
@@ -88,10 +88,10 @@ pub(super) struct Outbox {
     at: usize,
     /// Super-frames. All of them came before the frames in `queue`.
     gso_batches: Vec<GsoBatch>,
-    queue: Vec<Queued>,
+    queue: Vec<QueuedFrame>,
     /// Empty between batches, and kept to avoid allocations.
-    ready: Vec<Ready>,
-    too_big: Vec<TooBig>,
+    ready: Vec<ReadyDatagram>,
+    too_big: Vec<OversizedFrame>,
 }
 
 /// The datagrams of one super-frame, which the kernel takes as one message (UDP_SEGMENT).
@@ -99,7 +99,7 @@ pub(super) struct Outbox {
 struct GsoBatch {
     /// Hash of the frame's flow.
     hash: u64,
-    tunnel: Tunnel,
+    tunnel: TunnelKey,
     sender: usize,
     to: SocketAddr,
     ecn: Ecn,
@@ -116,11 +116,11 @@ struct GsoBatch {
 
 /// A frame in the outbox's memory.
 #[derive(Clone, Debug)]
-struct Queued {
+struct QueuedFrame {
     /// Hash of the frame's flow.
     hash: u64,
     sender: usize,
-    tunnel: Tunnel,
+    tunnel: TunnelKey,
     ecn: Ecn,
     /// Position within the flow: see [`arrange`].
     step: usize,
@@ -131,28 +131,28 @@ struct Queued {
 
 /// A datagram that is ready to leave.
 #[derive(Clone, Debug)]
-struct Ready {
+struct ReadyDatagram {
     sender: usize,
     to: SocketAddr,
     ecn: Ecn,
-    /// The datagram's place in [`Datagrams`]. Neighbours in the queue adjoin.
+    /// The datagram's place in [`EncapBuffer`]. Neighbours in the queue adjoin.
     bytes: Range<usize>,
     /// Index of the frame in the queue.
     queued: usize,
 }
 
 impl Outbox {
-    pub(super) fn new(sender: Sender, datagrams: Datagrams, group: Option<ShardId>, seed: u64) -> Outbox {
+    pub(super) fn new(sender: UnderlaySender, datagrams: EncapBuffer, shard: Option<ShardId>, seed: u64) -> Outbox {
         Outbox {
-            group,
+            shard,
             sender,
             datagrams,
-            peers: PeerTraffic::new(seed),
+            peers: VtepTrafficTable::new(seed),
             hash: FixedState::with_seed(seed),
-            memory: vec![0; MEMORY],
+            memory: vec![0; OUTBOX_BYTES],
             at: 0,
             gso_batches: Vec::new(),
-            queue: Vec::with_capacity(QUEUE),
+            queue: Vec::with_capacity(MAX_OUTBOX_FRAMES),
             ready: Vec::new(),
             too_big: Vec::new(),
         }
@@ -160,10 +160,10 @@ impl Outbox {
 
     /// The buffer for [`Tap::read`]; `None` if the batch is full.
     pub(super) fn slot(&mut self) -> Option<&mut [u8]> {
-        if self.queue.len() >= QUEUE {
+        if self.queue.len() >= MAX_OUTBOX_FRAMES {
             return None;
         }
-        self.memory.get_mut(self.at..self.at + SLOT)
+        self.memory.get_mut(self.at..self.at + TAP_READ_SLOT_BYTES)
     }
 
     /// The virtio header and the frame of `len` bytes in the slot.
@@ -219,9 +219,9 @@ impl Outbox {
         }
         self.keep(len);
         let hash = self.hash.hash_one(flow_of(view));
-        let (sender, ecn) = (sender_of(hash, view, self.group.and(Some(out.group))), Ecn::from_tos(view.tos));
+        let (sender, ecn) = (sender_of(hash, view, self.shard.and(Some(out.shard))), Ecn::from_tos(view.tos));
         for vtep in to.iter().copied() {
-            self.queue.push(Queued {
+            self.queue.push(QueuedFrame {
                 hash,
                 sender,
                 tunnel: out.tunnel(vtep),
@@ -258,12 +258,12 @@ impl Outbox {
         let mut at = 0;
         while let Some(first) = ready.get(at) {
             let size = first.bytes.len();
-            let most = self.sender.most(first.to.ip(), size, now);
-            let last = at + run(&ready[at..], most) - 1;
+            let max = self.sender.max_segments(first.to.ip(), size, now);
+            let last = at + run(&ready[at..], max) - 1;
             let bytes = first.bytes.start..ready[last].bytes.end;
             let volume = TrafficVolume::new(last + 1 - at, bytes.len());
             self.peers.count_sent(self.queue[first.queued].tunnel.vtep, volume);
-            messages.push(Message {
+            messages.push(UdpSendMessage {
                 sender: first.sender,
                 to: first.to,
                 ecn: first.ecn,
@@ -275,7 +275,7 @@ impl Outbox {
             at = last + 1;
         }
         for refused in self.sender.send(now, &messages).into_iter().map(|i| &ready[i]) {
-            let Queued { frame, tunnel, port, .. } = &self.queue[refused.queued];
+            let QueuedFrame { frame, tunnel, port, .. } = &self.queue[refused.queued];
             let mtu = inner_mtu(&mut self.sender, refused.to.ip(), tunnel.encap, now);
             let frame = self.memory[frame.clone()].to_vec();
             self.too_big.extend(too_big(*port, frame, mtu));
@@ -285,15 +285,15 @@ impl Outbox {
         self.ready = ready;
     }
 
-    fn encapsulate(&mut self, plan: &Plan, now: Now) -> Vec<Ready> {
+    fn encapsulate(&mut self, plan: &Plan, now: Now) -> Vec<ReadyDatagram> {
         let mut ready = std::mem::take(&mut self.ready);
         for (queued, q) in self.queue.iter().enumerate() {
             let written = self.datagrams.frame(now, q.tunnel, &self.memory[q.frame.clone()]);
-            let checked = written.and_then(|w| check(plan, &self.datagrams, self.group, q.tunnel, w, 1));
+            let checked = written.and_then(|w| check(plan, &self.datagrams, self.shard, q.tunnel, w, 1));
             match checked {
-                Ok(Written { range, route, .. }) => {
-                    let (sender, to) = way(&self.sender, route, q.sender, q.tunnel.vtep);
-                    ready.push(Ready { sender, to, ecn: q.ecn, bytes: range, queued });
+                Ok(Encapsulated { range, route, .. }) => {
+                    let (sender, to) = socket_and_destination(&self.sender, route, q.sender, q.tunnel.vtep);
+                    ready.push(ReadyDatagram { sender, to, ecn: q.ecn, bytes: range, queued });
                 }
                 Err(reason) => self.sender.dropped(reason, 1),
             }
@@ -311,7 +311,7 @@ impl Outbox {
             if self.datagrams.is_full() {
                 self.send_gso_batches(now);
             }
-            match self.cut(plan, now, start, out, gso, vtep) {
+            match self.segment(plan, now, start, out, gso, vtep) {
                 Ok(batch) => {
                     self.at = batch.head.end;
                     self.gso_batches.push(batch);
@@ -322,7 +322,7 @@ impl Outbox {
     }
 
     /// Segments and encapsulates the super-frame at `start`. An error has the reason, and how many segments are lost.
-    fn cut(
+    fn segment(
         &mut self,
         plan: &Plan,
         now: Now,
@@ -340,11 +340,12 @@ impl Outbox {
         let segments = split.segments();
         let tunnel = out.tunnel(vtep);
         let written = self.datagrams.segments(now, tunnel, &split);
-        let Written { range, size, route } = written
-            .and_then(|w| check(plan, &self.datagrams, self.group, tunnel, w, segments))
+        let Encapsulated { range, size, route } = written
+            .and_then(|w| check(plan, &self.datagrams, self.shard, tunnel, w, segments))
             .map_err(|reason| (reason, segments))?;
         let hash = self.hash.hash_one(flow_of(view));
-        let (sender, to) = way(&self.sender, route, sender_of(hash, view, self.group.and(Some(out.group))), vtep);
+        let (sender, to) =
+            socket_and_destination(&self.sender, route, sender_of(hash, view, self.shard.and(Some(out.shard))), vtep);
         let ecn = Ecn::from_tos(view.tos);
         let head = start..start + split.segment_len();
         let (bytes, view, fragments) = (range, *view, needs_fragments(view, head.len()));
@@ -358,12 +359,12 @@ impl Outbox {
         for &GsoBatch { sender, to, tunnel, ecn, ref bytes, size, fragments, .. } in &self.gso_batches {
             let volume = TrafficVolume::new(bytes.len().div_ceil(size), bytes.len());
             self.peers.count_sent(tunnel.vtep, volume);
-            let most = self.sender.most(to.ip(), size, now) * size;
-            for first in bytes.clone().step_by(most) {
-                // Each datagram's number is its offset in `Datagrams`, so `bytes.contains` finds
+            let max = self.sender.max_segments(to.ip(), size, now) * size;
+            for first in bytes.clone().step_by(max) {
+                // Each datagram's number is its offset in `EncapBuffer`, so `bytes.contains` finds
                 // its super-frame below.
-                let bytes = self.datagrams.bytes(first..bytes.end.min(first + most));
-                messages.push(Message { sender, to, ecn, bytes, size, first, fragments });
+                let bytes = self.datagrams.bytes(first..bytes.end.min(first + max));
+                messages.push(UdpSendMessage { sender, to, ecn, bytes, size, first, fragments });
             }
         }
         let refused = self.sender.send(now, &messages);
@@ -380,7 +381,7 @@ impl Outbox {
     }
 
     /// Takes the frames that were too big since the last call.
-    pub(super) fn take_too_big(&mut self) -> Vec<TooBig> {
+    pub(super) fn take_too_big(&mut self) -> Vec<OversizedFrame> {
         std::mem::take(&mut self.too_big)
     }
 }
@@ -394,12 +395,12 @@ impl<'a> OutFrame<'a> {
         view: &'a View,
         offload: &'a Offload,
     ) -> OutFrame<'a> {
-        let (len, group) = (frame.len(), network.group_for(Mac::read(frame).unwrap_or(view.dst)));
-        OutFrame { vni: network.vni, encap: network.encap(), group, port, len, view, offload }
+        let (len, shard) = (frame.len(), network.group_for(Mac::read(frame).unwrap_or(view.dst)));
+        OutFrame { vni: network.vni, encap: network.encap(), shard, port, len, view, offload }
     }
 
-    fn tunnel(&self, vtep: IpAddr) -> Tunnel {
-        Tunnel { vni: self.vni, encap: self.encap, vtep, group: self.group }
+    fn tunnel(&self, vtep: IpAddr) -> TunnelKey {
+        TunnelKey { vni: self.vni, encap: self.encap, vtep, shard: self.shard }
     }
 }
 
@@ -407,20 +408,20 @@ impl<'a> OutFrame<'a> {
 /// whose VXLAN header names an encrypted network.
 fn check(
     plan: &Plan,
-    datagrams: &Datagrams,
-    group: Option<ShardId>,
-    tunnel: Tunnel,
-    written: Written,
+    datagrams: &EncapBuffer,
+    shard: Option<ShardId>,
+    tunnel: TunnelKey,
+    written: Encapsulated,
     frames: usize,
-) -> Result<Written, DropReason> {
-    let (group, frames) = (group.unwrap_or(ShardId::COMMON), frames as u64);
+) -> Result<Encapsulated, DropReason> {
+    let (shard, frames) = (shard.unwrap_or(ShardId::COMMON), frames as u64);
     match tunnel.encap {
-        Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(group, frames))),
+        Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(shard, frames))),
         Encap::Plain => {
             let first = datagrams.bytes(written.range.clone());
-            let ledger = vxlan::peek(first).and_then(|vni| plan.ledger(vni));
-            if let Some(ledger) = ledger {
-                ledger.count_clear_sent(group, frames);
+            let counters = vxlan::peek(first).and_then(|vni| plan.ledger(vni));
+            if let Some(counters) = counters {
+                counters.count_clear_sent(shard, frames);
                 return Err(DropReason::ClearLeaving);
             }
         }
@@ -429,16 +430,21 @@ fn check(
 }
 
 /// The sending socket and the destination address. To a peer behind NAT, datagrams leave from the VXLAN port.
-fn way(sender: &Sender, route: Option<SealedRoute>, number: usize, vtep: IpAddr) -> (usize, SocketAddr) {
+fn socket_and_destination(
+    sender: &UnderlaySender,
+    route: Option<SealedRoute>,
+    number: usize,
+    vtep: IpAddr,
+) -> (usize, SocketAddr) {
     match route {
-        Some(SealedRoute { translated: true, to }) => (VXLAN_PORT, to),
+        Some(SealedRoute { translated: true, to }) => (VXLAN_PORT_SOCKET, to),
         Some(SealedRoute { to, .. }) => (number, to),
         None => (number, sender.address(vtep)),
     }
 }
 
 /// The largest inner IP packet that reaches a VTEP.
-fn inner_mtu(sender: &mut Sender, to: IpAddr, encap: Encap, now: Now) -> Option<u16> {
+fn inner_mtu(sender: &mut UnderlaySender, to: IpAddr, encap: Encap, now: Now) -> Option<u16> {
     let mtu = sender.inner_mtu(to, now)?;
     match encap {
         Encap::Plain => Some(mtu),
@@ -446,8 +452,8 @@ fn inner_mtu(sender: &mut Sender, to: IpAddr, encap: Encap, now: Now) -> Option<
     }
 }
 
-fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<TooBig> {
-    Some(TooBig { port: port?, frame, mtu: mtu? })
+fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<OversizedFrame> {
+    Some(OversizedFrame { port: port?, frame, mtu: mtu? })
 }
 
 /// Whether the outer packet must be fragmented if the path MTU is too small for a frame of `len` bytes. No ICMP error
@@ -462,9 +468,9 @@ fn needs_fragments(view: &View, len: usize) -> bool {
 ///
 /// A host with several workers names the receiving shard, `to`, by the source port.
 fn sender_of(hash: u64, view: &View, to: Option<ShardId>) -> usize {
-    let ports = if view.protocol == protocol::TCP { SENDERS } else { SHARED };
+    let ports = if view.protocol == protocol::TCP { VXLAN_SOURCE_PORTS } else { NON_TCP_SOURCE_PORTS };
     let way = (hash % ports as u64) as usize;
-    to.map_or(way, |group| way % WAYS * ShardId::COUNT + group.index())
+    to.map_or(way, |shard| way % SOURCE_PORTS_PER_SHARD * ShardId::COUNT + shard.index())
 }
 
 /// [`View::flow`] packed into two words, which are hashed with one multiplication. Flows may collide.
@@ -486,8 +492,8 @@ fn flow_of(view: &View) -> (u64, u64) {
 /// therefore be sorted by step, and then by size with the longest first, without changing the order
 /// of any flow. The longest come first because only the last datagram of a message may be shorter
 /// than the others. Sealed frames are longer by their tag, and are sorted apart.
-fn arrange(queue: &mut [Queued]) {
-    let are_alike = |a: &Queued, b: &Queued| {
+fn arrange(queue: &mut [QueuedFrame]) {
+    let are_alike = |a: &QueuedFrame, b: &QueuedFrame| {
         (a.hash, a.ecn, a.frame.len()) == (b.hash, b.ecn, b.frame.len()) && a.tunnel.vtep == b.tunnel.vtep
     };
     // A burst of one flow is in order already.
@@ -512,11 +518,11 @@ fn arrange(queue: &mut [Queued]) {
 
 /// How many of the first datagrams can leave as one message. The datagrams must adjoin in memory,
 /// and have the same socket, destination, ECN mark and size. Only the last may be shorter.
-fn run(ready: &[Ready], most: usize) -> usize {
+fn run(ready: &[ReadyDatagram], max: usize) -> usize {
     let first = &ready[0];
     let size = first.bytes.len();
     let (mut len, mut end) = (1, first.bytes.end);
-    for next in ready.iter().take(most).skip(1) {
+    for next in ready.iter().take(max).skip(1) {
         let same = next.to == first.to && next.ecn == first.ecn && next.sender == first.sender;
         if !same || next.bytes.start != end || next.bytes.len() > size {
             break;

@@ -1,18 +1,18 @@
 //! Writes to a shard's TAPs, with software GSO and checksums where a TAP lacks the offload.
 //!
-//! Only the shard's worker writes to its TAPs: frames for other shards' TAPs go through [`Post`].
+//! Only the shard's worker writes to its TAPs: frames for other shards' TAPs go through [`Handoff`].
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::big_tcp::BigTcp;
-use super::capture::Captures;
+use super::big_tcp::BigTcpFamilies;
+use super::capture::ShardCaptures;
 use super::counters::Counters;
-use super::gso_paths::RETRY;
-use super::post::Post;
-use super::stalls::{Stalls, Stopwatch};
+use super::gso_paths::OFFLOAD_RETRY_BACKOFF;
+use super::handoff::Handoff;
+use super::stalls::{TapStalls, TapWriteTimer};
 use super::tap::{self, Tap};
 use crate::core::Now;
 use crate::core::connections::{ConnectionTable, ObservedFrame, TapDirection};
@@ -25,26 +25,26 @@ use crate::wire::frame::{Net, View};
 use crate::wire::gso::{MAX_HEADERS, Split};
 use crate::wire::vnet::{self, Gso, Offload};
 
-struct Port {
+struct TapPort {
     id: PortId,
     tap: Tap,
-    refused: Refused,
-    stalls: Stalls,
+    refused: OffloadBackoff,
+    stalls: TapStalls,
 }
 
 /// The kinds of super-frames that the kernel has refused, such as UDP before Linux 6.2. They are segmented in software
 /// until the given time.
 #[derive(Default)]
-struct Refused {
+struct OffloadBackoff {
     tcp: Option<Now>,
     udp: Option<Now>,
     /// Until then, TCP is coalesced up to 64 KiB only.
     big_tcp: Now,
 }
 
-impl Refused {
+impl OffloadBackoff {
     fn note(&mut self, kind: vnet::Kind, now: Now) {
-        *self.until(kind) = Some(now + RETRY);
+        *self.until(kind) = Some(now + OFFLOAD_RETRY_BACKOFF);
     }
 
     fn has(&mut self, kind: vnet::Kind, now: Now) -> bool {
@@ -62,23 +62,23 @@ impl Refused {
 }
 
 /// The TAPs, by number.
-pub(super) struct Ports {
-    ports: Vec<Option<Box<Port>>>,
-    pub(super) post: Post,
+pub(super) struct TapPorts {
+    ports: Vec<Option<Box<TapPort>>>,
+    pub(super) handoff: Handoff,
     /// How long writes take.
-    pub(super) watch: Stopwatch,
+    pub(super) write_timer: TapWriteTimer,
     /// The connections of the TAPs' containers.
     pub(super) connections: ConnectionTable,
-    pub(super) captures: Captures,
-    pub(super) big_tcp: BigTcp,
+    pub(super) captures: ShardCaptures,
+    pub(super) big_tcp: BigTcpFamilies,
     counters: Arc<Counters>,
 }
 
-impl Ports {
-    pub(super) fn new(post: Post, connections: ConnectionTable, counters: Arc<Counters>) -> Ports {
-        let (watch, captures) = (Stopwatch::default(), Captures::default());
-        let big_tcp = BigTcp::default();
-        Ports { ports: Vec::new(), post, watch, connections, captures, big_tcp, counters }
+impl TapPorts {
+    pub(super) fn new(handoff: Handoff, connections: ConnectionTable, counters: Arc<Counters>) -> TapPorts {
+        let (watch, captures) = (TapWriteTimer::default(), ShardCaptures::default());
+        let big_tcp = BigTcpFamilies::default();
+        TapPorts { ports: Vec::new(), handoff, write_timer: watch, connections, captures, big_tcp, counters }
     }
 
     /// Adds a TAP under an unused number.
@@ -87,8 +87,8 @@ impl Ports {
         if self.ports.len() <= slot {
             self.ports.resize_with(slot + 1, || None);
         }
-        let stalls = Stalls::new(Instant::now());
-        self.ports[slot] = Some(Box::new(Port { id, tap, refused: Refused::default(), stalls }));
+        let stalls = TapStalls::new(Instant::now());
+        self.ports[slot] = Some(Box::new(TapPort { id, tap, refused: OffloadBackoff::default(), stalls }));
     }
 
     pub(super) fn remove(&mut self, id: PortId) -> Option<Tap> {
@@ -104,12 +104,12 @@ impl Ports {
         self.ports.get(id.0 as usize)?.as_ref().map(|port| &port.tap)
     }
 
-    fn get_mut(&mut self, id: PortId) -> Option<&mut Port> {
+    fn get_mut(&mut self, id: PortId) -> Option<&mut TapPort> {
         self.ports.get_mut(id.0 as usize)?.as_deref_mut()
     }
 
     /// Writes a complete frame to a TAP.
-    pub(super) fn answer(&mut self, now: Now, id: PortId, frame: &[u8]) {
+    pub(super) fn write_complete(&mut self, now: Now, id: PortId, frame: &[u8]) {
         if let Ok(view) = View::parse(frame) {
             self.observe(now, id, &[IoSlice::new(frame)], &view, payload(&view, &Offload::NONE));
         }
@@ -117,9 +117,9 @@ impl Ports {
         match self.ports.get_mut(id.0 as usize) {
             Some(Some(port)) => {
                 port.write(&self.counters, &[0; vnet::LEN], &[IoSlice::new(frame)]);
-                self.watch.note(id, &mut port.stalls, start, frame.len());
+                self.write_timer.note(id, &mut port.stalls, start, frame.len());
             }
-            _ => self.post.deliver(id, &[IoSlice::new(frame)], Offload::NONE),
+            _ => self.handoff.deliver(id, &[IoSlice::new(frame)], Offload::NONE),
         }
     }
 
@@ -137,7 +137,7 @@ impl Ports {
         self.big_tcp.has(net)
             && port.tap.kind() == TapKind::Fast
             && now >= port.refused.big_tcp
-            && !self.captures.watch(&self.post.plan, id)
+            && !self.captures.is_capturing(&self.handoff.plan, id)
     }
 
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
@@ -146,14 +146,14 @@ impl Ports {
         self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload));
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
-            return self.post.deliver(id, &[IoSlice::new(frame)], *offload);
+            return self.handoff.deliver(id, &[IoSlice::new(frame)], *offload);
         };
         if let Some(gso) = offload.gso {
             let whole = [IoSlice::new(frame)];
             if !port.write_super(counters, now, &whole, view, offload) {
                 port.write_split(counters, frame, view, gso);
             }
-            return self.watch.note(id, &mut port.stalls, start, frame.len());
+            return self.write_timer.note(id, &mut port.stalls, start, frame.len());
         }
         if port.tap.kind() == TapKind::Plain
             && let Some(partial) = offload.checksum.take()
@@ -161,12 +161,12 @@ impl Ports {
             vnet::complete(frame, partial, view.end);
         }
         port.write(counters, &offload.header(view).to_bytes(), &[IoSlice::new(frame)]);
-        self.watch.note(id, &mut port.stalls, start, frame.len());
+        self.write_timer.note(id, &mut port.stalls, start, frame.len());
     }
 
     /// Writes coalesced frames to a TAP as one super-frame. `pieces` are the first frame, and the payloads of the
     /// others.
-    pub(super) fn deliver_joined(
+    pub(super) fn deliver_coalesced(
         &mut self,
         now: Now,
         id: PortId,
@@ -181,24 +181,24 @@ impl Ports {
         self.observe(now, id, slices, view, TrafficVolume::new(slices.len(), end - view.payload));
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
-            return self.post.deliver(id, slices, *offload);
+            return self.handoff.deliver(id, slices, *offload);
         };
         if !port.write_super(counters, now, slices, view, offload)
             && let Some(gso) = offload.gso
         {
             port.write_split(counters, &tap::concat(slices), &View { end, ..*view }, gso);
         }
-        self.watch.note(id, &mut port.stalls, start, end);
+        self.write_timer.note(id, &mut port.stalls, start, end);
     }
 
     /// Counts and captures a frame to a TAP of this shard. The first iovec has the headers.
     #[inline(always)]
-    fn observe(&mut self, now: Now, port: PortId, pieces: &[IoSlice<'_>], view: &View, volume: TrafficVolume) {
-        let (Some(_), [frame, ..]) = (self.tap(port), pieces) else { return };
-        let plan = &self.post.plan;
+    fn observe(&mut self, now: Now, port: PortId, iov: &[IoSlice<'_>], view: &View, volume: TrafficVolume) {
+        let (Some(_), [frame, ..]) = (self.tap(port), iov) else { return };
+        let plan = &self.handoff.plan;
         self.connections.count(plan, now, ObservedFrame { port, way: TapDirection::Received, frame, view, volume });
         if self.captures.are_on() {
-            self.captures.received(plan, port, pieces);
+            self.captures.received(plan, port, iov);
         }
     }
 }
@@ -210,7 +210,7 @@ pub(super) fn payload(view: &View, offload: &Offload) -> TrafficVolume {
     TrafficVolume::new(offload.gso.map_or(1, |gso| bytes.div_ceil(usize::from(gso.size))), bytes)
 }
 
-impl Port {
+impl TapPort {
     fn takes_super_frames(&mut self, kind: vnet::Kind, now: Now) -> bool {
         match self.tap.kind() {
             TapKind::Plain => false,
@@ -240,7 +240,7 @@ impl Port {
             // The frame needs contiguous blocks of 32 KiB, and the kernel does not compact memory for them.
             Err(e) if is_big && matches!(e.raw_os_error(), Some(libc::ENOBUFS | libc::ENOMEM)) => {
                 counters.tap_big_refused.add(1);
-                self.refused.big_tcp = now + RETRY;
+                self.refused.big_tcp = now + OFFLOAD_RETRY_BACKOFF;
                 return false;
             }
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
@@ -270,8 +270,8 @@ impl Port {
         let mut headers = [0; MAX_HEADERS];
         for i in 0..split.segments() {
             let payload = split.segment(i, &mut headers);
-            let pieces = [IoSlice::new(&headers[..split.headers_len()]), IoSlice::new(&frame[payload])];
-            self.write(counters, &[0; vnet::LEN], &pieces);
+            let iov = [IoSlice::new(&headers[..split.headers_len()]), IoSlice::new(&frame[payload])];
+            self.write(counters, &[0; vnet::LEN], &iov);
         }
     }
 
@@ -305,12 +305,12 @@ mod tests {
 
     #[test]
     fn a_refused_kind_of_super_frames_leaves_the_other_alone() {
-        let (start, mut refused) = (Now::ZERO + RETRY, Refused::default());
+        let (start, mut refused) = (Now::ZERO + OFFLOAD_RETRY_BACKOFF, OffloadBackoff::default());
         refused.note(vnet::Kind::Udp, start);
-        assert!(refused.has(vnet::Kind::Udp, start + RETRY / 2));
+        assert!(refused.has(vnet::Kind::Udp, start + OFFLOAD_RETRY_BACKOFF / 2));
         assert!(!refused.has(vnet::Kind::Tcp, start));
-        refused.note(vnet::Kind::Tcp, start + RETRY / 2);
-        assert!(!refused.has(vnet::Kind::Udp, start + RETRY));
-        assert!(refused.has(vnet::Kind::Tcp, start + RETRY));
+        refused.note(vnet::Kind::Tcp, start + OFFLOAD_RETRY_BACKOFF / 2);
+        assert!(!refused.has(vnet::Kind::Udp, start + OFFLOAD_RETRY_BACKOFF));
+        assert!(refused.has(vnet::Kind::Tcp, start + OFFLOAD_RETRY_BACKOFF));
     }
 }

@@ -11,13 +11,13 @@ use std::{io, mem};
 
 use io_uring::{IoUring, opcode, types};
 
-use super::fallback::Feature;
+use super::fallback::KernelFeature;
 use super::tap::Tap;
 
 /// Most frames of one call.
-const FRAMES: usize = 32;
+const MAX_READ_AHEAD_FRAMES: usize = 32;
 /// Fits the longest frame. The odd size spreads the slots over the cache sets.
-const SLOT: usize = (1 << 16) + 320;
+const READ_AHEAD_SLOT_BYTES: usize = (1 << 16) + 320;
 
 #[derive(Default)]
 pub(super) struct ReadAhead {
@@ -36,10 +36,10 @@ impl ReadAhead {
     pub(super) fn fetch(&mut self, tap: &Tap, count: usize) -> usize {
         let is_due = self.frames.is_empty() && !self.exhausted && !self.refused;
         let Some(fd) = is_due.then(|| tap.for_read_ahead()).flatten() else { return 0 };
-        let count = count.min(FRAMES);
+        let count = count.min(MAX_READ_AHEAD_FRAMES);
         if let Err(e) = self.submit(fd, count) {
             tracing::debug!("frames are read one by one, without io_uring: {e}");
-            Feature::IoUring.note_missing(&e);
+            KernelFeature::IoUring.note_missing(&e);
             (self.ring, self.refused) = (None, true);
         }
         self.exhausted = self.frames.len() < count;
@@ -50,15 +50,16 @@ impl ReadAhead {
         let ring = match &mut self.ring {
             Some(ring) => ring,
             none => {
-                self.memory = vec![0; FRAMES * SLOT];
-                none.insert(Box::new(IoUring::new(FRAMES as u32)?))
+                self.memory = vec![0; MAX_READ_AHEAD_FRAMES * READ_AHEAD_SLOT_BYTES];
+                none.insert(Box::new(IoUring::new(MAX_READ_AHEAD_FRAMES as u32)?))
             }
         };
         let mut queue = ring.submission();
-        for (n, slot) in (0..).zip(self.memory.chunks_exact_mut(SLOT).take(count)) {
+        for (n, slot) in (0..).zip(self.memory.chunks_exact_mut(READ_AHEAD_SLOT_BYTES).take(count)) {
             // With RWF_NOWAIT the kernel does the reads within the call, one after the other, so the frames keep their
             // order.
-            let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), SLOT as u32).rw_flags(libc::RWF_NOWAIT);
+            let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), READ_AHEAD_SLOT_BYTES as u32)
+                .rw_flags(libc::RWF_NOWAIT);
             // SAFETY: each read has a slot of its own. The memory is not touched until all reads are complete, and is
             // never freed if one is missing.
             unsafe { queue.push(&read.build().user_data(n)) }.map_err(io::Error::other)?;
@@ -71,7 +72,7 @@ impl ReadAhead {
             return result.and(Err(io::ErrorKind::WouldBlock.into()));
         }
         for entry in completed {
-            let start = entry.user_data() as usize * SLOT;
+            let start = entry.user_data() as usize * READ_AHEAD_SLOT_BYTES;
             match -entry.result() {
                 ..0 => self.frames.push_back(start..start + entry.result() as usize),
                 error @ (libc::EOPNOTSUPP | libc::EINVAL) => result = Err(io::Error::from_raw_os_error(error)),

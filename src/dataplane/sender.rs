@@ -8,20 +8,20 @@ use socket2::Socket;
 
 use super::counters::Counters;
 use super::gso_paths::GsoPaths;
-use super::mmsg::{self, Message};
+use super::mmsg::{self, UdpSendMessage};
 use super::source_ports::SourcePorts;
-use super::udp::{self, VXLAN_PORT};
+use super::udp::{self, VXLAN_PORT_SOCKET};
 use crate::core::Now;
 use crate::core::drops::DropReason;
 use crate::wire::ecn::Ecn;
 
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
-const MAX_SEGMENTS: usize = 64;
+const MAX_UDP_GSO_SEGMENTS: usize = 64;
 /// The longest UDP payload over IPv4.
-const MAX_BYTES: usize = 65_507;
+const MAX_UDP_GSO_BYTES: usize = 65_507;
 
 #[derive(Default)]
-struct Outcome {
+struct TransmitOutcome {
     /// Messages that the kernel took.
     sent: usize,
     /// The numbers of datagrams above the path MTU.
@@ -29,7 +29,7 @@ struct Outcome {
 }
 
 /// A shard's sending half of the underlay.
-pub(super) struct Sender {
+pub(super) struct UnderlaySender {
     /// One socket for each source port. All shards share them.
     sockets: Arc<SourcePorts>,
     /// The socket at the VXLAN port.
@@ -39,15 +39,15 @@ pub(super) struct Sender {
     counters: Arc<Counters>,
 }
 
-impl Sender {
+impl UnderlaySender {
     pub(super) fn new(
         sockets: Arc<SourcePorts>,
         receiver: Arc<Socket>,
         port: u16,
         paths: GsoPaths,
         counters: Arc<Counters>,
-    ) -> Sender {
-        Sender { sockets, receiver, port, paths, counters }
+    ) -> UnderlaySender {
+        UnderlaySender { sockets, receiver, port, paths, counters }
     }
 
     pub(super) fn rebind(&mut self, receiver: Arc<Socket>, sockets: Arc<SourcePorts>) {
@@ -55,14 +55,14 @@ impl Sender {
     }
 
     fn with_socket<T>(&self, sender: usize, send: impl FnOnce(&Socket) -> T) -> T {
-        // `VXLAN_PORT` is an index behind the last sender, and means the receiving socket.
+        // `VXLAN_PORT_SOCKET` is an index behind the last sender, and means the receiving socket.
         self.sockets.with(sender, &self.receiver, send)
     }
 
     /// Sends a datagram from the VXLAN port.
     pub(super) fn send_one(&mut self, now: Now, to: SocketAddr, bytes: &[u8]) {
-        let (sender, ecn, size) = (VXLAN_PORT, Ecn::NotEct, bytes.len().max(1));
-        self.send(now, &[Message { sender, to, ecn, bytes, size, first: 0, fragments: false }]);
+        let (sender, ecn, size) = (VXLAN_PORT_SOCKET, Ecn::NotEct, bytes.len().max(1));
+        self.send(now, &[UdpSendMessage { sender, to, ecn, bytes, size, first: 0, fragments: false }]);
     }
 
     /// The VTEP's address and port.
@@ -76,8 +76,8 @@ impl Sender {
     }
 
     /// The most datagrams of `size` bytes in one message to this VTEP.
-    pub(super) fn most(&mut self, to: IpAddr, size: usize, now: Now) -> usize {
-        if self.paths.segments(to, now) { (MAX_BYTES / size.max(1)).clamp(1, MAX_SEGMENTS) } else { 1 }
+    pub(super) fn max_segments(&mut self, to: IpAddr, size: usize, now: Now) -> usize {
+        if self.paths.segments(to, now) { (MAX_UDP_GSO_BYTES / size.max(1)).clamp(1, MAX_UDP_GSO_SEGMENTS) } else { 1 }
     }
 
     /// The largest inner IP packet that reaches a VTEP.
@@ -87,13 +87,13 @@ impl Sender {
     }
 
     /// Sends all messages in order. Neighbours from one socket share a system call. Counts the datagrams that the
-    /// kernel refuses, and returns the numbers ([`Message::first`]) of those above the path MTU.
-    pub(super) fn send(&mut self, now: Now, messages: &[Message<'_>]) -> Vec<usize> {
+    /// kernel refuses, and returns the numbers ([`UdpSendMessage::first`]) of those above the path MTU.
+    pub(super) fn send(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> Vec<usize> {
         self.transmit(now, messages).too_big
     }
 
-    fn transmit(&mut self, now: Now, messages: &[Message<'_>]) -> Outcome {
-        let mut outcome = Outcome::default();
+    fn transmit(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> TransmitOutcome {
+        let mut outcome = TransmitOutcome::default();
         let mut rest = messages;
         let mut forgiven = false;
         while let Some(first) = rest.first() {
@@ -123,9 +123,9 @@ impl Sender {
 
     /// Sends a refused message in another way, or counts it as dropped. Returns the numbers of the datagrams above the
     /// path MTU.
-    fn refused(&mut self, now: Now, message: &Message<'_>, error: &io::Error) -> Vec<usize> {
+    fn refused(&mut self, now: Now, message: &UdpSendMessage<'_>, error: &io::Error) -> Vec<usize> {
         if message.datagrams() > 1 && is_about_segmentation(error) {
-            return self.send_alone(now, message, error);
+            return self.send_without_gso(now, message, error);
         }
         let reason = reason(error);
         if reason == DropReason::TooBig && message.fragments && self.send_in_fragments(message) {
@@ -139,17 +139,17 @@ impl Sender {
     }
 
     /// Sends a datagram with fragmentation allowed. `false` if the kernel refuses.
-    fn send_in_fragments(&self, message: &Message<'_>) -> bool {
+    fn send_in_fragments(&self, message: &UdpSendMessage<'_>) -> bool {
         let ip = message.to.ip();
         let attempt = |socket: &Socket| {
-            udp::fragment(socket, ip, true)?;
+            udp::allow_fragmentation(socket, ip, true)?;
             mmsg::send(socket, std::slice::from_ref(message))
         };
         let sent = self.with_socket(message.sender, |socket| {
             // The socket is shared: another worker may restore IP_MTU_DISCOVER between setsockopt and sendmsg.
             let sent = (0..4).any(|_| attempt(socket).is_ok());
             // Cannot fail: the socket has had these options before.
-            let _ = udp::fragment(socket, ip, false);
+            let _ = udp::allow_fragmentation(socket, ip, false);
             sent
         });
         if sent {
@@ -161,17 +161,17 @@ impl Sender {
     /// Sends the datagrams of a refused message one by one. UDP_SEGMENT may fail for a single
     /// destination, because of its NIC or MTU. Segmentation was the cause only if all single
     /// datagrams pass.
-    fn send_alone(&mut self, now: Now, message: &Message<'_>, error: &io::Error) -> Vec<usize> {
+    fn send_without_gso(&mut self, now: Now, message: &UdpSendMessage<'_>, error: &io::Error) -> Vec<usize> {
         self.counters.udp_gso_refused.add(1);
-        let alone: Vec<Message<'_>> = message.alone().collect();
-        let Outcome { sent, too_big } = self.transmit(now, &alone);
+        let alone: Vec<UdpSendMessage<'_>> = message.split().collect();
+        let TransmitOutcome { sent, too_big } = self.transmit(now, &alone);
         if sent == alone.len() {
             self.paths.refuse(message.to.ip(), now, error);
         }
         too_big
     }
 
-    fn count(&self, message: &Message<'_>) {
+    fn count(&self, message: &UdpSendMessage<'_>) {
         let (bytes, datagrams) = (message.bytes.len(), message.datagrams());
         self.counters.udp_sends.add(1);
         self.counters.udp_send_bytes.add(bytes);
@@ -200,23 +200,23 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::dataplane::gso_paths::GsoTrouble;
-    use crate::dataplane::udp::{self, Underlay};
+    use crate::dataplane::gso_paths::LastGsoError;
+    use crate::dataplane::udp::{self, UnderlaySockets};
 
     struct Lab {
-        sender: Sender,
+        sender: UnderlaySender,
         receiver: Arc<Socket>,
-        report: GsoTrouble,
+        report: LastGsoError,
         counters: Arc<Counters>,
     }
 
     fn lab() -> Lab {
-        let underlay = Underlay::bind([127, 0, 0, 1].into(), 0, 6, false).unwrap();
-        let (report, counters) = (GsoTrouble::default(), Arc::default());
+        let underlay = UnderlaySockets::bind([127, 0, 0, 1].into(), 0, 6, false).unwrap();
+        let (report, counters) = (LastGsoError::default(), Arc::default());
         let receiver = underlay.receivers[0].clone();
         let paths = GsoPaths::new(false, report.clone());
         let senders = underlay.senders;
-        let sender = Sender::new(senders, receiver.clone(), 0, paths, Arc::clone(&counters));
+        let sender = UnderlaySender::new(senders, receiver.clone(), 0, paths, Arc::clone(&counters));
         Lab { sender, receiver, report, counters }
     }
 
@@ -224,7 +224,7 @@ mod tests {
     fn send(lab: &mut Lab, to: SocketAddr) -> Vec<usize> {
         let (sender, ecn) = (0, Ecn::NotEct);
         let bytes = &[7; 300];
-        let message = Message { sender, to, ecn, bytes, size: 100, first: 0, fragments: false };
+        let message = UdpSendMessage { sender, to, ecn, bytes, size: 100, first: 0, fragments: false };
         lab.sender.send(Duration::ZERO, &[message])
     }
 
@@ -237,8 +237,8 @@ mod tests {
         assert!(send(&mut lab, to).is_empty());
         let snapshot = lab.counters.snapshot(0);
         assert_eq!((snapshot.get("udp_sends"), snapshot.get("udp_gso_refused")), (3, 1));
-        assert_eq!(lab.sender.most(to.ip(), 100, Duration::from_secs(1)), 1);
-        assert_eq!(lab.sender.most(to.ip(), 100, Duration::from_secs(61)), MAX_SEGMENTS);
+        assert_eq!(lab.sender.max_segments(to.ip(), 100, Duration::from_secs(1)), 1);
+        assert_eq!(lab.sender.max_segments(to.ip(), 100, Duration::from_secs(61)), MAX_UDP_GSO_SEGMENTS);
         assert!(lab.report.lock().unwrap().is_none(), "forgotten again");
     }
 
@@ -252,7 +252,7 @@ mod tests {
         let snapshot = lab.counters.snapshot(0);
         assert_eq!(snapshot.get("udp_sends"), 0);
         assert_eq!(snapshot.drops(DropReason::UnderlayUnreachable), 3);
-        assert_eq!(lab.sender.most(to.ip(), 100, Duration::ZERO), MAX_SEGMENTS);
+        assert_eq!(lab.sender.max_segments(to.ip(), 100, Duration::ZERO), MAX_UDP_GSO_SEGMENTS);
         assert!(lab.report.lock().unwrap().is_none());
     }
 }

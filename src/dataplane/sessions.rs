@@ -9,12 +9,12 @@ use crate::core::shard::ShardId;
 use crate::wire::sealed::{self, Header};
 use crate::wire::vxlan::Vni;
 
-pub(super) enum Sessions {
+pub(super) enum ShardSessions {
     Common(Box<Seal>),
-    OfGroup(ShardSeal),
+    OfShard(ShardSeal),
 }
 
-impl Sessions {
+impl ShardSessions {
     /// As [`Seal::seal`].
     pub(super) fn seal(
         &mut self,
@@ -24,8 +24,8 @@ impl Sessions {
         datagram: &mut [u8],
     ) -> Result<SealedRoute, DropReason> {
         match self {
-            Sessions::Common(seal) => seal.seal(now, to, vni, datagram),
-            Sessions::OfGroup(seal) => seal.seal(now, to, vni, datagram),
+            ShardSessions::Common(seal) => seal.seal(now, to, vni, datagram),
+            ShardSessions::OfShard(seal) => seal.seal(now, to, vni, datagram),
         }
     }
 
@@ -37,9 +37,9 @@ impl Sessions {
         datagram: &mut [u8],
     ) -> Result<Option<OpenedFrame>, DropReason> {
         match self {
-            Sessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),
-            Sessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),
-            Sessions::OfGroup(seal) => {
+            ShardSessions::Common(seal) if datagram[0] == sealed::DATA => seal.open(now, source, datagram),
+            ShardSessions::Common(seal) => seal.handshake(now, source, datagram).map(|()| None),
+            ShardSessions::OfShard(seal) => {
                 let header = Header::parse(datagram).ok_or(DropReason::SealedMalformed)?;
                 seal.open(now, source, &header, datagram)
             }
@@ -49,8 +49,8 @@ impl Sessions {
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
         match self {
-            Sessions::Common(seal) => seal.due(),
-            Sessions::OfGroup(seal) => seal.due(),
+            ShardSessions::Common(seal) => seal.due(),
+            ShardSessions::OfShard(seal) => seal.due(),
         }
     }
 }

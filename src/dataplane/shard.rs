@@ -21,10 +21,10 @@ use mio::{Events, Interest, Poll, Token};
 use socket2::Socket;
 use tokio::sync::mpsc;
 
-use super::command::{Command, Event, Left};
-use super::edge::Link;
-use super::forwarder::{Batch, Forwarder};
-use super::mailbox::BELL;
+use super::command::{DataplaneEvent, FlowsAndTaps, ShardCommand};
+use super::edge::EdgeLink;
+use super::forwarder::{BatchEnd, ShardForwarder};
+use super::mailbox::MAILBOX_TOKEN;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::Now;
@@ -32,15 +32,15 @@ use crate::core::connections::ConnectionReport;
 use crate::core::plan::{Plan, PortId};
 
 /// The receiving socket.
-const UNDERLAY: Token = Token(usize::MAX - 1);
+const UNDERLAY_TOKEN: Token = Token(usize::MAX - 1);
 /// The socket to the edge process. All other tokens are the numbers of ports.
-const EDGE: Token = Token(usize::MAX - 2);
+const EDGE_SOCKET_TOKEN: Token = Token(usize::MAX - 2);
 
 /// After this time, a turn begins no other batch, because other shards may wait.
-const TURN: Duration = Duration::from_millis(1);
+const TURN_TIME_SLICE: Duration = Duration::from_millis(1);
 
 pub(super) struct Shard {
-    pub(super) forwarder: Forwarder,
+    pub(super) forwarder: ShardForwarder,
     pub(super) poll: Poll,
     receiver: Arc<Socket>,
     receiver_ready: bool,
@@ -49,10 +49,10 @@ pub(super) struct Shard {
     ready: VecDeque<PortId>,
     /// By port number: whether the port is in `ready`.
     is_ready: Vec<bool>,
-    /// See [`Command::Halt`].
+    /// See [`ShardCommand::Halt`].
     halted: bool,
-    commands: channel::Receiver<Command>,
-    events: mpsc::Sender<Event>,
+    commands: channel::Receiver<ShardCommand>,
+    events: mpsc::Sender<DataplaneEvent>,
     listener: Option<channel::Sender<Vec<u8>>>,
     resolver: Option<mpsc::Sender<(PortId, Vec<u8>)>>,
     prober: Option<mpsc::Sender<Vec<u8>>>,
@@ -62,14 +62,14 @@ pub(super) struct Shard {
 impl Shard {
     /// Fails if the socket cannot be registered with epoll.
     pub(super) fn new(
-        forwarder: Forwarder,
+        forwarder: ShardForwarder,
         poll: Poll,
         receiver: Arc<Socket>,
-        commands: channel::Receiver<Command>,
-        events: mpsc::Sender<Event>,
+        commands: channel::Receiver<ShardCommand>,
+        events: mpsc::Sender<DataplaneEvent>,
     ) -> io::Result<Shard> {
         let fd = receiver.as_raw_fd();
-        poll.registry().register(&mut SourceFd(&fd), UNDERLAY, Interest::READABLE)?;
+        poll.registry().register(&mut SourceFd(&fd), UNDERLAY_TOKEN, Interest::READABLE)?;
         Ok(Shard {
             forwarder,
             poll,
@@ -92,9 +92,9 @@ impl Shard {
     pub(super) fn note(&mut self, polled: &Events) {
         for event in polled {
             match event.token() {
-                BELL => {}
-                UNDERLAY => self.receiver_ready = true,
-                EDGE => self.edge_ready = true,
+                MAILBOX_TOKEN => {}
+                UNDERLAY_TOKEN => self.receiver_ready = true,
+                EDGE_SOCKET_TOKEN => self.edge_ready = true,
                 Token(id) => self.mark_ready(PortId(id as u32)),
             }
         }
@@ -117,25 +117,25 @@ impl Shard {
         let mut now = began;
         while let Ok(command) = self.commands.try_recv() {
             plan = self.forwarder.refresh();
-            self.obey(&plan, command)?;
+            self.execute(&plan, command)?;
             now = self.now();
             self.forwarder.flush(&plan, now);
         }
         if std::mem::take(&mut self.edge_ready) {
-            self.hear_edge(&plan);
+            self.read_edge_reports(&plan);
             now = self.now();
         }
         if self.forwarder.flows_due().is_some_and(|due| due <= now) {
-            self.forwarder.look_after_flows(&plan, now);
+            self.forwarder.tick_flows(&plan, now);
             now = self.now();
         }
         let now = self.receive(&plan, now);
         let ended = self.read(&plan, now);
-        self.forwarder.converse(ended);
+        self.forwarder.tick_sessions(ended);
         self.report();
-        let Forwarder { shared, group, .. } = &self.forwarder;
-        shared.loads[group.index()].add(began, ended);
-        shared.heartbeats[group.index()].beat();
+        let ShardForwarder { shared, shard, .. } = &self.forwarder;
+        shared.loads[shard.index()].add(began, ended);
+        shared.heartbeats[shard.index()].beat();
         ControlFlow::Continue(())
     }
 
@@ -145,7 +145,7 @@ impl Shard {
 
     /// Reads a batch from each TAP that is ready, for as long as a turn may last. Returns the time afterwards.
     fn read(&mut self, plan: &Plan, mut now: Now) -> Now {
-        let until = now + TURN;
+        let until = now + TURN_TIME_SLICE;
         for _ in 0..self.ready.len() {
             if self.halted || now >= until {
                 break;
@@ -153,9 +153,9 @@ impl Shard {
             let Some(id) = self.ready.pop_front() else { break };
             self.is_ready[id.0 as usize] = false;
             match self.forwarder.read(plan, now, id) {
-                Batch::More => self.mark_ready(id),
-                Batch::Dry => {}
-                Batch::Gone => self.lose(id),
+                BatchEnd::More => self.mark_ready(id),
+                BatchEnd::Drained => {}
+                BatchEnd::Gone => self.lose(id),
             }
             // Other hosts and shards get every other batch, however many containers send.
             now = self.receive(plan, self.now());
@@ -165,12 +165,12 @@ impl Shard {
 
     /// Forwards a batch from other shards, and one from the underlay. Returns the time afterwards.
     fn receive(&mut self, plan: &Plan, mut now: Now) -> Now {
-        if self.forwarder.has_parcels() {
-            self.forwarder.unpack(plan);
+        if self.forwarder.has_handed_frames() {
+            self.forwarder.forward_handed_frames(plan);
             now = self.now();
         }
         if self.receiver_ready && !self.halted {
-            self.receiver_ready = self.forwarder.receive(plan, now, &self.receiver) == Batch::More;
+            self.receiver_ready = self.forwarder.receive(plan, now, &self.receiver) == BatchEnd::More;
             now = self.now();
         }
         now
@@ -188,21 +188,21 @@ impl Shard {
 
     /// Passes the turn's events, DNS queries, probes and reports to the daemon.
     fn report(&mut self) {
-        for port in self.forwarder.ports.watch.take_slow() {
-            self.tell(Event::PortSlow(port));
+        for port in self.forwarder.ports.write_timer.take_slow() {
+            self.tell(DataplaneEvent::PortSlow(port));
         }
         for refusal in self.forwarder.switch.take_refusals() {
-            self.tell(Event::Refused(refusal));
+            self.tell(DataplaneEvent::Refused(refusal));
         }
         for full in self.forwarder.switch.outside.take_full() {
-            self.tell(Event::EdgeFull(full));
+            self.tell(DataplaneEvent::EdgeFull(full));
         }
         for answer in std::mem::take(&mut self.forwarder.verified) {
             // If the queue is full, `network verify` retries.
             let _ = self.listener.as_ref().map(|listener| listener.try_send(answer));
         }
-        for question in std::mem::take(&mut self.forwarder.questions) {
-            if self.resolver.as_ref().is_some_and(|resolver| resolver.try_send(question).is_err()) {
+        for query in std::mem::take(&mut self.forwarder.dns_queries) {
+            if self.resolver.as_ref().is_some_and(|resolver| resolver.try_send(query).is_err()) {
                 self.forwarder.counters.names_queue_overflow.add(1);
             }
         }
@@ -217,70 +217,70 @@ impl Shard {
         }
     }
 
-    fn obey(&mut self, plan: &Plan, command: Command) -> ControlFlow<()> {
+    fn execute(&mut self, plan: &Plan, command: ShardCommand) -> ControlFlow<()> {
         let (now, forwarder) = (self.now(), &mut self.forwarder);
         match command {
-            Command::Add(id, tap) => self.add(id, tap),
-            Command::Remove(id, asker) => answer(&asker, self.remove(id)),
-            Command::VmStats(id, asker) => answer(&asker, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
-            Command::SetPeers(pending) => {
+            ShardCommand::Add(id, tap) => self.add(id, tap),
+            ShardCommand::Remove(id, reply) => answer(&reply, self.remove(id)),
+            ShardCommand::VmStats(id, reply) => answer(&reply, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
+            ShardCommand::SetPeers(pending) => {
                 if let Some((seal, config)) = forwarder.seal().zip(pending.take()) {
                     seal.configure(now, *config);
                 }
             }
-            Command::Rebind(receiver, senders) => self.rebind(receiver, senders),
-            Command::RenewKeys(generation, secret) => {
+            ShardCommand::Rebind(receiver, senders) => self.rebind(receiver, senders),
+            ShardCommand::RenewKeys(generation, secret) => {
                 if let Some(seal) = forwarder.seal() {
                     seal.renew(now, generation, *secret);
                 }
             }
-            Command::Send(to, vni, frame) => forwarder.send(plan, now, to, vni, &frame),
-            Command::Hear(listener) => self.listener = Some(listener),
-            Command::Questions(resolver) => self.resolver = Some(resolver),
-            Command::Probes(prober) => self.prober = Some(prober),
-            Command::Reports(observer) => self.observer = Some(observer),
-            Command::Connections(from, asker) => answer(&asker, forwarder.connections(now, from)),
-            Command::Capture(all) => forwarder.ports.captures.all = all,
-            Command::BigTcp(families) => forwarder.ports.big_tcp = families,
-            Command::Answer(port, frame) => forwarder.ports.answer(now, port, &frame),
-            Command::Sessions(asker) => {
+            ShardCommand::Send(to, vni, frame) => forwarder.send(plan, now, to, vni, &frame),
+            ShardCommand::VerifyReplies(listener) => self.listener = Some(listener),
+            ShardCommand::DnsQueries(resolver) => self.resolver = Some(resolver),
+            ShardCommand::Probes(prober) => self.prober = Some(prober),
+            ShardCommand::Reports(observer) => self.observer = Some(observer),
+            ShardCommand::Connections(from, reply) => answer(&reply, forwarder.connections(now, from)),
+            ShardCommand::Capture(all) => forwarder.ports.captures.all = all,
+            ShardCommand::BigTcp(families) => forwarder.ports.big_tcp = families,
+            ShardCommand::WriteFrame(port, frame) => forwarder.ports.write_complete(now, port, &frame),
+            ShardCommand::Sessions(reply) => {
                 // All shards must have a session's keys before the report shows the session.
-                forwarder.converse(now);
-                answer(&asker, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
+                forwarder.tick_sessions(now);
+                answer(&reply, forwarder.seal().map(|seal| seal.report(now)).unwrap_or_default());
             }
-            Command::PeerTraffic(asker) => answer(&asker, forwarder.outbox.peers.read()),
-            Command::Flows(vni, backends, asker) => answer(&asker, forwarder.switch.flows(vni, &backends)),
-            Command::ResetFlows(vni, backends) => forwarder.switch.reset_flows(vni, &backends),
-            Command::SaveFlows(scope, asker) => {
-                answer(&asker, forwarder.switch.checkpoint_flows(scope, now));
+            ShardCommand::PeerTraffic(reply) => answer(&reply, forwarder.outbox.peers.read()),
+            ShardCommand::Flows(vni, backends, reply) => answer(&reply, forwarder.switch.flows(vni, &backends)),
+            ShardCommand::ResetFlows(vni, backends) => forwarder.switch.reset_flows(vni, &backends),
+            ShardCommand::SaveFlows(scope, reply) => {
+                answer(&reply, forwarder.switch.checkpoint_flows(scope, now));
             }
-            Command::RestoreFlows(flows, elapsed, asker) => {
-                answer(&asker, forwarder.switch.restore_flows(&flows, elapsed, now));
+            ShardCommand::RestoreFlows(flows, elapsed, reply) => {
+                answer(&reply, forwarder.switch.restore_flows(&flows, elapsed, now));
             }
-            Command::SetEdge(link) => {
+            ShardCommand::SetEdge(link) => {
                 // The daemon may have noticed the end of the process first. Its connections must still be reset.
-                self.hear_edge(plan);
+                self.read_edge_reports(plan);
                 self.set_edge(link);
             }
-            Command::Halt(asker) => {
+            ShardCommand::Halt(reply) => {
                 self.halted = true;
-                answer(&asker, ());
+                answer(&reply, ());
             }
-            Command::End(asker) => {
-                answer(&asker, self.end(plan));
+            ShardCommand::End(reply) => {
+                answer(&reply, self.end(plan));
                 return ControlFlow::Break(());
             }
-            Command::Stop => return ControlFlow::Break(()),
+            ShardCommand::Stop => return ControlFlow::Break(()),
         }
         ControlFlow::Continue(())
     }
 
-    fn end(&mut self, plan: &Plan) -> Left {
+    fn end(&mut self, plan: &Plan) -> FlowsAndTaps {
         // A slow container must not delay the restart.
-        let until = self.now() + 20 * TURN;
+        let until = self.now() + 20 * TURN_TIME_SLICE;
         while self.forwarder.has_mail() && self.now() < until {
             self.forwarder.collect();
-            self.forwarder.unpack(plan);
+            self.forwarder.forward_handed_frames(plan);
         }
         (self.forwarder.switch.save_flows(self.now()), self.forwarder.ports.take_all())
     }
@@ -291,32 +291,32 @@ impl Shard {
         let _ = self.poll.registry().deregister(&mut SourceFd(&before));
         let fd = receiver.as_raw_fd();
         let mut source = SourceFd(&fd);
-        if let Err(e) = self.poll.registry().register(&mut source, UNDERLAY, Interest::READABLE) {
+        if let Err(e) = self.poll.registry().register(&mut source, UNDERLAY_TOKEN, Interest::READABLE) {
             tracing::error!("cannot register the VXLAN socket with epoll: {e}");
         }
         self.forwarder.outbox.sender.rebind(receiver.clone(), senders);
         (self.receiver, self.receiver_ready) = (receiver, true);
     }
 
-    fn set_edge(&mut self, link: Option<Link>) {
+    fn set_edge(&mut self, link: Option<EdgeLink>) {
         if let Some(before) = self.forwarder.set_edge(link) {
             let _ = self.poll.registry().deregister(&mut SourceFd(&before.as_raw_fd()));
         }
-        let Some(fd) = self.forwarder.edge.as_ref().map(Link::as_raw_fd) else { return };
+        let Some(fd) = self.forwarder.edge.as_ref().map(EdgeLink::as_raw_fd) else { return };
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if let Err(e) = self.poll.registry().register(&mut SourceFd(&fd), EDGE, interest) {
+        if let Err(e) = self.poll.registry().register(&mut SourceFd(&fd), EDGE_SOCKET_TOKEN, interest) {
             tracing::error!("cannot register the edge process's socket with epoll: {e}");
         }
         // Reports that arrived before the registration cause no event.
         self.edge_ready = true;
     }
 
-    fn hear_edge(&mut self, plan: &Plan) {
+    fn read_edge_reports(&mut self, plan: &Plan) {
         let now = self.now();
-        if self.forwarder.hear_edge(plan, now).is_err() {
+        if self.forwarder.read_edge_reports(plan, now).is_err() {
             self.forwarder.switch.outside.lose_edge(now);
             self.set_edge(None);
-            self.tell(Event::EdgeGone);
+            self.tell(DataplaneEvent::EdgeGone);
         }
     }
 
@@ -331,7 +331,7 @@ impl Shard {
             }
             Err(e) => {
                 tracing::error!("cannot register the TAP of port {} with epoll: {e}", id.0);
-                self.tell(Event::PortGone(id));
+                self.tell(DataplaneEvent::PortGone(id));
             }
         }
     }
@@ -346,17 +346,17 @@ impl Shard {
 
     fn lose(&mut self, id: PortId) {
         self.remove(id);
-        self.tell(Event::PortGone(id));
+        self.tell(DataplaneEvent::PortGone(id));
     }
 
-    fn tell(&self, event: Event) {
+    fn tell(&self, event: DataplaneEvent) {
         if let Err(e) = self.events.try_send(event) {
             tracing::error!("cannot pass the event {:?} to the daemon: its queue is full or closed", e.into_inner());
         }
     }
 }
 
-fn answer<T>(asker: &channel::Sender<T>, value: T) {
+fn answer<T>(reply: &channel::Sender<T>, value: T) {
     // An error means that the caller no longer waits.
-    let _ = asker.send(value);
+    let _ = reply.send(value);
 }

@@ -19,9 +19,9 @@ use crate::core::seal::{SealUsage, SessionKeyring};
 use crate::core::shard::{PerShard, ShardId};
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
-const REPORTS: usize = 64;
+const USAGE_REPORTS_PER_SHARD: usize = 64;
 
-pub(super) struct Shared {
+pub(super) struct SharedByShards {
     started: Instant,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// Only the common shard writes this.
@@ -30,20 +30,20 @@ pub(super) struct Shared {
     pub(super) usage: ArrayQueue<SealUsage>,
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
-    pub(super) loads: PerShard<CachePadded<Load>>,
+    pub(super) loads: PerShard<CachePadded<ShardLoad>>,
     pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
     pub(super) records: RecordCount,
 }
 
-impl Shared {
+impl SharedByShards {
     /// `polls` has the epoll of each shard.
-    pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll]) -> io::Result<Shared> {
+    pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll]) -> io::Result<SharedByShards> {
         let mailboxes = polls.iter().map(|poll| Ok(Mailbox::new(poll)?.into()));
-        Ok(Shared {
+        Ok(SharedByShards {
             started: Instant::now(),
             plan,
             keyring: ArcSwap::default(),
-            usage: ArrayQueue::new(REPORTS * polls.len()),
+            usage: ArrayQueue::new(USAGE_REPORTS_PER_SHARD * polls.len()),
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             loads: Default::default(),
             heartbeats: Default::default(),
@@ -57,26 +57,26 @@ impl Shared {
     }
 
     /// Whether the host has several workers.
-    pub(super) fn is_grouped(&self) -> bool {
+    pub(super) fn is_sharded(&self) -> bool {
         self.mailboxes.len() > 1
     }
 
-    pub(super) fn groups(&self) -> impl Iterator<Item = ShardId> + use<> {
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         ShardId::all().take(self.mailboxes.len())
     }
 
     /// Panics for a shard that this host does not have.
-    pub(super) fn mailbox(&self, group: ShardId) -> &Mailbox {
-        &self.mailboxes[group.index()]
+    pub(super) fn mailbox(&self, shard: ShardId) -> &Mailbox {
+        &self.mailboxes[shard.index()]
     }
 
-    pub(super) fn is_stalled(&self, group: ShardId) -> bool {
-        self.heartbeats[group.index()].is_stalled()
+    pub(super) fn is_stalled(&self, shard: ShardId) -> bool {
+        self.heartbeats[shard.index()].is_stalled()
     }
 
     /// Wakes every shard.
-    pub(super) fn ring_all(&self) {
-        self.mailboxes.iter().for_each(|mailbox| mailbox.ring());
+    pub(super) fn wake_all(&self) {
+        self.mailboxes.iter().for_each(|mailbox| mailbox.wake());
     }
 
     /// The time that each shard has taken in the last whole second.
@@ -89,9 +89,9 @@ impl Shared {
 /// The time that a shard's turns have taken in an even and in an odd second. Each number has the second in its high
 /// half, and nanoseconds in its low half.
 #[derive(Debug, Default)]
-pub(super) struct Load([AtomicU64; 2]);
+pub(super) struct ShardLoad([AtomicU64; 2]);
 
-impl Load {
+impl ShardLoad {
     /// Only the shard's worker may call this.
     pub(super) fn add(&self, began: Now, ended: Now) {
         let second = ended.as_secs();
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn each_second_has_its_own_load() {
-        let (load, ms) = (Load::default(), Duration::from_millis);
+        let (load, ms) = (ShardLoad::default(), Duration::from_millis);
         for (began, ended) in [(3100, 3500), (4000, 4100), (4300, 4500), (5000, 5050)] {
             load.add(ms(began), ms(ended));
         }

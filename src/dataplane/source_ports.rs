@@ -21,36 +21,36 @@ use crate::core::shard::ShardId;
 
 /// Where ports are taken from, the best first. RFC 7348 section 5 recommends the dynamic range of RFC 6335, all of
 /// which coturn publishes. The second is the rest of Linux's ephemeral range. Servers listen below that.
-const RANGES: [RangeInclusive<u16>; 2] = [49152..=65535, 32768..=49151];
+const SOURCE_PORT_RANGES: [RangeInclusive<u16>; 2] = [49152..=65535, 32768..=49151];
 /// The most calls of bind(2) for one socket in one range. A restart must not wait for thousands of them.
-const MAX_BINDS: usize = 32;
+const MAX_SOURCE_PORT_BINDS: usize = 32;
 /// How long to wait for a worker that is just sending with a replaced socket.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const SOURCE_PORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Counts for IPv6 too, and belongs to the reading thread's network namespace.
-const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
 /// Makes a socket that is ready to send from an address.
-type Bind = fn(SocketAddr) -> io::Result<Socket>;
+type BindSourcePort = fn(SocketAddr) -> io::Result<Socket>;
 
 /// The sending sockets of one VTEP. All shards share them, so a flow keeps its source port.
 #[derive(Debug)]
 pub(super) struct SourcePorts {
     vtep: IpAddr,
     seed: u64,
-    bind: Bind,
+    bind: BindSourcePort,
     /// A port has the same lowest four bits as its index: they name the receiving shard.
-    slots: Box<[ArcSwapOption<Bound>]>,
+    slots: Box<[ArcSwapOption<BoundSourcePort>]>,
 }
 
 #[derive(Debug)]
-struct Bound {
+struct BoundSourcePort {
     port: u16,
     socket: Socket,
 }
 
 impl SourcePorts {
     /// Binds as many of `count` sockets as there are free ports for.
-    pub(super) fn bind(vtep: IpAddr, seed: u64, count: usize, bind: Bind) -> SourcePorts {
+    pub(super) fn bind(vtep: IpAddr, seed: u64, count: usize, bind: BindSourcePort) -> SourcePorts {
         let slots = (0..count).map(|_| ArcSwapOption::empty()).collect();
         let ports = SourcePorts { vtep, seed, bind, slots };
         ports.vacate(&|_| false);
@@ -73,30 +73,30 @@ impl SourcePorts {
         for (index, slot) in self.slots.iter().enumerate() {
             let start = random.next_u32() as usize;
             if slot.load().as_ref().is_none_or(|bound| avoided(bound.port)) {
-                let free = RANGES.iter().find_map(|range| {
+                let free = SOURCE_PORT_RANGES.iter().find_map(|range| {
                     let ports = candidates(range, index, start).filter(|port| !avoided(*port));
-                    self.bind_first(ports.take(MAX_BINDS))
+                    self.bind_first(ports.take(MAX_SOURCE_PORT_BINDS))
                 });
                 replaced.extend(slot.swap(free.map(Arc::new)));
             }
         }
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        let deadline = Instant::now() + SOURCE_PORT_CLOSE_TIMEOUT;
         while replaced.iter().any(|old| Arc::strong_count(old) > 1) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
     }
 
-    fn bind_first(&self, mut ports: impl Iterator<Item = u16>) -> Option<Bound> {
+    fn bind_first(&self, mut ports: impl Iterator<Item = u16>) -> Option<BoundSourcePort> {
         ports.find_map(|port| {
             let socket = (self.bind)(SocketAddr::new(self.vtep, port)).ok()?;
-            Some(Bound { port, socket })
+            Some(BoundSourcePort { port, socket })
         })
     }
 
     /// Says how many sockets are missing, if any are.
     pub(super) fn shortage(&self) -> Option<String> {
         let missing = self.slots.iter().filter(|slot| slot.load().is_none()).count();
-        let (all, first) = (self.slots.len(), RANGES[1].start());
+        let (all, first) = (self.slots.len(), SOURCE_PORT_RANGES[1].start());
         (missing > 0).then(|| {
             format!(
                 "{missing} of {all} source ports are missing, since UDP ports from {first} on are published, reserved \
@@ -109,16 +109,16 @@ impl SourcePorts {
 /// All ports of a range that fit the socket of this index, in an order that depends on `start`.
 fn candidates(range: &RangeInclusive<u16>, index: usize, start: usize) -> impl Iterator<Item = u16> + use<> {
     // Odd, so it reaches each of 1,024 ports. Large, so a few steps leave a range that another program has.
-    const STRIDE: usize = 633;
+    const SOURCE_PORT_STRIDE: usize = 633;
     let first = usize::from(*range.start()) + ShardId::numbered(index).index();
     let count = range.len() / ShardId::COUNT;
-    (0..count).map(move |n| (first + (start % count + n * STRIDE) % count * ShardId::COUNT) as u16)
+    (0..count).map(move |n| (first + (start % count + n * SOURCE_PORT_STRIDE) % count * ShardId::COUNT) as u16)
 }
 
 fn reserved_ports() -> Vec<RangeInclusive<u16>> {
     // The kernel answers only the first read of this file, and `read_to_string` begins with one of 32 bytes.
     let mut text = vec![0; 16 << 10];
-    let length = File::open(RESERVED_PORTS).and_then(|mut file| file.read(&mut text)).unwrap_or(0);
+    let length = File::open(RESERVED_PORTS_SYSCTL).and_then(|mut file| file.read(&mut text)).unwrap_or(0);
     parse_ranges(&String::from_utf8_lossy(&text[..length]))
 }
 
@@ -168,7 +168,7 @@ mod tests {
         let pool = pool(102);
         pool.vacate(&|port| port >= 49152);
         let lower = ports(&pool);
-        assert!(names_groups(&lower) && lower.iter().all(|port| RANGES[1].contains(port)));
+        assert!(names_groups(&lower) && lower.iter().all(|port| SOURCE_PORT_RANGES[1].contains(port)));
         assert_eq!(pool.shortage(), None);
 
         pool.vacate(&|_| true);
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn each_port_of_a_group_is_a_candidate() {
-        for range in &RANGES {
+        for range in &SOURCE_PORT_RANGES {
             let all: BTreeSet<u16> = candidates(range, 31, u32::MAX as usize).collect();
             assert_eq!(all, range.clone().filter(|port| port % 16 == 15).collect());
         }

@@ -4,7 +4,7 @@
 //! a container can make its stack slow, and then all other containers wait (head-of-line blocking). The worker
 //! therefore times each write. A slow container is switched to threaded NAPI (`daemon::napi`).
 //!
-//! [`Stalls`] belong to a TAP, and the [`Stopwatch`] to a worker.
+//! [`TapStalls`] belong to a TAP, and the [`TapWriteTimer`] to a worker.
 
 use std::time::{Duration, Instant};
 
@@ -14,37 +14,37 @@ use crate::core::Now;
 use crate::core::plan::PortId;
 
 /// A write that takes this long for each 64 KiB is a stall. A super-frame of that size takes some ten microseconds.
-const STALL: Duration = Duration::from_micros(500);
-/// A container is slow if its stalls within [`WINDOW`] add up to this.
-const MOST: Duration = Duration::from_millis(50);
-const WINDOW: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_micros(500);
+/// A container is slow if its stalls within [`STALL_WINDOW`] add up to this.
+const MAX_STALL_TIME: Duration = Duration::from_millis(50);
+const STALL_WINDOW: Duration = Duration::from_secs(1);
 /// Writes may keep the worker for this long in one turn.
-const TURN: Duration = Duration::from_millis(1);
+const MAX_WRITE_TIME_PER_TURN: Duration = Duration::from_millis(1);
 
-/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`WINDOW`], a reading may be
+/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`STALL_WINDOW`], a reading may be
 /// this old.
-const FRESH: Duration = Duration::from_millis(5);
+const MAX_CPU_READING_AGE: Duration = Duration::from_millis(5);
 
 /// The stalls of one TAP within a window.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stalls {
+pub(super) struct TapStalls {
     since: Instant,
     total: Duration,
     reported: bool,
 }
 
-impl Stalls {
-    pub(super) fn new(now: Instant) -> Stalls {
-        Stalls { since: now, total: Duration::ZERO, reported: false }
+impl TapStalls {
+    pub(super) fn new(now: Instant) -> TapStalls {
+        TapStalls { since: now, total: Duration::ZERO, reported: false }
     }
 
     /// Records a stall. `true` once, when the container has become slow.
     fn note(&mut self, now: Instant, took: Duration) -> bool {
-        if now - self.since > WINDOW + took {
-            *self = Stalls { since: now - took, total: Duration::ZERO, ..*self };
+        if now - self.since > STALL_WINDOW + took {
+            *self = TapStalls { since: now - took, total: Duration::ZERO, ..*self };
         }
         self.total += took;
-        let slow = self.total >= MOST && !self.reported;
+        let slow = self.total >= MAX_STALL_TIME && !self.reported;
         self.reported |= slow;
         slow
     }
@@ -52,7 +52,7 @@ impl Stalls {
 
 /// Times the writes to all TAPs.
 #[derive(Debug, Default)]
-pub(super) struct Stopwatch {
+pub(super) struct TapWriteTimer {
     /// How long the writes of this turn have taken.
     spent: Duration,
     /// The last reading of the thread's CPU time, and when it was taken.
@@ -60,38 +60,38 @@ pub(super) struct Stopwatch {
     /// When the turn began.
     began: Now,
     /// Until then, each turn reads the CPU time.
-    wary: Now,
+    sample_until: Now,
     slow: Vec<PortId>,
 }
 
-impl Stopwatch {
+impl TapWriteTimer {
     pub(super) fn start_turn(&mut self, now: Now) {
         (self.spent, self.began) = (Duration::ZERO, now);
-        if now < self.wary || self.reading.is_none_or(|(_, at)| now > at + FRESH) {
-            self.reading = Some((busy(), now));
+        if now < self.sample_until || self.reading.is_none_or(|(_, at)| now > at + MAX_CPU_READING_AGE) {
+            self.reading = Some((thread_cpu_time(), now));
         }
     }
 
     /// Records a write of `bytes` that began at `start` and has just ended.
     #[inline]
-    pub(super) fn note(&mut self, id: PortId, stalls: &mut Stalls, start: Instant, bytes: usize) {
+    pub(super) fn note(&mut self, id: PortId, stalls: &mut TapStalls, start: Instant, bytes: usize) {
         let now = Instant::now();
         let took = now - start;
         self.spent += took;
         if is_stall(took, bytes) {
             // On a busy host, the thread may have been preempted. Only CPU time counts against the container.
             let (reading, at) = self.reading.unwrap_or_default();
-            let worked = busy().saturating_sub(reading + self.began.saturating_sub(at));
-            self.wary = self.began + took + WINDOW;
+            let worked = thread_cpu_time().saturating_sub(reading + self.began.saturating_sub(at));
+            self.sample_until = self.began + took + STALL_WINDOW;
             if stalls.note(now, took.min(worked)) {
                 self.slow.push(id);
             }
         }
     }
 
-    /// Whether the writes of this turn have taken [`TURN`].
+    /// Whether the writes of this turn have taken [`MAX_WRITE_TIME_PER_TURN`].
     pub(super) fn is_over(&self) -> bool {
-        self.spent >= TURN
+        self.spent >= MAX_WRITE_TIME_PER_TURN
     }
 
     /// Containers that have become slow since the last call.
@@ -102,11 +102,11 @@ impl Stopwatch {
 
 #[inline]
 fn is_stall(took: Duration, bytes: usize) -> bool {
-    took >= STALL && took >= STALL * (bytes >> 16) as u32
+    took >= STALL_THRESHOLD && took >= STALL_THRESHOLD * (bytes >> 16) as u32
 }
 
 /// CLOCK_THREAD_CPUTIME_ID.
-fn busy() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
@@ -118,31 +118,32 @@ mod tests {
     #[test]
     fn a_container_is_slow_once() {
         let start = Instant::now();
-        let mut stalls = Stalls::new(start);
-        let slow: Vec<u32> =
-            (0..20).filter(|n| stalls.note(start + Duration::from_millis(u64::from(*n) * 100), MOST / 5)).collect();
+        let mut stalls = TapStalls::new(start);
+        let slow: Vec<u32> = (0..20)
+            .filter(|n| stalls.note(start + Duration::from_millis(u64::from(*n) * 100), MAX_STALL_TIME / 5))
+            .collect();
         assert_eq!(slow, [4]);
     }
 
     #[test]
     fn a_big_tcp_frame_may_take_as_long_as_the_frames_that_it_replaces() {
-        assert!(is_stall(STALL, 64) && is_stall(STALL, 65_549));
-        assert!(!is_stall(6 * STALL, 500_000) && is_stall(7 * STALL, 500_000));
+        assert!(is_stall(STALL_THRESHOLD, 64) && is_stall(STALL_THRESHOLD, 65_549));
+        assert!(!is_stall(6 * STALL_THRESHOLD, 500_000) && is_stall(7 * STALL_THRESHOLD, 500_000));
     }
 
     #[test]
     fn one_long_write_is_enough() {
         let start = Instant::now();
         let took = Duration::from_secs(3);
-        assert!(Stalls::new(start).note(start + took, took));
+        assert!(TapStalls::new(start).note(start + took, took));
     }
 
     #[test]
     fn rare_stalls_are_forgotten() {
         let start = Instant::now();
-        let mut stalls = Stalls::new(start);
+        let mut stalls = TapStalls::new(start);
         for n in 0..100 {
-            assert!(!stalls.note(start + WINDOW / 2 * n, MOST / 5), "after {n}");
+            assert!(!stalls.note(start + STALL_WINDOW / 2 * n, MAX_STALL_TIME / 5), "after {n}");
         }
     }
 }

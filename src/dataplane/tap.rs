@@ -13,9 +13,9 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
-use super::budget::Budget;
-use super::fallback::Feature;
-use super::packet;
+use super::fallback::KernelFeature;
+use super::packet_socket;
+use super::queue_limit::TapQueueLimit;
 use crate::core::Now;
 use crate::core::guest::GuestNat;
 use crate::core::node::TapKind;
@@ -25,18 +25,18 @@ use crate::wire::vnet;
 #[derive(Debug)]
 pub struct Tap {
     kind: TapKind,
-    device: Device,
-    budget: Option<Budget>,
+    device: TapDevice,
+    queue_limit: Option<TapQueueLimit>,
     guest: Option<GuestNat>,
     /// Frames that were read ahead, and that their batch has left.
     unread: RefCell<VecDeque<Vec<u8>>>,
 }
 
 #[derive(Debug)]
-enum Device {
+enum TapDevice {
     Fast(File),
     Plain(tun_tap::Iface),
-    Machine(Box<packet::Interface>),
+    Machine(Box<packet_socket::PacketSocket>),
 }
 
 /// From linux/if_tun.h; the libc crate lacks it.
@@ -44,21 +44,21 @@ const IFF_NAPI: libc::c_int = 0x0010;
 
 /// TUNSETSNDBUF: bytes that may wait in the kernel on their way into a slow container, with the kernel's own overhead.
 /// A write beyond this limit fails at once with `EAGAIN`.
-const SEND_BUFFER: libc::c_int = 2 << 20;
+const THREADED_TAP_SNDBUF: libc::c_int = 2 << 20;
 
 /// A frame of up to this many bytes is copied behind its virtio header: write(2) is cheaper than writev(2) by more than
 /// the copy costs.
-const SMALL_FRAME: usize = 256;
+const TAP_WRITE_COPYBREAK: usize = 256;
 
 /// Longest name of an interface, in bytes.
-const NAME_MAX: usize = libc::IFNAMSIZ - 1;
+const MAX_TAP_NAME_LEN: usize = libc::IFNAMSIZ - 1;
 
 impl Tap {
     /// Bytes in front of a frame in the buffer of [`Tap::read`].
     pub(super) const HEADROOM: usize = vnet::LEN;
 
-    fn of(kind: TapKind, device: Device, budget: Option<Budget>) -> Tap {
-        Tap { kind, device, budget, guest: None, unread: RefCell::default() }
+    fn of(kind: TapKind, device: TapDevice, budget: Option<TapQueueLimit>) -> Tap {
+        Tap { kind, device, queue_limit: budget, guest: None, unread: RefCell::default() }
     }
 
     /// Opens (and makes, if it does not exist) the TAP of this name in the calling thread's network
@@ -68,23 +68,25 @@ impl Tap {
     ///
     /// The descriptor keeps the namespace alive in which it was opened.
     pub fn open(name: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> {
-        if name.is_empty() || name.len() > NAME_MAX || name.contains('\0') {
+        if name.is_empty() || name.len() > MAX_TAP_NAME_LEN || name.contains('\0') {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("'{name}' cannot name a TAP: use 1 to {NAME_MAX} bytes"),
+                format!("'{name}' cannot name a TAP: use 1 to {MAX_TAP_NAME_LEN} bytes"),
             ));
         }
         let opened = match kind {
-            TapKind::Fast | TapKind::Threaded => open_fast(name, kind).map(|(file, lack)| (Device::Fast(file), lack)),
-            TapKind::Plain => open_plain(name).map(|iface| (Device::Plain(iface), None)),
-            TapKind::Machine => packet::open(name).map(|end| (Device::Machine(Box::new(end)), None)),
+            TapKind::Fast | TapKind::Threaded => {
+                open_fast(name, kind).map(|(file, lack)| (TapDevice::Fast(file), lack))
+            }
+            TapKind::Plain => open_plain(name).map(|iface| (TapDevice::Plain(iface), None)),
+            TapKind::Machine => packet_socket::open(name).map(|end| (TapDevice::Machine(Box::new(end)), None)),
         };
         let (device, lack) = opened.map_err(|e| explain(name, kind, &e))?;
         if kind == TapKind::Machine {
             return Ok((Tap::of(kind, device, None), lack)); // the socket's buffer has a limit in bytes
         }
-        give(&device, None).map_err(|e| explain(name, kind, &e))?;
-        let budget = Budget::attach(device.as_raw_fd());
+        set_owner(&device, None).map_err(|e| explain(name, kind, &e))?;
+        let budget = TapQueueLimit::attach(device.as_raw_fd());
         Ok((Tap::of(kind, device, budget), lack))
     }
 
@@ -92,13 +94,13 @@ impl Tap {
     /// only opens by its name.
     pub fn resume(file: OwnedFd, kind: TapKind) -> Option<Tap> {
         let device = match kind {
-            TapKind::Fast | TapKind::Threaded => Device::Fast(file.into()),
-            TapKind::Machine => Device::Machine(Box::new(file.into())),
+            TapKind::Fast | TapKind::Threaded => TapDevice::Fast(file.into()),
+            TapKind::Machine => TapDevice::Machine(Box::new(file.into())),
             TapKind::Plain => return None,
         };
         let budget = match kind {
             TapKind::Machine => None,
-            _ => Budget::attach(device.as_raw_fd()),
+            _ => TapQueueLimit::attach(device.as_raw_fd()),
         };
         Some(Tap::of(kind, device, budget))
     }
@@ -108,7 +110,7 @@ impl Tap {
     pub fn make_for_machine(name: &str, owner: Option<u32>, multi_queue: bool) -> io::Result<()> {
         let flags = if multi_queue { libc::IFF_MULTI_QUEUE } else { 0 };
         let made = open_with_header(name, flags).and_then(|file| {
-            give(&file, owner)?;
+            set_owner(&file, owner)?;
             // SAFETY: TUNSETPERSIST takes its argument by value; the descriptor is open.
             check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, 1 as libc::c_ulong) })
         });
@@ -126,24 +128,24 @@ impl Tap {
     /// small frames. Without the BPF byte limit, only this number bounds the queue. Each frame may then have 64 KiB,
     /// and 400 frames are 26 MB.
     pub fn queue(&self) -> u32 {
-        if self.budget.is_some() { 4000 } else { 400 }
+        if self.queue_limit.is_some() { 4000 } else { 400 }
     }
 
     /// Credits a batch that was read to the byte limit. `empty` is the time of a read that returned EAGAIN, if one did.
     pub(super) fn note_read(&self, frames: usize, bytes: usize, empty: Option<Now>) {
-        if let Some(budget) = &self.budget {
+        if let Some(budget) = &self.queue_limit {
             budget.note(frames, bytes, empty);
         }
     }
 
     /// Whether another read would certainly find nothing, after these frames of a batch.
     pub(super) fn is_empty_after(&self, frames: usize, bytes: usize) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.is_empty_after(frames, bytes))
+        self.queue_limit.as_ref().is_some_and(|budget| budget.is_empty_after(frames, bytes))
     }
 
-    /// See [`packet::Interface::take_stats`]. `None` unless this is a VM's TAP.
+    /// See [`packet_socket::PacketSocket::take_stats`]. `None` unless this is a VM's TAP.
     pub(super) fn take_vm_stats(&self) -> Option<(u64, u64)> {
-        let Device::Machine(end) = &self.device else { return None };
+        let TapDevice::Machine(end) = &self.device else { return None };
         end.take_stats()
     }
 
@@ -164,21 +166,21 @@ impl Tap {
     /// Reads one frame, and returns its length. The first [`Tap::HEADROOM`] bytes of `slot` get the
     /// virtio header, and the frame follows. A plain TAP has no such header, so the bytes are zero,
     /// which means that no offload is left to do. Returns `WouldBlock` if there is no frame, and
-    /// `InvalidInput` if the frame needs [`Tap::cut_datagram`]. Any other error means that the device is gone.
+    /// `InvalidInput` if the frame needs [`Tap::fragment_datagram`]. Any other error means that the device is gone.
     pub(super) fn read(&self, slot: &mut [u8]) -> io::Result<usize> {
         if let Some(frame) = self.unread.borrow_mut().pop_front() {
             return Tap::copy(&frame, slot);
         }
         match &self.device {
-            Device::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
-            Device::Machine(end) => {
+            TapDevice::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
+            TapDevice::Machine(end) => {
                 let length = end.read(slot)?.saturating_sub(Tap::HEADROOM);
                 if let (Some(guest), Some((header, frame))) = (&self.guest, slot.split_first_chunk_mut()) {
                     guest.leave(*header, &mut frame[..length]);
                 }
                 Ok(length)
             }
-            Device::Plain(iface) => {
+            TapDevice::Plain(iface) => {
                 let (header, frame) = slot.split_at_mut(Tap::HEADROOM);
                 header.fill(0);
                 iface.recv(frame)
@@ -188,7 +190,7 @@ impl Tap {
 
     /// The descriptor from which the next frames can be read as they are, with virtio headers.
     pub(super) fn for_read_ahead(&self) -> Option<RawFd> {
-        (matches!(self.device, Device::Fast(_)) && self.unread.borrow().is_empty()).then(|| self.as_raw_fd())
+        (matches!(self.device, TapDevice::Fast(_)) && self.unread.borrow().is_empty()).then(|| self.as_raw_fd())
     }
 
     /// Keeps a frame that was read ahead for [`Tap::read`].
@@ -204,9 +206,9 @@ impl Tap {
     /// Fragments a VM's UFO datagram; the next reads return the fragments. Returns `false` if the frame is dropped. An
     /// error means that the device is gone.
     #[cold]
-    pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
+    pub(super) fn fragment_datagram(&self, mtu: u16) -> io::Result<bool> {
         match &self.device {
-            Device::Machine(end) => end.cut_datagram(mtu),
+            TapDevice::Machine(end) => end.fragment_datagram(mtu),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -217,11 +219,11 @@ impl Tap {
     /// `EINVAL` if the kernel does not take such a super-frame, `EIO` if the interface is down,
     /// `EBADFD` if the interface is gone.
     pub(super) fn write(&self, header_and_frame: &[IoSlice<'_>]) -> io::Result<()> {
-        if let ([header, pieces @ ..], Some(guest)) = (header_and_frame, &self.guest)
+        if let ([header, iov @ ..], Some(guest)) = (header_and_frame, &self.guest)
             && let Some(header) = header.first_chunk()
         {
             return guest.addresses().try_for_each(|ip| {
-                let mut frame = concat(pieces);
+                let mut frame = concat(iov);
                 guest.enter(*header, &mut frame, ip);
                 self.put(&[IoSlice::new(header), IoSlice::new(&frame)])
             });
@@ -231,19 +233,19 @@ impl Tap {
 
     fn put(&self, header_and_frame: &[IoSlice<'_>]) -> io::Result<()> {
         match &self.device {
-            Device::Fast(file) => match header_and_frame {
-                [header, frame] if frame.len() <= SMALL_FRAME => {
-                    let mut both = [0; vnet::LEN + SMALL_FRAME];
+            TapDevice::Fast(file) => match header_and_frame {
+                [header, frame] if frame.len() <= TAP_WRITE_COPYBREAK => {
+                    let mut both = [0; vnet::LEN + TAP_WRITE_COPYBREAK];
                     both[..vnet::LEN].copy_from_slice(header);
                     both[vnet::LEN..][..frame.len()].copy_from_slice(frame);
                     (&*file).write(&both[..vnet::LEN + frame.len()])?
                 }
                 _ => (&*file).write_vectored(header_and_frame)?,
             },
-            Device::Machine(end) => end.socket.send_vectored(header_and_frame)?,
-            Device::Plain(iface) => match header_and_frame {
+            TapDevice::Machine(end) => end.socket.send_vectored(header_and_frame)?,
+            TapDevice::Plain(iface) => match header_and_frame {
                 [_, frame] => iface.send(frame)?,
-                [_, pieces @ ..] => iface.send(&concat(pieces))?,
+                [_, iov @ ..] => iface.send(&concat(iov))?,
                 [] => 0,
             },
         };
@@ -264,19 +266,19 @@ impl AsFd for Tap {
     }
 }
 
-impl AsRawFd for Device {
+impl AsRawFd for TapDevice {
     fn as_raw_fd(&self) -> RawFd {
         match self {
-            Device::Fast(file) => file.as_raw_fd(),
-            Device::Machine(end) => end.socket.as_raw_fd(),
-            Device::Plain(iface) => iface.as_raw_fd(),
+            TapDevice::Fast(file) => file.as_raw_fd(),
+            TapDevice::Machine(end) => end.socket.as_raw_fd(),
+            TapDevice::Plain(iface) => iface.as_raw_fd(),
         }
     }
 }
 
-pub(super) fn concat(pieces: &[IoSlice<'_>]) -> Vec<u8> {
-    let mut whole = Vec::with_capacity(pieces.iter().map(|piece| piece.len()).sum());
-    pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
+pub(super) fn concat(iov: &[IoSlice<'_>]) -> Vec<u8> {
+    let mut whole = Vec::with_capacity(iov.iter().map(|iovec| iovec.len()).sum());
+    iov.iter().for_each(|iovec| whole.extend_from_slice(iovec));
     whole
 }
 
@@ -289,7 +291,7 @@ fn open_plain(name: &str) -> io::Result<tun_tap::Iface> {
 }
 
 /// Opens the other end of a VM's TAP, as a VMM does. Frames have a virtio header, but all offloads are off.
-pub(super) fn open_as_monitor(name: &str) -> io::Result<File> {
+pub(super) fn open_as_vmm(name: &str) -> io::Result<File> {
     let opened = open_with_header(name, 0).and_then(|file| {
         // An earlier VMM may have left offloads on.
         set_offload(&file, 0)?;
@@ -315,7 +317,7 @@ fn open_with_header(name: &str, flags: libc::c_int) -> io::Result<File> {
 fn open_fast(name: &str, kind: TapKind) -> io::Result<(File, Option<String>)> {
     let file = open_with_header(name, if kind == TapKind::Threaded { IFF_NAPI } else { 0 })?;
     if kind == TapKind::Threaded {
-        let buffer = SEND_BUFFER;
+        let buffer = THREADED_TAP_SNDBUF;
         // SAFETY: TUNSETSNDBUF reads one int from the pointer, which outlives the call.
         check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETSNDBUF, &raw const buffer) })?;
     }
@@ -338,7 +340,7 @@ fn attach(file: &File, name: &str, more: libc::c_int) -> io::Result<()> {
 
 /// TUNSETOWNER, to `owner` or else the daemon's user. Without an owner, any user can open a persistent TAP by its name
 /// while the daemon is away.
-fn give(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
+fn set_owner(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
     let user = libc::c_ulong::from(owner.unwrap_or(nix::unistd::geteuid().as_raw()));
     // SAFETY: TUNSETOWNER takes its argument by value; the descriptor is open.
     check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOWNER, user) })
@@ -347,11 +349,11 @@ fn give(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
 /// TUNSETOFFLOAD: turns on all offloads that the kernel has, and returns a sentence about missing ones. The setting
 /// belongs to the device, so each open must repeat it.
 fn offload(file: &File) -> io::Result<Option<String>> {
-    const TSO: libc::c_uint = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
-    const USO: libc::c_uint = libc::TUN_F_USO4 | libc::TUN_F_USO6;
-    let Err(error) = set_offload(file, libc::TUN_F_CSUM | TSO | USO) else { return Ok(None) };
-    Feature::TapUso.note_missing(&error);
-    if set_offload(file, libc::TUN_F_CSUM | TSO).is_ok() {
+    const TSO_FLAGS: libc::c_uint = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
+    const USO_FLAGS: libc::c_uint = libc::TUN_F_USO4 | libc::TUN_F_USO6;
+    let Err(error) = set_offload(file, libc::TUN_F_CSUM | TSO_FLAGS | USO_FLAGS) else { return Ok(None) };
+    KernelFeature::TapUso.note_missing(&error);
+    if set_offload(file, libc::TUN_F_CSUM | TSO_FLAGS).is_ok() {
         let lack = "the kernel's TAPs do not segment UDP (USO came with Linux 6.2)";
         return Ok(Some(lack.into()));
     }

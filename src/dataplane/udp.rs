@@ -16,20 +16,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::net::sockopt;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::fallback::Feature;
+use super::fallback::KernelFeature;
 use super::source_ports::SourcePorts;
 use super::steering;
 use crate::core::shard::ShardId;
 
 /// How many source ports a host with one worker uses.
-pub(super) const SENDERS: usize = 16;
+pub(super) const VXLAN_SOURCE_PORTS: usize = 16;
 /// How many source ports a host with several workers uses for each receiving shard.
-pub(super) const WAYS: usize = 4;
+pub(super) const SOURCE_PORTS_PER_SHARD: usize = 4;
 /// The index of the sending socket that has the VXLAN port itself: the receiving one.
-pub(super) const VXLAN_PORT: usize = usize::MAX;
+pub(super) const VXLAN_PORT_SOCKET: usize = usize::MAX;
 /// SO_RCVBUF and SO_SNDBUF: some hundred GRO messages of 64 KiB. This is as much as others can send at full speed while
 /// the worker waits for its CPU.
-const BUFFER: libc::c_int = 16 << 20;
+const UNDERLAY_SOCKET_BUFFER: libc::c_int = 16 << 20;
 
 /// Returns the timestamp of the last datagram read. The libc crate lacks this constant.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
@@ -39,7 +39,7 @@ const UDP_NO_CHECK6_RX: libc::c_int = 102;
 
 /// All sockets of one VTEP.
 #[derive(Debug)]
-pub(super) struct Underlay {
+pub(super) struct UnderlaySockets {
     /// Receive VXLAN, one for each shard.
     pub(super) receivers: Vec<Arc<Socket>>,
     /// Send VXLAN.
@@ -50,23 +50,23 @@ pub(super) struct Underlay {
     pub(super) no_gro: Option<String>,
 }
 
-impl Underlay {
+impl UnderlaySockets {
     /// Binds all sockets in the calling thread's network namespace. Fails if another socket has the
     /// VXLAN port. `grouped`: the host has several workers.
-    pub(super) fn bind(vtep: IpAddr, port: u16, seed: u64, grouped: bool) -> io::Result<Underlay> {
+    pub(super) fn bind(vtep: IpAddr, port: u16, seed: u64, grouped: bool) -> io::Result<UnderlaySockets> {
         let at = SocketAddr::new(vtep, port);
         let receivers = bind_receivers(at, grouped).map_err(|e| explain(at, &e))?;
         receivers.iter().try_for_each(|receiver| set_receiving(receiver, vtep))?;
         let gro = receivers.iter().try_for_each(|r| set(r, libc::SOL_UDP, libc::UDP_GRO, 1));
         let no_gro = gro
-            .inspect_err(|e| Feature::UdpGro.note_missing(e))
+            .inspect_err(|e| KernelFeature::UdpGro.note_missing(e))
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
-        let count = if grouped { WAYS * ShardId::COUNT } else { SENDERS };
+        let count = if grouped { SOURCE_PORTS_PER_SHARD * ShardId::COUNT } else { VXLAN_SOURCE_PORTS };
         let senders = SourcePorts::bind(vtep, seed, count, sender);
         let prober = Arc::new(SourcePorts::bind(vtep, !seed, 1, prober));
         let receivers = receivers.into_iter().map(Arc::new).collect();
-        Ok(Underlay { receivers, senders: senders.into(), prober, no_gro })
+        Ok(UnderlaySockets { receivers, senders: senders.into(), prober, no_gro })
     }
 }
 
@@ -84,7 +84,7 @@ fn bind_receivers(at: SocketAddr, grouped: bool) -> io::Result<Vec<Socket>> {
         }
         if let Err(e) = steering::attach(&receivers[0], at.ip()) {
             tracing::info!("the kernel does not steer datagrams, so workers hand them on: {e}");
-            Feature::ReuseportSteering.note_missing(&e);
+            KernelFeature::ReuseportSteering.note_missing(&e);
         }
     }
     Ok(receivers)
@@ -116,7 +116,7 @@ pub(super) fn overflow(receiver: &Socket) -> u64 {
         )
     };
     if result < 0 {
-        Feature::SocketDrops.note_missing(&io::Error::last_os_error());
+        KernelFeature::SocketDrops.note_missing(&io::Error::last_os_error());
         return 0;
     }
     info[libc::SK_MEMINFO_DROPS as usize].into()
@@ -129,7 +129,7 @@ pub(super) fn overflow(receiver: &Socket) -> u64 {
 pub(crate) fn gso_unsupported() -> Option<String> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None);
     let error = socket.and_then(|socket| set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0)).err()?;
-    Feature::UdpGso.note_missing(&error);
+    KernelFeature::UdpGso.note_missing(&error);
     Some(format!("the kernel does not segment datagrams (UDP_SEGMENT): {error}"))
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn gso_unsupported() -> Option<String> {
 /// ones. Call this in an empty network namespace.
 pub(crate) fn try_underlay() {
     gso_unsupported();
-    if let Ok(underlay) = Underlay::bind([0; 4].into(), 0, 0, true) {
+    if let Ok(underlay) = UnderlaySockets::bind([0; 4].into(), 0, 0, true) {
         overflow(&underlay.receivers[0]);
     }
 }
@@ -154,7 +154,7 @@ pub fn gso_distrust(release: &str) -> Option<String> {
 }
 
 /// The queueing delay of the last datagram read.
-pub(super) fn waited(receiver: &Socket) -> Duration {
+pub(super) fn queueing_delay(receiver: &Socket) -> Duration {
     // SAFETY: timespec is two integers for which 0 is a value.
     let mut stamp: libc::timespec = unsafe { std::mem::zeroed() };
     // SAFETY: SIOCGSTAMPNS writes one timespec, which outlives the call.
@@ -211,23 +211,23 @@ fn prober(at: SocketAddr) -> io::Result<Socket> {
 /// Sets the options of a socket that sends VXLAN.
 fn set_sending(socket: &Socket, vtep: IpAddr) -> io::Result<()> {
     set_buffer(socket, libc::SO_SNDBUFFORCE, libc::SO_SNDBUF);
-    fragment(socket, vtep, false)
+    allow_fragmentation(socket, vtep, false)
 }
 
 /// Allows fragmentation of datagrams above the path MTU, or makes them fail with EMSGSIZE. Failing is the rule: the
 /// container gets an ICMP error. That does not help below IPv6's minimum MTU. `ip` must be of the socket's family.
-pub(super) fn fragment(socket: &Socket, ip: IpAddr, may: bool) -> io::Result<()> {
-    set_discovery(socket, ip, if may { libc::IP_PMTUDISC_WANT } else { libc::IP_PMTUDISC_DO })
+pub(super) fn allow_fragmentation(socket: &Socket, ip: IpAddr, may: bool) -> io::Result<()> {
+    set_pmtu_discovery(socket, ip, if may { libc::IP_PMTUDISC_WANT } else { libc::IP_PMTUDISC_DO })
 }
 
 /// Makes a socket send packets unfragmented, even if the kernel believes that they are larger than
 /// the path MTU. Probes that measure the path MTU need this. `ip` must be of the socket's family.
 pub fn never_fragment(socket: &Socket, ip: IpAddr) -> io::Result<()> {
-    set_discovery(socket, ip, libc::IP_PMTUDISC_PROBE)
+    set_pmtu_discovery(socket, ip, libc::IP_PMTUDISC_PROBE)
 }
 
 /// Sets IP_MTU_DISCOVER or IPV6_MTU_DISCOVER, whose modes have the same numbers.
-fn set_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<()> {
+fn set_pmtu_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<()> {
     if ip.is_ipv4() {
         return set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
     }
@@ -238,8 +238,8 @@ fn set_discovery(socket: &Socket, ip: IpAddr, mode: libc::c_int) -> io::Result<(
 /// Sets a buffer's size: beyond `net.core.rmem_max` or `wmem_max` with CAP_NET_ADMIN, otherwise up to that limit. A
 /// smaller buffer works too.
 fn set_buffer(socket: &Socket, force: libc::c_int, plain: libc::c_int) {
-    if set(socket, libc::SOL_SOCKET, force, BUFFER).is_err() {
-        let _ = set(socket, libc::SOL_SOCKET, plain, BUFFER);
+    if set(socket, libc::SOL_SOCKET, force, UNDERLAY_SOCKET_BUFFER).is_err() {
+        let _ = set(socket, libc::SOL_SOCKET, plain, UNDERLAY_SOCKET_BUFFER);
     }
 }
 
@@ -276,13 +276,13 @@ mod tests {
 
     #[test]
     fn source_ports_are_distinct_and_dynamic() {
-        let underlay = Underlay::bind(HERE, 0, 1, false).unwrap();
+        let underlay = UnderlaySockets::bind(HERE, 0, 1, false).unwrap();
         let port = |socket: &Socket| socket.local_addr().unwrap().as_socket().unwrap().port();
         let mut ports: Vec<u16> =
-            (0..SENDERS).map(|n| underlay.senders.with(n, &underlay.receivers[0], port)).collect();
+            (0..VXLAN_SOURCE_PORTS).map(|n| underlay.senders.with(n, &underlay.receivers[0], port)).collect();
         ports.sort_unstable();
         ports.dedup();
-        assert_eq!(ports.len(), SENDERS);
+        assert_eq!(ports.len(), VXLAN_SOURCE_PORTS);
         assert!(ports.iter().all(|p| *p >= 49152));
     }
 
@@ -291,7 +291,7 @@ mod tests {
         /// Sends without a checksum.
         const UDP_NO_CHECK6_TX: libc::c_int = 101;
         let here = IpAddr::V6(std::net::Ipv6Addr::LOCALHOST);
-        let underlay = Underlay::bind(here, 0, 5, false).unwrap();
+        let underlay = UnderlaySockets::bind(here, 0, 5, false).unwrap();
         let sender = socket(SocketAddr::new(here, 0)).unwrap();
         set(&sender, libc::IPPROTO_UDP, UDP_NO_CHECK6_TX, 1).unwrap();
         sender.send_to(b"frame", &underlay.receivers[0].local_addr().unwrap()).unwrap();
@@ -303,9 +303,9 @@ mod tests {
     #[test]
     fn a_taken_port_is_refused_with_a_sentence() {
         for (ours, theirs) in [(false, false), (false, true), (true, false), (true, true)] {
-            let first = Underlay::bind(HERE, 0, 2, ours).unwrap();
+            let first = UnderlaySockets::bind(HERE, 0, 2, ours).unwrap();
             let port = first.receivers[0].local_addr().unwrap().as_socket().unwrap().port();
-            let error = Underlay::bind(HERE, port, 3, theirs).unwrap_err();
+            let error = UnderlaySockets::bind(HERE, port, 3, theirs).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
             assert!(error.to_string().contains("the port is taken"), "{error}");
         }
@@ -315,7 +315,7 @@ mod tests {
     fn the_kernel_gives_each_datagram_to_its_group() {
         use crate::wire::sealed::{self, Header};
         for here in [HERE, std::net::Ipv6Addr::LOCALHOST.into()] {
-            let Underlay { receivers, senders, .. } = Underlay::bind(here, 0, 8, true).unwrap();
+            let UnderlaySockets { receivers, senders, .. } = UnderlaySockets::bind(here, 0, 8, true).unwrap();
             let arrives = |sender: &Socket, datagram: &[u8], at: ShardId| {
                 let receiver = &receivers[at.index()];
                 receiver.set_nonblocking(false).unwrap();
@@ -324,7 +324,7 @@ mod tests {
                 let got = receiver.recv(&mut [std::mem::MaybeUninit::uninit(); 64]);
                 assert_eq!(got.ok(), Some(datagram.len()), "{datagram:?} at {at:?}");
             };
-            for n in 0..WAYS * ShardId::COUNT {
+            for n in 0..SOURCE_PORTS_PER_SHARD * ShardId::COUNT {
                 let sender = &senders.with(n, &receivers[0], Socket::try_clone).unwrap();
                 arrives(sender, &[8, 0, 0, 0, 0, 0, 1, 0], ShardId::numbered(n));
                 let header = Header { lane: (n * 37) as u8, index: 1_000_003 * n as u32, counter: 0 };
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn an_address_is_bound_before_the_host_has_it() {
         for vtep in ["192.0.2.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap()) {
-            let underlay = Underlay::bind(vtep, 0, 4, false).unwrap();
+            let underlay = UnderlaySockets::bind(vtep, 0, 4, false).unwrap();
             let bound = underlay.receivers[0].local_addr().unwrap().as_socket().unwrap();
             assert_eq!(bound.ip(), vtep);
         }

@@ -9,22 +9,22 @@ use crossbeam::sync::Parker;
 use mio::{Events, Poll, Token};
 
 use super::busy_poll::BusyPoll;
-use super::crew::{Crew, STOP};
-use super::forwarder::Buffers;
+use super::forwarder::WorkerBuffers;
 use super::shard::Shard;
-use super::shared::Shared;
+use super::shared::SharedByShards;
+use super::worker_pool::{STOP_WORKER_TOKEN, WorkerPool};
 use crate::core::Now;
 use crate::core::shard::{PerShard, ShardId};
 
 /// Most events of one epoll_wait(2).
-const EVENTS: usize = 256;
+const WORKER_EPOLL_EVENTS: usize = 256;
 
 /// Starts the thread of the common shard. With one worker, this thread is the worker.
 pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     let shared = shard.forwarder.shared.clone();
-    let name = if shared.is_grouped() { "vxmesh-common" } else { "vxmesh-worker" };
+    let name = if shared.is_sharded() { "vxmesh-common" } else { "vxmesh-worker" };
     Builder::new().name(name.into()).spawn(move || {
-        let mut waiting = Waiting::new(shared);
+        let mut waiting = EpollWaiter::new(shared);
         while shard.turn().is_continue() && waiting.wait(shard.due(), &mut shard.poll) {
             shard.note(&waiting.polled);
         }
@@ -32,48 +32,48 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
 }
 
 /// Starts the workers for the container shards, and the thread that moves shards. `threads` gets all of them.
-pub(super) fn start_crew(
-    shared: Arc<Shared>,
+pub(super) fn start_pool(
+    shared: Arc<SharedByShards>,
     mut shards: Vec<Shard>,
     workers: usize,
     threads: &mut Vec<JoinHandle<()>>,
-) -> io::Result<Arc<Crew>> {
+) -> io::Result<Arc<WorkerPool>> {
     // The first shards give their memory to the workers. The others' is freed.
-    let mut buffers: Vec<Buffers> = shards.iter().map(|_| Buffers::default()).collect();
+    let mut buffers: Vec<WorkerBuffers> = shards.iter().map(|_| WorkerBuffers::default()).collect();
     shards.iter_mut().zip(&mut buffers).for_each(|(shard, empty)| shard.forwarder.swap(empty));
     let polls = (0..workers).map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
     let parker = Parker::new();
-    let crew = Arc::new(Crew::new(shared, shards, &polls, &parker)?);
-    let mut start = |name: String, work: Box<dyn FnOnce(&Crew) + Send>| {
-        let own = crew.clone();
+    let pool = Arc::new(WorkerPool::new(shared, shards, &polls, &parker)?);
+    let mut start = |name: String, work: Box<dyn FnOnce(&WorkerPool) + Send>| {
+        let own = pool.clone();
         let started = Builder::new().name(name).spawn(move || work(&own));
-        started.map(|thread| threads.push(thread)).inspect_err(|_| crew.stop())
+        started.map(|thread| threads.push(thread)).inspect_err(|_| pool.stop())
     };
     for (number, (poll, buffers)) in polls.into_iter().zip(buffers).enumerate() {
         let name = format!("vxmesh-worker{}", number + 1);
-        start(name, Box::new(move |crew| work(crew, number, poll, buffers)))?;
+        start(name, Box::new(move |pool| work(pool, number, poll, buffers)))?;
     }
-    start("vxmesh-mover".into(), Box::new(move |crew| crew.run_mover(&parker)))?;
-    Ok(crew)
+    start("vxmesh-mover".into(), Box::new(move |pool| pool.run_mover(&parker)))?;
+    Ok(pool)
 }
 
 /// Gives a worker's shards their turns.
-fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
-    let mut waiting = Waiting::new(crew.shared.clone());
+fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuffers) {
+    let mut waiting = EpollWaiter::new(pool.shared.clone());
     let mut due: PerShard<Option<Now>> = Default::default();
     while waiting.wait(due.into_iter().flatten().min(), &mut poll) {
         let mut woken: PerShard<bool> = Default::default();
         for event in &waiting.polled {
             match event.token() {
-                STOP => return,
+                STOP_WORKER_TOKEN => return,
                 Token(group) => (woken[group], due[group]) = (true, Some(Now::ZERO)),
             }
         }
-        let now = crew.shared.now();
-        for (group, due) in ShardId::all().zip(&mut due) {
+        let now = pool.shared.now();
+        for (shard_id, due) in ShardId::all().zip(&mut due) {
             if due.is_some_and(|due| due <= now) {
-                *due = crew.serve(number, group, |shard| {
-                    if woken[group.index()] {
+                *due = pool.serve(number, shard_id, |shard| {
+                    if woken[shard_id.index()] {
                         waiting.take_events(shard);
                     }
                     shard.forwarder.swap(&mut buffers);
@@ -87,21 +87,21 @@ fn work(crew: &Crew, number: usize, mut poll: Poll, mut buffers: Buffers) {
 }
 
 /// A thread's state for waiting on an epoll.
-struct Waiting {
-    shared: Arc<Shared>,
+struct EpollWaiter {
+    shared: Arc<SharedByShards>,
     busy_poll: BusyPoll,
     polled: Events,
 }
 
-impl Waiting {
-    fn new(shared: Arc<Shared>) -> Waiting {
-        Waiting { shared, busy_poll: BusyPoll::default(), polled: Events::with_capacity(EVENTS) }
+impl EpollWaiter {
+    fn new(shared: Arc<SharedByShards>) -> EpollWaiter {
+        EpollWaiter { shared, busy_poll: BusyPoll::default(), polled: Events::with_capacity(WORKER_EPOLL_EVENTS) }
     }
 
     /// Waits for events, until `due` at most. Returns whether the thread can go on.
     fn wait(&mut self, due: Option<Now>, poll: &mut Poll) -> bool {
-        let patience = due.map(|due| due.saturating_sub(self.shared.now()));
-        let failure = self.busy_poll.wait(poll, &mut self.polled, patience).err();
+        let timeout = due.map(|due| due.saturating_sub(self.shared.now()));
+        let failure = self.busy_poll.wait(poll, &mut self.polled, timeout).err();
         let failure = failure.filter(|e| e.kind() != io::ErrorKind::Interrupted);
         failure.inspect(|e| tracing::error!("the data plane cannot wait for frames: {e}")).is_none()
     }
@@ -111,7 +111,7 @@ impl Waiting {
     fn take_events(&mut self, shard: &mut Shard) {
         while self.wait(Some(Duration::ZERO), &mut shard.poll) {
             shard.note(&self.polled);
-            if self.polled.iter().count() < EVENTS {
+            if self.polled.iter().count() < WORKER_EPOLL_EVENTS {
                 return;
             }
         }

@@ -10,8 +10,8 @@ use super::netlink::{Link, Netlink, Setup, has_ipv6};
 use super::netns::Namespace;
 use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::node::TapKind;
-use crate::dataplane::big_tcp::{self, BigTcp};
-use crate::dataplane::fallback::Feature;
+use crate::dataplane::big_tcp::{self, BigTcpFamilies};
+use crate::dataplane::fallback::KernelFeature;
 use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
 
@@ -20,17 +20,17 @@ const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 const SENDER_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
 /// Tries both address families, and notes a fallback for each that fails.
-pub(crate) fn probe() -> BigTcp {
+pub(crate) fn probe() -> BigTcpFamilies {
     let probed = Namespace::new().and_then(|namespace| namespace.run_io(probe_here));
     probed.unwrap_or_else(|e| {
         let why = format!("cannot make a namespace with a TAP for the probe: {e}");
-        Feature::BigTcpIpv4.note_missing(&why);
-        Feature::BigTcpIpv6.note_missing(&why);
-        BigTcp::default()
+        KernelFeature::BigTcpIpv4.note_missing(&why);
+        KernelFeature::BigTcpIpv6.note_missing(&why);
+        BigTcpFamilies::default()
     })
 }
 
-fn probe_here() -> io::Result<BigTcp> {
+fn probe_here() -> io::Result<BigTcpFamilies> {
     let (tap, _) = Tap::open(IFNAME, TapKind::Fast)?;
     // The interface is then deleted with the namespace, in the background. Deleting it here would wait for RCU.
     tap.persist(true)?;
@@ -39,12 +39,15 @@ fn probe_here() -> io::Result<BigTcp> {
     let setup = Setup { ifname, mac: MAC, mtu: 1500, gso_max_size: None, addresses, gateways };
     let link = netlink.prepare(&setup, tap.queue())?;
     netlink.set_up(IFNAME)?;
-    let passes = |feature: Feature, ips| {
+    let passes = |feature: KernelFeature, ips| {
         probe_family(&netlink, &link, &tap, ips).inspect_err(|e| feature.note_missing(e)).is_ok()
     };
     let v4 = [1, 2].map(|n| Ipv4Addr::new(192, 0, 2, n).into());
     let v6 = [1, 2].map(|n| Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, n).into());
-    Ok(BigTcp { ipv4: passes(Feature::BigTcpIpv4, v4), ipv6: has_ipv6() && passes(Feature::BigTcpIpv6, v6) })
+    Ok(BigTcpFamilies {
+        ipv4: passes(KernelFeature::BigTcpIpv4, v4),
+        ipv6: has_ipv6() && passes(KernelFeature::BigTcpIpv6, v6),
+    })
 }
 
 fn probe_family(netlink: &Netlink, link: &Link, tap: &Tap, [own, sender]: [IpAddr; 2]) -> io::Result<()> {

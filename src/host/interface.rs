@@ -18,7 +18,7 @@ use super::netns;
 use crate::core::guest::{GuestAddress, GuestNat};
 use crate::core::node::{Attachment, TapKind, interface_exists};
 use crate::core::tables::EndpointRecord;
-use crate::dataplane::fallback::Feature;
+use crate::dataplane::fallback::KernelFeature;
 use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
 
@@ -290,7 +290,7 @@ pub(crate) fn one_per_family(mut gateways: Vec<IpAddr>) -> Vec<IpAddr> {
 
 /// Enables threaded NAPI on `ifname`, in the calling thread's namespace.
 pub(crate) fn receive_in_thread(ifname: &str) -> io::Result<()> {
-    enable_threaded_napi(ifname).inspect_err(|e| Feature::ThreadedNapi.note_missing(e))
+    enable_threaded_napi(ifname).inspect_err(|e| KernelFeature::ThreadedNapi.note_missing(e))
 }
 
 fn enable_threaded_napi(ifname: &str) -> io::Result<()> {

@@ -7,7 +7,7 @@ struct Local {
     // The first field, because the data plane must be dropped before its namespace.
     plane: Dataplane,
     containers: [Container; 2],
-    _events: Receiver<Event>,
+    _events: Receiver<DataplaneEvent>,
     _host: Netns,
 }
 

@@ -35,7 +35,7 @@ use vxmesh::core::seal::CipherOffer;
 use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh::core::shard::ShardId;
 use vxmesh::dataplane::tap::Tap;
-use vxmesh::dataplane::{Config, Dataplane, Event};
+use vxmesh::dataplane::{Dataplane, DataplaneConfig, DataplaneEvent};
 use vxmesh::lab::custody::until;
 use vxmesh::wire::mac::Mac;
 use vxmesh::wire::vxlan::Vni;
@@ -190,7 +190,7 @@ fn start(
     gso: bool,
     suite: CipherSuite,
     plan: Arc<ArcSwap<Plan>>,
-) -> (Dataplane, Receiver<Event>) {
+) -> (Dataplane, Receiver<DataplaneEvent>) {
     let no_udp_gso = (!gso).then(|| "switched off".into());
     let offer = CipherOffer { suites: vec![suite], backend: CipherBackend::Ring };
     // The only source of randomness for the sessions.
@@ -199,7 +199,7 @@ fn start(
     secret[..4].copy_from_slice(&STARTS.fetch_add(1, Ordering::Relaxed).to_ne_bytes());
     let (seed, secret) = (SEED, secret.into());
     let (port, generation, workers) = (4789, 1, WORKERS.get());
-    let config = Config { vtep, port, no_udp_gso, seed, offer, generation, secret, workers };
+    let config = DataplaneConfig { vtep, port, no_udp_gso, seed, offer, generation, secret, workers };
     netns.run(move || Dataplane::start(config, plan).unwrap())
 }
 
@@ -208,7 +208,7 @@ struct Lab {
     // The first field, because the data planes must be dropped before their namespaces.
     planes: [Dataplane; 2],
     plans: [Arc<ArcSwap<Plan>>; 2],
-    events: [Receiver<Event>; 2],
+    events: [Receiver<DataplaneEvent>; 2],
     containers: [Container; 2],
     hosts: [Netns; 2],
 }
@@ -473,7 +473,7 @@ fn a_deleted_interface_is_reported_once() {
     }
     let mut lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     lab.containers[0].netns.ip("link del eth0");
-    assert_eq!(lab.events[0].blocking_recv(), Some(Event::PortGone(PortId(7))));
+    assert_eq!(lab.events[0].blocking_recv(), Some(DataplaneEvent::PortGone(PortId(7))));
     assert!(lab.planes[0].remove_port(PortId(7)).is_none());
     assert!(lab.events[0].try_recv().is_err());
 }

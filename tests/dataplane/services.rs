@@ -15,7 +15,7 @@ struct World {
     plans: [Arc<ArcSwap<Plan>>; 2],
     containers: [Container; 2],
     vteps: [IpAddr; 2],
-    _events: [Receiver<Event>; 2],
+    _events: [Receiver<DataplaneEvent>; 2],
     _hosts: [Netns; 2],
 }
 

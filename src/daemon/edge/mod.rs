@@ -21,7 +21,7 @@ use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Id, ListenSocket};
-use crate::dataplane::edge::Link;
+use crate::dataplane::edge::EdgeLink;
 use crate::host::error::{Error, failed};
 use crate::host::interface::{Made, open_tap};
 use crate::host::netlink::{Netlink, has_ipv6};
@@ -270,7 +270,7 @@ impl Edge {
         let made = namespace.run(|| self.make_edge_interface())?;
         let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).collect();
         let next = bindings.values().max().map_or(0, |last| last + 1);
-        let link = line.try_clone().and_then(|line| Link::new(line, before));
+        let link = line.try_clone().and_then(|line| EdgeLink::new(line, before));
         let link = link.map_err(failed("cannot set up the connection to the edge process"))?;
         self.shared.dataplane.add_port(PortId::EDGE, ShardId::COMMON, made.tap);
         let liveness = EdgeLiveness::default();

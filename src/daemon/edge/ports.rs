@@ -14,7 +14,7 @@ use crate::core::tables::{
     Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
 };
 use crate::daemon::state::Shared;
-use crate::dataplane::edge::Link;
+use crate::dataplane::edge::EdgeLink;
 use crate::host::bindings;
 use crate::host::error::Error;
 use crate::host::netlink::{Netlink, has_ipv6};
@@ -39,7 +39,7 @@ pub(super) struct Running {
     /// The connection to the edge. The worker has another descriptor of the same socket.
     pub(super) line: socket2::Socket,
     /// The worker's end of the connection, until the data plane knows where published ports lead.
-    pub(super) link: Option<Link>,
+    pub(super) link: Option<EdgeLink>,
     pub(super) program: Program,
     pub(super) liveness: EdgeLiveness,
     /// Open ports, each with the number of its listener.

@@ -9,7 +9,7 @@ use crate::api;
 use crate::core::connections::{ConnectionOutcome, LocalEndpointKey, TapDirection};
 use crate::core::tables::{Id, Refusal};
 use crate::daemon::state::{Shared, locked, new_id};
-use crate::dataplane::{Capture, Captured};
+use crate::dataplane::{CaptureQueue, CaptureRecord};
 use crate::host::error::Error;
 
 const MOST: usize = 8;
@@ -26,7 +26,7 @@ const PORTION: usize = 1 << 20;
 #[derive(Debug)]
 struct Running {
     endpoint: Id,
-    capture: Arc<Capture>,
+    capture: Arc<CaptureQueue>,
     asked: Instant,
 }
 
@@ -57,7 +57,7 @@ impl Captures {
                 shared.options.name
             )));
         }
-        let capture = Arc::new(Capture::new(owner));
+        let capture = Arc::new(CaptureQueue::new(owner));
         running.insert(id.clone(), Running { endpoint, capture, asked: Instant::now() });
         drop(running);
         self.tell(shared);
@@ -102,7 +102,7 @@ impl Captures {
     }
 }
 
-fn show(Captured { time, way, dropped, frame }: Captured) -> api::CapturedFrame {
+fn show(CaptureRecord { time, way, dropped, frame }: CaptureRecord) -> api::CapturedFrame {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     api::CapturedFrame {
         time_microseconds: since.as_micros() as u64,

@@ -2,7 +2,7 @@
 
 use std::io::{self, IoSlice};
 
-use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES};
+use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder};
 use crate::core::Now;
 use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection};
 use crate::core::drops::DropReason;
@@ -10,37 +10,37 @@ use crate::core::plan::{ForwardTarget, Plan, PortId};
 use crate::core::shard::ShardId;
 use crate::core::switch::FrameVerdict;
 use crate::core::traffic::TrafficVolume;
-use crate::dataplane::mailbox::{Address, Label, Source};
+use crate::dataplane::mailbox::{HandoffAction, MailboxSource, PortIdentity};
 use crate::dataplane::outbox::OutFrame;
 use crate::dataplane::ports::payload;
 use crate::wire::frame::{self, View};
 use crate::wire::vnet::{Header, Offload};
 
 /// From this many frames on, a batch reads ahead with io_uring, as many frames as it has had so far.
-const BURST: usize = 4;
+const READ_AHEAD_AFTER_FRAMES: usize = 4;
 /// Reading ahead costs one more copy, so it stops above this mean frame length.
-const SMALL: usize = 1600;
+const READ_AHEAD_MAX_MEAN_LEN: usize = 1600;
 
-impl Forwarder {
+impl ShardForwarder {
     /// Reads and forwards one batch from a TAP.
-    pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> Batch {
+    pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> BatchEnd {
         let (mut frames, mut bytes, mut empty) = (0, 0, None);
         let of_edge = plan.is_edge(id);
-        self.ports.post.source = Source::port(id);
-        self.ports.watch.start_turn(now);
+        self.ports.handoff.source = MailboxSource::port(id);
+        self.ports.write_timer.start_turn(now);
         let end = loop {
-            if frames == TURN_FRAMES || bytes >= TURN_BYTES || self.ports.watch.is_over() {
-                break Batch::More;
+            if frames == MAX_TURN_FRAMES || bytes >= MAX_TURN_BYTES || self.ports.write_timer.is_over() {
+                break BatchEnd::More;
             }
-            let Some(tap) = self.ports.tap(id) else { break Batch::Dry };
+            let Some(tap) = self.ports.tap(id) else { break BatchEnd::Drained };
             // Saves the read that would return EAGAIN. In longer batches, that read costs less than loading the BPF
             // filter's counter for each frame.
             if (1..=2).contains(&frames) && tap.is_empty_after(frames, bytes) {
-                break Batch::Dry;
+                break BatchEnd::Drained;
             }
-            let Some(slot) = self.outbox.slot() else { break Batch::More };
-            if frames >= BURST && bytes <= frames * SMALL {
-                let fetched = self.ahead.fetch(tap, frames.min(TURN_FRAMES - frames));
+            let Some(slot) = self.outbox.slot() else { break BatchEnd::More };
+            if frames >= READ_AHEAD_AFTER_FRAMES && bytes <= frames * READ_AHEAD_MAX_MEAN_LEN {
+                let fetched = self.ahead.fetch(tap, frames.min(MAX_TURN_FRAMES - frames));
                 self.counters.tap_reads_ahead.add(fetched);
             }
             match self.ahead.read(tap, slot) {
@@ -48,39 +48,39 @@ impl Forwarder {
                     frames += 1;
                     bytes += len;
                     if of_edge {
-                        self.hear_of_client(plan, now, len);
+                        self.read_reports_if_flow_unknown(plan, now, len);
                     }
                     self.check_and_forward(plan, now, id, len);
                 }
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                     empty = Some(now);
-                    break Batch::Dry;
+                    break BatchEnd::Drained;
                 }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
                     frames += 1;
                     // EINVAL: the next frame of a VM is a UFO datagram, which its packet socket cannot describe.
-                    match tap.cut_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
+                    match tap.fragment_datagram(plan.port(id).map_or(0, |(network, _)| network.mtu)) {
                         Ok(true) => {}
                         Ok(false) => self.counters.dropped(DropReason::BadOffload),
-                        Err(_) => break Batch::Gone,
+                        Err(_) => break BatchEnd::Gone,
                     }
                 }
-                Err(_) => break Batch::Gone,
+                Err(_) => break BatchEnd::Gone,
             }
         };
         if let Some(tap) = self.ports.tap(id) {
             self.ahead.leave(tap);
             tap.note_read(frames, bytes, empty);
         }
-        if end == Batch::More && id >= PortId::FIRST {
+        if end == BatchEnd::More && id >= PortId::FIRST {
             self.counters.backlogged.set(id);
         }
         self.counters.tap_reads.add(frames);
         self.counters.tap_read_bytes.add(bytes);
         let sent = std::mem::take(&mut self.sent);
         if let Some((network, _)) = plan.port(id) {
-            network.meter.count_sent(self.group, sent);
+            network.meter.count_sent(self.shard, sent);
         }
         self.local_gro.flush(now, &mut self.ports, &mut self.outbox.memory);
         self.flush(plan, now);
@@ -125,12 +125,12 @@ impl Forwarder {
             FrameVerdict::Drop(reason) => self.note_drop(plan, id, len, view, reason),
             // `Verified` is only for frames from other hosts.
             FrameVerdict::Consumed | FrameVerdict::Verified => {}
-            FrameVerdict::Question => self.questions.push((id, frame.to_vec())),
+            FrameVerdict::Question => self.dns_queries.push((id, frame.to_vec())),
             FrameVerdict::To(ForwardTarget::Port(to)) => {
-                self.tell_edge();
+                self.send_edge_orders();
                 self.counters.local_frames.add(1);
                 self.counters.local_bytes.add(len);
-                count_local(plan, self.group, to, volume(len, view, &offload));
+                count_local(plan, self.shard, to, volume(len, view, &offload));
                 let (range, memory) = (self.outbox.range(len), &mut self.outbox.memory);
                 self.local_gro.push(now, &mut self.ports, memory, to, range, view, offload);
                 // `push` has already written a super-frame, so the next frame may overwrite it.
@@ -148,17 +148,17 @@ impl Forwarder {
                 let Some(network) = network else { return };
                 let out = OutFrame::new(network, None, frame, view, &offload);
                 // The receiver's common shard must record the return path.
-                let out = OutFrame { group: ShardId::COMMON, ..out };
+                let out = OutFrame { shard: ShardId::COMMON, ..out };
                 self.outbox.send(plan, now, &out, &[to]);
             }
             FrameVerdict::Common => {
-                let Some(from) = Address::of(plan, id) else { return };
-                self.ports.post.put(ShardId::COMMON, Label::FromPort(from, offload), &[IoSlice::new(frame)]);
+                let Some(from) = PortIdentity::of(plan, id) else { return };
+                self.ports.handoff.put(ShardId::COMMON, HandoffAction::FromPort(from, offload), &[IoSlice::new(frame)]);
             }
             FrameVerdict::Flood => self.flood(plan, now, id, len, view, offload),
             FrameVerdict::Reply(reason) => {
                 reason.into_iter().for_each(|reason| self.note_drop(plan, id, len, view, reason));
-                self.ports.answer(now, id, self.switch.reply());
+                self.ports.write_complete(now, id, self.switch.reply());
             }
         }
     }
@@ -168,9 +168,9 @@ impl Forwarder {
     fn note_drop(&mut self, plan: &Plan, id: PortId, len: usize, view: &View, reason: DropReason) {
         self.counters.dropped_at(reason, id);
         let Some(key) = ConnectionKey::of(TapDirection::Sent, self.outbox.read(len).1, view) else { return };
-        match Address::of(plan, id).filter(|_| self.shared.is_grouped()) {
-            Some(from) if from.group() != self.group => {
-                self.ports.post.put(from.group(), Label::Dropped(from, key, reason), &[]);
+        match PortIdentity::of(plan, id).filter(|_| self.shared.is_sharded()) {
+            Some(from) if from.group() != self.shard => {
+                self.ports.handoff.put(from.group(), HandoffAction::Dropped(from, key, reason), &[]);
             }
             _ => self.ports.connections.note_drop(id, &key, reason),
         }
@@ -182,7 +182,7 @@ impl Forwarder {
         for target in self.switch.targets() {
             match *target {
                 ForwardTarget::Port(to) => {
-                    count_local(plan, self.group, to, volume(len, view, &offload));
+                    count_local(plan, self.shard, to, volume(len, view, &offload));
                     self.ports.deliver(now, to, frame, view, &mut offload);
                 }
                 ForwardTarget::Vtep(to) => vteps.push(to),
@@ -199,7 +199,7 @@ impl Forwarder {
     /// The edge process reports a new client before it sends the client's first packet. Both can
     /// arrive while the worker reads a batch. If the packet of `len` bytes belongs to no known
     /// flow, the worker therefore reads the reports first.
-    fn hear_of_client(&mut self, plan: &Plan, now: Now, len: usize) {
+    fn read_reports_if_flow_unknown(&mut self, plan: &Plan, now: Now, len: usize) {
         let (_, frame) = self.outbox.read(len);
         if View::parse(frame).is_ok_and(|view| !self.switch.outside.knows_flow(&view)) {
             // If the edge process is gone, epoll reports it.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use socket2::Socket;
 
-use super::{Batch, Forwarder, TURN_BYTES, TURN_FRAMES, send_own};
+use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, send_own};
 use crate::core::Now;
 use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
@@ -15,11 +15,11 @@ use crate::core::seal::{OpenedFrame, opener};
 use crate::core::shard::ShardId;
 use crate::core::switch::{Encap, FrameVerdict, Switch, VtepAdmission};
 use crate::core::traffic::TrafficVolume;
-use crate::dataplane::datagrams::Tunnel;
+use crate::dataplane::encap::TunnelKey;
 use crate::dataplane::gro::is_rewritten;
-use crate::dataplane::layout::layout;
-use crate::dataplane::mailbox::Label;
-use crate::dataplane::mmsg::{Arrival, RECEIVE_BATCH};
+use crate::dataplane::gro_layout::layout;
+use crate::dataplane::mailbox::HandoffAction;
+use crate::dataplane::mmsg::{RECVMMSG_BATCH, UdpReceivedMessage};
 use crate::dataplane::udp;
 use crate::wire::ecn::{self, Ecn};
 use crate::wire::frame::View;
@@ -28,12 +28,12 @@ use crate::wire::{sealed, vxlan};
 
 /// The queueing delay is measured (SIOCGSTAMPNS) only if the socket has not been empty for this long: after the first
 /// such ioctl, the kernel timestamps every packet.
-const BURST: Duration = Duration::from_millis(50);
+const BACKLOG_BEFORE_TIMESTAMPS: Duration = Duration::from_millis(50);
 
 /// A decapsulated frame.
-pub(super) struct Inner {
+pub(super) struct InnerFrame {
     /// The VTEP is the outer source address of a plain datagram, or the peer whose key decrypted a sealed one.
-    pub(super) tunnel: Tunnel,
+    pub(super) tunnel: TunnelKey,
     /// The frame's place in the inbox's memory.
     pub(super) range: Range<usize>,
     pub(super) ecn: Ecn,
@@ -41,26 +41,26 @@ pub(super) struct Inner {
     pub(super) hint: Option<u16>,
 }
 
-impl Forwarder {
+impl ShardForwarder {
     /// Reads and forwards batches from the underlay, for one turn.
-    pub(crate) fn receive(&mut self, plan: &Plan, now: Now, socket: &Socket) -> Batch {
+    pub(crate) fn receive(&mut self, plan: &Plan, now: Now, socket: &Socket) -> BatchEnd {
         let (mut datagrams, mut bytes) = (0, 0);
-        self.ports.watch.start_turn(now);
-        while datagrams < TURN_FRAMES && bytes < TURN_BYTES && !self.ports.watch.is_over() {
+        self.ports.write_timer.start_turn(now);
+        while datagrams < MAX_TURN_FRAMES && bytes < MAX_TURN_BYTES && !self.ports.write_timer.is_over() {
             let received = self.inbox.receive(socket).unwrap_or(0);
             // The common shard may just have finished the handshake for these datagrams.
             self.follow_keys();
             self.take_in(plan, now, received, (&mut datagrams, &mut bytes));
-            if received < RECEIVE_BATCH {
-                self.dry_at = now;
+            if received < RECVMMSG_BATCH {
+                self.drained_at = now;
                 self.fair.note(now, Duration::ZERO);
-                return Batch::Dry;
+                return BatchEnd::Drained;
             }
         }
-        if now.saturating_sub(self.dry_at) > BURST {
-            self.fair.note(now, udp::waited(socket));
+        if now.saturating_sub(self.drained_at) > BACKLOG_BEFORE_TIMESTAMPS {
+            self.fair.note(now, udp::queueing_delay(socket));
         }
-        Batch::More
+        BatchEnd::More
     }
 
     /// Forwards the messages that the inbox has just received.
@@ -81,8 +81,15 @@ impl Forwarder {
     }
 
     /// Forwards the datagrams of a message, which have `size` bytes each.
-    pub(super) fn take_message(&mut self, plan: &Plan, now: Now, arrival: &Arrival, size: usize, hint: Option<u16>) {
-        let Arrival { ref range, source, ecn, .. } = *arrival;
+    pub(super) fn take_message(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        arrival: &UdpReceivedMessage,
+        size: usize,
+        hint: Option<u16>,
+    ) {
+        let UdpReceivedMessage { ref range, source, ecn, .. } = *arrival;
         // All datagrams of a message come from one VTEP, and nearly always belong to one VNI.
         let mut admitted = None;
         let mut rest = range.clone();
@@ -91,7 +98,7 @@ impl Forwarder {
             rest.start = datagram.end;
             let end = match self.decapsulate(now, (source, ecn), datagram) {
                 Ok(Some((tunnel, range))) => {
-                    let inner = Inner { tunnel, range, ecn, hint };
+                    let inner = InnerFrame { tunnel, range, ecn, hint };
                     let end = self.take_frame(plan, now, inner, &mut admitted);
                     if end.is_ok() {
                         rest.start += self.take_run(now, tunnel, admitted, rest.clone(), size);
@@ -117,7 +124,7 @@ impl Forwarder {
     fn take_run(
         &mut self,
         now: Now,
-        tunnel: Tunnel,
+        tunnel: TunnelKey,
         admitted: Option<VtepAdmission<'_>>,
         rest: Range<usize>,
         size: usize,
@@ -128,11 +135,11 @@ impl Forwarder {
             return 0;
         }
         let taken = self.gro.push_run(now, &mut self.ports, &mut self.inbox.memory, rest, size);
-        network.meter.count_received(tunnel.group, TrafficVolume::new(taken, taken * (size - vxlan::LEN)));
+        network.meter.count_received(tunnel.shard, TrafficVolume::new(taken, taken * (size - vxlan::LEN)));
         taken * size
     }
 
-    fn count_arrival(&self, arrival: &Arrival, size: usize) {
+    fn count_arrival(&self, arrival: &UdpReceivedMessage, size: usize) {
         let len = arrival.range.len();
         self.counters.udp_receives.add(1);
         self.counters.udp_receive_bytes.add(len);
@@ -144,15 +151,15 @@ impl Forwarder {
     }
 
     /// Forwards one frame, or a super-frame of a kernel VTEP.
-    #[inline(always)] // a call would copy all of `Inner` for each datagram
+    #[inline(always)] // a call would copy all of `InnerFrame` for each datagram
     pub(super) fn take_frame<'a>(
         &mut self,
         plan: &'a Plan,
         now: Now,
-        Inner { tunnel, range, ecn, hint }: Inner,
+        InnerFrame { tunnel, range, ecn, hint }: InnerFrame,
         admitted: &mut Option<VtepAdmission<'a>>,
     ) -> Result<(), DropReason> {
-        let Tunnel { vtep, vni, encap, .. } = tunnel;
+        let TunnelKey { vtep, vni, encap, .. } = tunnel;
         let admission = match admitted.filter(|before| before.covers(vtep, vni, encap)) {
             Some(before) => before,
             None => {
@@ -191,8 +198,8 @@ impl Forwarder {
                 }
             }
             FrameVerdict::Common => {
-                let label = Label::FromVtep(Tunnel { group: ShardId::COMMON, ..tunnel }, hint);
-                self.ports.post.put(ShardId::COMMON, label, &[IoSlice::new(frame)]);
+                let label = HandoffAction::FromVtep(TunnelKey { shard: ShardId::COMMON, ..tunnel }, hint);
+                self.ports.handoff.put(ShardId::COMMON, label, &[IoSlice::new(frame)]);
             }
             // Split horizon: no frame goes from one tunnel into another.
             FrameVerdict::To(ForwardTarget::Vtep(_)) | FrameVerdict::Tunnel(..) => return Err(DropReason::NotHere),
@@ -220,21 +227,21 @@ impl Forwarder {
         now: Now,
         (source, ecn): (SocketAddr, Ecn),
         range: Range<usize>,
-    ) -> Result<Option<(Tunnel, Range<usize>)>, DropReason> {
-        let (datagram, group) = (&mut self.inbox.memory[range.clone()], self.group);
+    ) -> Result<Option<(TunnelKey, Range<usize>)>, DropReason> {
+        let (datagram, shard) = (&mut self.inbox.memory[range.clone()], self.shard);
         if !sealed::is_sealed(datagram) {
             let (vni, _) = vxlan::parse(datagram).map_err(|e| match e {
                 vxlan::Error::Truncated => DropReason::VxlanTruncated,
                 vxlan::Error::NoVni => DropReason::VxlanFlags,
             })?;
-            let tunnel = Tunnel { vtep: source.ip(), vni, encap: Encap::Plain, group };
+            let tunnel = TunnelKey { vtep: source.ip(), vni, encap: Encap::Plain, shard };
             return Ok(Some((tunnel, range.start + vxlan::LEN..range.end)));
         }
-        if self.shared.is_grouped()
+        if self.shared.is_sharded()
             && let owner = sealed::Header::parse(datagram).as_ref().map_or(ShardId::COMMON, opener)
-            && owner != group
+            && owner != shard
         {
-            self.ports.post.put(owner, Label::Sealed(source, ecn), &[IoSlice::new(datagram)]);
+            self.ports.handoff.put(owner, HandoffAction::Sealed(source, ecn), &[IoSlice::new(datagram)]);
             return Ok(None);
         }
         if let [sealed::PROBE, probe @ ..] = &*datagram {
@@ -243,30 +250,30 @@ impl Forwarder {
         }
         let opened = self.outbox.datagrams.sessions.open(now, source, datagram)?;
         let range = range.start + sealed::HEADROOM..range.end.saturating_sub(sealed::TAG);
-        Ok(opened.map(|OpenedFrame { vtep, vni }| (Tunnel { vtep, vni, encap: Encap::Sealed, group }, range)))
+        Ok(opened.map(|OpenedFrame { vtep, vni }| (TunnelKey { vtep, vni, encap: Encap::Sealed, shard }, range)))
     }
 }
 
-fn admit(plan: &Plan, Tunnel { vtep, vni, encap, group }: Tunnel) -> Result<VtepAdmission<'_>, DropReason> {
+fn admit(plan: &Plan, TunnelKey { vtep, vni, encap, shard }: TunnelKey) -> Result<VtepAdmission<'_>, DropReason> {
     Switch::admit(plan, vtep, vni, encap).inspect_err(|reason| {
         if *reason == DropReason::ClearOnEncrypted {
-            plan.ledger(vni).inspect(|ledger| ledger.count_clear_refused(group, 1));
+            plan.ledger(vni).inspect(|counters| counters.count_clear_refused(shard, 1));
         }
     })
 }
 
 /// Counts a frame of `len` bytes that is about to reach a container. As a second safeguard behind the admission,
 /// refuses a plaintext frame of an encrypted network.
-fn count_delivery(network: &NetworkPlan, tunnel: Tunnel, len: usize) -> Result<(), DropReason> {
-    let Tunnel { encap, group, .. } = tunnel;
+fn count_delivery(network: &NetworkPlan, tunnel: TunnelKey, len: usize) -> Result<(), DropReason> {
+    let TunnelKey { encap, shard, .. } = tunnel;
     match (&network.encrypted, encap) {
-        (Some(ledger), Encap::Plain) => {
-            ledger.count_clear_accepted(group, 1);
+        (Some(counters), Encap::Plain) => {
+            counters.count_clear_accepted(shard, 1);
             return Err(DropReason::ClearOnEncrypted);
         }
-        (Some(ledger), Encap::Sealed) => ledger.count_opened(group, 1),
+        (Some(counters), Encap::Sealed) => counters.count_opened(shard, 1),
         (None, _) => {}
     }
-    network.meter.count_received(group, TrafficVolume::new(1, len));
+    network.meter.count_received(shard, TrafficVolume::new(1, len));
     Ok(())
 }

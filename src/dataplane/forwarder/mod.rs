@@ -5,9 +5,9 @@
 //! | a TAP | super-frames as they are; GRO for small frames of a flow | GSO: a super-frame becomes one message |
 //! | the underlay | GRO: frames of a flow become a super-frame | – |
 //!
-//! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`Buffers`]).
+//! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`WorkerBuffers`]).
 
-mod from_groups;
+mod from_shards;
 mod from_taps;
 mod from_underlay;
 
@@ -17,17 +17,17 @@ use std::sync::Arc;
 use std::{io, mem};
 
 use super::counters::Counters;
-use super::edge::Link;
+use super::edge::EdgeLink;
 use super::gro::Gro;
-use super::mailbox::{Label, Parcel};
-use super::mmsg::Inbox;
+use super::handoff::{Handoff, HandoffBuffers};
+use super::mailbox::{FrameBatch, HandoffAction};
+use super::mmsg::UdpInbox;
 use super::outbox::{OutFrame, Outbox};
-use super::ports::Ports;
-use super::post::{Drafts, Post};
+use super::ports::TapPorts;
 use super::read_ahead::ReadAhead;
-use super::sessions::Sessions;
-use super::shared::Shared;
-use super::stalls::Stopwatch;
+use super::sessions::ShardSessions;
+use super::shared::SharedByShards;
+use super::stalls::TapWriteTimer;
 use super::tap::Tap;
 use crate::core::Now;
 use crate::core::balance::BalancerStats;
@@ -44,43 +44,43 @@ use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
 
 /// Most frames from one TAP, or datagrams from the underlay, in one turn.
-const TURN_FRAMES: usize = 256;
+const MAX_TURN_FRAMES: usize = 256;
 /// Most bytes in one turn.
-const TURN_BYTES: usize = 1 << 20;
+const MAX_TURN_BYTES: usize = 1 << 20;
 
 /// How a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Batch {
+pub(super) enum BatchEnd {
     /// There may be more to read.
     More,
     /// The source is drained.
-    Dry,
+    Drained,
     /// The interface was deleted.
     Gone,
 }
 
 /// A worker's buffers. Each shard borrows them for its turn, which keeps the CPU's cache warm.
 #[derive(Default)]
-pub(super) struct Buffers {
+pub(super) struct WorkerBuffers {
     received: Vec<u8>,
     read: Vec<u8>,
     encapsulated: Vec<u8>,
     ahead: ReadAhead,
-    drafts: Box<Drafts>,
+    drafts: Box<HandoffBuffers>,
     /// Belongs to the worker, because it reads its thread's CPU time.
-    watch: Stopwatch,
+    watch: TapWriteTimer,
 }
 
 /// A shard's switch, with the TAPs, sockets and queues that it moves frames between.
-pub(super) struct Forwarder {
-    pub(super) group: ShardId,
-    pub(super) shared: Arc<Shared>,
+pub(super) struct ShardForwarder {
+    pub(super) shard: ShardId,
+    pub(super) shared: Arc<SharedByShards>,
     /// Frames of other shards that have been taken from the mailbox.
-    parcels: VecDeque<Parcel>,
-    pub(super) ports: Ports,
+    handed_batches: VecDeque<FrameBatch>,
+    pub(super) ports: TapPorts,
     pub(super) switch: Switch,
     ahead: ReadAhead,
-    inbox: Inbox,
+    inbox: UdpInbox,
     /// For frames from other hosts, which lie in the inbox's memory.
     gro: Gro,
     /// For frames between TAPs of this host, which lie in the outbox's memory.
@@ -89,101 +89,101 @@ pub(super) struct Forwarder {
     /// Replies to `network verify`.
     pub(super) verified: Vec<Vec<u8>>,
     /// DNS queries to a gateway, each with its TAP.
-    pub(super) questions: Vec<(PortId, Vec<u8>)>,
+    pub(super) dns_queries: Vec<(PortId, Vec<u8>)>,
     /// Path probes from other hosts.
     pub(super) probes: Vec<Vec<u8>>,
     /// The socket to the edge process.
-    pub(super) edge: Option<Link>,
+    pub(super) edge: Option<EdgeLink>,
     /// Under overload, shares the worker fairly between the containers of other hosts.
     fair: FairShare<(Vni, IpAddr)>,
     /// When the underlay's socket was last empty.
-    dry_at: Now,
+    drained_at: Now,
     pub(super) counters: Arc<Counters>,
     /// The packets and bytes read from a TAP in this turn.
     sent: TrafficVolume,
 }
 
-impl Forwarder {
+impl ShardForwarder {
     pub(super) fn new(
-        group: ShardId,
-        shared: Arc<Shared>,
+        shard: ShardId,
+        shared: Arc<SharedByShards>,
         switch: Switch,
         outbox: Outbox,
         counters: Arc<Counters>,
         seed: u64,
-    ) -> Forwarder {
-        let post = Post::new(group, shared.clone(), counters.clone());
+    ) -> ShardForwarder {
+        let handoff = Handoff::new(shard, shared.clone(), counters.clone());
         let connections = ConnectionTable::new(seed, shared.records.clone());
-        Forwarder {
-            ports: Ports::new(post, connections, counters.clone()),
-            group,
+        ShardForwarder {
+            ports: TapPorts::new(handoff, connections, counters.clone()),
+            shard,
             shared,
-            parcels: VecDeque::new(),
+            handed_batches: VecDeque::new(),
             switch,
             ahead: ReadAhead::default(),
-            inbox: Inbox::new(),
+            inbox: UdpInbox::new(),
             gro: Gro::default(),
             local_gro: Gro::default(),
             outbox,
             verified: Vec::new(),
-            questions: Vec::new(),
+            dns_queries: Vec::new(),
             probes: Vec::new(),
             edge: None,
             fair: FairShare::new(seed),
-            dry_at: Now::ZERO,
+            drained_at: Now::ZERO,
             counters,
             sent: TrafficVolume::default(),
         }
     }
 
     /// Exchanges the forwarder's memory with a worker's. Call this between batches only.
-    pub(super) fn swap(&mut self, buffers: &mut Buffers) {
+    pub(super) fn swap(&mut self, buffers: &mut WorkerBuffers) {
         mem::swap(&mut self.inbox.memory, &mut buffers.received);
         mem::swap(&mut self.outbox.memory, &mut buffers.read);
         mem::swap(&mut self.outbox.datagrams.memory, &mut buffers.encapsulated);
-        mem::swap(&mut self.ports.post.drafts, &mut buffers.drafts);
+        mem::swap(&mut self.ports.handoff.buffers, &mut buffers.drafts);
         mem::swap(&mut self.ahead, &mut buffers.ahead);
-        mem::swap(&mut self.ports.watch, &mut buffers.watch);
+        mem::swap(&mut self.ports.write_timer, &mut buffers.watch);
     }
 
     /// The sessions with other hosts, if this is the common shard.
     pub(super) fn seal(&mut self) -> Option<&mut Seal> {
         match &mut self.outbox.datagrams.sessions {
-            Sessions::Common(seal) => Some(seal),
-            Sessions::OfGroup(_) => None,
+            ShardSessions::Common(seal) => Some(seal),
+            ShardSessions::OfShard(_) => None,
         }
     }
 
     /// Takes the common shard's latest keys.
     fn follow_keys(&mut self) {
-        if let Sessions::OfGroup(seal) = &mut self.outbox.datagrams.sessions {
+        if let ShardSessions::OfShard(seal) = &mut self.outbox.datagrams.sessions {
             seal.follow(&self.shared.keyring.load());
         }
     }
 
     /// Runs the timers of the encrypted sessions, and sends their messages to hosts and shards.
-    pub(super) fn converse(&mut self, now: Now) {
-        let Forwarder { shared, outbox, .. } = self;
+    pub(super) fn tick_sessions(&mut self, now: Now) {
+        let ShardForwarder { shared, outbox, .. } = self;
         match &mut outbox.datagrams.sessions {
-            Sessions::Common(seal) => {
+            ShardSessions::Common(seal) => {
                 while let Some(usage) = shared.usage.pop() {
                     seal.note(now, usage);
                 }
                 seal.tick(now);
-                if let Some(keyring) = shared.is_grouped().then(|| seal.take_keyring()).flatten() {
+                if let Some(keyring) = shared.is_sharded().then(|| seal.take_keyring()).flatten() {
                     shared.keyring.store(Arc::new(keyring));
                     // Idle shards must wipe old keys too.
-                    shared.ring_all();
+                    shared.wake_all();
                 }
                 while let Some(datagram) = seal.output() {
                     outbox.sender.send_one(now, datagram.to, &datagram.bytes);
                 }
             }
-            Sessions::OfGroup(seal) if seal.due().is_some_and(|due| due <= now) => {
+            ShardSessions::OfShard(seal) if seal.due().is_some_and(|due| due <= now) => {
                 shared.usage.force_push(seal.take_usage());
-                shared.mailbox(ShardId::COMMON).ring();
+                shared.mailbox(ShardId::COMMON).wake();
             }
-            Sessions::OfGroup(_) => {}
+            ShardSessions::OfShard(_) => {}
         }
     }
 
@@ -192,7 +192,7 @@ impl Forwarder {
         [self.outbox.datagrams.sessions.due(), self.flows_due()].into_iter().flatten().min()
     }
 
-    /// When [`Forwarder::look_after_flows`] has something to do.
+    /// When [`ShardForwarder::tick_flows`] has something to do.
     pub(super) fn flows_due(&self) -> Option<Now> {
         [self.switch.due(), self.ports.connections.due()].into_iter().flatten().min()
     }
@@ -201,9 +201,9 @@ impl Forwarder {
     pub(super) fn refresh(&mut self) -> Arc<Plan> {
         self.follow_keys();
         let plan = self.shared.plan.load_full();
-        if !Arc::ptr_eq(&plan, &self.ports.post.plan) {
+        if !Arc::ptr_eq(&plan, &self.ports.handoff.plan) {
             let now = self.shared.now();
-            self.ports.post.plan = plan.clone();
+            self.ports.handoff.plan = plan.clone();
             self.switch.replan(&plan, now);
             self.flush(&plan, now);
         }
@@ -226,7 +226,7 @@ impl Forwarder {
     }
 
     /// Runs the timers of connections, and of flows through virtual IPs.
-    pub(super) fn look_after_flows(&mut self, plan: &Plan, now: Now) {
+    pub(super) fn tick_flows(&mut self, plan: &Plan, now: Now) {
         self.ports.connections.sweep(now, &|owner, key| self.switch.backend_of(owner, key));
         if self.switch.due().is_some_and(|due| due <= now) {
             self.switch.tick(plan, now);
@@ -235,14 +235,14 @@ impl Forwarder {
     }
 
     /// Replaces the socket to the edge process, and returns the old one.
-    pub(super) fn set_edge(&mut self, link: Option<Link>) -> Option<Link> {
+    pub(super) fn set_edge(&mut self, link: Option<EdgeLink>) -> Option<EdgeLink> {
         self.switch.outside.forget_edge();
         self.count_flows();
         mem::replace(&mut self.edge, link)
     }
 
     /// Handles the reports of the edge process. Fails if the process is gone.
-    pub(super) fn hear_edge(&mut self, plan: &Plan, now: Now) -> io::Result<()> {
+    pub(super) fn read_edge_reports(&mut self, plan: &Plan, now: Now) -> io::Result<()> {
         let heard = self.take_reports(plan, now);
         self.flush(plan, now);
         heard
@@ -263,7 +263,7 @@ impl Forwarder {
     }
 
     /// Sends the switch's orders to the edge process. Must happen before frames go there.
-    fn tell_edge(&mut self) {
+    fn send_edge_orders(&mut self) {
         if self.switch.outside.has_orders() {
             let orders = self.switch.outside.take_orders();
             let lost = self.edge.as_mut().map_or(0, |link| link.send(&orders));
@@ -280,7 +280,7 @@ impl Forwarder {
 
     /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
-        self.tell_edge();
+        self.send_edge_orders();
         if self.switch.has_notices() {
             self.send_notices(plan, now);
         }
@@ -290,22 +290,22 @@ impl Forwarder {
             if let Ok(view) = View::parse(&refused.frame)
                 && self.switch.too_big(plan, now, refused.port, &refused.frame, &view, refused.mtu)
             {
-                self.ports.answer(now, refused.port, self.switch.reply());
+                self.ports.write_complete(now, refused.port, self.switch.reply());
             }
         }
-        for lesson in self.switch.take_lessons() {
-            for other in self.shared.groups().filter(|other| *other != self.group) {
-                self.ports.post.put(other, Label::Lesson(lesson), &[]);
+        for update in self.switch.take_lessons() {
+            for other in self.shared.shards().filter(|other| *other != self.shard) {
+                self.ports.handoff.put(other, HandoffAction::FdbUpdate(update), &[]);
             }
         }
-        self.ports.post.flush();
+        self.ports.handoff.flush();
     }
 
     #[cold]
     fn send_notices(&mut self, plan: &Plan, now: Now) {
         for notice in self.switch.notices(plan) {
             match notice.target {
-                ForwardTarget::Port(id) => self.ports.answer(now, id, &notice.frame),
+                ForwardTarget::Port(id) => self.ports.write_complete(now, id, &notice.frame),
                 ForwardTarget::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
             }
         }

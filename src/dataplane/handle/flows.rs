@@ -9,20 +9,20 @@ use super::Dataplane;
 use crate::core::balance::{SaveScope, deal_saved, join_saved};
 use crate::core::shard::ShardId;
 use crate::core::switch::FlowTally;
-use crate::dataplane::command::{Command, Left};
+use crate::dataplane::command::{FlowsAndTaps, ShardCommand};
 use crate::wire::vxlan::Vni;
 
 impl Dataplane {
     /// The number of open flows through virtual IPs to these backends. Waits for the workers.
     pub fn flows(&self, vni: Vni, backends: &[IpAddr]) -> u64 {
-        self.ask_all(|tell| Command::Flows(vni, backends.to_vec(), tell)).iter().sum()
+        self.ask_all(|tell| ShardCommand::Flows(vni, backends.to_vec(), tell)).iter().sum()
     }
 
     /// Ends all flows to these backends. Both ends of each TCP connection get a reset. Does not
     /// wait: a worker needs about a second for a million flows, beside its other work.
     pub fn reset_flows(&self, vni: Vni, backends: &[IpAddr]) {
-        for group in self.shared.groups() {
-            self.tell(group, Command::ResetFlows(vni, backends.to_vec()));
+        for shard in self.shared.shards() {
+            self.tell(shard, ShardCommand::ResetFlows(vni, backends.to_vec()));
         }
     }
 
@@ -33,13 +33,13 @@ impl Dataplane {
 
     /// As [`Dataplane::save_flows`], within `scope`.
     pub fn checkpoint_flows(&self, scope: SaveScope) -> Vec<u8> {
-        let parts = self.ask_all(|tell| Command::SaveFlows(scope, tell));
+        let parts = self.ask_all(|tell| ShardCommand::SaveFlows(scope, tell));
         dated(&join_saved(parts), SystemTime::now())
     }
 
     /// How many flows there are to save, and whether they have changed. Does not wait for the workers.
     pub fn flow_tally(&self) -> FlowTally {
-        self.doors.iter().fold(FlowTally::default(), |sum, door| door.counters.add_flow_tally(sum))
+        self.shards.iter().fold(FlowTally::default(), |sum, handle| handle.counters.add_flow_tally(sum))
     }
 
     /// Restores the flows that the previous daemon has saved. Call this before the first TAP is added. `group_of` finds
@@ -48,8 +48,8 @@ impl Dataplane {
         let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else {
             return (0, saved.is_empty());
         };
-        let restore = |(group, flows)| self.ask(group, |tell| Command::RestoreFlows(flows, elapsed, tell));
-        if !self.shared.is_grouped() {
+        let restore = |(shard, flows)| self.ask(shard, |tell| ShardCommand::RestoreFlows(flows, elapsed, tell));
+        if !self.shared.is_sharded() {
             return restore((ShardId::COMMON, saved.to_vec())).wait();
         }
         let (parts, whole) = deal_saved(saved, group_of);
@@ -60,10 +60,10 @@ impl Dataplane {
 
     /// Ends all forwarding. Returns the flows as [`Dataplane::save_flows`] does, and all TAPs. If the workers went on,
     /// the next daemon would not know the connections that begin meanwhile.
-    pub fn end(&self) -> Left {
-        self.ask_all(Command::Halt);
+    pub fn end(&self) -> FlowsAndTaps {
+        self.ask_all(ShardCommand::Halt);
         // The common shard ends first, because its last frames go to the others.
-        let left = self.shared.groups().map(|group| self.ask(group, Command::End).wait());
+        let left = self.shared.shards().map(|shard| self.ask(shard, ShardCommand::End).wait());
         let (flows, taps): (Vec<_>, Vec<_>) = left.unzip();
         (dated(&join_saved(flows), SystemTime::now()), taps.into_iter().flatten().collect())
     }

@@ -8,7 +8,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use status::{OffloadState, WorkerState};
+pub use status::{OffloadStatus, WorkerState};
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,21 +23,21 @@ use socket2::Socket;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::answer::Answer;
-use super::command::{Command, Event, PendingPeers};
+use super::command::{DataplaneEvent, PendingPeers, ShardCommand};
 use super::counters::Counters;
-use super::crew::Crew;
-use super::datagrams::Datagrams;
-use super::forwarder::Forwarder;
-use super::gso_paths::{GsoPaths, GsoTrouble};
+use super::encap::EncapBuffer;
+use super::forwarder::ShardForwarder;
+use super::gso_paths::{GsoPaths, LastGsoError};
 use super::outbox::Outbox;
-use super::sender::Sender;
-use super::sessions::Sessions;
+use super::reply::PendingReply;
+use super::sender::UnderlaySender;
+use super::sessions::ShardSessions;
 use super::shard::Shard;
-use super::shared::Shared;
+use super::shared::SharedByShards;
 use super::source_ports::SourcePorts;
-use super::udp::{Underlay, gso_unsupported};
+use super::udp::{UnderlaySockets, gso_unsupported};
 use super::worker;
+use super::worker_pool::WorkerPool;
 use crate::core::Now;
 use crate::core::balance::SharedFlowState;
 use crate::core::plan::{Plan, PortId};
@@ -47,7 +47,7 @@ use crate::core::switch::Switch;
 use crate::core::traffic::TrafficTotals;
 
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct DataplaneConfig {
     /// This host's VTEP: VXLAN is sent from and received at this address.
     pub vtep: IpAddr,
     /// The VXLAN port, here and at every peer.
@@ -68,15 +68,15 @@ pub struct Config {
 }
 
 /// Events in the queue to the daemon. More are lost.
-const EVENTS: usize = 4096;
+const EVENT_QUEUE_LEN: usize = 4096;
 
 /// The running data plane. Dropping it stops the workers.
 pub struct Dataplane {
-    shared: Arc<Shared>,
+    shared: Arc<SharedByShards>,
     /// By shard index.
-    doors: Vec<Door>,
+    shards: Vec<ShardHandle>,
     /// `None` with one worker.
-    crew: Option<Arc<Crew>>,
+    worker_pool: Option<Arc<WorkerPool>>,
     threads: Vec<JoinHandle<()>>,
     /// The shard that has each TAP.
     ports: Mutex<BTreeMap<PortId, ShardId>>,
@@ -86,7 +86,7 @@ pub struct Dataplane {
     source_ports: ArcSwap<SourcePorts>,
     prober: ArcSwap<SourcePorts>,
     no_gso: Option<String>,
-    gso_refused: GsoTrouble,
+    gso_refused: LastGsoError,
     no_gro: Option<String>,
     pending_peers: ArcSwap<PendingPeers>,
     /// The last reply, which stands in while the worker is stalled.
@@ -94,10 +94,10 @@ pub struct Dataplane {
 }
 
 /// The daemon's handle to one shard.
-struct Door {
+struct ShardHandle {
     /// Unbounded, since some senders hold the state's lock and must not block. [`crate::dataplane::command`] says why
     /// it stays short.
-    commands: channel::Sender<Command>,
+    commands: channel::Sender<ShardCommand>,
     counters: Arc<Counters>,
     receiver: ArcSwap<Socket>,
     /// The last reply, which stands in while the worker is stalled.
@@ -110,15 +110,18 @@ impl Dataplane {
     ///
     /// # Errors
     /// If the port is taken, or the process is out of descriptors or threads.
-    pub fn start(config: Config, plan: Arc<ArcSwap<Plan>>) -> io::Result<(Dataplane, mpsc::Receiver<Event>)> {
+    pub fn start(
+        config: DataplaneConfig,
+        plan: Arc<ArcSwap<Plan>>,
+    ) -> io::Result<(Dataplane, mpsc::Receiver<DataplaneEvent>)> {
         let workers = config.workers.min(MAX_WORKERS);
-        let underlay = Underlay::bind(config.vtep, config.port, config.seed, workers > 1)?;
+        let underlay = UnderlaySockets::bind(config.vtep, config.port, config.seed, workers > 1)?;
         let polls = underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
-        let shared = Arc::new(Shared::new(plan, &polls)?);
+        let shared = Arc::new(SharedByShards::new(plan, &polls)?);
         let mut plane = Dataplane {
             shared: shared.clone(),
-            doors: Vec::new(),
-            crew: None,
+            shards: Vec::new(),
+            worker_pool: None,
             threads: Vec::new(),
             ports: Mutex::default(),
             port: config.port,
@@ -126,46 +129,46 @@ impl Dataplane {
             source_ports: ArcSwap::new(underlay.senders.clone()),
             prober: ArcSwap::new(underlay.prober.clone()),
             no_gso: config.no_udp_gso.clone().or_else(gso_unsupported),
-            gso_refused: GsoTrouble::default(),
+            gso_refused: LastGsoError::default(),
             no_gro: underlay.no_gro.clone(),
             pending_peers: ArcSwap::default(),
             last_sessions: ArcSwap::default(),
         };
-        let (flows, (events, heard)) = (SharedFlowState::default(), mpsc::channel(EVENTS));
-        let shard = |poll| plane.add_group(poll, &config, &underlay, &flows, &events);
+        let (flows, (events, heard)) = (SharedFlowState::default(), mpsc::channel(EVENT_QUEUE_LEN));
+        let shard = |poll| plane.add_shard(poll, &config, &underlay, &flows, &events);
         let mut shards = polls.into_iter().map(shard).collect::<io::Result<Vec<_>>>()?;
         plane.threads.push(worker::start_common(shards.remove(0))?);
-        if shared.is_grouped() {
-            plane.crew = Some(worker::start_crew(shared, shards, workers, &mut plane.threads)?);
+        if shared.is_sharded() {
+            plane.worker_pool = Some(worker::start_pool(shared, shards, workers, &mut plane.threads)?);
         }
         Ok((plane, heard))
     }
 
     /// Creates the next shard, and the handle to it.
-    fn add_group(
+    fn add_shard(
         &mut self,
         poll: Poll,
-        config: &Config,
-        underlay: &Underlay,
+        config: &DataplaneConfig,
+        underlay: &UnderlaySockets,
         flows: &SharedFlowState,
-        events: &mpsc::Sender<Event>,
+        events: &mpsc::Sender<DataplaneEvent>,
     ) -> io::Result<Shard> {
-        let group = ShardId::numbered(self.doors.len());
-        let Config { seed, port, generation, ref offer, ref secret, .. } = *config;
-        let (grouped, receiver) = (self.shared.is_grouped(), &underlay.receivers[group.index()]);
+        let shard = ShardId::numbered(self.shards.len());
+        let DataplaneConfig { seed, port, generation, ref offer, ref secret, .. } = *config;
+        let (grouped, receiver) = (self.shared.is_sharded(), &underlay.receivers[shard.index()]);
         let counters = Arc::new(Counters::default());
         let paths = GsoPaths::new(self.no_gso.is_some(), self.gso_refused.clone());
-        let sender = Sender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
+        let sender = UnderlaySender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
         let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);
-        let sessions = match group {
-            ShardId::COMMON => Sessions::Common(Box::new(seal())),
-            _ => Sessions::OfGroup(ShardSeal::new(group, seed)),
+        let sessions = match shard {
+            ShardId::COMMON => ShardSessions::Common(Box::new(seal())),
+            _ => ShardSessions::OfShard(ShardSeal::new(shard, seed)),
         };
-        let outbox = Outbox::new(sender, Datagrams::new(sessions), grouped.then_some(group), seed);
-        let switch = if grouped { Switch::of_group(seed, group, flows.clone()) } else { Switch::new(seed) };
-        let forwarder = Forwarder::new(group, self.shared.clone(), switch, outbox, counters.clone(), seed);
+        let outbox = Outbox::new(sender, EncapBuffer::new(sessions), grouped.then_some(shard), seed);
+        let switch = if grouped { Switch::of_group(seed, shard, flows.clone()) } else { Switch::new(seed) };
+        let forwarder = ShardForwarder::new(shard, self.shared.clone(), switch, outbox, counters.clone(), seed);
         let (commands, orders) = channel::unbounded();
-        self.doors.push(Door {
+        self.shards.push(ShardHandle {
             commands,
             counters,
             receiver: ArcSwap::new(receiver.clone()),
@@ -179,10 +182,10 @@ impl Dataplane {
     /// # Errors
     /// As with [`Dataplane::start`]. After an error, the old address stays in use.
     pub fn rebind(&self, vtep: IpAddr) -> io::Result<()> {
-        let underlay = Underlay::bind(vtep, self.port, self.seed, self.shared.is_grouped())?;
-        for (group, receiver) in ShardId::all().zip(underlay.receivers) {
-            self.doors[group.index()].receiver.store(receiver.clone());
-            self.tell(group, Command::Rebind(receiver, underlay.senders.clone()));
+        let underlay = UnderlaySockets::bind(vtep, self.port, self.seed, self.shared.is_sharded())?;
+        for (shard, receiver) in ShardId::all().zip(underlay.receivers) {
+            self.shards[shard.index()].receiver.store(receiver.clone());
+            self.tell(shard, ShardCommand::Rebind(receiver, underlay.senders.clone()));
         }
         self.source_ports.store(underlay.senders);
         self.prober.store(underlay.prober);
@@ -211,33 +214,33 @@ impl Dataplane {
         self.shared.now()
     }
 
-    fn ask_all<T: Default>(&self, question: impl Fn(channel::Sender<T>) -> Command) -> Vec<T> {
-        let answers: Vec<_> = self.shared.groups().map(|group| self.ask(group, &question)).collect();
-        answers.into_iter().map(Answer::wait).collect()
+    fn ask_all<T: Default>(&self, query: impl Fn(channel::Sender<T>) -> ShardCommand) -> Vec<T> {
+        let answers: Vec<_> = self.shared.shards().map(|shard| self.ask(shard, &query)).collect();
+        answers.into_iter().map(PendingReply::wait).collect()
     }
 
-    fn ask<T>(&self, group: ShardId, question: impl FnOnce(channel::Sender<T>) -> Command) -> Answer<T> {
+    fn ask<T>(&self, shard: ShardId, query: impl FnOnce(channel::Sender<T>) -> ShardCommand) -> PendingReply<T> {
         let (tell, told) = channel::bounded(1);
-        self.tell(group, question(tell));
-        Answer(told)
+        self.tell(shard, query(tell));
+        PendingReply(told)
     }
 
     /// Sends a command to the common shard.
-    fn command(&self, command: Command) {
+    fn command(&self, command: ShardCommand) {
         self.tell(ShardId::COMMON, command);
     }
 
-    fn tell(&self, group: ShardId, command: Command) {
+    fn tell(&self, shard: ShardId, command: ShardCommand) {
         // Fails only if the shard has ended. Then the command has no purpose.
-        let _ = self.doors[group.index()].commands.send(command);
-        self.shared.mailbox(group).ring();
+        let _ = self.shards[shard.index()].commands.send(command);
+        self.shared.mailbox(shard).wake();
     }
 }
 
 impl Drop for Dataplane {
     fn drop(&mut self) {
-        self.command(Command::Stop);
-        self.crew.iter().for_each(|crew| crew.stop());
+        self.command(ShardCommand::Stop);
+        self.worker_pool.iter().for_each(|pool| pool.stop());
         // A panic of a thread has already been reported.
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }

@@ -10,15 +10,15 @@ fn start(workers: usize) -> Dataplane {
     let vtep = IpAddr::from([127, 0, 0, 1]);
     let offer = seal::CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let secret = [1; 32].into();
-    let config = Config { vtep, port: 0, no_udp_gso: None, seed: 1, offer, generation: 1, secret, workers };
+    let config = DataplaneConfig { vtep, port: 0, no_udp_gso: None, seed: 1, offer, generation: 1, secret, workers };
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(1, vtep, [])));
     Dataplane::start(config, plan).unwrap().0
 }
 
 /// Keeps a shard's worker in its turn until the answer is taken.
-fn hold_up(plane: &Dataplane, group: ShardId) -> channel::Receiver<Vec<u8>> {
+fn hold_up(plane: &Dataplane, shard: ShardId) -> channel::Receiver<Vec<u8>> {
     let (tell, told) = channel::bounded(0);
-    plane.tell(group, Command::SaveFlows(SaveScope::ALL, tell));
+    plane.tell(shard, ShardCommand::SaveFlows(SaveScope::ALL, tell));
     let mut waiting = channel::Select::new();
     waiting.recv(&told);
     waiting.ready_timeout(TIMEOUT).unwrap();
@@ -30,14 +30,14 @@ fn hold_up(plane: &Dataplane, group: ShardId) -> channel::Receiver<Vec<u8>> {
 fn a_stalled_worker_holds_up_neither_commands_nor_numbers() {
     let plane = start(1);
     let last = vec![(IpAddr::from([192, 0, 2, 1]), TrafficTotals::default())];
-    plane.doors[0].last_traffic.store(Arc::new(last.clone()));
+    plane.shards[0].last_traffic.store(Arc::new(last.clone()));
     let held = hold_up(&plane, ShardId::COMMON);
     (0..4).for_each(|_| plane.check_workers());
     assert_eq!(plane.stalled_workers(), [Some(1)]);
     (0..1000).for_each(|_| plane.capture(&[]));
     assert_eq!(plane.sessions(), []);
     assert_eq!(plane.peer_traffic(), BTreeMap::from_iter(last));
-    assert_eq!(plane.doors[0].commands.len(), 1000, "a stalled worker is asked nothing");
+    assert_eq!(plane.shards[0].commands.len(), 1000, "a stalled worker is asked nothing");
     held.recv().unwrap();
     let start = plane.now();
     while !plane.stalled_workers().is_empty() {
@@ -49,16 +49,16 @@ fn a_stalled_worker_holds_up_neither_commands_nor_numbers() {
 
 #[test]
 fn a_group_that_holds_up_its_worker_holds_up_no_other_group() {
-    let (plane, slow, patience) = (start(2), ShardId::numbered(1), TIMEOUT);
+    let (plane, slow, timeout) = (start(2), ShardId::numbered(1), TIMEOUT);
     let told = hold_up(&plane, slow);
-    for group in ShardId::all().filter(|group| *group != slow) {
-        let Answer(answer) = plane.ask(group, |tell| Command::SaveFlows(SaveScope::ALL, tell));
-        assert!(answer.recv_timeout(patience).is_ok(), "{group:?} waits");
+    for shard in ShardId::all().filter(|shard| *shard != slow) {
+        let PendingReply(answer) = plane.ask(shard, |tell| ShardCommand::SaveFlows(SaveScope::ALL, tell));
+        assert!(answer.recv_timeout(timeout).is_ok(), "{shard:?} waits");
     }
     told.recv().unwrap();
     let start = plane.shared.now();
-    while plane.crew.as_ref().unwrap().groups()[0].len() != 8 {
-        assert!(plane.shared.now() < start + patience, "the groups do not return");
+    while plane.worker_pool.as_ref().unwrap().shards_by_worker()[0].len() != 8 {
+        assert!(plane.shared.now() < start + timeout, "the groups do not return");
         std::thread::yield_now();
     }
 }

@@ -11,9 +11,9 @@ use crate::core::seal::cipher::{CipherBackend, CipherSuite};
 use crate::core::seal::{CipherOffer, Seal};
 use crate::dataplane::counters::Counters;
 use crate::dataplane::gso_paths::GsoPaths;
-use crate::dataplane::mmsg::Inbox;
-use crate::dataplane::sessions::Sessions;
-use crate::dataplane::udp::Underlay;
+use crate::dataplane::mmsg::UdpInbox;
+use crate::dataplane::sessions::ShardSessions;
+use crate::dataplane::udp::UnderlaySockets;
 use crate::wire::testing::{Packet, Sum};
 
 const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -23,23 +23,23 @@ const UDP: vnet::Kind = vnet::Kind::Udp;
 struct Lab {
     outbox: Outbox,
     socket: Arc<socket2::Socket>,
-    inbox: Inbox,
+    inbox: UdpInbox,
     plan: Plan,
     counters: Arc<Counters>,
 }
 
 fn lab() -> Lab {
-    let underlay = Underlay::bind(HERE, 0, 7, false).unwrap();
+    let underlay = UnderlaySockets::bind(HERE, 0, 7, false).unwrap();
     let socket = underlay.receivers[0].clone();
     let port = socket.local_addr().unwrap().as_socket().unwrap().port();
     let paths = GsoPaths::new(false, Default::default());
     let counters = Arc::default();
     let senders = underlay.senders;
-    let sender = Sender::new(senders, socket.clone(), port, paths, Arc::clone(&counters));
+    let sender = UnderlaySender::new(senders, socket.clone(), port, paths, Arc::clone(&counters));
     let offer = CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
-    let seal = Sessions::Common(Box::new(Seal::new(Now::ZERO, false, offer, 1, [1; 32])));
-    let outbox = Outbox::new(sender, Datagrams::new(seal), None, 7);
-    Lab { outbox, socket, inbox: Inbox::new(), plan: Plan::new(7, HERE, []), counters }
+    let seal = ShardSessions::Common(Box::new(Seal::new(Now::ZERO, false, offer, 1, [1; 32])));
+    let outbox = Outbox::new(sender, EncapBuffer::new(seal), None, 7);
+    Lab { outbox, socket, inbox: UdpInbox::new(), plan: Plan::new(7, HERE, []), counters }
 }
 
 impl Lab {
@@ -57,7 +57,7 @@ impl Lab {
         let (vni, encap) = (Vni::new(5).unwrap(), Encap::Plain);
         let offload = Offload { gso, ..Offload::NONE };
         let len = frame.len();
-        let out = OutFrame { vni, encap, group: ShardId::COMMON, port: None, len, view: &view, offload: &offload };
+        let out = OutFrame { vni, encap, shard: ShardId::COMMON, port: None, len, view: &view, offload: &offload };
         self.outbox.send(&self.plan, Now::ZERO, &out, to);
     }
 
@@ -137,7 +137,7 @@ fn a_super_frame_for_many_is_not_kept_for_all_of_them() {
 }
 
 /// Adjoining datagrams with these sockets and sizes.
-fn ready<const N: usize>(datagrams: [(usize, usize); N]) -> Vec<Ready> {
+fn ready<const N: usize>(datagrams: [(usize, usize); N]) -> Vec<ReadyDatagram> {
     let to = SocketAddr::from(([10, 0, 0, 1], 4789));
     let mut at = 0;
     let mut next = |len: usize| {
@@ -147,16 +147,16 @@ fn ready<const N: usize>(datagrams: [(usize, usize); N]) -> Vec<Ready> {
     datagrams
         .map(|(sender, len)| {
             let bytes = next(len);
-            Ready { sender, to, ecn: Ecn::NotEct, bytes, queued: 0 }
+            ReadyDatagram { sender, to, ecn: Ecn::NotEct, bytes, queued: 0 }
         })
         .into()
 }
 
-fn runs(queue: &[Ready], most: usize) -> Vec<usize> {
+fn runs(queue: &[ReadyDatagram], max: usize) -> Vec<usize> {
     let mut rest = queue;
     let mut runs = Vec::new();
     while !rest.is_empty() {
-        runs.push(run(rest, most));
+        runs.push(run(rest, max));
         rest = &rest[runs[runs.len() - 1]..];
     }
     runs
@@ -187,10 +187,10 @@ fn what_was_refused_in_between_does_not_leave() {
 }
 
 /// A queued frame of `len` bytes. The offset `at` shows the order of arrival.
-fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> Queued {
-    let tunnel = Tunnel { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, group: ShardId::COMMON };
+fn queued(flow: u64, ecn: Ecn, at: usize, len: usize) -> QueuedFrame {
+    let tunnel = TunnelKey { vni: Vni::new(5).unwrap(), encap: Encap::Plain, vtep: HERE, shard: ShardId::COMMON };
     let frame = at..at + len;
-    Queued { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
+    QueuedFrame { hash: flow, sender: 0, tunnel, ecn, step: 0, frame, port: None, fragments: false }
 }
 
 proptest! {
@@ -200,11 +200,11 @@ proptest! {
     ) {
         let frames = frames.into_iter().enumerate();
         let queue = frames.map(|(i, (flow, tos, len))| queued(flow, Ecn::from_tos(tos), i, len));
-        let mut queue: Vec<Queued> = queue.collect();
+        let mut queue: Vec<QueuedFrame> = queue.collect();
         let came = queue.clone();
         arrange(&mut queue);
         for flow in 0..4 {
-            let of_flow = |queue: &[Queued]| -> Vec<usize> {
+            let of_flow = |queue: &[QueuedFrame]| -> Vec<usize> {
                 queue.iter().filter(|q| q.hash == flow).map(|q| q.frame.start).collect()
             };
             prop_assert_eq!(of_flow(&queue), of_flow(&came));
@@ -215,7 +215,7 @@ proptest! {
 #[test]
 fn what_has_one_size_comes_together() {
     // Each flow's second frame is longer than its first, and the third shorter.
-    let mut queue: Vec<Queued> =
+    let mut queue: Vec<QueuedFrame> =
         (0..3).flat_map(|flow| [64, 200, 100].map(|len| queued(flow, Ecn::NotEct, flow as usize, len))).collect();
     queue.push(queued(3, Ecn::Ce, 3, 200));
     arrange(&mut queue);
@@ -225,7 +225,7 @@ fn what_has_one_size_comes_together() {
 
 #[test]
 fn what_is_sealed_goes_apart() {
-    let mut queue: Vec<Queued> = (0..4).map(|flow| queued(flow, Ecn::NotEct, 0, 64)).collect();
+    let mut queue: Vec<QueuedFrame> = (0..4).map(|flow| queued(flow, Ecn::NotEct, 0, 64)).collect();
     queue[0].tunnel.encap = Encap::Sealed;
     queue[2].tunnel.encap = Encap::Sealed;
     arrange(&mut queue);
@@ -257,6 +257,6 @@ fn streams_spread_over_all_sockets_and_datagrams_over_few() {
         let view = View::parse(&packet.build(Sum::Complete)).unwrap();
         (0..1000).map(|hash| sender_of(hash, &view, None)).collect()
     };
-    assert_eq!(sockets(Packet::tcp(b"x")), (0..SENDERS).collect());
-    assert_eq!(sockets(Packet::udp(b"x")), (0..SHARED).collect());
+    assert_eq!(sockets(Packet::tcp(b"x")), (0..VXLAN_SOURCE_PORTS).collect());
+    assert_eq!(sockets(Packet::udp(b"x")), (0..NON_TCP_SOURCE_PORTS).collect());
 }

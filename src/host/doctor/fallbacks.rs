@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::api;
 use crate::core::node::TapKind;
 use crate::dataplane;
-use crate::dataplane::fallback::{self, Feature};
+use crate::dataplane::fallback::{self, KernelFeature};
 use crate::dataplane::tap::Tap;
 use crate::host::interface::receive_in_thread;
 use crate::host::{big_tcp, names};
@@ -24,7 +24,7 @@ pub(crate) struct Fallback {
 }
 
 impl Fallback {
-    pub(crate) fn of(feature: Feature, why: &str) -> Fallback {
+    pub(crate) fn of(feature: KernelFeature, why: &str) -> Fallback {
         let (since, instead) = (feature.since(), feature.fallback());
         Fallback { feature: feature.name(), since, instead, why: why.to_owned() }
     }
@@ -35,12 +35,12 @@ impl Fallback {
 pub(crate) fn examine(daemon: &[api::OffloadState]) -> Vec<Fallback> {
     // A panic has been reported, and leaves the list shorter.
     let _ = thread::scope(|scope| scope.spawn(try_features).join());
-    let find = |feature: Feature| {
+    let find = |feature: KernelFeature| {
         let own = fallback::missing().find(|(missing, _)| *missing == feature).map(|(_, why)| why);
         let reported = daemon.iter().find(|state| state.name == feature.name() && !state.active);
         Some(Fallback::of(feature, own.or(reported.map(|state| state.reason.as_str()))?))
     };
-    Feature::ALL.into_iter().filter_map(find).collect()
+    KernelFeature::ALL.into_iter().filter_map(find).collect()
 }
 
 /// Runs the daemon's own code, which notes each fallback that it takes. Leaves the calling thread in a new namespace.

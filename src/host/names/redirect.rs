@@ -13,12 +13,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::address::{ADDRESS, PORT};
 use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
-use crate::dataplane::bpf::{self, Instruction, Kind, NewMap, op};
+use crate::dataplane::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
 /// BPF_PROG_TYPE_SK_LOOKUP, and the attach type BPF_SK_LOOKUP.
-const SK_LOOKUP: Kind = Kind(30, 36);
+const SK_LOOKUP: BpfProgType = BpfProgType(30, 36);
 
 /// The redirection in one namespace, until this value is dropped.
 #[derive(Debug)]
@@ -59,11 +59,11 @@ impl Redirect {
 fn make_map() -> io::Result<OwnedFd> {
     const SOCKMAP: u32 = 15;
     let entries = u32::from(protocol::UDP) + 1;
-    bpf::make_map(&NewMap { kind: SOCKMAP, key_size: 4, value_size: 4, entries, flags: 0 })
+    bpf::make_map(&BpfMapAttr { kind: SOCKMAP, key_size: 4, value_size: 4, entries, flags: 0 })
 }
 
 /// The program gets a `struct bpf_sk_lookup`, and chooses a socket for packets to our address.
-fn program(map: RawFd) -> [Instruction; 22] {
+fn program(map: RawFd) -> [BpfInsn; 22] {
     const LOAD_MAP: u8 = 1;
     const MAP_LOOKUP_ELEM: i32 = 1;
     const SK_RELEASE: i32 = 86;

@@ -18,7 +18,7 @@ use super::framing::{read_message, write_message};
 use super::redirect::Redirect;
 use super::service::{Asker, Service};
 use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
-use crate::dataplane::fallback::Feature;
+use crate::dataplane::fallback::KernelFeature;
 use crate::host::error::{Error, failed};
 use crate::host::netlink::Netlink;
 
@@ -54,7 +54,7 @@ impl Sockets {
         });
         redirected.or_else(|why| {
             tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{PORT}: {why}");
-            Feature::BpfSkLookup.note_missing(&why);
+            KernelFeature::BpfSkLookup.note_missing(&why);
             Sockets::bind(PORT)
                 .map_err(failed(format!("cannot serve DNS at {ADDRESS}:{PORT}; end what else listens there")))
         })

@@ -7,14 +7,14 @@ use crate::core::traffic::{TrafficTotals, TrafficVolume};
 
 /// Most VTEPs in the table. Beyond the limit, counting starts anew: a member that keeps changing
 /// its address must not fill the memory.
-const MOST: usize = 10_000;
+const MAX_COUNTED_VTEPS: usize = 10_000;
 
 /// One for each shard.
-pub(super) struct PeerTraffic(SeededMap<IpAddr, TrafficTotals>);
+pub(super) struct VtepTrafficTable(SeededMap<IpAddr, TrafficTotals>);
 
-impl PeerTraffic {
-    pub(super) fn new(seed: u64) -> PeerTraffic {
-        PeerTraffic(map(seed))
+impl VtepTrafficTable {
+    pub(super) fn new(seed: u64) -> VtepTrafficTable {
+        VtepTrafficTable(map(seed))
     }
 
     pub(super) fn count_sent(&mut self, to: IpAddr, volume: TrafficVolume) {
@@ -27,7 +27,7 @@ impl PeerTraffic {
     }
 
     fn of(&mut self, vtep: IpAddr) -> &mut TrafficTotals {
-        if self.0.len() >= MOST && !self.0.contains_key(&vtep) {
+        if self.0.len() >= MAX_COUNTED_VTEPS && !self.0.contains_key(&vtep) {
             self.0.clear();
         }
         self.0.entry(vtep).or_default()
@@ -47,13 +47,13 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded() {
-        let mut peers = PeerTraffic::new(1);
+        let mut peers = VtepTrafficTable::new(1);
         let vtep = |n: usize| IpAddr::from(Ipv4Addr::from_bits(n as u32));
-        for n in 0..=MOST {
+        for n in 0..=MAX_COUNTED_VTEPS {
             peers.count_sent(vtep(n), TrafficVolume::new(1, 100));
         }
-        peers.count_received(vtep(MOST), TrafficVolume::new(2, 80));
+        peers.count_received(vtep(MAX_COUNTED_VTEPS), TrafficVolume::new(2, 80));
         let traffic = TrafficTotals { sent: TrafficVolume::new(1, 100), received: TrafficVolume::new(2, 80) };
-        assert_eq!(peers.read(), [(vtep(MOST), traffic)]);
+        assert_eq!(peers.read(), [(vtep(MAX_COUNTED_VTEPS), traffic)]);
     }
 }

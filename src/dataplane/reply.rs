@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REPLY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
     /// The number of live [`NoWaiting`] guards on this thread.
-    static FORBIDDEN: Cell<usize> = const { Cell::new(0) };
+    static NO_WAITING_DEPTH: Cell<usize> = const { Cell::new(0) };
 }
 
 /// The receiving end of a shard's reply.
 #[derive(Debug)]
 #[must_use = "wait for it where no lock is held"]
-pub struct Answer<T>(pub(super) Receiver<T>);
+pub struct PendingReply<T>(pub(super) Receiver<T>);
 
-impl<T: Default> Answer<T> {
+impl<T: Default> PendingReply<T> {
     /// Blocks until the reply arrives. Returns the default if the worker has ended.
     pub fn wait(self) -> T {
         assert_may_wait();
@@ -30,12 +30,12 @@ impl<T: Default> Answer<T> {
     }
 }
 
-impl<T> Answer<T> {
+impl<T> PendingReply<T> {
     /// Blocks until the reply arrives, `gives_up` returns true, or the worker has ended.
     pub(super) fn wait_unless(self, gives_up: impl Fn() -> bool) -> Option<T> {
         assert_may_wait();
         loop {
-            match self.0.recv_timeout(POLL_INTERVAL) {
+            match self.0.recv_timeout(REPLY_POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if !gives_up() => {}
                 answer => return answer.ok(),
             }
@@ -44,7 +44,7 @@ impl<T> Answer<T> {
 }
 
 fn assert_may_wait() {
-    debug_assert_eq!(FORBIDDEN.get(), 0, "this thread waits for the worker, and holds a lock or runs all tasks");
+    debug_assert_eq!(NO_WAITING_DEPTH.get(), 0, "this thread waits for the worker, and holds a lock or runs all tasks");
 }
 
 /// While this guard lives, its thread must not block on a worker. A debug build panics if it does.
@@ -53,14 +53,14 @@ pub struct NoWaiting(PhantomData<*const ()>);
 
 impl NoWaiting {
     pub fn begin() -> NoWaiting {
-        FORBIDDEN.set(FORBIDDEN.get() + 1);
+        NO_WAITING_DEPTH.set(NO_WAITING_DEPTH.get() + 1);
         NoWaiting(PhantomData)
     }
 }
 
 impl Drop for NoWaiting {
     fn drop(&mut self) {
-        FORBIDDEN.set(FORBIDDEN.get() - 1);
+        NO_WAITING_DEPTH.set(NO_WAITING_DEPTH.get() - 1);
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
         let (tell, told) = crossbeam::channel::bounded(1);
         tell.send(7).unwrap();
         let _lock = NoWaiting::begin();
-        Answer::<u8>(told).wait();
+        PendingReply::<u8>(told).wait();
     }
 
     #[test]
@@ -82,6 +82,6 @@ mod tests {
         drop((NoWaiting::begin(), NoWaiting::begin()));
         let (tell, told) = crossbeam::channel::bounded(1);
         drop(tell);
-        assert_eq!(Answer::<u8>(told).wait(), 0);
+        assert_eq!(PendingReply::<u8>(told).wait(), 0);
     }
 }

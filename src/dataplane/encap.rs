@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use super::sessions::Sessions;
+use super::sessions::ShardSessions;
 use crate::core::Now;
 use crate::core::drops::DropReason;
 use crate::core::seal::SealedRoute;
@@ -19,11 +19,11 @@ use crate::wire::vxlan::{self, Vni};
 
 /// Bytes after which the datagrams must be sent before more are written. A single turn of a TAP
 /// stays below the limit.
-const FULL: usize = 5 << 18;
+const MAX_ENCAP_BATCH_BYTES: usize = 5 << 18;
 
 /// The sessions, and the datagrams of one batch.
-pub(super) struct Datagrams {
-    pub(super) sessions: Sessions,
+pub(super) struct EncapBuffer {
+    pub(super) sessions: ShardSessions,
     pub(super) memory: Vec<u8>,
     /// Where the next datagram is written.
     at: usize,
@@ -31,17 +31,17 @@ pub(super) struct Datagrams {
 
 /// The tunnel that carries a frame to another host.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tunnel {
+pub(super) struct TunnelKey {
     pub(super) vni: Vni,
     pub(super) encap: Encap,
     pub(super) vtep: IpAddr,
     /// The shard that takes the frame, if the receiver has several workers.
-    pub(super) group: ShardId,
+    pub(super) shard: ShardId,
 }
 
 /// The place and the route of encapsulated datagrams.
-pub(super) struct Written {
-    /// The argument for [`Datagrams::bytes`].
+pub(super) struct Encapsulated {
+    /// The argument for [`EncapBuffer::bytes`].
     pub(super) range: Range<usize>,
     /// Bytes of each datagram; the last may be shorter.
     pub(super) size: usize,
@@ -49,9 +49,9 @@ pub(super) struct Written {
     pub(super) route: Option<SealedRoute>,
 }
 
-impl Datagrams {
-    pub(super) fn new(sessions: Sessions) -> Datagrams {
-        Datagrams { sessions, memory: Vec::new(), at: 0 }
+impl EncapBuffer {
+    pub(super) fn new(sessions: ShardSessions) -> EncapBuffer {
+        EncapBuffer { sessions, memory: Vec::new(), at: 0 }
     }
 
     pub(super) fn clear(&mut self) {
@@ -60,16 +60,16 @@ impl Datagrams {
 
     /// Whether the datagrams must be sent before more are written.
     pub(super) fn is_full(&self) -> bool {
-        self.at >= FULL
+        self.at >= MAX_ENCAP_BATCH_BYTES
     }
 
-    /// The bytes of datagrams written since [`Datagrams::clear`].
+    /// The bytes of datagrams written since [`EncapBuffer::clear`].
     pub(super) fn bytes(&self, range: Range<usize>) -> &[u8] {
         &self.memory[range]
     }
 
     /// Encapsulates a frame that needs no segmentation.
-    pub(super) fn frame(&mut self, now: Now, tunnel: Tunnel, frame: &[u8]) -> Result<Written, DropReason> {
+    pub(super) fn frame(&mut self, now: Now, tunnel: TunnelKey, frame: &[u8]) -> Result<Encapsulated, DropReason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + frame.len() + tail;
         let range = self.room(size);
@@ -77,11 +77,16 @@ impl Datagrams {
         datagram[head..head + frame.len()].copy_from_slice(frame);
         let route = finish(&mut self.sessions, now, tunnel, datagram)?;
         self.at = range.end;
-        Ok(Written { range, size, route })
+        Ok(Encapsulated { range, size, route })
     }
 
     /// Segments a super-frame, and encapsulates each segment.
-    pub(super) fn segments(&mut self, now: Now, tunnel: Tunnel, split: &Split<'_>) -> Result<Written, DropReason> {
+    pub(super) fn segments(
+        &mut self,
+        now: Now,
+        tunnel: TunnelKey,
+        split: &Split<'_>,
+    ) -> Result<Encapsulated, DropReason> {
         let (head, tail) = margins(tunnel.encap);
         let size = head + split.segment_len() + tail;
         let room = self.room(split.segments() * size);
@@ -94,7 +99,7 @@ impl Datagrams {
             end += datagram.len();
         }
         self.at = end;
-        Ok(Written { range: room.start..end, size, route: last? })
+        Ok(Encapsulated { range: room.start..end, size, route: last? })
     }
 
     /// Reserves `len` bytes behind the last datagram.
@@ -117,9 +122,9 @@ fn margins(encap: Encap) -> (usize, usize) {
 
 /// Writes the VXLAN header, or seals the datagram.
 fn finish(
-    sessions: &mut Sessions,
+    sessions: &mut ShardSessions,
     now: Now,
-    tunnel: Tunnel,
+    tunnel: TunnelKey,
     datagram: &mut [u8],
 ) -> Result<Option<SealedRoute>, DropReason> {
     match tunnel.encap {
@@ -127,6 +132,6 @@ fn finish(
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));
             Ok(None)
         }
-        Encap::Sealed => sessions.seal(now, (tunnel.vtep, tunnel.group), tunnel.vni, datagram).map(Some),
+        Encap::Sealed => sessions.seal(now, (tunnel.vtep, tunnel.shard), tunnel.vni, datagram).map(Some),
     }
 }

@@ -20,14 +20,14 @@ pub(super) fn layout(message: &[u8], gro_size: Option<usize>) -> (usize, Option<
 }
 
 fn is_one_frame(message: &[u8], size: usize) -> bool {
-    const L3: usize = vxlan::LEN + View::L3;
+    const INNER_L3: usize = vxlan::LEN + View::L3;
     let field = |at: usize| Some(u16::from_be_bytes([*message.get(at)?, *message.get(at + 1)?]));
-    let packet = match field(L3 - 2) {
-        Some(frame::IPV4) => field(L3 + 2).map(usize::from),
-        Some(frame::IPV6) => field(L3 + 4).map(|len| 40 + usize::from(len)),
+    let packet = match field(INNER_L3 - 2) {
+        Some(frame::IPV4) => field(INNER_L3 + 2).map(usize::from),
+        Some(frame::IPV6) => field(INNER_L3 + 4).map(|len| 40 + usize::from(len)),
         _ => None,
     };
-    packet.is_some_and(|len| L3 + len > size && L3 + len == message.len())
+    packet.is_some_and(|len| INNER_L3 + len > size && INNER_L3 + len == message.len())
 }
 
 #[cfg(test)]

@@ -11,16 +11,16 @@ use std::thread;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::tap::open_as_monitor;
+use super::tap::open_as_vmm;
 use crate::wire::vnet;
 
 /// The largest frame, with its Ethernet header.
-const LARGEST: usize = 65_535 + 18;
+const MAX_VM_FRAME_LEN: usize = 65_535 + 18;
 /// Frames to the VM are written together until they have this many bytes.
-const BATCH: usize = 64 << 10;
+const VM_WRITE_BATCH_BYTES: usize = 64 << 10;
 
 #[derive(PartialEq, Eq)]
-enum Ready {
+enum VmSocketEvent {
     /// The TAP has frames.
     Frames,
     /// A VMM connects, or has closed its connection.
@@ -31,24 +31,24 @@ enum Ready {
 
 /// The VMM's end of a TAP.
 #[derive(Debug)]
-pub struct Monitor(File);
+pub struct VmSocketBridge(File);
 
-impl Monitor {
+impl VmSocketBridge {
     /// Opens an existing TAP.
-    pub fn open(name: &str) -> io::Result<Monitor> {
-        Ok(Monitor(open_as_monitor(name)?))
+    pub fn open(name: &str) -> io::Result<VmSocketBridge> {
+        Ok(VmSocketBridge(open_as_vmm(name)?))
     }
 
     /// Serves one VMM after the other, until the TAP is deleted.
     pub fn serve(&self, listener: &UnixListener) -> io::Result<()> {
-        let Monitor(tap) = self;
-        let mut unread = vec![0; vnet::LEN + LARGEST];
+        let VmSocketBridge(tap) = self;
+        let mut unread = vec![0; vnet::LEN + MAX_VM_FRAME_LEN];
         loop {
             match wait(tap, listener.as_fd(), PollFlags::POLLIN)? {
-                Ready::TapGone => return Ok(()),
+                VmSocketEvent::TapGone => return Ok(()),
                 // The VM is off, so its frames are dropped.
-                Ready::Frames => while (&*tap).read(&mut unread).is_ok() {},
-                Ready::Socket => connect(tap, &listener.accept()?.0),
+                VmSocketEvent::Frames => while (&*tap).read(&mut unread).is_ok() {},
+                VmSocketEvent::Socket => connect(tap, &listener.accept()?.0),
             }
         }
     }
@@ -57,8 +57,8 @@ impl Monitor {
 /// Relays frames until the VMM or the TAP is gone.
 fn connect(tap: &File, machine: &UnixStream) {
     thread::scope(|scope| {
-        scope.spawn(|| end(machine, from_machine(machine, tap)));
-        end(machine, to_machine(tap, machine));
+        scope.spawn(|| end(machine, from_vm(machine, tap)));
+        end(machine, to_vm(tap, machine));
     });
 }
 
@@ -77,9 +77,9 @@ fn is_over(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-fn from_machine(machine: &UnixStream, mut tap: &File) -> io::Result<()> {
-    let mut stream = BufReader::with_capacity(4 * BATCH, machine);
-    let mut frame = vec![0; LARGEST];
+fn from_vm(machine: &UnixStream, mut tap: &File) -> io::Result<()> {
+    let mut stream = BufReader::with_capacity(4 * VM_WRITE_BATCH_BYTES, machine);
+    let mut frame = vec![0; MAX_VM_FRAME_LEN];
     loop {
         let mut length = [0; 4];
         stream.read_exact(&mut length)?;
@@ -94,13 +94,13 @@ fn from_machine(machine: &UnixStream, mut tap: &File) -> io::Result<()> {
     }
 }
 
-fn to_machine(mut tap: &File, mut machine: &UnixStream) -> io::Result<()> {
-    let mut frame = vec![0; vnet::LEN + LARGEST];
-    let mut batch = Vec::with_capacity(BATCH + LARGEST);
+fn to_vm(mut tap: &File, mut machine: &UnixStream) -> io::Result<()> {
+    let mut frame = vec![0; vnet::LEN + MAX_VM_FRAME_LEN];
+    let mut batch = Vec::with_capacity(VM_WRITE_BATCH_BYTES + MAX_VM_FRAME_LEN);
     // poll(2) reports POLLHUP even if no events are requested.
-    while wait(tap, machine.as_fd(), PollFlags::empty())? == Ready::Frames {
+    while wait(tap, machine.as_fd(), PollFlags::empty())? == VmSocketEvent::Frames {
         batch.clear();
-        while batch.len() < BATCH
+        while batch.len() < VM_WRITE_BATCH_BYTES
             && let Ok(length) = tap.read(&mut frame)
         {
             let frame = &frame[vnet::LEN..length.max(vnet::LEN)];
@@ -113,7 +113,7 @@ fn to_machine(mut tap: &File, mut machine: &UnixStream) -> io::Result<()> {
 }
 
 /// Waits for frames from the TAP, or for `events` at a socket.
-fn wait(tap: &File, socket: BorrowedFd<'_>, events: PollFlags) -> io::Result<Ready> {
+fn wait(tap: &File, socket: BorrowedFd<'_>, events: PollFlags) -> io::Result<VmSocketEvent> {
     let mut both = [PollFd::new(tap.as_fd(), PollFlags::POLLIN), PollFd::new(socket, events)];
     while let Err(e) = poll(&mut both, PollTimeout::NONE) {
         if e != nix::Error::EINTR {
@@ -122,11 +122,11 @@ fn wait(tap: &File, socket: BorrowedFd<'_>, events: PollFlags) -> io::Result<Rea
     }
     let [tap, socket] = both.map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
     Ok(if tap.contains(PollFlags::POLLERR) {
-        Ready::TapGone
+        VmSocketEvent::TapGone
     } else if !socket.is_empty() {
-        Ready::Socket
+        VmSocketEvent::Socket
     } else {
-        Ready::Frames
+        VmSocketEvent::Frames
     })
 }
 
@@ -141,7 +141,7 @@ mod tests {
         let (machine, end) = UnixStream::pair().unwrap();
         let tap = File::from(std::os::fd::OwnedFd::from(tap));
         (&end).write_all(&[0, 0, 0, 3, 7, 8, 9, 0, 2, 0, 0]).unwrap();
-        assert_eq!(from_machine(&machine, &tap).unwrap_err().to_string(), "it has announced a frame of 131072 bytes");
+        assert_eq!(from_vm(&machine, &tap).unwrap_err().to_string(), "it has announced a frame of 131072 bytes");
         let mut frame = [1; vnet::LEN + 3];
         (&far).read_exact(&mut frame).unwrap();
         assert_eq!(frame, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7, 8, 9]);

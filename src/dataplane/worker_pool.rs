@@ -18,17 +18,17 @@ use mio::unix::SourceFd;
 use mio::{Interest, Poll, Registry, Token, Waker};
 
 use super::shard::Shard;
-use super::shared::Shared;
+use super::shared::SharedByShards;
 use crate::core::Now;
 use crate::core::shard::{ShardId, ShardMap};
 
 /// Ends a worker. All other tokens are shard indices.
-pub(super) const STOP: Token = Token(usize::MAX);
+pub(super) const STOP_WORKER_TOKEN: Token = Token(usize::MAX);
 /// A worker whose turn lasts this long counts as blocked. While frames pass, the mover thread checks at this interval.
-const HELD_UP: Duration = Duration::from_millis(10);
+const BLOCKED_TURN_THRESHOLD: Duration = Duration::from_millis(10);
 
 /// A container shard, and the worker that it is assigned to.
-struct Slot {
+struct ShardSlot {
     /// `None` after the shard's end.
     shard: Mutex<Option<Shard>>,
     /// The shard's epoll.
@@ -37,80 +37,85 @@ struct Slot {
 }
 
 /// A worker, as the mover sees it.
-struct Member {
+struct WorkerSlot {
     poll: Registry,
     stop: Waker,
     /// The start of the current turn in microseconds, above the shard's index in the lowest four bits. 0 between turns.
     turn: AtomicU64,
 }
 
-pub(super) struct Crew {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct WorkerPool {
+    pub(super) shared: Arc<SharedByShards>,
     /// From shard 1 on: the common shard has its own thread.
-    slots: Vec<CachePadded<Slot>>,
-    members: Vec<CachePadded<Member>>,
+    slots: Vec<CachePadded<ShardSlot>>,
+    workers: Vec<CachePadded<WorkerSlot>>,
     /// Workers never take this lock.
-    roster: Mutex<ShardMap>,
+    shard_map: Mutex<ShardMap>,
     mover: Unparker,
     moves: AtomicU64,
     ended: AtomicBool,
 }
 
-impl Crew {
+impl WorkerPool {
     /// Distributes the container shards over the workers, whose epolls are `polls`.
-    pub(super) fn new(shared: Arc<Shared>, shards: Vec<Shard>, polls: &[Poll], mover: &Parker) -> io::Result<Crew> {
-        let roster = ShardMap::new(polls.len());
+    pub(super) fn new(
+        shared: Arc<SharedByShards>,
+        shards: Vec<Shard>,
+        polls: &[Poll],
+        mover: &Parker,
+    ) -> io::Result<WorkerPool> {
+        let shard_map = ShardMap::new(polls.len());
         let (mut members, mut slots) = (Vec::new(), Vec::new());
         for registry in polls.iter().map(Poll::registry) {
-            let (poll, stop) = (registry.try_clone()?, Waker::new(registry, STOP)?);
-            members.push(CachePadded::new(Member { poll, stop, turn: 0.into() }));
+            let (poll, stop) = (registry.try_clone()?, Waker::new(registry, STOP_WORKER_TOKEN)?);
+            members.push(CachePadded::new(WorkerSlot { poll, stop, turn: 0.into() }));
         }
-        for (group, shard) in ShardId::of_containers().zip(shards) {
-            let worker = roster.worker(group, &vec![None; polls.len()]);
+        for (shard_id, shard) in ShardId::of_containers().zip(shards) {
+            let worker = shard_map.worker(shard_id, &vec![None; polls.len()]);
             let poll = shard.poll.registry().try_clone()?;
-            let slot = Slot { shard: Mutex::new(Some(shard)), poll, worker: worker.into() };
-            members[worker].watch(group, &slot)?;
+            let slot = ShardSlot { shard: Mutex::new(Some(shard)), poll, worker: worker.into() };
+            members[worker].watch(shard_id, &slot)?;
             slots.push(CachePadded::new(slot));
         }
-        let (roster, mover) = (Mutex::new(roster), mover.unparker().clone());
-        Ok(Crew { shared, slots, members, roster, mover, moves: 0.into(), ended: false.into() })
+        let (shard_map, mover) = (Mutex::new(shard_map), mover.unparker().clone());
+        Ok(WorkerPool { shared, slots, workers: members, shard_map, mover, moves: 0.into(), ended: false.into() })
     }
 
-    fn slot(&self, group: ShardId) -> &Slot {
-        &self.slots[group.index() - 1]
+    fn slot(&self, shard: ShardId) -> &ShardSlot {
+        &self.slots[shard.index() - 1]
     }
 
     /// Lets a worker give a shard its turn, unless the shard has moved. Returns when the worker must call again.
-    pub(super) fn serve(&self, worker: usize, group: ShardId, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
-        let (slot, member) = (self.slot(group), &self.members[worker]);
+    pub(super) fn serve(&self, worker: usize, shard_id: ShardId, turn: impl FnOnce(&mut Shard) -> bool) -> Option<Now> {
+        let (slot, member) = (self.slot(shard_id), &self.workers[worker]);
         let is_ours = || {
             fence(SeqCst);
             slot.worker.load(SeqCst) == worker
         };
         // If the previous owner still holds the lock, it wakes us on release (see below).
         let mut shard = is_ours().then(|| slot.shard.try_lock())?.ok()?;
-        member.turn.store((self.shared.now().as_micros() as u64) << 4 | group.index() as u64, Relaxed);
+        member.turn.store((self.shared.now().as_micros() as u64) << 4 | shard_id.index() as u64, Relaxed);
         self.mover.unpark();
         shard.take_if(|shard| !turn(shard));
         let due = shard.as_ref().and_then(Shard::due);
         drop(shard);
         member.turn.store(0, Relaxed);
         if !is_ours() {
-            self.shared.mailbox(group).ring();
+            self.shared.mailbox(shard_id).wake();
         }
         due
     }
 
-    /// The mover thread: takes shards away from overloaded and from blocked workers, until [`Crew::stop`].
+    /// The mover thread: takes shards away from overloaded and from blocked workers, until [`WorkerPool::stop`].
     pub(super) fn run_mover(&self, parker: &Parker) {
         let mut relieved = 0;
         while !self.ended.load(SeqCst) {
-            thread::sleep(HELD_UP);
+            thread::sleep(BLOCKED_TURN_THRESHOLD);
             let second = self.shared.now().as_secs();
-            let is_idle = self.members.iter().all(|member| member.turn.load(Relaxed) == 0);
-            self.change(|roster| {
+            let is_idle = self.workers.iter().all(|member| member.turn.load(Relaxed) == 0);
+            self.change(|shard_map| {
                 if std::mem::replace(&mut relieved, second) != second {
-                    roster.relieve(&self.shared.last_loads());
+                    shard_map.relieve(&self.shared.last_loads());
                 }
             });
             // An idle host has no timer running here: the next turn of any worker unparks the mover.
@@ -122,34 +127,34 @@ impl Crew {
 
     /// Edits the assignment, and moves each shard to its worker.
     pub(super) fn change(&self, change: impl FnOnce(&mut ShardMap)) {
-        let mut roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut roster);
+        let mut shard_map = self.shard_map.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut shard_map);
         let now = self.shared.now();
-        let stuck: Vec<_> = self.members.iter().map(|member| member.held_up_by(now)).collect();
-        for group in ShardId::of_containers() {
-            let slot = self.slot(group);
-            let (from, to) = (slot.worker.load(SeqCst), roster.worker(group, &stuck));
+        let stuck: Vec<_> = self.workers.iter().map(|member| member.blocked_by(now)).collect();
+        for shard in ShardId::of_containers() {
+            let slot = self.slot(shard);
+            let (from, to) = (slot.worker.load(SeqCst), shard_map.worker(shard, &stuck));
             // If epoll_ctl(2) fails for lack of memory, the shard stays where it is.
-            if from != to && self.members[to].watch(group, slot).is_ok() {
+            if from != to && self.workers[to].watch(shard, slot).is_ok() {
                 slot.worker.store(to, SeqCst);
                 // Fails only if the shard is not registered.
-                let _ = self.members[from].poll.deregister(&mut SourceFd(&slot.poll.as_raw_fd()));
-                self.shared.mailbox(group).ring();
+                let _ = self.workers[from].poll.deregister(&mut SourceFd(&slot.poll.as_raw_fd()));
+                self.shared.mailbox(shard).wake();
                 self.moves.fetch_add(1, Relaxed);
             }
         }
     }
 
     /// The worker of a container shard, counted from 0.
-    pub(super) fn worker_of(&self, group: ShardId) -> usize {
-        self.slot(group).worker.load(SeqCst)
+    pub(super) fn worker_of(&self, shard: ShardId) -> usize {
+        self.slot(shard).worker.load(SeqCst)
     }
 
     /// The shards of each worker.
-    pub(super) fn groups(&self) -> Vec<Vec<ShardId>> {
-        let mut groups = vec![Vec::new(); self.members.len()];
-        ShardId::of_containers().for_each(|g| groups[self.worker_of(g)].push(g));
-        groups
+    pub(super) fn shards_by_worker(&self) -> Vec<Vec<ShardId>> {
+        let mut shards = vec![Vec::new(); self.workers.len()];
+        ShardId::of_containers().for_each(|g| shards[self.worker_of(g)].push(g));
+        shards
     }
 
     /// The number of shard moves so far.
@@ -162,20 +167,20 @@ impl Crew {
         self.ended.store(true, SeqCst);
         self.mover.unpark();
         // Fails only if the worker has ended.
-        self.members.iter().for_each(|member| drop(member.stop.wake()));
+        self.workers.iter().for_each(|member| drop(member.stop.wake()));
     }
 }
 
-impl Member {
+impl WorkerSlot {
     /// Adds the shard's epoll to this worker's.
-    fn watch(&self, group: ShardId, slot: &Slot) -> io::Result<()> {
+    fn watch(&self, shard: ShardId, slot: &ShardSlot) -> io::Result<()> {
         let fd = slot.poll.as_raw_fd();
-        self.poll.register(&mut SourceFd(&fd), Token(group.index()), Interest::READABLE)
+        self.poll.register(&mut SourceFd(&fd), Token(shard.index()), Interest::READABLE)
     }
 
-    fn held_up_by(&self, now: Now) -> Option<ShardId> {
+    fn blocked_by(&self, now: Now) -> Option<ShardId> {
         let turn = self.turn.load(Relaxed);
-        let is_late = turn != 0 && now >= Duration::from_micros(turn >> 4) + HELD_UP;
+        let is_late = turn != 0 && now >= Duration::from_micros(turn >> 4) + BLOCKED_TURN_THRESHOLD;
         is_late.then(|| ShardId::numbered(turn as usize))
     }
 }

@@ -9,70 +9,71 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::counters::Counters;
-use super::mailbox::{Address, Label, Parcel, Source};
-use super::shared::Shared;
+use super::mailbox::{FrameBatch, HandoffAction, MailboxSource, PortIdentity};
+use super::shared::SharedByShards;
 use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
 use crate::core::shard::{PerShard, ShardId};
 use crate::wire::vnet::Offload;
 
 /// Bytes of a buffer: two of the longest frames fit.
-const BLOCK: usize = 129 << 10;
+const HANDOFF_BLOCK_BYTES: usize = 129 << 10;
 /// Less than this is copied once more. Otherwise a few queued bytes would pin a whole block.
-const SHORT: usize = BLOCK / 4;
+const HANDOFF_COPYBREAK: usize = HANDOFF_BLOCK_BYTES / 4;
 /// Most blocks that a worker keeps for reuse.
-const KEPT: usize = 64;
+const MAX_SPARE_HANDOFF_BLOCKS: usize = 64;
 
 /// A worker's buffers for frames to other shards.
 #[derive(Default)]
-pub(super) struct Drafts {
+pub(super) struct HandoffBuffers {
     /// By the receiving shard.
-    parcels: PerShard<Parcel>,
+    batches: PerShard<FrameBatch>,
     /// Blocks that have been sent, the oldest first. A block is free again when its receiver has dropped the frames.
     sent: VecDeque<BytesMut>,
 }
 
-pub(super) struct Post {
-    group: ShardId,
-    shared: Arc<Shared>,
+pub(super) struct Handoff {
+    shard: ShardId,
+    shared: Arc<SharedByShards>,
     counters: Arc<Counters>,
     /// The shard's current plan.
     pub(super) plan: Arc<Plan>,
     /// Where the frames of this batch come from.
-    pub(super) source: Source,
-    pub(super) drafts: Box<Drafts>,
+    pub(super) source: MailboxSource,
+    pub(super) buffers: Box<HandoffBuffers>,
     /// A bit for each shard that has unsent frames.
     begun: u16,
 }
 
-impl Post {
-    pub(super) fn new(group: ShardId, shared: Arc<Shared>, counters: Arc<Counters>) -> Post {
-        let (plan, source) = (shared.plan.load_full(), Source::group(group));
-        Post { group, shared, counters, plan, source, drafts: Box::default(), begun: 0 }
+impl Handoff {
+    pub(super) fn new(shard: ShardId, shared: Arc<SharedByShards>, counters: Arc<Counters>) -> Handoff {
+        let (plan, source) = (shared.plan.load_full(), MailboxSource::group(shard));
+        Handoff { shard, shared, counters, plan, source, buffers: Box::default(), begun: 0 }
     }
 
     /// Sends a frame to a TAP that the shard does not have.
     pub(super) fn deliver(&mut self, port: PortId, frame: &[IoSlice<'_>], offload: Offload) {
-        let is_elsewhere = |to: &Address| self.shared.is_grouped() && to.group() != self.group;
-        match Address::of(&self.plan, port).filter(is_elsewhere) {
-            Some(to) => self.put(to.group(), Label::ToPort(to, offload), frame),
+        let is_elsewhere = |to: &PortIdentity| self.shared.is_sharded() && to.group() != self.shard;
+        match PortIdentity::of(&self.plan, port).filter(is_elsewhere) {
+            Some(to) => self.put(to.group(), HandoffAction::ToPort(to, offload), frame),
             None => self.counters.dropped(DropReason::TapRefused),
         }
     }
 
     /// Queues a frame for another shard.
-    pub(super) fn put(&mut self, to: ShardId, label: Label, frame: &[IoSlice<'_>]) {
-        let len = frame.iter().map(|piece| piece.len()).sum();
-        if self.drafts.parcels[to.index()].bytes.len() + len > BLOCK {
+    pub(super) fn put(&mut self, to: ShardId, label: HandoffAction, frame: &[IoSlice<'_>]) {
+        let len = frame.iter().map(|iovec| iovec.len()).sum();
+        if self.buffers.batches[to.index()].bytes.len() + len > HANDOFF_BLOCK_BYTES {
             self.send(to);
         }
-        let Drafts { parcels, sent } = &mut *self.drafts;
-        let Parcel { labels, bytes } = &mut parcels[to.index()];
+        let HandoffBuffers { batches, sent } = &mut *self.buffers;
+        let FrameBatch { labels, bytes } = &mut batches[to.index()];
         if bytes.capacity() == 0 {
-            let free = sent.iter_mut().position(|block| block.try_reclaim(BLOCK));
-            *bytes = free.and_then(|at| sent.remove(at)).unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
+            let free = sent.iter_mut().position(|block| block.try_reclaim(HANDOFF_BLOCK_BYTES));
+            *bytes =
+                free.and_then(|at| sent.remove(at)).unwrap_or_else(|| BytesMut::with_capacity(HANDOFF_BLOCK_BYTES));
         }
-        frame.iter().for_each(|piece| bytes.extend_from_slice(piece));
+        frame.iter().for_each(|iovec| bytes.extend_from_slice(iovec));
         labels.push_back((label, len));
         self.begun |= 1 << to.index();
     }
@@ -82,18 +83,18 @@ impl Post {
         while self.begun != 0 {
             self.send(ShardId::numbered(self.begun.trailing_zeros() as usize));
         }
-        self.source = Source::group(self.group);
+        self.source = MailboxSource::group(self.shard);
     }
 
     fn send(&mut self, to: ShardId) {
         self.begun &= !(1 << to.index());
-        let Drafts { parcels, sent } = &mut *self.drafts;
-        let (draft, mailbox) = (&mut parcels[to.index()], self.shared.mailbox(to));
+        let HandoffBuffers { batches, sent } = &mut *self.buffers;
+        let (draft, mailbox) = (&mut batches[to.index()], self.shared.mailbox(to));
         if mailbox.has_room(self.source) {
             self.counters.handed_frames.add(draft.labels.len());
             self.counters.handed_bytes.add(draft.bytes.len());
             let labels = draft.labels.iter().copied().collect();
-            mailbox.put(self.source, Parcel { labels, bytes: pack(&mut draft.bytes, sent) });
+            mailbox.put(self.source, FrameBatch { labels, bytes: pack(&mut draft.bytes, sent) });
         } else {
             self.counters.dropped_many(DropReason::WorkerBusy, draft.labels.len());
         }
@@ -104,11 +105,11 @@ impl Post {
 
 /// Takes the bytes out of a buffer, for another worker.
 fn pack(draft: &mut BytesMut, sent: &mut VecDeque<BytesMut>) -> BytesMut {
-    if draft.len() < SHORT {
+    if draft.len() < HANDOFF_COPYBREAK {
         return BytesMut::from(&draft[..]);
     }
     let bytes = draft.split();
-    if sent.len() == KEPT {
+    if sent.len() == MAX_SPARE_HANDOFF_BLOCKS {
         sent.pop_front();
     }
     sent.push_back(mem::take(draft));

@@ -23,26 +23,26 @@ use crate::wire::frame::{SMALLEST_MTU_V6, View};
 use crate::wire::{ufo, vnet};
 
 /// Bytes that may wait for the worker, with the kernel's own overhead.
-const RECEIVE_BUFFER: libc::c_int = 8 << 20;
+const PACKET_SOCKET_RCVBUF: libc::c_int = 8 << 20;
 /// The longest frame: Ethernet, the header of IPv6, and its longest payload.
-const LONGEST: usize = View::L3 + 40 + 65_535;
+const MAX_UFO_FRAME_LEN: usize = View::L3 + 40 + 65_535;
 
 /// The daemon's end of a VM's TAP.
 #[derive(Debug)]
-pub(super) struct Interface {
+pub(super) struct PacketSocket {
     pub(super) socket: Socket,
     /// The unread fragments of one datagram.
     fragments: RefCell<VecDeque<Vec<u8>>>,
 }
 
-impl From<OwnedFd> for Interface {
-    fn from(socket: OwnedFd) -> Interface {
-        Interface { socket: socket.into(), fragments: RefCell::default() }
+impl From<OwnedFd> for PacketSocket {
+    fn from(socket: OwnedFd) -> PacketSocket {
+        PacketSocket { socket: socket.into(), fragments: RefCell::default() }
     }
 }
 
-impl Interface {
-    /// Reads a virtio header and a frame. After `InvalidInput`, call [`Interface::cut_datagram`].
+impl PacketSocket {
+    /// Reads a virtio header and a frame. After `InvalidInput`, call [`PacketSocket::fragment_datagram`].
     pub(super) fn read(&self, slot: &mut [u8]) -> io::Result<usize> {
         if let Some(fragment) = self.fragments.borrow_mut().pop_front() {
             let (header, frame) = slot.split_at_mut(vnet::LEN);
@@ -67,8 +67,8 @@ impl Interface {
 
     /// Reads the next frame without a virtio header, and keeps its IP fragments for the next reads. Returns `false` if
     /// the frame cannot be fragmented.
-    pub(super) fn cut_datagram(&self, mtu: u16) -> io::Result<bool> {
-        let mut frame = vec![0; LONGEST];
+    pub(super) fn fragment_datagram(&self, mtu: u16) -> io::Result<bool> {
+        let mut frame = vec![0; MAX_UFO_FRAME_LEN];
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 0)?;
         let length = (&self.socket).read(&mut frame);
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
@@ -82,16 +82,16 @@ impl Interface {
 }
 
 /// Opens a packet socket on an interface of the calling thread's namespace.
-pub(super) fn open(name: &str) -> io::Result<Interface> {
+pub(super) fn open(name: &str) -> io::Result<PacketSocket> {
     let index = if_nametoindex(name)?;
     // With protocol 0, nothing arrives before the socket is bound.
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
     socket.set_nonblocking(true)?;
     set(&socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
     ignore_outgoing(&socket)?;
-    set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, RECEIVE_BUFFER)?;
-    socket.bind(&everything_at(index)?)?;
-    Ok(Interface::from(OwnedFd::from(socket)))
+    set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, PACKET_SOCKET_RCVBUF)?;
+    socket.bind(&all_protocols_at(index)?)?;
+    Ok(PacketSocket::from(OwnedFd::from(socket)))
 }
 
 /// Keeps frames to the VM out of the socket.
@@ -112,7 +112,7 @@ fn ignore_outgoing(socket: &Socket) -> io::Result<()> {
 }
 
 /// The `sockaddr_ll` for ETH_P_ALL on an interface.
-fn everything_at(index: u32) -> io::Result<SockAddr> {
+fn all_protocols_at(index: u32) -> io::Result<SockAddr> {
     // SAFETY: the storage is zeroed, larger than sockaddr_ll and aligned for it. The length is that of the type.
     let (_, address) = unsafe {
         SockAddr::try_init(|storage, length| {
