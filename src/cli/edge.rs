@@ -10,7 +10,7 @@ use nix::sys::utsname::uname;
 
 use super::{hangup, log};
 use crate::dataplane;
-use crate::edge::{self, Settings};
+use crate::edge::{self, EdgeSettings};
 use crate::host::config::LogFormat;
 
 /// Run the edge process, the proxy for egress and published ports
@@ -47,6 +47,6 @@ impl Edge {
         let user = self.user.as_deref();
         let old = self.take_over.then(|| stdin().as_fd().try_clone_to_owned()).transpose()?;
         let udp_gso = distrust.or_else(dataplane::gso_unsupported).is_none();
-        Ok(edge::run(Settings { socket: &socket, user, udp_gso, old })?)
+        Ok(edge::run(EdgeSettings { socket: &socket, user, udp_gso, old })?)
     }
 }

@@ -8,18 +8,18 @@ use rustix::io::{Errno, Result};
 use rustix::net::{Shutdown, shutdown, sockopt};
 
 use super::handover_socket::ago;
-use super::keepalive::Pulse;
-use super::relay::{End, Tools, Way};
+use super::keepalive::KeepaliveMirror;
+use super::relay::{RelayBuffers, RelayDirection, RelaySocket};
 use super::socket::reset_at_close;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::handover::{self, ProxyStage};
 use crate::core::edge::message::EdgeFlowOrigin;
 
 /// How long the container may take to complete its handshake, after the server outside has accepted.
-const ARRIVAL: Duration = Duration::from_secs(30);
+const INNER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum ProxyOutcome {
     /// Wait for the next event.
     Waits,
     /// Run it again after others have had their turn.
@@ -35,66 +35,80 @@ pub(super) enum Outcome {
 }
 
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct ProxyConnection {
     pub(super) origin: EdgeFlowOrigin,
     pub(super) stage: ProxyStage,
-    pub(super) outer: End,
-    pub(super) inner: Option<End>,
+    pub(super) outer: RelaySocket,
+    pub(super) inner: Option<RelaySocket>,
     /// From the container to the outside, and back.
-    ways: [Way; 2],
+    directions: [RelayDirection; 2],
     /// When the stage began.
     since: Instant,
-    pulse: Pulse,
+    keepalive: KeepaliveMirror,
 }
 
-impl Connection {
+impl ProxyConnection {
     pub(super) fn new(
         origin: EdgeFlowOrigin,
         stage: ProxyStage,
-        outer: End,
-        inner: Option<End>,
+        outer: RelaySocket,
+        inner: Option<RelaySocket>,
         now: Instant,
-    ) -> Connection {
-        Connection { origin, stage, outer, inner, ways: Default::default(), since: now, pulse: Pulse::new(now) }
+    ) -> ProxyConnection {
+        ProxyConnection {
+            origin,
+            stage,
+            outer,
+            inner,
+            directions: Default::default(),
+            since: now,
+            keepalive: KeepaliveMirror::new(now),
+        }
     }
 
     /// Takes the accepted inner socket of an egress connection.
-    pub(super) fn arrived(&mut self, inner: End) {
+    pub(super) fn arrived(&mut self, inner: RelaySocket) {
         self.inner = Some(inner);
         self.stage = ProxyStage::Open;
     }
 
     /// Whether it has waited too long for the container.
     pub(super) fn is_late(&self, now: Instant) -> bool {
-        self.stage == ProxyStage::Awaiting && now.saturating_duration_since(self.since) > ARRIVAL
+        self.stage == ProxyStage::Awaiting && now.saturating_duration_since(self.since) > INNER_CONNECT_TIMEOUT
     }
 
     /// Mirrors the container's TCP keepalives on the outer socket.
     pub(super) fn keep_alive(&mut self, now: Instant) {
         if let Some(inner) = self.inner.as_ref().filter(|_| self.stage == ProxyStage::Open) {
-            self.pulse.follow(&inner.socket, &self.outer.socket, now);
+            self.keepalive.follow(&inner.socket, &self.outer.socket, now);
         }
     }
 
     /// Handles an event of either socket.
-    pub(super) fn event(&mut self, inside: bool, event: &Event, now: Instant, tools: &mut Tools) -> Outcome {
+    pub(super) fn event(
+        &mut self,
+        inside: bool,
+        event: &Event,
+        now: Instant,
+        tools: &mut RelayBuffers,
+    ) -> ProxyOutcome {
         let other = if inside { Some(&mut self.outer) } else { self.inner.as_mut() };
         if let Some(other) = other {
             other.is_ahead |= other.readable;
         }
         let end = if inside { self.inner.as_mut() } else { Some(&mut self.outer) };
-        let Some(end) = end else { return Outcome::Waits };
+        let Some(end) = end else { return ProxyOutcome::Waits };
         end.note(event);
-        self.pulse.has_data();
+        self.keepalive.has_data();
         let failed = event.is_error();
         match self.stage {
             ProxyStage::Reaching if failed => {
                 let error = sockopt::socket_error(&end.socket);
-                Outcome::Unreachable(error.ok().and_then(|e| e.err()).unwrap_or(Errno::TIMEDOUT))
+                ProxyOutcome::Unreachable(error.ok().and_then(|e| e.err()).unwrap_or(Errno::TIMEDOUT))
             }
             ProxyStage::Reaching if end.writable => {
                 (self.stage, self.since) = (ProxyStage::Awaiting, now);
-                Outcome::Reached
+                ProxyOutcome::Reached
             }
             ProxyStage::Calling if inside && end.writable && !failed => {
                 self.stage = ProxyStage::Open;
@@ -102,73 +116,73 @@ impl Connection {
             }
             // Data that arrived before the RST is relayed first.
             ProxyStage::Open if failed => {
-                while self.run(tools) == Outcome::Again {}
-                Outcome::Reset
+                while self.run(tools) == ProxyOutcome::Again {}
+                ProxyOutcome::Reset
             }
             ProxyStage::Open => self.run(tools),
-            _ if failed => Outcome::Reset,
-            _ => Outcome::Waits,
+            _ if failed => ProxyOutcome::Reset,
+            _ => ProxyOutcome::Waits,
         }
     }
 
     /// Relays in both directions, and passes on a half-close.
-    pub(super) fn run(&mut self, tools: &mut Tools) -> Outcome {
-        self.try_run(tools).unwrap_or(Outcome::Reset)
+    pub(super) fn run(&mut self, tools: &mut RelayBuffers) -> ProxyOutcome {
+        self.try_run(tools).unwrap_or(ProxyOutcome::Reset)
     }
 
-    fn try_run(&mut self, tools: &mut Tools) -> Result<Outcome> {
-        let Some(inner) = &mut self.inner else { return Ok(Outcome::Waits) };
-        let [out, back] = &mut self.ways;
+    fn try_run(&mut self, tools: &mut RelayBuffers) -> Result<ProxyOutcome> {
+        let Some(inner) = &mut self.inner else { return Ok(ProxyOutcome::Waits) };
+        let [out, back] = &mut self.directions;
         let before = [out.is_over(), back.is_over()];
         let done = out.run(inner, &mut self.outer, tools)?;
         let done = back.run(&mut self.outer, inner, tools)? && done;
         match [out.is_over(), back.is_over()] {
-            [true, true] => return Ok(Outcome::Over),
+            [true, true] => return Ok(ProxyOutcome::Over),
             [true, _] if !before[0] => shutdown(&self.outer.socket, Shutdown::Write)?,
             [_, true] if !before[1] => shutdown(&inner.socket, Shutdown::Write)?,
             _ => {}
         }
-        Ok(if done { Outcome::Waits } else { Outcome::Again })
+        Ok(if done { ProxyOutcome::Waits } else { ProxyOutcome::Again })
     }
 
     /// Describes the connection for the new process, and lists its descriptors.
-    pub(super) fn give(&self, flow: EdgeFlowId, now: Instant) -> (handover::HandoverConnection, Vec<BorrowedFd<'_>>) {
+    pub(super) fn export(&self, flow: EdgeFlowId, now: Instant) -> (handover::HandoverConnection, Vec<BorrowedFd<'_>>) {
         let inner = self.inner.as_ref().map(|end| end.socket.as_fd());
         let mut descriptors: Vec<_> = [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
-        let ways = self.ways.each_ref().map(|way| way.give(&mut descriptors));
-        let Connection { origin, stage, .. } = *self;
+        let directions = self.directions.each_ref().map(|direction| direction.give(&mut descriptors));
+        let ProxyConnection { origin, stage, .. } = *self;
         let age = now.saturating_duration_since(self.since);
         let inner = inner.is_some();
-        (handover::HandoverConnection { flow, origin, stage, age, inner, ways }, descriptors)
+        (handover::HandoverConnection { flow, origin, stage, age, inner, ways: directions }, descriptors)
     }
 
     /// Takes a connection from the old process. `None` if a descriptor is missing.
-    pub(super) fn take(
+    pub(super) fn import(
         given: handover::HandoverConnection,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
         now: Instant,
-        tools: &mut Tools,
-    ) -> Option<Connection> {
-        let handover::HandoverConnection { origin, stage, age, inner, ways, .. } = given;
+        tools: &mut RelayBuffers,
+    ) -> Option<ProxyConnection> {
+        let handover::HandoverConnection { origin, stage, age, inner, ways: directions, .. } = given;
         // epoll reports a socket's present readiness when it is registered.
         let mut end = || {
             let socket = descriptors.next()?;
             // Version 0.1 has not set this. The call fails only for a socket that is closed already.
             let _ = reset_at_close(&socket, true);
-            Some(End::new(socket, false))
+            Some(RelaySocket::new(socket, false))
         };
         let outer = end()?;
         let inner = if inner { Some(end()?) } else { None };
-        let [out, back] = ways;
-        let out = Way::take(out, descriptors, &mut tools.pipes)?;
-        let ways = [out, Way::take(back, descriptors, &mut tools.pipes)?];
-        let (since, pulse) = (ago(now, age), Pulse::new(now));
-        Some(Connection { origin, stage, outer, inner, ways, since, pulse })
+        let [out, back] = directions;
+        let out = RelayDirection::take(out, descriptors, &mut tools.pipes)?;
+        let directions = [out, RelayDirection::take(back, descriptors, &mut tools.pipes)?];
+        let (since, pulse) = (ago(now, age), KeepaliveMirror::new(now));
+        Some(ProxyConnection { origin, stage, outer, inner, directions, since, keepalive: pulse })
     }
 
     /// Closes both sockets: with an RST if `reset`, otherwise with a FIN.
-    pub(super) fn close(mut self, reset: bool, tools: &mut Tools) {
-        self.ways.iter_mut().for_each(|way| way.close(&mut tools.pipes));
+    pub(super) fn close(mut self, reset: bool, tools: &mut RelayBuffers) {
+        self.directions.iter_mut().for_each(|direction| direction.close(&mut tools.pipes));
         let inner = self.inner.as_ref().map(|end| &end.socket);
         // All sockets begin with SO_LINGER 0.
         for socket in inner.into_iter().chain([&self.outer.socket]).filter(|_| !reset) {

@@ -7,11 +7,11 @@ use smoltcp::wire::Icmpv4Packet;
 use super::failure;
 use crate::core::edge::message::EgressFailure;
 
-const HEADER: usize = 8;
+const ICMP_ECHO_HEADER_LEN: usize = 8;
 
 /// An echo reply, or an ICMP error about an echo request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Heard<'a> {
+pub(super) enum EchoResponse<'a> {
     Answer { identifier: u16, sequence: u16, payload: &'a [u8] },
     Error { identifier: u16, to: IpAddr, failure: EgressFailure },
 }
@@ -29,19 +29,19 @@ pub(super) fn request(v6: bool, identifier: u16, sequence: u16, payload: &[u8]) 
 }
 
 /// Reads what a raw socket has received: over IPv4 this is a whole packet, over IPv6 the message.
-pub(super) fn parse(v6: bool, received: &[u8]) -> Option<Heard<'_>> {
+pub(super) fn parse(v6: bool, received: &[u8]) -> Option<EchoResponse<'_>> {
     let message = if v6 { received } else { received.get(v4_header(received)?..)? };
-    let [kind, code, ..] = *message.get(..HEADER)? else { return None };
+    let [kind, code, ..] = *message.get(..ICMP_ECHO_HEADER_LEN)? else { return None };
     if kind == (if v6 { 129 } else { 0 }) {
         let (identifier, sequence) = (word(message, 4)?, word(message, 6)?);
-        return Some(Heard::Answer { identifier, sequence, payload: &message[HEADER..] });
+        return Some(EchoResponse::Answer { identifier, sequence, payload: &message[ICMP_ECHO_HEADER_LEN..] });
     }
     // ICMPv4 has the MTU in the lower 16 bits of the word (RFC 1191), and ICMPv6 in all 32.
     let mtu = u32::from(word(message, 6)?) | if v6 { u32::from(word(message, 4)?) << 16 } else { 0 };
     let failure = failure::of_icmp(v6, kind, code, mtu)?;
-    let (to, request) = quoted(v6, &message[HEADER..])?;
+    let (to, request) = quoted(v6, &message[ICMP_ECHO_HEADER_LEN..])?;
     let identifier = word(request, 4)?;
-    (request[0] == if v6 { 128 } else { 8 }).then_some(Heard::Error { identifier, to, failure })
+    (request[0] == if v6 { 128 } else { 8 }).then_some(EchoResponse::Error { identifier, to, failure })
 }
 
 /// Parses the packet that an ICMP error quotes: its destination, and its ICMP message.
@@ -91,12 +91,12 @@ mod tests {
             let request = request(v6, 7, 9, b"payload");
             let mut answer = request.clone();
             answer[0] = if v6 { 129 } else { 0 };
-            let heard = Heard::Answer { identifier: 7, sequence: 9, payload: b"payload" };
+            let heard = EchoResponse::Answer { identifier: 7, sequence: 9, payload: b"payload" };
             assert_eq!(parse(v6, &received(v6, &answer)), Some(heard));
             let error = [if v6 { 2 } else { 3 }, if v6 { 0 } else { 4 }, 0, 0, 0, 0, 5, 120];
             let error = received(v6, &[&error[..], &header(v6, to), &request].concat());
             let failure = EgressFailure::TooBig(1400);
-            assert_eq!(parse(v6, &error), Some(Heard::Error { identifier: 7, to, failure }));
+            assert_eq!(parse(v6, &error), Some(EchoResponse::Error { identifier: 7, to, failure }));
             for length in 0..error.len() {
                 // A truncated message must not panic.
                 let _ = parse(v6, &error[..length]);

@@ -6,18 +6,18 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::handover_socket::{Line, wrong};
-use super::state::Edge;
+use super::handover_socket::{HandoverSocket, invalid_handover};
+use super::state::EdgeState;
 use crate::core::edge::handover::{HANDOVER_READY, HANDOVER_TAKEN, HandoverItem};
 
-impl Edge {
+impl EdgeState {
     /// Gives everything to the new process. Returns `false` if this process has to continue.
     pub(super) fn hand_over(&mut self, next: OwnedFd) -> bool {
         self.shared.link.hang_up();
-        let given = Line::new(next).and_then(|mut line| {
-            line.hear(HANDOVER_READY)?;
-            self.give(&line)?;
-            line.wait_taken()
+        let given = HandoverSocket::new(next).and_then(|mut handover| {
+            handover.expect_word(HANDOVER_READY)?;
+            self.give(&handover)?;
+            handover.wait_taken()
         });
         if let Err(e) = &given {
             tracing::warn!("this edge process stays, since the new one does not take over: {e}");
@@ -25,27 +25,27 @@ impl Edge {
         given.is_ok()
     }
 
-    fn give(&self, line: &Line) -> io::Result<()> {
+    fn give(&self, handover: &HandoverSocket) -> io::Result<()> {
         let link = &self.shared.link;
         let inside = self.inside.iter();
         let sockets = inside.flat_map(|i| [i.listener.as_fd(), i.datagrams.as_fd()]);
         let own = [link.namespace.as_fd(), link.listener.as_fd()];
         let descriptors: Vec<_> = own.into_iter().chain(sockets).collect();
-        line.give(&HandoverItem::Process { next: self.shared.numbers.next() }, &descriptors)?;
-        self.listeners.give(line)?;
-        self.datagrams.give(line, self.shared.now)?;
-        self.tcp.give(line, self.shared.now)?;
-        line.give(&HandoverItem::End, &[])
+        handover.send_item(&HandoverItem::Process { next: self.shared.flow_ids.next() }, &descriptors)?;
+        self.listeners.give(handover)?;
+        self.datagrams.give(handover, self.shared.now)?;
+        self.tcp.give(handover, self.shared.now)?;
+        handover.send_item(&HandoverItem::End, &[])
     }
 
     /// Takes over everything from the old process. The old process then ends.
-    pub(super) fn take_over(&mut self, line: &mut Line) -> io::Result<()> {
+    pub(super) fn take_over(&mut self, handover: &mut HandoverSocket) -> io::Result<()> {
         loop {
-            let (item, descriptors) = line.take()?;
+            let (item, descriptors) = handover.recv_item()?;
             if item == HandoverItem::End {
-                return line.say(HANDOVER_TAKEN);
+                return handover.send_word(HANDOVER_TAKEN);
             }
-            self.take(item, descriptors).ok_or_else(wrong)?;
+            self.take(item, descriptors).ok_or_else(invalid_handover)?;
         }
     }
 

@@ -12,43 +12,43 @@ use crate::core::edge::handover::{HANDOVER_TAKEN, HandoverItem};
 use crate::core::edge::message::{decode, encode};
 
 /// SO_RCVTIMEO and SO_SNDTIMEO. The connections stand still while one process waits for the other.
-const PATIENCE: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of the longest item.
-const LONGEST: usize = 64 << 10;
+const MAX_HANDOVER_ITEM_LEN: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct HandoverSocket {
     socket: OwnedFd,
     buffer: Vec<u8>,
 }
 
-impl Line {
-    pub(super) fn new(socket: OwnedFd) -> io::Result<Line> {
+impl HandoverSocket {
+    pub(super) fn new(socket: OwnedFd) -> io::Result<HandoverSocket> {
         for direction in [Timeout::Recv, Timeout::Send] {
-            set_socket_timeout(&socket, direction, Some(PATIENCE))?;
+            set_socket_timeout(&socket, direction, Some(HANDOVER_TIMEOUT))?;
         }
-        Ok(Line { socket, buffer: vec![0; LONGEST] })
+        Ok(HandoverSocket { socket, buffer: vec![0; MAX_HANDOVER_ITEM_LEN] })
     }
 
-    pub(super) fn give(&self, item: &HandoverItem, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(super) fn send_item(&self, item: &HandoverItem, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut message = Vec::new();
         encode(item, &mut message);
         Ok(socket::send(&self.socket, &message, descriptors)?)
     }
 
-    pub(super) fn take(&mut self) -> io::Result<(HandoverItem, Vec<OwnedFd>)> {
+    pub(super) fn recv_item(&mut self) -> io::Result<(HandoverItem, Vec<OwnedFd>)> {
         let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
         let item = decode(&self.buffer[..length]).next();
-        Ok((item.ok_or_else(wrong)?, descriptors))
+        Ok((item.ok_or_else(invalid_handover)?, descriptors))
     }
 
     /// Sends [`HANDOVER_READY`](crate::core::edge::handover::HANDOVER_READY) or [`HANDOVER_TAKEN`].
-    pub(super) fn say(&self, word: &[u8]) -> io::Result<()> {
+    pub(super) fn send_word(&self, word: &[u8]) -> io::Result<()> {
         send(&self.socket, word, SendFlags::NOSIGNAL)?;
         Ok(())
     }
 
-    pub(super) fn hear(&mut self, word: &[u8]) -> io::Result<()> {
+    pub(super) fn expect_word(&mut self, word: &[u8]) -> io::Result<()> {
         let (heard, _) = recv(&self.socket, &mut self.buffer[..], RecvFlags::empty())?;
         match &self.buffer[..heard] == word {
             true => Ok(()),
@@ -58,15 +58,15 @@ impl Line {
 
     /// Waits for [`HANDOVER_TAKEN`].
     pub(super) fn wait_taken(&mut self) -> io::Result<()> {
-        self.hear(HANDOVER_TAKEN).or_else(|_| {
+        self.expect_word(HANDOVER_TAKEN).or_else(|_| {
             // After this call, the new process cannot send. Its answer may have arrived just before.
             shutdown(&self.socket, Shutdown::Both)?;
-            self.hear(HANDOVER_TAKEN)
+            self.expect_word(HANDOVER_TAKEN)
         })
     }
 }
 
-pub(super) fn wrong() -> io::Error {
+pub(super) fn invalid_handover() -> io::Error {
     io::Error::other("cannot decode the handover of the old edge process")
 }
 

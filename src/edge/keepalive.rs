@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt;
 
 /// No common NAT forgets a TCP connection within four minutes.
-const EVERY: Duration = Duration::from_secs(120);
+const DEFAULT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(120);
 /// How long a peer may be silent, if TCP_KEEPCNT allows it. This is Linux's default: 7200 s and 9 probes of 75 s.
-const PATIENCE: Duration = Duration::from_secs(7875);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(7875);
 /// The largest TCP_KEEPCNT that Linux takes (MAX_TCP_KEEPCNT).
-const MOST: u32 = 127;
+const MAX_TCP_KEEPCNT: u32 = 127;
 /// The first and the longest window in which a container's keepalives are counted.
-const WINDOWS: [Duration; 2] = [Duration::from_secs(1), EVERY];
+const KEEPALIVE_SAMPLE_WINDOWS: [Duration; 2] = [Duration::from_secs(1), DEFAULT_KEEPALIVE_INTERVAL];
 
 fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
-    let count = (PATIENCE.as_secs() / every.as_secs().max(1)).clamp(1, MOST.into());
+    let count = (KEEPALIVE_TIMEOUT.as_secs() / every.as_secs().max(1)).clamp(1, MAX_TCP_KEEPCNT.into());
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, every)?;
     sockopt::set_tcp_keepintvl(socket, every)?;
@@ -29,7 +29,7 @@ fn keep_alive(socket: &OwnedFd, every: Duration) -> rustix::io::Result<()> {
 
 /// Estimates a container's keepalive interval, from segments that arrive while no data does.
 #[derive(Debug)]
-pub(super) struct Pulse {
+pub(super) struct KeepaliveMirror {
     /// Whether data may have passed since the last look.
     busy: bool,
     /// `tcpi_segs_in` of the inner socket, at the last look.
@@ -45,11 +45,19 @@ pub(super) struct Pulse {
     begun: bool,
 }
 
-impl Pulse {
-    pub(super) fn new(now: Instant) -> Pulse {
-        let [window, _] = WINDOWS;
+impl KeepaliveMirror {
+    pub(super) fn new(now: Instant) -> KeepaliveMirror {
+        let [window, _] = KEEPALIVE_SAMPLE_WINDOWS;
         let next = now + window;
-        Pulse { busy: true, segments: 0, heard: false, window, next, every: EVERY, begun: false }
+        KeepaliveMirror {
+            busy: true,
+            segments: 0,
+            heard: false,
+            window,
+            next,
+            every: DEFAULT_KEEPALIVE_INTERVAL,
+            begun: false,
+        }
     }
 
     /// Notes that data may have passed.
@@ -66,7 +74,7 @@ impl Pulse {
             // A container that vanishes without an RST is noticed after two hours. Both calls fail only for a socket
             // that is closed already.
             let _ = sockopt::set_socket_keepalive(inner, true);
-            let _ = keep_alive(outer, EVERY);
+            let _ = keep_alive(outer, DEFAULT_KEEPALIVE_INTERVAL);
         }
         if let Some(every) = segments(inner).and_then(|segments| self.count(segments)) {
             // This fails only for a socket that is closed already.
@@ -78,7 +86,7 @@ impl Pulse {
     /// Takes the container's segment count. Returns the new keepalive interval, if it changes.
     fn count(&mut self, segments: u32) -> Option<Duration> {
         let arrived = segments.wrapping_sub(std::mem::replace(&mut self.segments, segments));
-        let [first, longest] = WINDOWS;
+        let [first, longest] = KEEPALIVE_SAMPLE_WINDOWS;
         if std::mem::take(&mut self.busy) {
             (self.window, self.heard) = (first, false);
             return None;
@@ -118,7 +126,7 @@ mod tests {
     /// Looks often enough at a container that sends a keepalive every so many seconds.
     fn learned(pause: u64) -> Duration {
         let start = Instant::now();
-        let mut pulse = Pulse::new(start);
+        let mut pulse = KeepaliveMirror::new(start);
         for second in 1..3000 {
             if start + Duration::from_secs(second) >= pulse.next {
                 pulse.count((second / pause) as u32);
@@ -134,12 +142,12 @@ mod tests {
             let every = learned(pause).as_secs();
             assert!(every <= pause && every >= pause / 4, "{every} for {pause}");
         }
-        assert_eq!(learned(7200), EVERY);
+        assert_eq!(learned(7200), DEFAULT_KEEPALIVE_INTERVAL);
     }
 
     #[test]
     fn single_segments_are_no_keepalives() {
-        let mut pulse = Pulse::new(Instant::now());
+        let mut pulse = KeepaliveMirror::new(Instant::now());
         let heard = [5, 6, 6, 7, 7, 7].map(|segments| pulse.count(segments));
         assert_eq!(heard, [None; 6]);
         // Segments with data are no keepalives either.

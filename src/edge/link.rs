@@ -14,16 +14,16 @@ use rustix::net::{
     AddressFamily, SendFlags, SocketAddrUnix, SocketType, accept_with, bind, connect, listen, socket_with,
 };
 
-use super::socket::{self, FLAGS};
+use super::socket::{self, EDGE_SOCKET_FLAGS};
 use crate::core::edge::message::{EdgeOrder, EdgeReport, MAX_EDGE_MESSAGE_LEN, decode, encode};
 
 /// The most queued messages for a daemon that does not read. Above this, the connection is closed: the next one begins
 /// with a full report.
-const UNREAD: usize = 1024;
+const MAX_QUEUED_REPORT_MESSAGES: usize = 1024;
 
 /// The listening socket, and the daemon that is connected.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct DaemonLink {
     pub(super) listener: OwnedFd,
     pub(super) daemon: Option<OwnedFd>,
     pub(super) namespace: File,
@@ -35,13 +35,13 @@ pub(super) struct Link {
     buffer: Vec<u8>,
 }
 
-impl Link {
+impl DaemonLink {
     /// Listens at a path that only root may connect to. A socket that an earlier process has left
     /// is replaced.
     pub(super) fn open(path: &Path) -> io::Result<OwnedFd> {
-        let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
+        let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, EDGE_SOCKET_FLAGS, None)?;
         let address = SocketAddrUnix::new(path)?;
-        let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
+        let probe = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, EDGE_SOCKET_FLAGS, None)?;
         // connect(2) also gives ECONNREFUSED for a file that is no socket.
         let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && connect(&probe, &address) == Err(Errno::CONNREFUSED) {
@@ -55,8 +55,8 @@ impl Link {
         Ok(listener)
     }
 
-    pub(super) fn new(listener: OwnedFd, namespace: File) -> Link {
-        Link {
+    pub(super) fn new(listener: OwnedFd, namespace: File) -> DaemonLink {
+        DaemonLink {
             listener,
             daemon: None,
             namespace,
@@ -69,7 +69,7 @@ impl Link {
 
     /// Takes the newest daemon that has connected, and greets it. Returns whether there is one.
     pub(super) fn accept(&mut self) -> bool {
-        let waiting = std::iter::from_fn(|| accept_with(&self.listener, FLAGS).ok());
+        let waiting = std::iter::from_fn(|| accept_with(&self.listener, EDGE_SOCKET_FLAGS).ok());
         let Some(daemon) = waiting.last() else { return false };
         self.hang_up();
         if let Err(e) = greet(&daemon, &self.namespace) {
@@ -88,7 +88,7 @@ impl Link {
     }
 
     /// Adds a report to the next message. Without a daemon it is forgotten.
-    pub(super) fn tell(&mut self, report: &EdgeReport) {
+    pub(super) fn report(&mut self, report: &EdgeReport) {
         if self.daemon.is_none() {
             return;
         }
@@ -102,9 +102,9 @@ impl Link {
         }
     }
 
-    /// As [`Link::tell`], for a report that version 0.1 does not have: the report is alone in its
+    /// As [`DaemonLink::report`], for a report that version 0.1 does not have: the report is alone in its
     /// message.
-    pub(super) fn tell_alone(&mut self, report: &EdgeReport) {
+    pub(super) fn report_alone(&mut self, report: &EdgeReport) {
         if self.daemon.is_none() {
             return;
         }
@@ -129,7 +129,7 @@ impl Link {
         while let (Some(daemon), Some(message)) = (&self.daemon, self.unsent.front()) {
             match retry_on_intr(|| rustix::net::send(daemon, message, SendFlags::NOSIGNAL)) {
                 Ok(_) => drop(self.unsent.pop_front()),
-                Err(Errno::AGAIN) if self.unsent.len() <= UNREAD => return,
+                Err(Errno::AGAIN) if self.unsent.len() <= MAX_QUEUED_REPORT_MESSAGES => return,
                 Err(Errno::PIPE | Errno::CONNRESET) => self.hang_up(),
                 Err(e) => {
                     tracing::warn!("the daemon does not take reports: {e}");

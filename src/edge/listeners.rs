@@ -9,21 +9,21 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::acceptfrom_with;
 
-use super::handover_socket::Line;
-use super::inside::Inside;
-use super::shared::{Shared, Source};
-use super::shortages::Shortages;
+use super::handover_socket::HandoverSocket;
+use super::namespace::InnerSockets;
+use super::shared::{EdgeContext, EdgeEventSource};
+use super::shortages::ShortageTracker;
 use super::socket;
-use super::tcp::{Client, Tcp};
+use super::tcp::{AcceptedClient, TcpProxy};
 use crate::core::edge::handover::HandoverItem;
 use crate::core::edge::message::EdgeReport;
 use crate::core::map::{SeededMap, map};
 
 /// The number of clients that a listener accepts before the next listener has its turn.
-const TURN: usize = 64;
+const ACCEPTS_PER_TURN: usize = 64;
 
 #[derive(Debug)]
-struct Listener {
+struct PublishedListener {
     socket: OwnedFd,
     at: SocketAddr,
     /// Whether the container's side uses IPv6.
@@ -38,15 +38,15 @@ struct Listener {
 }
 
 #[derive(Debug)]
-pub(super) struct Listeners {
-    all: SeededMap<u32, Listener>,
+pub(super) struct PublishedListeners {
+    all: SeededMap<u32, PublishedListener>,
     /// The listeners that are ready. There can be thousands of others.
     ready: BTreeSet<u32>,
 }
 
-impl Listeners {
-    pub(super) fn new(seed: u64) -> Listeners {
-        Listeners { all: map(seed), ready: BTreeSet::new() }
+impl PublishedListeners {
+    pub(super) fn new(seed: u64) -> PublishedListeners {
+        PublishedListeners { all: map(seed), ready: BTreeSet::new() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -54,7 +54,7 @@ impl Listeners {
     }
 
     /// Takes over a socket that is bound and listens.
-    pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &mut Shared) {
+    pub(super) fn open(&mut self, number: u32, socket: OwnedFd, v6: bool, shared: &mut EdgeContext) {
         self.close(number, shared);
         let Some(at) = socket::address(&socket) else {
             return tracing::warn!("listener {number} is not an IP socket");
@@ -63,12 +63,12 @@ impl Listeners {
         if let Err(e) = ready {
             return tracing::warn!("cannot accept connections at {at}: {e}");
         }
-        shared.watch_published(&socket, Source::Listener(number));
+        shared.watch_published(&socket, EdgeEventSource::Listener(number));
         self.ready.insert(number);
-        self.all.insert(number, Listener { socket, at, v6, ready: true, starved: false, early: true });
+        self.all.insert(number, PublishedListener { socket, at, v6, ready: true, starved: false, early: true });
     }
 
-    pub(super) fn close(&mut self, number: u32, shared: &mut Shared) {
+    pub(super) fn close(&mut self, number: u32, shared: &mut EdgeContext) {
         if let Some(listener) = self.all.remove(&number) {
             shared.unwatch(&listener.socket);
         }
@@ -92,15 +92,15 @@ impl Listeners {
 
     /// Accepts clients while the quota allows it, and a daemon is there to choose their backends. Returns whether more
     /// can be accepted at once.
-    pub(super) fn accept(&mut self, tcp: &mut Tcp, inside: &mut [Inside], shared: &mut Shared) -> bool {
+    pub(super) fn accept(&mut self, tcp: &mut TcpProxy, inside: &mut [InnerSockets], shared: &mut EdgeContext) -> bool {
         if shared.link.daemon.is_none() {
             return false;
         }
         for number in std::mem::take(&mut self.ready) {
             let Some(listener) = self.all.get_mut(&number) else { continue };
-            for _ in 0..TURN {
+            for _ in 0..ACCEPTS_PER_TURN {
                 // Over the quota, clients wait in the accept queue.
-                if !listener.ready || !shared.shares.takes_client(number) {
+                if !listener.ready || !shared.quotas.takes_client(number) {
                     break;
                 }
                 let Some(client) = listener.accept(number, &mut shared.shortages) else { continue };
@@ -113,27 +113,27 @@ impl Listeners {
                 self.ready.insert(number);
             }
         }
-        self.ready.iter().any(|number| shared.shares.takes_client(*number))
+        self.ready.iter().any(|number| shared.quotas.takes_client(*number))
     }
 
-    pub(super) fn tell_known(&self, shared: &mut Shared) {
-        for (listener, Listener { at, .. }) in &self.all {
+    pub(super) fn report_known(&self, shared: &mut EdgeContext) {
+        for (listener, PublishedListener { at, .. }) in &self.all {
             let report = EdgeReport::Listening { listener: *listener, udp: false, at: *at };
-            shared.link.tell(&report);
+            shared.link.report(&report);
         }
     }
 
     /// Gives all listeners to the new process.
-    pub(super) fn give(&self, line: &Line) -> io::Result<()> {
-        self.all.iter().try_for_each(|(listener, Listener { socket, v6, .. })| {
-            line.give(&HandoverItem::Listener { listener: *listener, v6: *v6 }, &[socket.as_fd()])
+    pub(super) fn give(&self, handover: &HandoverSocket) -> io::Result<()> {
+        self.all.iter().try_for_each(|(listener, PublishedListener { socket, v6, .. })| {
+            handover.send_item(&HandoverItem::Listener { listener: *listener, v6: *v6 }, &[socket.as_fd()])
         })
     }
 }
 
-impl Listener {
-    fn accept(&mut self, number: u32, shortages: &mut Shortages) -> Option<Client> {
-        let (socket, peer) = match acceptfrom_with(&self.socket, socket::FLAGS) {
+impl PublishedListener {
+    fn accept(&mut self, number: u32, shortages: &mut ShortageTracker) -> Option<AcceptedClient> {
+        let (socket, peer) = match acceptfrom_with(&self.socket, socket::EDGE_SOCKET_FLAGS) {
             Ok(accepted) => accepted,
             Err(Errno::INTR | Errno::CONNABORTED) => return None,
             Err(e) => {
@@ -149,7 +149,7 @@ impl Listener {
         let peer = SocketAddr::try_from(peer?).ok()?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let called = self.called(&socket)?;
-        Some(Client { socket, address, called, listener: number, v6: self.v6 })
+        Some(AcceptedClient { socket, address, called, listener: number, v6: self.v6 })
     }
 
     /// The local address to which a client has connected.
@@ -173,27 +173,27 @@ mod tests {
 
     use super::*;
     use crate::core::edge::message::EdgeShortage;
-    use crate::edge::link::Link;
-    use crate::edge::numbers::Numbers;
-    use crate::edge::shares::Shares;
+    use crate::edge::flow_ids::FlowIdAllocator;
+    use crate::edge::link::DaemonLink;
+    use crate::edge::quotas::FlowQuotas;
 
     #[test]
     fn a_published_port_that_epoll_refuses_is_reported_until_a_retry_succeeds() {
         let (mut poll, null) = (Poll::new().unwrap(), || File::open("/dev/null").unwrap());
-        let mut shared = Shared {
+        let mut shared = EdgeContext {
             registry: poll.registry().try_clone().unwrap(),
-            link: Link::new(null().into(), null()),
-            numbers: Numbers::new(1, None),
-            shares: Shares::new(16, 1),
-            shortages: Shortages::default(),
+            link: DaemonLink::new(null().into(), null()),
+            flow_ids: FlowIdAllocator::new(1, None),
+            quotas: FlowQuotas::new(16, 1),
+            shortages: ShortageTracker::default(),
             unwatched: Vec::new(),
             now: Instant::now(),
         };
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let (at, fd) = (socket.local_addr().unwrap(), socket.as_raw_fd());
         // EEXIST stands in for ENOSPC, whose limit is that of the whole host.
-        shared.watch(&socket, Source::Daemons).unwrap();
-        let mut listeners = Listeners::new(1);
+        shared.watch(&socket, EdgeEventSource::Daemons).unwrap();
+        let mut listeners = PublishedListeners::new(1);
         listeners.open(7, socket.into(), false, &mut shared);
         assert_eq!(shared.shortages.take(), [EdgeShortage::Memory]);
         let _client = TcpStream::connect(at).unwrap();
@@ -205,6 +205,9 @@ mod tests {
         assert_eq!(shared.shortages.take(), []);
         let mut events = Events::with_capacity(1);
         poll.poll(&mut events, Some(Duration::from_secs(20))).unwrap();
-        assert_eq!(events.iter().next().map(|event| Source::of(event.token())), Some(Source::Listener(7)));
+        assert_eq!(
+            events.iter().next().map(|event| EdgeEventSource::of(event.token())),
+            Some(EdgeEventSource::Listener(7))
+        );
     }
 }

@@ -12,8 +12,8 @@
 //! | file | what is in it |
 //! | --- | --- |
 //! | `process` | privileges and limits |
-//! | `filter` | the seccomp filter |
-//! | `inside` | the edge's namespace, and sockets made there in advance |
+//! | `seccomp` | the seccomp filter |
+//! | `namespace` | the edge's namespace, and sockets made there in advance |
 //! | `link` | the daemon's connection |
 //! | `privileged` | what is opened before the privileges are dropped |
 //! | `state` | the state of the process |
@@ -22,8 +22,8 @@
 //! | `handover`, `handover_socket` | the change from one edge process to the next |
 //! | `shared` | state that TCP, UDP and ping use together |
 //! | `socket` | socket helpers |
-//! | `numbers` | ids of ingress flows |
-//! | `shares` | flow quotas |
+//! | `flow_ids` | ids of ingress flows |
+//! | `quotas` | flow quotas |
 //! | `shortages` | what the kernel has refused, for `status` |
 //! | `tcp` | TCP connections: setup and teardown |
 //! | `listeners` | published TCP ports |
@@ -31,79 +31,79 @@
 //! | `keepalive` | TCP keepalives |
 //! | `relay` | bytes from one socket to another |
 //! | `pipes` | pipes for `splice` |
-//! | `datagrams` | UDP flows |
-//! | `ports` | their outer sockets |
-//! | `inbox`, `outbox` | batches with UDP GRO and GSO |
-//! | `returned` | ICMP errors from a socket's error queue |
+//! | `udp` | UDP flows |
+//! | `udp_sockets` | their outer sockets |
+//! | `udp_recv`, `udp_send` | batches with UDP GRO and GSO |
+//! | `error_queue` | ICMP errors from a socket's error queue |
 //! | `ping` | echo requests |
 //! | `echo` | ICMP messages |
 //! | `failure` | errno values and ICMP errors as `Failure` |
 
 mod connection;
-mod datagrams;
 mod echo;
+mod error_queue;
 mod failure;
-mod filter;
+mod flow_ids;
 mod handover;
 mod handover_socket;
-mod inbox;
-mod inside;
 mod keepalive;
 mod link;
 mod listeners;
-mod numbers;
+mod namespace;
 mod orders;
-mod outbox;
 mod ping;
 mod pipes;
-mod ports;
 mod privileged;
 mod process;
+mod quotas;
 mod relay;
-mod returned;
 mod run;
+mod seccomp;
 mod shared;
-mod shares;
 mod shortages;
 mod socket;
 mod state;
 mod tcp;
+mod udp;
+mod udp_recv;
+mod udp_send;
+mod udp_sockets;
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Instant;
 
-use datagrams::Datagrams;
-use handover_socket::Line;
-use inbox::Inbox;
-use link::Link;
-use listeners::Listeners;
+use flow_ids::FlowIdAllocator;
+use handover_socket::HandoverSocket;
+use link::DaemonLink;
+use listeners::PublishedListeners;
 use mio::Poll;
-use numbers::Numbers;
-use ping::Pings;
-use pipes::Pipes;
-use privileged::Place;
-use process::Identity;
-use relay::Tools;
-use shared::Shared;
-use shares::Shares;
-use shortages::Shortages;
-use state::Edge;
-use tcp::Tcp;
+use ping::PingProxy;
+use pipes::PipePool;
+use privileged::PrivilegedResources;
+use process::EdgeUser;
+use quotas::FlowQuotas;
+use relay::RelayBuffers;
+use shared::EdgeContext;
+use shortages::ShortageTracker;
+use state::EdgeState;
+use tcp::TcpProxy;
+use udp::UdpProxy;
+use udp_recv::UdpRecvBuffers;
 
 /// File descriptors that no flow may take: the process's own, listeners, the daemon's connection.
-const RESERVED: usize = 256;
+const EDGE_RESERVED_FDS: usize = 256;
 /// Bytes of the host's memory that are budgeted for each TCP connection. An idle one takes a quarter.
-const CONNECTION: usize = 64 << 10;
+const MEMORY_PER_TCP_CONNECTION: usize = 64 << 10;
 /// The same for a UDP flow, which takes less than a kilobyte.
-const DATAGRAMS: usize = 16 << 10;
+const MEMORY_PER_UDP_FLOW: usize = 16 << 10;
 /// Half of the ingress flow ids: an id is quarantined for a while after its flow.
-const MOST_DATAGRAMS: usize = 1 << 20;
+const MAX_UDP_PROXY_FLOWS: usize = 1 << 20;
 
 /// The options of `vxmesh edge`.
 #[derive(Debug)]
-pub struct Settings<'a> {
+pub struct EdgeSettings<'a> {
     /// The path of the unix socket to which a daemon connects.
     pub socket: &'a Path,
     /// The user that the process becomes. `None`: one that no other process has.
@@ -115,53 +115,53 @@ pub struct Settings<'a> {
 }
 
 /// Runs the edge process until the daemon stops it, or until it has been without a daemon and flows for a while.
-pub fn run(settings: Settings<'_>) -> io::Result<()> {
+pub fn run(settings: EdgeSettings<'_>) -> io::Result<()> {
     // The daemon executes /proc/self/exe, so the process would be named "exe".
     rustix::thread::set_name(c"vxmesh-edge")?;
-    let user = Identity::of(settings.user).map_err(io::Error::other)?;
+    let user = EdgeUser::of(settings.user).map_err(io::Error::other)?;
     let memory = process::memory();
     let seed = getrandom::u64().map_err(io::Error::other)?;
     let descriptors = process::raise_descriptors();
     let sockets = ping::open();
     let poll = Poll::new()?;
-    let mut old = settings.old.map(Line::new).transpose()?;
+    let mut old = settings.old.map(HandoverSocket::new).transpose()?;
     let place = match &mut old {
-        Some(line) => Place::take_over(line, user)?,
-        None => Place::open(settings.socket, user)?,
+        Some(handover) => PrivilegedResources::take_over(handover, user)?,
+        None => PrivilegedResources::open(settings.socket, user)?,
     };
-    let Place { daemons, namespace, inside, next } = place;
+    let PrivilegedResources { daemons, namespace, inside, next } = place;
     process::drop_privileges(user);
 
     let pipes = (descriptors / 32).min(512);
-    let flows = descriptors.saturating_sub(RESERVED + inside::SPARE + 2 * pipes) / 2;
-    let flows = flows.min(memory / CONNECTION);
-    let datagrams = (memory / DATAGRAMS).min(MOST_DATAGRAMS);
+    let flows = descriptors.saturating_sub(EDGE_RESERVED_FDS + namespace::MAX_SPARE_SOCKETS + 2 * pipes) / 2;
+    let flows = flows.min(memory / MEMORY_PER_TCP_CONNECTION);
+    let datagrams = (memory / MEMORY_PER_UDP_FLOW).min(MAX_UDP_PROXY_FLOWS);
     tracing::info!("the edge process is ready for {flows} connections");
-    let shared = Shared {
+    let shared = EdgeContext {
         registry: poll.registry().try_clone()?,
-        link: Link::new(daemons, namespace),
-        numbers: Numbers::new(seed, next),
-        shares: Shares::new(flows, seed),
-        shortages: Shortages::default(),
+        link: DaemonLink::new(daemons, namespace),
+        flow_ids: FlowIdAllocator::new(seed, next),
+        quotas: FlowQuotas::new(flows, seed),
+        shortages: ShortageTracker::default(),
         unwatched: Vec::new(),
         now: Instant::now(),
     };
-    let tcp = Tcp::new(Tools::new(Pipes::new(pipes)), seed);
-    let mut edge = Edge {
+    let tcp = TcpProxy::new(RelayBuffers::new(PipePool::new(pipes)), seed);
+    let mut edge = EdgeState {
         poll,
         inside,
         tcp,
-        listeners: Listeners::new(seed),
-        datagrams: Datagrams::new(datagrams, settings.udp_gso, seed),
-        inbox: Inbox::new(),
-        pings: Pings::new(sockets, seed),
+        listeners: PublishedListeners::new(seed),
+        datagrams: UdpProxy::new(datagrams, settings.udp_gso, seed),
+        inbox: UdpRecvBuffers::new(),
+        pings: PingProxy::new(sockets, seed),
         shared,
         stopped: false,
         next: None,
         full: Vec::new(),
     };
-    if let Some(line) = &mut old {
-        edge.take_over(line)?;
+    if let Some(handover) = &mut old {
+        edge.take_over(handover)?;
         tracing::info!("this edge process has taken over from the old one");
     }
     edge.run()

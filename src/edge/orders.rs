@@ -2,12 +2,12 @@
 
 use std::os::fd::OwnedFd;
 
-use super::ping::Request;
-use super::state::Edge;
+use super::ping::ProxiedEchoRequest;
+use super::state::EdgeState;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::{EdgeOrder, EdgeReport};
 
-impl Edge {
+impl EdgeState {
     /// Accepts a new daemon, and reports all listeners and flows to it.
     pub(super) fn greet(&mut self) {
         let shared = &mut self.shared;
@@ -21,22 +21,22 @@ impl Edge {
             tracing::warn!("cannot register the daemon's connection with epoll: {e}");
             return shared.link.hang_up();
         }
-        let flows = self.datagrams.shares.most().try_into().unwrap_or(u32::MAX);
-        shared.link.tell_alone(&EdgeReport::Room { flows });
-        self.listeners.tell_known(shared);
-        self.datagrams.tell_known(shared);
-        self.tcp.tell_known(shared);
-        shared.link.tell(&EdgeReport::Complete);
+        let flows = self.datagrams.quotas.most().try_into().unwrap_or(u32::MAX);
+        shared.link.report_alone(&EdgeReport::Room { flows });
+        self.listeners.report_known(shared);
+        self.datagrams.report_known(shared);
+        self.tcp.report_known(shared);
+        shared.link.report(&EdgeReport::Complete);
     }
 
     /// Executes the orders that have arrived.
-    pub(super) fn obey(&mut self) {
+    pub(super) fn read_orders(&mut self) {
         while let Some((orders, mut socket)) = self.shared.link.read() {
-            orders.into_iter().for_each(|order| self.follow(order, &mut socket));
+            orders.into_iter().for_each(|order| self.execute(order, &mut socket));
         }
     }
 
-    fn follow(&mut self, order: EdgeOrder, socket: &mut Option<OwnedFd>) {
+    fn execute(&mut self, order: EdgeOrder, socket: &mut Option<OwnedFd>) {
         let shared = &mut self.shared;
         match order {
             EdgeOrder::Connect { flow, from, to } => {
@@ -48,7 +48,7 @@ impl Edge {
                 self.datagrams.relay(flow, from, to, &mut self.shared);
             }
             EdgeOrder::Ping { flow, to, ttl, sequence, payload } => {
-                self.pings.ask(flow, &Request { to, ttl, sequence, payload }, shared);
+                self.pings.send_request(flow, &ProxiedEchoRequest { to, ttl, sequence, payload }, shared);
             }
             EdgeOrder::End { flow } => {
                 self.tcp.end(flow, shared);
@@ -73,7 +73,7 @@ impl Edge {
             }
             EdgeOrder::Stop => self.stopped = true,
             EdgeOrder::HandOver => self.next = socket.take(),
-            EdgeOrder::UdpGso { enabled } => self.datagrams.joined = enabled,
+            EdgeOrder::UdpGso { enabled } => self.datagrams.udp_gso = enabled,
         }
     }
 

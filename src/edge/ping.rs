@@ -7,36 +7,36 @@ use std::time::{Duration, Instant};
 use rustix::net::{RecvFlags, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::echo::{self, Heard};
-use super::shared::Shared;
+use super::echo::{self, EchoResponse};
+use super::shared::EdgeContext;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::{EdgeReport, EdgeShortage};
 use crate::core::map::{SeededMap, map};
 
 /// The idle timeout of a flow.
-const IDLE: Duration = Duration::from_secs(30);
-const MOST: usize = 1024;
+const PING_PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_PING_FLOWS: usize = 1024;
 
 /// Raw ICMP sockets, and the mapping between flows and ICMP identifiers.
 #[derive(Debug)]
-pub(super) struct Pings {
+pub(super) struct PingProxy {
     /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are without CAP_NET_RAW.
     pub(super) sockets: Vec<Socket>,
-    flows: SeededMap<EdgeFlowId, Pinger>,
+    flows: SeededMap<EdgeFlowId, PingFlow>,
     identifiers: SeededMap<u16, EdgeFlowId>,
     /// The next ICMP identifier to try.
     next: u16,
 }
 
 #[derive(Debug)]
-struct Pinger {
+struct PingFlow {
     identifier: u16,
     to: IpAddr,
     last: Instant,
 }
 
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct ProxiedEchoRequest {
     pub(super) to: IpAddr,
     pub(super) ttl: u8,
     pub(super) sequence: u16,
@@ -79,12 +79,12 @@ fn filter(v6: bool) -> Vec<SockFilter> {
     program
 }
 
-impl Pings {
-    pub(super) fn new(sockets: Vec<Socket>, seed: u64) -> Pings {
-        Pings { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16 }
+impl PingProxy {
+    pub(super) fn new(sockets: Vec<Socket>, seed: u64) -> PingProxy {
+        PingProxy { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16 }
     }
 
-    pub(super) fn ask(&mut self, flow: EdgeFlowId, request: &Request, shared: &mut Shared) {
+    pub(super) fn send_request(&mut self, flow: EdgeFlowId, request: &ProxiedEchoRequest, shared: &mut EdgeContext) {
         let v6 = request.to.is_ipv6();
         let identifier = self.identifier(flow, request.to, shared.now);
         let socket = self.sockets.get(usize::from(v6));
@@ -92,7 +92,7 @@ impl Pings {
             if self.sockets.is_empty() {
                 shared.shortages.note(EdgeShortage::RawSocket);
             }
-            return shared.link.tell(&EdgeReport::Ended { flow });
+            return shared.link.report(&EdgeReport::Ended { flow });
         };
         let ttl = u32::from(request.ttl);
         let ready = if v6 { socket.set_unicast_hops_v6(ttl) } else { socket.set_ttl_v4(ttl) };
@@ -102,7 +102,7 @@ impl Pings {
         let errno = sent.err().as_ref().and_then(rustix::io::Errno::from_io_error);
         if let Some(errno) = errno.filter(|e| *e != rustix::io::Errno::AGAIN) {
             let failure = super::failure::of_errno(errno);
-            shared.link.tell(&EdgeReport::Error { flow, from: request.to, failure });
+            shared.link.report(&EdgeReport::Error { flow, from: request.to, failure });
         }
     }
 
@@ -112,7 +112,7 @@ impl Pings {
             (pinger.to, pinger.last) = (to, now);
             return Some(pinger.identifier);
         }
-        if self.flows.len() >= MOST {
+        if self.flows.len() >= MAX_PING_FLOWS {
             // One container may ping many hosts. The longest idle flow is evicted.
             let oldest = self.flows.iter().min_by_key(|(_, pinger)| pinger.last);
             let oldest = oldest.map(|(flow, _)| *flow)?;
@@ -124,12 +124,12 @@ impl Pings {
         let identifier = self.next;
         self.next = self.next.wrapping_add(1);
         self.identifiers.insert(identifier, flow);
-        self.flows.insert(flow, Pinger { identifier, to, last: now });
+        self.flows.insert(flow, PingFlow { identifier, to, last: now });
         Some(identifier)
     }
 
     /// Reports what has arrived over IPv4 (0) or IPv6 (1).
-    pub(super) fn hear(&self, family: usize, shared: &mut Shared) {
+    pub(super) fn receive(&self, family: usize, shared: &mut EdgeContext) {
         let Some(socket) = self.sockets.get(family) else { return };
         let mut buffer = vec![0; 1 << 16];
         while let Ok((length, _, from)) = recvfrom(socket, &mut buffer[..], RecvFlags::empty()) {
@@ -138,31 +138,31 @@ impl Pings {
             if let Some((heard, from)) = heard.zip(from)
                 && let Some(report) = self.report(&heard, from.ip())
             {
-                shared.link.tell(&report);
+                shared.link.report(&report);
             }
         }
     }
 
     /// Makes a report. Returns `None` if another program of this host sent the request.
-    fn report(&self, heard: &Heard<'_>, from: IpAddr) -> Option<EdgeReport> {
+    fn report(&self, heard: &EchoResponse<'_>, from: IpAddr) -> Option<EdgeReport> {
         let (identifier, to) = match heard {
-            Heard::Answer { identifier, .. } => (identifier, from),
-            Heard::Error { identifier, to, .. } => (identifier, *to),
+            EchoResponse::Answer { identifier, .. } => (identifier, from),
+            EchoResponse::Error { identifier, to, .. } => (identifier, *to),
         };
         let flow = *self.identifiers.get(identifier)?;
         self.flows.get(&flow).filter(|pinger| pinger.to == to)?;
         Some(match heard {
-            Heard::Answer { sequence, payload, .. } => {
+            EchoResponse::Answer { sequence, payload, .. } => {
                 EdgeReport::Echoed { flow, sequence: *sequence, payload: payload.to_vec() }
             }
-            Heard::Error { failure, .. } => EdgeReport::Error { flow, from, failure: *failure },
+            EchoResponse::Error { failure, .. } => EdgeReport::Error { flow, from, failure: *failure },
         })
     }
 
     /// Ends a flow if it exists.
-    pub(super) fn end(&mut self, flow: EdgeFlowId, shared: &mut Shared) {
+    pub(super) fn end(&mut self, flow: EdgeFlowId, shared: &mut EdgeContext) {
         if self.remove(flow) {
-            shared.link.tell(&EdgeReport::Ended { flow });
+            shared.link.report(&EdgeReport::Ended { flow });
         }
     }
 
@@ -173,8 +173,8 @@ impl Pings {
     }
 
     /// Ends the flows that have been idle for too long.
-    pub(super) fn sweep(&mut self, shared: &mut Shared) {
-        let idle = |pinger: &Pinger| shared.now.saturating_duration_since(pinger.last) > IDLE;
+    pub(super) fn sweep(&mut self, shared: &mut EdgeContext) {
+        let idle = |pinger: &PingFlow| shared.now.saturating_duration_since(pinger.last) > PING_PROXY_IDLE_TIMEOUT;
         let idle = self.flows.iter().filter(|(_, pinger)| idle(pinger));
         let idle: Vec<EdgeFlowId> = idle.map(|(flow, _)| *flow).collect();
         idle.into_iter().for_each(|flow| self.end(flow, shared));

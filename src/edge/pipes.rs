@@ -6,47 +6,47 @@ use std::os::fd::OwnedFd;
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 
 /// F_SETPIPE_SZ, in bytes.
-pub(super) const SIZE: usize = 256 << 10;
+pub(super) const SPLICE_PIPE_SIZE: usize = 256 << 10;
 /// Empty pipes that are kept.
-const SPARE: usize = 32;
+const MAX_SPARE_PIPES: usize = 32;
 
 #[derive(Debug)]
-pub(super) struct Pipe {
+pub(super) struct SplicePipe {
     pub(super) read: OwnedFd,
     pub(super) write: OwnedFd,
 }
 
 /// The empty pipes, and how many there may be.
 #[derive(Debug)]
-pub(super) struct Pipes {
-    empty: Vec<Pipe>,
+pub(super) struct PipePool {
+    empty: Vec<SplicePipe>,
     count: usize,
-    most: usize,
+    max: usize,
 }
 
-impl Pipes {
-    pub(super) fn new(most: usize) -> Pipes {
-        Pipes { empty: Vec::new(), count: 0, most }
+impl PipePool {
+    pub(super) fn new(max: usize) -> PipePool {
+        PipePool { empty: Vec::new(), count: 0, max }
     }
 
     /// An empty pipe, if there may be one more.
-    pub(super) fn take(&mut self) -> Option<Pipe> {
+    pub(super) fn take(&mut self) -> Option<SplicePipe> {
         self.empty.pop().or_else(|| {
-            let pipe = if self.count < self.most { open().ok() } else { None }?;
+            let pipe = if self.count < self.max { open().ok() } else { None }?;
             self.count += 1;
             Some(pipe)
         })
     }
 
     /// Counts a pipe that another process has made.
-    pub(super) fn adopt(&mut self, pipe: Pipe) -> Pipe {
+    pub(super) fn adopt(&mut self, pipe: SplicePipe) -> SplicePipe {
         self.count += 1;
         pipe
     }
 
     /// Takes a pipe back. One with bytes in it is closed.
-    pub(super) fn put(&mut self, pipe: Pipe, empty: bool) {
-        if empty && self.empty.len() < SPARE {
+    pub(super) fn put(&mut self, pipe: SplicePipe, empty: bool) {
+        if empty && self.empty.len() < MAX_SPARE_PIPES {
             self.empty.push(pipe);
         } else {
             self.count -= 1;
@@ -54,9 +54,9 @@ impl Pipes {
     }
 }
 
-fn open() -> io::Result<Pipe> {
+fn open() -> io::Result<SplicePipe> {
     let (read, write) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC)?;
     // Fails above fs.pipe-user-pages-soft. A pipe of the default size works too.
-    let _ = fcntl_setpipe_size(&write, SIZE);
-    Ok(Pipe { read, write })
+    let _ = fcntl_setpipe_size(&write, SPLICE_PIPE_SIZE);
+    Ok(SplicePipe { read, write })
 }

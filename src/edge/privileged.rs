@@ -5,41 +5,41 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use super::handover_socket::{Line, wrong};
-use super::inside::{self, Inside};
-use super::link::Link;
-use super::process::Identity;
+use super::handover_socket::{HandoverSocket, invalid_handover};
+use super::link::DaemonLink;
+use super::namespace::{self, InnerSockets};
+use super::process::EdgeUser;
 use crate::core::edge::handover::{HANDOVER_READY, HandoverItem};
 
-pub(super) struct Place {
+pub(super) struct PrivilegedResources {
     /// The socket at which daemons connect.
     pub(super) daemons: OwnedFd,
     pub(super) namespace: File,
-    pub(super) inside: Vec<Inside>,
+    pub(super) inside: Vec<InnerSockets>,
     /// The next ingress flow id, if the old process has passed it.
     pub(super) next: Option<u32>,
 }
 
-impl Place {
-    pub(super) fn open(socket: &Path, user: Identity) -> io::Result<Place> {
-        let daemons = Link::open(socket)?;
-        let (namespace, inside) = inside::open(user)?;
-        Ok(Place { daemons, namespace, inside, next: None })
+impl PrivilegedResources {
+    pub(super) fn open(socket: &Path, user: EdgeUser) -> io::Result<PrivilegedResources> {
+        let daemons = DaemonLink::open(socket)?;
+        let (namespace, inside) = namespace::open(user)?;
+        Ok(PrivilegedResources { daemons, namespace, inside, next: None })
     }
 
     /// Inherits the sockets and the namespace of the old process.
-    pub(super) fn take_over(line: &mut Line, user: Identity) -> io::Result<Place> {
-        line.say(HANDOVER_READY)?;
-        let (item, descriptors) = line.take()?;
+    pub(super) fn take_over(handover: &mut HandoverSocket, user: EdgeUser) -> io::Result<PrivilegedResources> {
+        handover.send_word(HANDOVER_READY)?;
+        let (item, descriptors) = handover.recv_item()?;
         let mut descriptors = descriptors.into_iter();
         let (HandoverItem::Process { next }, Some(namespace), Some(daemons)) =
             (item, descriptors.next(), descriptors.next())
         else {
-            return Err(wrong());
+            return Err(invalid_handover());
         };
         let sockets = std::iter::from_fn(|| Some([descriptors.next()?, descriptors.next()?]));
         let sockets = sockets.collect();
-        let (namespace, inside) = inside::enter(namespace.into(), sockets, user)?;
-        Ok(Place { daemons, namespace, inside, next: Some(next) })
+        let (namespace, inside) = namespace::enter(namespace.into(), sockets, user)?;
+        Ok(PrivilegedResources { daemons, namespace, inside, next: Some(next) })
     }
 }

@@ -10,49 +10,49 @@ use nix::unistd::User;
 use rustix::process::{Gid, Resource, Rlimit, Uid, getgid, getrlimit, getuid, setrlimit};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use super::filter;
+use super::seccomp;
 
 /// The system user that the package creates.
-const OWN: &str = "vxmesh-edge";
+const EDGE_USER_NAME: &str = "vxmesh-edge";
 /// Neither distributions nor systemd allocate the ids from 65520 on. 65534 is the user `nobody`, as whom other services
 /// may run.
-const HIGHEST: u32 = 65533;
+const HIGHEST_EDGE_UID: u32 = 65533;
 
 /// The user that the process becomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct EdgeUser {
     uid: Uid,
     gid: Gid,
 }
 
-impl Identity {
+impl EdgeUser {
     /// Looks up a user by name. The default is a dedicated user, because processes of one user can kill each other.
-    pub(super) fn of(name: Option<&str>) -> Result<Identity, String> {
-        let Some(name) = name else { return Ok(Identity::own()) };
+    pub(super) fn of(name: Option<&str>) -> Result<EdgeUser, String> {
+        let Some(name) = name else { return Ok(EdgeUser::own()) };
         let user = User::from_name(name).map_err(|e| format!("user {name:?}: {e}"))?;
         let user = user.ok_or_else(|| format!("there is no user {name:?} on this host"))?;
-        Ok(Identity::new(user.uid.as_raw(), user.gid.as_raw()))
+        Ok(EdgeUser::new(user.uid.as_raw(), user.gid.as_raw()))
     }
 
-    fn new(uid: u32, gid: u32) -> Identity {
-        Identity { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }
+    fn new(uid: u32, gid: u32) -> EdgeUser {
+        EdgeUser { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }
     }
 
     /// The package's user, or an unused uid and gid.
-    fn own() -> Identity {
+    fn own() -> EdgeUser {
         // A missing file has no users. getpwnam(3) would load NSS modules, which a static binary cannot.
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let [users, groups] = ["/etc/passwd", "/etc/group"].map(read);
-        let line = users.lines().find(|line| line.split(':').next() == Some(OWN));
+        let line = users.lines().find(|line| line.split(':').next() == Some(EDGE_USER_NAME));
         if let Some([uid, gid]) = line.and_then(|line| Some([id(line, 2)?, id(line, 3)?])) {
-            return Identity::new(uid, gid);
+            return EdgeUser::new(uid, gid);
         }
         let uid = free(&read("/proc/self/uid_map"), &users);
         let gid = free(&read("/proc/self/gid_map"), &groups);
         if uid.is_none() {
             tracing::warn!("the edge process has no user of its own: other processes of this user can end it");
         }
-        Identity::new(uid.unwrap_or_else(|| getuid().as_raw()), gid.unwrap_or_else(|| getgid().as_raw()))
+        EdgeUser::new(uid.unwrap_or_else(|| getuid().as_raw()), gid.unwrap_or_else(|| getgid().as_raw()))
     }
 }
 
@@ -72,7 +72,7 @@ fn free(map: &str, names: &str) -> Option<u32> {
     let ranges: Vec<_> = ranges.collect();
     let taken: BTreeSet<u32> = names.lines().filter_map(|line| id(line, 2)).collect();
     let exists = |id: &u32| ranges.iter().any(|range| range.contains(id));
-    (1..=HIGHEST).rev().find(|id| exists(id) && !taken.contains(id))
+    (1..=HIGHEST_EDGE_UID).rev().find(|id| exists(id) && !taken.contains(id))
 }
 
 /// The host's memory in bytes. One gigabyte if the kernel does not say.
@@ -97,8 +97,8 @@ pub(super) fn raise_descriptors() -> usize {
 
 /// Changes the calling thread's user, drops its capabilities, and installs the seccomp filter. Every thread must call
 /// it: the kernel keeps all of this for each thread.
-pub(super) fn drop_privileges(user: Identity) {
-    let Identity { uid, gid } = user;
+pub(super) fn drop_privileges(user: EdgeUser) {
+    let EdgeUser { uid, gid } = user;
     report("leave its groups", thread::set_thread_groups(&[]));
     report("change its group", thread::set_thread_res_gid(gid, gid, gid));
     report("change its user", thread::set_thread_res_uid(uid, uid, uid));
@@ -108,7 +108,7 @@ pub(super) fn drop_privileges(user: Identity) {
     let none = CapabilitySets { effective: none, permitted: none, inheritable: none };
     report("give up its capabilities", thread::set_capabilities(None, none));
     report("set no_new_privs", thread::set_no_new_privs(true));
-    report("install its seccomp filter", filter::apply());
+    report("install its seccomp filter", seccomp::apply());
     let left = thread::capabilities(None).map(|sets| sets.permitted);
     if left.is_ok_and(|left| !left.is_empty()) {
         tracing::error!("the edge process still has capabilities: start it as root");

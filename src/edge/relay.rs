@@ -10,20 +10,20 @@ use rustix::io::{Errno, Result, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use rustix::pipe::{SpliceFlags, splice};
 
-use super::pipes::{Pipe, Pipes, SIZE};
+use super::pipes::{PipePool, SPLICE_PIPE_SIZE, SplicePipe};
 use crate::core::edge::handover;
 
 /// Bytes that one read takes. A full read means that more bytes wait.
-const LITTLE: usize = 16 << 10;
+const RELAY_COPY_LEN: usize = 16 << 10;
 /// Reads after which other connections have their turn.
-const TURNS: usize = 16;
+const RELAY_READS_PER_TURN: usize = 16;
 /// The ioctl behind sockatmark(3): whether a socket's next byte is urgent.
 pub(super) const SIOCATMARK: libc::c_int = 0x8905;
 
 /// One end of a connection. The flags follow edge-triggered events: one is cleared only when
 /// the kernel has said that there is nothing to do.
 #[derive(Debug)]
-pub(super) struct End {
+pub(super) struct RelaySocket {
     pub(super) socket: OwnedFd,
     pub(super) readable: bool,
     pub(super) writable: bool,
@@ -35,10 +35,10 @@ pub(super) struct End {
     pub(super) is_ahead: bool,
 }
 
-impl End {
+impl RelaySocket {
     /// Takes a socket. A connected one is writable.
-    pub(super) fn new(socket: OwnedFd, connected: bool) -> End {
-        End { socket, readable: false, writable: connected, finished: false, urgent: false, is_ahead: false }
+    pub(super) fn new(socket: OwnedFd, connected: bool) -> RelaySocket {
+        RelaySocket { socket, readable: false, writable: connected, finished: false, urgent: false, is_ahead: false }
     }
 
     pub(super) fn note(&mut self, event: &Event) {
@@ -52,50 +52,55 @@ impl End {
 
 /// One direction of a connection.
 #[derive(Debug, Default)]
-pub(super) struct Way {
+pub(super) struct RelayDirection {
     /// Read, and not written yet.
-    rest: Rest,
+    rest: RelayBacklog,
     /// Whether the last read filled the buffer, so that the next one uses `splice`.
-    much: bool,
+    is_bulk: bool,
     /// Whether EOF has been read.
-    over: bool,
+    eof: bool,
 }
 
 #[derive(Debug, Default)]
-enum Rest {
+enum RelayBacklog {
     #[default]
     None,
     /// Bytes, and how many of them have been written.
     Bytes(Vec<u8>, usize),
     /// A pipe, and how many bytes are in it.
-    Pipe(Pipe, usize),
+    Pipe(SplicePipe, usize),
 }
 
 /// Pipes and memory for all connections.
 #[derive(Debug)]
-pub(super) struct Tools {
-    pub(super) pipes: Pipes,
+pub(super) struct RelayBuffers {
+    pub(super) pipes: PipePool,
     buffer: Vec<u8>,
 }
 
-impl Tools {
-    pub(super) fn new(pipes: Pipes) -> Tools {
-        Tools { pipes, buffer: vec![0; LITTLE] }
+impl RelayBuffers {
+    pub(super) fn new(pipes: PipePool) -> RelayBuffers {
+        RelayBuffers { pipes, buffer: vec![0; RELAY_COPY_LEN] }
     }
 }
 
-impl Way {
+impl RelayDirection {
     /// Whether everything has been read and written.
     pub(super) fn is_over(&self) -> bool {
-        self.over && matches!(self.rest, Rest::None)
+        self.eof && matches!(self.rest, RelayBacklog::None)
     }
 
     /// Moves bytes until there are no more, or the reader takes no more. Returns `false` if it
     /// stopped earlier and has to be called again. An error means that one end has been reset.
-    pub(super) fn run(&mut self, from: &mut End, to: &mut End, tools: &mut Tools) -> Result<bool> {
-        for _ in 0..TURNS {
+    pub(super) fn run(
+        &mut self,
+        from: &mut RelaySocket,
+        to: &mut RelaySocket,
+        tools: &mut RelayBuffers,
+    ) -> Result<bool> {
+        for _ in 0..RELAY_READS_PER_TURN {
             self.write(to, tools)?;
-            if !matches!(self.rest, Rest::None) || self.over || !from.readable || !to.writable {
+            if !matches!(self.rest, RelayBacklog::None) || self.eof || !from.readable || !to.writable {
                 return Ok(true);
             }
             self.read(from, to, tools)?;
@@ -104,8 +109,8 @@ impl Way {
     }
 
     /// Gives back the pipe of a connection that ends.
-    pub(super) fn close(&mut self, pipes: &mut Pipes) {
-        if let Rest::Pipe(pipe, _) = std::mem::take(&mut self.rest) {
+    pub(super) fn close(&mut self, pipes: &mut PipePool) {
+        if let RelayBacklog::Pipe(pipe, _) = std::mem::take(&mut self.rest) {
             pipes.put(pipe, false);
         }
     }
@@ -113,40 +118,40 @@ impl Way {
     /// Describes this direction for the new process, and adds its descriptors.
     pub(super) fn give<'a>(&'a self, descriptors: &mut Vec<BorrowedFd<'a>>) -> handover::HandoverDirection {
         let rest = match &self.rest {
-            Rest::None => handover::UnsentBytes::Bytes(Vec::new()),
-            Rest::Bytes(bytes, done) => handover::UnsentBytes::Bytes(bytes[*done..].to_vec()),
-            Rest::Pipe(pipe, length) => {
+            RelayBacklog::None => handover::UnsentBytes::Bytes(Vec::new()),
+            RelayBacklog::Bytes(bytes, done) => handover::UnsentBytes::Bytes(bytes[*done..].to_vec()),
+            RelayBacklog::Pipe(pipe, length) => {
                 descriptors.extend([pipe.read.as_fd(), pipe.write.as_fd()]);
                 handover::UnsentBytes::Pipe(*length as u32)
             }
         };
-        handover::HandoverDirection { over: self.over, rest }
+        handover::HandoverDirection { over: self.eof, rest }
     }
 
     /// Takes a direction from the old process. `None` if a descriptor is missing.
     pub(super) fn take(
         handover::HandoverDirection { over, rest }: handover::HandoverDirection,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
-        pipes: &mut Pipes,
-    ) -> Option<Way> {
+        pipes: &mut PipePool,
+    ) -> Option<RelayDirection> {
         let rest = match rest {
-            handover::UnsentBytes::Bytes(bytes) if bytes.is_empty() => Rest::None,
-            handover::UnsentBytes::Bytes(bytes) => Rest::Bytes(bytes, 0),
+            handover::UnsentBytes::Bytes(bytes) if bytes.is_empty() => RelayBacklog::None,
+            handover::UnsentBytes::Bytes(bytes) => RelayBacklog::Bytes(bytes, 0),
             handover::UnsentBytes::Pipe(length) => {
                 let (read, write) = (descriptors.next()?, descriptors.next()?);
-                Rest::Pipe(pipes.adopt(Pipe { read, write }), length as usize)
+                RelayBacklog::Pipe(pipes.adopt(SplicePipe { read, write }), length as usize)
             }
         };
-        Some(Way { over, much: false, rest })
+        Some(RelayDirection { eof: over, is_bulk: false, rest })
     }
 
-    fn read(&mut self, from: &mut End, to: &mut End, tools: &mut Tools) -> Result<()> {
-        let pipe = if self.much { tools.pipes.take() } else { None };
+    fn read(&mut self, from: &mut RelaySocket, to: &mut RelaySocket, tools: &mut RelayBuffers) -> Result<()> {
+        let pipe = if self.is_bulk { tools.pipes.take() } else { None };
         if let Some(pipe) = pipe {
             return self.splice(from, pipe, &mut tools.pipes);
         }
         // During a long read, an urgent byte can come before its event.
-        from.urgent |= self.much;
+        from.urgent |= self.is_bulk;
         if from.urgent && !pass_urgent(from, to)? {
             return Ok(());
         }
@@ -159,27 +164,27 @@ impl Way {
             }
             read => read?.0,
         };
-        self.much = length == LITTLE;
-        if !self.much && !from.urgent {
+        self.is_bulk = length == RELAY_COPY_LEN;
+        if !self.is_bulk && !from.urgent {
             from.readable = false;
         }
-        self.over = length == 0 || (!from.readable && from.finished);
+        self.eof = length == 0 || (!from.readable && from.finished);
         let bytes = &tools.buffer[..length];
         let written = if length == 0 { 0 } else { send_to(to, bytes, SendFlags::empty())? };
         if written < length {
-            self.rest = Rest::Bytes(bytes[written..].to_vec(), 0);
+            self.rest = RelayBacklog::Bytes(bytes[written..].to_vec(), 0);
         }
         Ok(())
     }
 
-    fn splice(&mut self, from: &mut End, pipe: Pipe, pipes: &mut Pipes) -> Result<()> {
-        let read = move_bytes(&from.socket, &pipe.write, SIZE);
+    fn splice(&mut self, from: &mut RelaySocket, pipe: SplicePipe, pipes: &mut PipePool) -> Result<()> {
+        let read = move_bytes(&from.socket, &pipe.write, SPLICE_PIPE_SIZE);
         if let Ok(length @ 1..) = read {
-            self.rest = Rest::Pipe(pipe, length);
+            self.rest = RelayBacklog::Pipe(pipe, length);
             return Ok(());
         }
         pipes.put(pipe, true);
-        self.much = false;
+        self.is_bulk = false;
         // Before an urgent byte, `splice` answers as if nothing were left. The next read tells.
         match read {
             Ok(_) => from.urgent = true,
@@ -190,24 +195,24 @@ impl Way {
     }
 
     /// Writes what was read before, until all is written or the reader takes no more.
-    fn write(&mut self, to: &mut End, tools: &mut Tools) -> Result<()> {
+    fn write(&mut self, to: &mut RelaySocket, tools: &mut RelayBuffers) -> Result<()> {
         while to.writable {
             match std::mem::take(&mut self.rest) {
-                Rest::None => return Ok(()),
-                Rest::Bytes(bytes, done) => {
+                RelayBacklog::None => return Ok(()),
+                RelayBacklog::Bytes(bytes, done) => {
                     let done = done + send_to(to, &bytes[done..], SendFlags::empty())?;
                     if done < bytes.len() {
-                        self.rest = Rest::Bytes(bytes, done);
+                        self.rest = RelayBacklog::Bytes(bytes, done);
                     }
                 }
-                Rest::Pipe(pipe, length) => {
+                RelayBacklog::Pipe(pipe, length) => {
                     let written = move_bytes(&pipe.read, &to.socket, length);
                     let left = length - written.unwrap_or(0);
                     if left == 0 {
                         tools.pipes.put(pipe, true);
                         continue;
                     }
-                    self.rest = Rest::Pipe(pipe, left);
+                    self.rest = RelayBacklog::Pipe(pipe, left);
                     match written {
                         Err(Errno::AGAIN) => to.writable = false,
                         written => drop(written?),
@@ -221,7 +226,7 @@ impl Way {
 
 /// Passes the next byte on if it is urgent (RFC 6093). Oracle's clients, telnet and FTP interrupt a server with such a
 /// byte. Returns whether an ordinary read is next.
-fn pass_urgent(from: &mut End, to: &mut End) -> Result<bool> {
+fn pass_urgent(from: &mut RelaySocket, to: &mut RelaySocket) -> Result<bool> {
     let mut byte = [0];
     // The byte stays in its socket until the other socket has taken it.
     match retry_on_intr(|| recv(&from.socket, &mut byte, RecvFlags::PEEK)) {
@@ -251,7 +256,7 @@ fn move_bytes(from: &OwnedFd, to: &OwnedFd, length: usize) -> Result<usize> {
 }
 
 /// Sends what the socket takes, and notes when it takes no more.
-fn send_to(to: &mut End, bytes: &[u8], flags: SendFlags) -> Result<usize> {
+fn send_to(to: &mut RelaySocket, bytes: &[u8], flags: SendFlags) -> Result<usize> {
     let sent = match retry_on_intr(|| send(&to.socket, bytes, flags | SendFlags::NOSIGNAL)) {
         Err(Errno::AGAIN) => 0,
         sent => sent?,

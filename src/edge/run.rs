@@ -7,33 +7,33 @@ use std::time::{Duration, Instant};
 use mio::Events;
 use mio::event::Event;
 
-use super::inbox::{BATCH, Inbox};
-use super::shared::{Shared, Source};
-use super::state::Edge;
+use super::shared::{EdgeContext, EdgeEventSource};
+use super::state::EdgeState;
+use super::udp_recv::{UDP_PROXY_RECV_BATCH, UdpRecvBuffers};
 use crate::core::edge::message::{EdgeQuotaReached, EdgeReport};
 
 /// How often timeouts are checked.
-const SWEEP: Duration = Duration::from_secs(1);
+const EDGE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before reports are sent again to a daemon whose socket is full.
-const RETRY: Duration = Duration::from_millis(10);
+const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The process ends when it has had no daemon and no flow for so long.
-const IDLE: Duration = Duration::from_secs(2);
+const EDGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same with published ports: their clients can wait for the next daemon.
-const LISTENING: Duration = Duration::from_secs(60);
+const EDGE_IDLE_TIMEOUT_WITH_PORTS: Duration = Duration::from_secs(60);
 /// Batches of datagrams that one socket may relay before the next socket has its turn.
-const TURN: usize = 4;
+const UDP_BATCHES_PER_TURN: usize = 4;
 
-impl Edge {
+impl EdgeState {
     /// Runs until [`EdgeOrder::Stop`](crate::core::edge::message::EdgeOrder::Stop), a handover, or the idle timeout.
     pub(super) fn run(mut self) -> io::Result<()> {
         self.watch()?;
         let mut events = Events::with_capacity(1024);
         let (mut swept, mut needed, mut more) = (self.shared.now, self.shared.now, false);
-        while !self.stopped && self.shared.now.duration_since(needed) < self.patience() {
+        while !self.stopped && self.shared.now.duration_since(needed) < self.idle_timeout() {
             let wait = match more {
                 true => Duration::ZERO,
-                false if self.shared.link.is_stuck() => RETRY,
-                false => SWEEP,
+                false if self.shared.link.is_stuck() => REPORT_RETRY_INTERVAL,
+                false => EDGE_SWEEP_INTERVAL,
             };
             match self.poll.poll(&mut events, Some(wait)) {
                 Err(e) if e.kind() != io::ErrorKind::Interrupted => return Err(e),
@@ -41,8 +41,8 @@ impl Edge {
             }
             self.shared.now = Instant::now();
             events.iter().for_each(|event| self.event(event));
-            more = self.go_on();
-            let sweep = self.shared.now.duration_since(swept) >= SWEEP;
+            more = self.resume();
+            let sweep = self.shared.now.duration_since(swept) >= EDGE_SWEEP_INTERVAL;
             if sweep {
                 swept = self.shared.now;
                 self.sweep();
@@ -64,74 +64,74 @@ impl Edge {
     }
 
     fn watch(&mut self) -> io::Result<()> {
-        self.shared.watch(&self.shared.link.listener.as_raw_fd(), Source::Daemons)?;
+        self.shared.watch(&self.shared.link.listener.as_raw_fd(), EdgeEventSource::Daemons)?;
         for (family, inside) in self.inside.iter().enumerate() {
-            self.shared.watch(&inside.listener, Source::Arrivals(family))?;
-            self.shared.watch(&inside.datagrams, Source::Datagrams(family))?;
+            self.shared.watch(&inside.listener, EdgeEventSource::Arrivals(family))?;
+            self.shared.watch(&inside.datagrams, EdgeEventSource::Datagrams(family))?;
         }
         let mut sockets = self.pings.sockets.iter().enumerate();
-        sockets.try_for_each(|(family, socket)| self.shared.watch(socket, Source::Icmp(family)))
+        sockets.try_for_each(|(family, socket)| self.shared.watch(socket, EdgeEventSource::Icmp(family)))
     }
 
     fn event(&mut self, event: &Event) {
         let shared = &mut self.shared;
-        match Source::of(event.token()) {
-            Source::Daemons => self.greet(),
-            Source::Daemon => self.obey(),
-            Source::Arrivals(family) => self.tcp.arrive(&self.inside[family].listener, shared),
-            Source::Listener(number) => self.listeners.event(number),
-            Source::Outer(flow) => self.tcp.event(flow, false, event, shared),
-            Source::Inner(flow) => self.tcp.event(flow, true, event, shared),
-            Source::Icmp(family) => self.pings.hear(family, shared),
-            source @ Source::Port(number) => {
+        match EdgeEventSource::of(event.token()) {
+            EdgeEventSource::Daemons => self.greet(),
+            EdgeEventSource::Daemon => self.read_orders(),
+            EdgeEventSource::Arrivals(family) => self.tcp.accept_inner(&self.inside[family].listener, shared),
+            EdgeEventSource::Listener(number) => self.listeners.event(number),
+            EdgeEventSource::Outer(flow) => self.tcp.event(flow, false, event, shared),
+            EdgeEventSource::Inner(flow) => self.tcp.event(flow, true, event, shared),
+            EdgeEventSource::Icmp(family) => self.pings.receive(family, shared),
+            source @ EdgeEventSource::Port(number) => {
                 if event.is_error() {
                     self.datagrams.report_errors(number, shared);
                 }
                 self.pass(source);
             }
-            source @ Source::Datagrams(_) => self.pass(source),
+            source @ EdgeEventSource::Datagrams(_) => self.pass(source),
         }
     }
 
     /// Continues the work that was cut short for fairness: edge-triggered epoll does not report it again. Returns
     /// whether there is still more.
-    fn go_on(&mut self) -> bool {
-        self.tcp.go_on(&mut self.shared);
+    fn resume(&mut self) -> bool {
+        self.tcp.resume(&mut self.shared);
         for source in std::mem::take(&mut self.full) {
             self.pass(source);
         }
         let clients = self.listeners.accept(&mut self.tcp, &mut self.inside, &mut self.shared);
-        self.tcp.call(&mut self.shared);
+        self.tcp.connect_inner(&mut self.shared);
         clients || self.tcp.is_busy() || !self.full.is_empty()
     }
 
     /// Relays the datagrams that wait at a socket.
-    fn pass(&mut self, source: Source) {
+    fn pass(&mut self, source: EdgeEventSource) {
         // The orders that arrive meanwhile need the rest of `self`.
         let mut inbox = std::mem::take(&mut self.inbox);
-        let batches = (0..TURN).map_while(|_| self.pass_batch(source, &mut inbox));
-        if batches.last() == Some(BATCH) {
+        let batches = (0..UDP_BATCHES_PER_TURN).map_while(|_| self.pass_batch(source, &mut inbox));
+        if batches.last() == Some(UDP_PROXY_RECV_BATCH) {
             self.full.push(source);
         }
         self.inbox = inbox;
     }
 
     /// Relays one batch, and returns its length. `None` if there was nothing.
-    fn pass_batch(&mut self, source: Source, inbox: &mut Inbox) -> Option<usize> {
+    fn pass_batch(&mut self, source: EdgeEventSource, inbox: &mut UdpRecvBuffers) -> Option<usize> {
         let socket = match source {
-            Source::Datagrams(family) => &self.inside.get(family)?.datagrams,
-            Source::Port(number) => &self.datagrams.ports.get(number)?.socket,
+            EdgeEventSource::Datagrams(family) => &self.inside.get(family)?.datagrams,
+            EdgeEventSource::Port(number) => &self.datagrams.ports.get(number)?.socket,
             _ => return None,
         };
         let (arrivals, drops) = inbox.receive(socket).ok()?;
         self.shared.shortages.note_batch(source.token(), arrivals.len(), drops);
-        if let Source::Port(number) = source {
+        if let EdgeEventSource::Port(number) = source {
             let inside: Vec<&OwnedFd> = self.inside.iter().map(|i| &i.datagrams).collect();
             self.datagrams.send_in(number, &arrivals, &inside, &mut self.shared);
         } else {
             // A datagram comes by the TAP, and can overtake its `EdgeOrder::Relay`.
             if !arrivals.iter().all(|arrival| self.datagrams.knows(arrival)) {
-                self.obey();
+                self.read_orders();
             }
             self.datagrams.send_out(&arrivals, &mut self.shared);
         }
@@ -146,30 +146,30 @@ impl Edge {
         self.shared.retry_unwatched();
         self.tell_full();
         for shortage in self.shared.shortages.take() {
-            self.shared.link.tell_alone(&EdgeReport::Shortage(shortage));
+            self.shared.link.report_alone(&EdgeReport::Shortage(shortage));
         }
         for inside in &self.inside {
-            self.tcp.arrive(&inside.listener, &mut self.shared);
+            self.tcp.accept_inner(&inside.listener, &mut self.shared);
         }
     }
 
     /// Tells the daemon who has the most flows, if a quota has refused one.
     fn tell_full(&mut self) {
-        let Shared { shares, link, .. } = &mut self.shared;
-        for (shares, udp) in [(shares, false), (&mut self.datagrams.shares, true)] {
-            let most = shares.most().try_into().unwrap_or(u32::MAX);
-            for by in shares.greediest() {
-                link.tell_alone(&EdgeReport::Full(EdgeQuotaReached { by, most, udp }));
+        let EdgeContext { quotas, link, .. } = &mut self.shared;
+        for (quotas, udp) in [(quotas, false), (&mut self.datagrams.quotas, true)] {
+            let max = quotas.most().try_into().unwrap_or(u32::MAX);
+            for by in quotas.top_users() {
+                link.report_alone(&EdgeReport::Full(EdgeQuotaReached { by, most: max, udp }));
             }
         }
     }
 
     fn is_needed(&self) -> bool {
-        self.shared.link.daemon.is_some() || !self.shared.shares.is_empty() || self.datagrams.has_flows()
+        self.shared.link.daemon.is_some() || !self.shared.quotas.is_empty() || self.datagrams.has_flows()
     }
 
-    fn patience(&self) -> Duration {
+    fn idle_timeout(&self) -> Duration {
         let listens = !self.listeners.is_empty() || self.datagrams.ports.has_listeners();
-        if listens { LISTENING } else { IDLE }
+        if listens { EDGE_IDLE_TIMEOUT_WITH_PORTS } else { EDGE_IDLE_TIMEOUT }
     }
 }

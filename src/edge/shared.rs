@@ -7,16 +7,16 @@ use std::time::Instant;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
 
-use super::link::Link;
-use super::numbers::Numbers;
-use super::shares::Shares;
-use super::shortages::Shortages;
+use super::flow_ids::FlowIdAllocator;
+use super::link::DaemonLink;
+use super::quotas::FlowQuotas;
+use super::shortages::ShortageTracker;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::EdgeShortage;
 
 /// The socket that an epoll event belongs to. Its token has the kind in the upper 32 bits, and a number in the lower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum EdgeEventSource {
     /// A daemon connects.
     Daemons,
     /// The daemon sends orders, or reads reports.
@@ -37,63 +37,63 @@ pub(super) enum Source {
     Icmp(usize),
 }
 
-impl Source {
+impl EdgeEventSource {
     pub(super) fn token(self) -> Token {
         let (kind, number) = match self {
-            Source::Daemons => (0, 0),
-            Source::Daemon => (1, 0),
-            Source::Arrivals(family) => (2, family as u32),
-            Source::Listener(listener) => (3, listener),
-            Source::Outer(flow) => (4, flow.0),
-            Source::Inner(flow) => (5, flow.0),
-            Source::Datagrams(family) => (6, family as u32),
-            Source::Port(port) => (7, port),
-            Source::Icmp(family) => (8, family as u32),
+            EdgeEventSource::Daemons => (0, 0),
+            EdgeEventSource::Daemon => (1, 0),
+            EdgeEventSource::Arrivals(family) => (2, family as u32),
+            EdgeEventSource::Listener(listener) => (3, listener),
+            EdgeEventSource::Outer(flow) => (4, flow.0),
+            EdgeEventSource::Inner(flow) => (5, flow.0),
+            EdgeEventSource::Datagrams(family) => (6, family as u32),
+            EdgeEventSource::Port(port) => (7, port),
+            EdgeEventSource::Icmp(family) => (8, family as u32),
         };
         Token(kind << 32 | number as usize)
     }
 
-    pub(super) fn of(token: Token) -> Source {
+    pub(super) fn of(token: Token) -> EdgeEventSource {
         let number = token.0 as u32;
         match token.0 >> 32 {
-            0 => Source::Daemons,
-            1 => Source::Daemon,
-            2 => Source::Arrivals(number as usize),
-            3 => Source::Listener(number),
-            4 => Source::Outer(EdgeFlowId(number)),
-            5 => Source::Inner(EdgeFlowId(number)),
-            6 => Source::Datagrams(number as usize),
-            7 => Source::Port(number),
-            _ => Source::Icmp(number as usize),
+            0 => EdgeEventSource::Daemons,
+            1 => EdgeEventSource::Daemon,
+            2 => EdgeEventSource::Arrivals(number as usize),
+            3 => EdgeEventSource::Listener(number),
+            4 => EdgeEventSource::Outer(EdgeFlowId(number)),
+            5 => EdgeEventSource::Inner(EdgeFlowId(number)),
+            6 => EdgeEventSource::Datagrams(number as usize),
+            7 => EdgeEventSource::Port(number),
+            _ => EdgeEventSource::Icmp(number as usize),
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct EdgeContext {
     pub(super) registry: Registry,
-    pub(super) link: Link,
-    pub(super) numbers: Numbers,
-    pub(super) shares: Shares,
-    pub(super) shortages: Shortages,
-    /// Sockets of published ports that epoll has refused. [`Shared::unwatch`] removes one before it is closed.
-    pub(super) unwatched: Vec<(RawFd, Source)>,
+    pub(super) link: DaemonLink,
+    pub(super) flow_ids: FlowIdAllocator,
+    pub(super) quotas: FlowQuotas,
+    pub(super) shortages: ShortageTracker,
+    /// Sockets of published ports that epoll has refused. [`EdgeContext::unwatch`] removes one before it is closed.
+    pub(super) unwatched: Vec<(RawFd, EdgeEventSource)>,
     /// The time when the loop last woke up.
     pub(super) now: Instant,
 }
 
-impl Shared {
+impl EdgeContext {
     /// Registers a descriptor with epoll, edge-triggered, until it is closed. The daemon hears of a failure, which is
     /// ENOMEM, or ENOSPC for fs.epoll.max_user_watches.
-    pub(super) fn watch(&mut self, descriptor: &impl AsRawFd, source: Source) -> io::Result<()> {
+    pub(super) fn watch(&mut self, descriptor: &impl AsRawFd, source: EdgeEventSource) -> io::Result<()> {
         let all = Interest::READABLE | Interest::WRITABLE | Interest::PRIORITY;
         let registered = self.registry.register(&mut SourceFd(&descriptor.as_raw_fd()), source.token(), all);
         registered.inspect_err(|_| self.shortages.note(EdgeShortage::Memory))
     }
 
-    /// As [`Shared::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing it
+    /// As [`EdgeContext::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing it
     /// would leave the port closed for good.
-    pub(super) fn watch_published(&mut self, socket: &impl AsRawFd, source: Source) {
+    pub(super) fn watch_published(&mut self, socket: &impl AsRawFd, source: EdgeEventSource) {
         if self.watch(socket, source).is_err() {
             self.unwatched.push((socket.as_raw_fd(), source));
         }
@@ -115,7 +115,7 @@ impl Shared {
     /// Registers without EPOLLOUT, which would wake this process each time that the daemon reads a report.
     pub(super) fn watch_orders(&self, daemon: &impl AsRawFd) -> io::Result<()> {
         let descriptor = daemon.as_raw_fd();
-        let token = Source::Daemon.token();
+        let token = EdgeEventSource::Daemon.token();
         self.registry.register(&mut SourceFd(&descriptor), token, Interest::READABLE)
     }
 }
@@ -127,11 +127,16 @@ mod tests {
     #[test]
     fn a_token_names_its_source() {
         let flow = EdgeFlowId(u32::MAX);
-        let one = [Source::Daemons, Source::Daemon, Source::Arrivals(1), Source::Listener(7)];
-        let more = [Source::Outer(flow), Source::Inner(flow), Source::Datagrams(1)];
-        let sources = one.into_iter().chain(more).chain([Source::Port(9), Source::Icmp(1)]);
+        let one = [
+            EdgeEventSource::Daemons,
+            EdgeEventSource::Daemon,
+            EdgeEventSource::Arrivals(1),
+            EdgeEventSource::Listener(7),
+        ];
+        let more = [EdgeEventSource::Outer(flow), EdgeEventSource::Inner(flow), EdgeEventSource::Datagrams(1)];
+        let sources = one.into_iter().chain(more).chain([EdgeEventSource::Port(9), EdgeEventSource::Icmp(1)]);
         for source in sources {
-            assert_eq!(Source::of(source.token()), source);
+            assert_eq!(EdgeEventSource::of(source.token()), source);
         }
     }
 }

@@ -9,23 +9,23 @@ use crate::core::bounds::is_overload;
 use crate::core::edge::message::EdgeShortage;
 
 #[derive(Debug, Default)]
-pub(super) struct Shortages {
+pub(super) struct ShortageTracker {
     found: Vec<EdgeShortage>,
     /// UDP sockets that have ever dropped a message and were read lately, by their tokens.
-    overflows: BTreeMap<Token, Overflow>,
+    overflows: BTreeMap<Token, RcvbufOverflow>,
     /// Datagrams to the outside in this second: those that left, and those that met a full send buffer or qdisc.
     sent: u64,
     unsent: u64,
 }
 
 #[derive(Debug)]
-struct Overflow {
+struct RcvbufOverflow {
     /// The kernel's count of drops (SO_RXQ_OVFL) at the start of this second, and at the latest read.
     drops: (u32, u32),
     received: u64,
 }
 
-impl Shortages {
+impl ShortageTracker {
     pub(super) fn note(&mut self, shortage: EdgeShortage) {
         if !self.found.contains(&shortage) {
             self.found.push(shortage);
@@ -46,7 +46,7 @@ impl Shortages {
     /// Notes a batch of `received` messages from a socket that has dropped `drops` in all.
     pub(super) fn note_batch(&mut self, socket: Token, received: usize, drops: u32) {
         if drops > 0 {
-            let first = Overflow { drops: (drops, drops), received: 0 };
+            let first = RcvbufOverflow { drops: (drops, drops), received: 0 };
             let overflow = self.overflows.entry(socket).or_insert(first);
             overflow.drops.1 = drops;
             overflow.received += received as u64;
@@ -67,7 +67,7 @@ impl Shortages {
         }
         self.overflows.retain(|_, overflow| overflow.received > 0);
         let mut overflows = false;
-        for Overflow { drops, received } in self.overflows.values_mut() {
+        for RcvbufOverflow { drops, received } in self.overflows.values_mut() {
             overflows |= is_overload(drops.1.wrapping_sub(drops.0).into(), *received);
             (drops.0, *received) = (drops.1, 0);
         }

@@ -15,11 +15,11 @@ use rustix::net::{
 use crate::core::edge::handover::MAX_HANDOVER_FDS;
 
 /// The flags of new and of accepted sockets.
-pub(super) const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
+pub(super) const EDGE_SOCKET_FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
 pub(super) fn open(v6: bool, kind: SocketType) -> Result<OwnedFd> {
     let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
-    socket_with(family, kind, FLAGS, None)
+    socket_with(family, kind, EDGE_SOCKET_FLAGS, None)
 }
 
 /// getsockname(2). `None` if that is no IP address.
@@ -34,17 +34,17 @@ pub(super) fn send(socket: &OwnedFd, message: &[u8], descriptors: &[BorrowedFd<'
     if !descriptors.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(descriptors));
     }
-    let pieces = [IoSlice::new(message)];
-    retry_on_intr(|| sendmsg(socket, &pieces, &mut control, SendFlags::NOSIGNAL)).map(drop)
+    let iov = [IoSlice::new(message)];
+    retry_on_intr(|| sendmsg(socket, &iov, &mut control, SendFlags::NOSIGNAL)).map(drop)
 }
 
 /// Receives a message of another process. Returns the message's length, and its descriptors.
 pub(super) fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_HANDOVER_FDS))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut pieces = [IoSliceMut::new(buffer)];
+    let mut iov = [IoSliceMut::new(buffer)];
     let flags = RecvFlags::CMSG_CLOEXEC;
-    let length = retry_on_intr(|| recvmsg(socket, &mut pieces, &mut control, flags))?.bytes;
+    let length = retry_on_intr(|| recvmsg(socket, &mut iov, &mut control, flags))?.bytes;
     let descriptors = control.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,

@@ -4,28 +4,28 @@ use std::os::fd::OwnedFd;
 
 use mio::Poll;
 
-use super::datagrams::Datagrams;
-use super::inbox::Inbox;
-use super::inside::Inside;
-use super::listeners::Listeners;
-use super::ping::Pings;
-use super::shared::{Shared, Source};
-use super::tcp::Tcp;
+use super::listeners::PublishedListeners;
+use super::namespace::InnerSockets;
+use super::ping::PingProxy;
+use super::shared::{EdgeContext, EdgeEventSource};
+use super::tcp::TcpProxy;
+use super::udp::UdpProxy;
+use super::udp_recv::UdpRecvBuffers;
 
 #[derive(Debug)]
-pub(super) struct Edge {
+pub(super) struct EdgeState {
     pub(super) poll: Poll,
-    pub(super) inside: Vec<Inside>,
-    pub(super) tcp: Tcp,
-    pub(super) listeners: Listeners,
-    pub(super) datagrams: Datagrams,
-    pub(super) inbox: Inbox,
-    pub(super) pings: Pings,
-    pub(super) shared: Shared,
+    pub(super) inside: Vec<InnerSockets>,
+    pub(super) tcp: TcpProxy,
+    pub(super) listeners: PublishedListeners,
+    pub(super) datagrams: UdpProxy,
+    pub(super) inbox: UdpRecvBuffers,
+    pub(super) pings: PingProxy,
+    pub(super) shared: EdgeContext,
     /// Set by `EdgeOrder::Stop`.
     pub(super) stopped: bool,
     /// A socket to the new process, which takes over.
     pub(super) next: Option<OwnedFd>,
     /// Sockets that had more datagrams than one turn allows.
-    pub(super) full: Vec<Source>,
+    pub(super) full: Vec<EdgeEventSource>,
 }

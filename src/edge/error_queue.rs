@@ -9,11 +9,11 @@ use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg};
 
 use super::failure;
-use super::inbox::address;
+use super::udp_recv::address;
 use crate::core::edge::message::EgressFailure;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Returned {
+pub(super) struct QueuedIcmpError {
     /// Where the datagram was sent.
     pub(super) to: SocketAddr,
     /// Its source address, if the socket has IP_PKTINFO.
@@ -24,13 +24,13 @@ pub(super) struct Returned {
 }
 
 /// Takes the next error from a socket's queue. `Ok(None)` is one that is not passed on to containers.
-pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
+pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<QueuedIcmpError>, Errno> {
     let mut space = cmsg_space!(libc::sock_extended_err, libc::sockaddr_in6, libc::in6_pktinfo);
     let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
     let mut nothing = [0; 0];
-    let mut pieces = [IoSliceMut::new(&mut nothing)];
+    let mut iov = [IoSliceMut::new(&mut nothing)];
     let socket = socket.as_raw_fd();
-    let message = recvmsg::<SockaddrStorage>(socket, &mut pieces, Some(&mut space), flags)?;
+    let message = recvmsg::<SockaddrStorage>(socket, &mut iov, Some(&mut space), flags)?;
     let Some(to) = message.address.as_ref().and_then(address) else { return Ok(None) };
     let (mut from, mut source, mut failure) = (None, None, None);
     for control in message.cmsgs()? {
@@ -54,7 +54,7 @@ pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<Returned>, Errno> {
     }
     // A local error (SO_EE_ORIGIN_LOCAL) has no offender's address.
     let from = from.filter(|ip| !ip.is_unspecified()).unwrap_or(to.ip());
-    Ok(failure.map(|failure| Returned { to, source, from, failure }))
+    Ok(failure.map(|failure| QueuedIcmpError { to, source, from, failure }))
 }
 
 fn meaning(error: &libc::sock_extended_err) -> Option<EgressFailure> {

@@ -10,7 +10,7 @@ use seccompiler::{
 use super::relay::SIOCATMARK;
 
 /// System calls that are allowed with any arguments.
-const CALLS: &[libc::c_long] = &[
+const ALLOWED_SYSCALLS: &[libc::c_long] = &[
     // Sockets.
     libc::SYS_accept4,
     libc::SYS_bind,
@@ -76,7 +76,7 @@ fn program() -> Result<BpfProgram, Error> {
     let headers = headers.map(|option| compare(2, SeccompCmpOp::Ne, option));
     let options = SeccompRule::new(headers.into_iter().collect::<Result<_, _>>()?)?;
     let mark = SeccompRule::new(vec![compare(1, SeccompCmpOp::Eq, SIOCATMARK)?])?;
-    let calls = CALLS.iter().map(|call| (*call, Vec::new()));
+    let calls = ALLOWED_SYSCALLS.iter().map(|call| (*call, Vec::new()));
     let some = [(libc::SYS_socket, sockets), (libc::SYS_setsockopt, vec![options]), (libc::SYS_ioctl, vec![mark])];
     let rules = calls.chain(some).collect();
     let refusal = SeccompAction::Errno(libc::EPERM as u32);

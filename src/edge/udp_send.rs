@@ -7,10 +7,10 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 
-use super::inbox::Arrival;
+use super::udp_recv::ReceivedDatagrams;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct UdpSendOptions {
     pub(super) to: SocketAddr,
     /// The source address (IP_PKTINFO).
     pub(super) source: Option<IpAddr>,
@@ -19,14 +19,14 @@ pub(super) struct Way {
 
 /// What became of the datagrams of one [`send`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct SendResult {
+pub(super) struct UdpSendResult {
     pub(super) sent: usize,
     pub(super) lost: usize,
     /// Why the last lost datagram was refused.
     pub(super) error: Option<Errno>,
 }
 
-impl SendResult {
+impl UdpSendResult {
     fn count(&mut self, datagrams: usize, result: Result<(), Errno>) {
         match result {
             Ok(()) => self.sent += datagrams,
@@ -36,14 +36,19 @@ impl SendResult {
 }
 
 /// Sends a group of datagrams, with UDP_SEGMENT if `joined`. Never waits: what the kernel refuses is lost.
-pub(super) fn send(socket: &OwnedFd, group: &[Arrival<'_>], way: Way, joined: bool) -> SendResult {
-    let mut outcome = SendResult::default();
+pub(super) fn send(
+    socket: &OwnedFd,
+    group: &[ReceivedDatagrams<'_>],
+    way: UdpSendOptions,
+    joined: bool,
+) -> UdpSendResult {
+    let mut outcome = UdpSendResult::default();
     let Some(first) = group.first() else { return outcome };
     let is_final = |result: Result<(), Errno>| matches!(result, Ok(()) | Err(Errno::EAGAIN | Errno::ENOBUFS));
     let count = group.iter().flat_map(datagrams).count();
     if joined && count > 1 {
-        let pieces: Vec<_> = group.iter().map(|arrival| IoSlice::new(arrival.bytes)).collect();
-        let result = send_once(socket, &pieces, first.size, way);
+        let iov: Vec<_> = group.iter().map(|arrival| IoSlice::new(arrival.bytes)).collect();
+        let result = send_once(socket, &iov, first.segment_size, way);
         // Any other error may be an earlier datagram's, or mean that the route does not support GSO.
         if is_final(result) {
             outcome.count(count, result);
@@ -61,53 +66,53 @@ pub(super) fn send(socket: &OwnedFd, group: &[Arrival<'_>], way: Way, joined: bo
 }
 
 /// Splits a UDP_GRO message. An empty datagram is one too.
-fn datagrams<'a>(arrival: &Arrival<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+fn datagrams<'a>(arrival: &ReceivedDatagrams<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let empty = arrival.bytes.is_empty().then_some(arrival.bytes);
-    arrival.bytes.chunks(arrival.size.max(1)).chain(empty)
+    arrival.bytes.chunks(arrival.segment_size.max(1)).chain(empty)
 }
 
-fn send_once(socket: &OwnedFd, pieces: &[IoSlice<'_>], size: usize, way: Way) -> Result<(), Errno> {
-    let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
+fn send_once(socket: &OwnedFd, iov: &[IoSlice<'_>], size: usize, way: UdpSendOptions) -> Result<(), Errno> {
+    let bytes: usize = iov.iter().map(|iovec| iovec.len()).sum();
     let joined = (bytes > size).then_some(size as u16);
     let hops = way.hop_limit.map(libc::c_int::from);
-    let source = way.source.map(Source::of);
+    let source = way.source.map(SourcePktinfo::of);
     let hops = hops.as_ref().map(|hops| match way.to {
         SocketAddr::V4(_) => ControlMessage::Ipv4Ttl(hops),
         SocketAddr::V6(_) => ControlMessage::Ipv6HopLimit(hops),
     });
     let joined = joined.as_ref().map(ControlMessage::UdpGsoSegments);
-    let source = source.as_ref().map(Source::control);
+    let source = source.as_ref().map(SourcePktinfo::control);
     let controls: Vec<_> = [joined, hops, source].into_iter().flatten().collect();
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
     let to = SockaddrStorage::from(way.to);
-    sendmsg(socket.as_raw_fd(), pieces, &controls, flags, Some(&to)).map(drop)
+    sendmsg(socket.as_raw_fd(), iov, &controls, flags, Some(&to)).map(drop)
 }
 
 /// A source address, as the control message IP_PKTINFO or IPV6_PKTINFO.
-enum Source {
+enum SourcePktinfo {
     V4(libc::in_pktinfo),
     V6(libc::in6_pktinfo),
 }
 
-impl Source {
-    fn of(ip: IpAddr) -> Source {
+impl SourcePktinfo {
+    fn of(ip: IpAddr) -> SourcePktinfo {
         match ip {
-            IpAddr::V4(ip) => Source::V4(libc::in_pktinfo {
+            IpAddr::V4(ip) => SourcePktinfo::V4(libc::in_pktinfo {
                 ipi_ifindex: 0,
                 ipi_spec_dst: libc::in_addr { s_addr: u32::from_ne_bytes(ip.octets()) },
                 ipi_addr: libc::in_addr { s_addr: 0 },
             }),
             IpAddr::V6(ip) => {
                 let ip = libc::in6_addr { s6_addr: ip.octets() };
-                Source::V6(libc::in6_pktinfo { ipi6_addr: ip, ipi6_ifindex: 0 })
+                SourcePktinfo::V6(libc::in6_pktinfo { ipi6_addr: ip, ipi6_ifindex: 0 })
             }
         }
     }
 
     fn control(&self) -> ControlMessage<'_> {
         match self {
-            Source::V4(info) => ControlMessage::Ipv4PacketInfo(info),
-            Source::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+            SourcePktinfo::V4(info) => ControlMessage::Ipv4PacketInfo(info),
+            SourcePktinfo::V6(info) => ControlMessage::Ipv6PacketInfo(info),
         }
     }
 }
@@ -131,11 +136,11 @@ mod tests {
         receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         for (bytes, joined) in [(&b"full"[..], true), (b"", true), (b"full", false)] {
             sender.send_to(b"refused", nobody).unwrap();
-            let arrival = Arrival { from, bytes, size: bytes.len(), hop_limit: None, called: None };
-            let way = Way { to, source: None, hop_limit: None };
+            let arrival = ReceivedDatagrams { from, bytes, segment_size: bytes.len(), hop_limit: None, local_ip: None };
+            let way = UdpSendOptions { to, source: None, hop_limit: None };
             let group = &[arrival; 2][..if joined { 1 } else { 2 }];
             let result = send(&sender.try_clone().unwrap().into(), group, way, joined);
-            assert_eq!(result, SendResult { sent: group.len(), lost: 0, error: None });
+            assert_eq!(result, UdpSendResult { sent: group.len(), lost: 0, error: None });
             group.iter().for_each(|_| assert_eq!(receiver.recv(&mut [0; 8]).unwrap(), bytes.len()));
         }
     }

@@ -6,22 +6,22 @@ use crate::core::edge::message::{EdgeFlowOrigin, EdgeQuotaOwner};
 use crate::core::map::{SeededMap, map};
 
 /// One user may have this many times as many flows as there are free slots, so some always remain for others.
-const GREED: usize = 3;
+const QUOTA_FREE_SLOT_FACTOR: usize = 3;
 
 /// Counts the flows of containers, published ports, and clients outside.
 #[derive(Debug)]
-pub(super) struct Shares {
-    most: usize,
+pub(super) struct FlowQuotas {
+    max: usize,
     /// Flows of all containers, and of all clients.
     count: [usize; 2],
-    of: SeededMap<Counted, Share>,
-    /// Whether a container or a client was refused since the last [`Shares::greediest`].
+    of: SeededMap<QuotaKey, QuotaUsage>,
+    /// Whether a container or a client was refused since the last [`FlowQuotas::top_users`].
     refused: [bool; 2],
 }
 
 /// The side that began a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum QuotaSide {
     /// A container.
     Container,
     /// A client outside.
@@ -30,7 +30,7 @@ pub(super) enum Side {
 
 /// Who began a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum User {
+pub(super) enum FlowInitiator {
     Container(IpAddr),
     /// A client outside, and the published port that it has called.
     Client(IpAddr, u32),
@@ -38,7 +38,7 @@ pub(super) enum User {
 
 /// The quota that a flow is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Counted {
+pub(super) enum QuotaKey {
     /// A container or a published port.
     Here(EdgeQuotaOwner),
     /// A client outside. An IPv6 client is a whole /64.
@@ -46,70 +46,70 @@ pub(super) enum Counted {
 }
 
 #[derive(Debug, Default)]
-struct Share {
+struct QuotaUsage {
     flows: usize,
     half_open: usize,
 }
 
-impl User {
-    pub(super) fn of(origin: &EdgeFlowOrigin) -> User {
+impl FlowInitiator {
+    pub(super) fn of(origin: &EdgeFlowOrigin) -> FlowInitiator {
         match origin {
-            EdgeFlowOrigin::Container { from, .. } => User::Container(from.at.ip()),
-            EdgeFlowOrigin::Client { client, listener, .. } => User::Client(client.ip(), *listener),
+            EdgeFlowOrigin::Container { from, .. } => FlowInitiator::Container(from.at.ip()),
+            EdgeFlowOrigin::Client { client, listener, .. } => FlowInitiator::Client(client.ip(), *listener),
         }
     }
 
-    pub(super) fn side(self) -> Side {
+    pub(super) fn side(self) -> QuotaSide {
         match self {
-            User::Container(_) => Side::Container,
-            User::Client(..) => Side::Client,
+            FlowInitiator::Container(_) => QuotaSide::Container,
+            FlowInitiator::Client(..) => QuotaSide::Client,
         }
     }
 
     /// All quotas that the flow is charged to.
-    pub(super) fn counted(self) -> impl Iterator<Item = Counted> {
+    pub(super) fn counted(self) -> impl Iterator<Item = QuotaKey> {
         let (here, client) = match self {
-            User::Container(ip) => (EdgeQuotaOwner::Container(ip), None),
-            User::Client(ip, listener) => (EdgeQuotaOwner::Listener(listener), Some(subnet(ip))),
+            FlowInitiator::Container(ip) => (EdgeQuotaOwner::Container(ip), None),
+            FlowInitiator::Client(ip, listener) => (EdgeQuotaOwner::Listener(listener), Some(subnet(ip))),
         };
-        [Some(Counted::Here(here)), client.map(Counted::Client)].into_iter().flatten()
+        [Some(QuotaKey::Here(here)), client.map(QuotaKey::Client)].into_iter().flatten()
     }
 }
 
-impl Shares {
+impl FlowQuotas {
     /// For `most` flows in all.
-    pub(super) fn new(most: usize, seed: u64) -> Shares {
-        Shares { most, count: [0; 2], of: map(seed), refused: [false; 2] }
+    pub(super) fn new(max: usize, seed: u64) -> FlowQuotas {
+        FlowQuotas { max, count: [0; 2], of: map(seed), refused: [false; 2] }
     }
 
     pub(super) fn most(&self) -> usize {
-        self.most
+        self.max
     }
 
     /// How many flows this side may still begin. A quarter is left for the other side.
-    fn room(&self, side: Side) -> usize {
+    fn room(&self, side: QuotaSide) -> usize {
         let all: usize = self.count.iter().sum();
-        let own = self.most - self.most / 4;
-        self.most.saturating_sub(all).min(own.saturating_sub(self.count[side as usize]))
+        let own = self.max - self.max / 4;
+        self.max.saturating_sub(all).min(own.saturating_sub(self.count[side as usize]))
     }
 
     /// Whether a published port may have one more client.
     pub(super) fn takes_client(&mut self, listener: u32) -> bool {
-        let takes = self.takes(Side::Client, Counted::Here(EdgeQuotaOwner::Listener(listener)));
-        self.refused[Side::Client as usize] |= !takes;
+        let takes = self.takes(QuotaSide::Client, QuotaKey::Here(EdgeQuotaOwner::Listener(listener)));
+        self.refused[QuotaSide::Client as usize] |= !takes;
         takes
     }
 
-    fn takes(&self, side: Side, who: Counted) -> bool {
+    fn takes(&self, side: QuotaSide, who: QuotaKey) -> bool {
         let (room, share) = (self.room(side), self.of.get(&who));
         let (flows, half_open) = share.map_or((0, 0), |share| (share.flows, share.half_open));
         // Many clients may connect at once. A container with many half-open connections is scanning ports.
-        let hurries = side == Side::Container && half_open >= self.most / 16;
-        room > 0 && (flows == 0 || flows < GREED * room && !hurries)
+        let hurries = side == QuotaSide::Container && half_open >= self.max / 16;
+        room > 0 && (flows == 0 || flows < QUOTA_FREE_SLOT_FACTOR * room && !hurries)
     }
 
     /// Counts a new flow, which is half-open. An error names the quota that is used up.
-    pub(super) fn add(&mut self, user: User) -> Result<(), Counted> {
+    pub(super) fn add(&mut self, user: FlowInitiator) -> Result<(), QuotaKey> {
         let side = user.side();
         if let Some(who) = user.counted().find(|who| !self.takes(side, *who)) {
             self.refused[side as usize] = true;
@@ -120,7 +120,7 @@ impl Shares {
     }
 
     /// Counts a flow that exists already, half-open or not.
-    pub(super) fn keep(&mut self, user: User, half_open: bool) {
+    pub(super) fn keep(&mut self, user: FlowInitiator, half_open: bool) {
         for who in user.counted() {
             let share = self.of.entry(who).or_default();
             share.flows += 1;
@@ -130,7 +130,7 @@ impl Shares {
     }
 
     /// A half-open flow is open now.
-    pub(super) fn opened(&mut self, user: User) {
+    pub(super) fn opened(&mut self, user: FlowInitiator) {
         for who in user.counted() {
             if let Some(share) = self.of.get_mut(&who) {
                 share.half_open -= 1;
@@ -139,7 +139,7 @@ impl Shares {
     }
 
     /// Releases a flow, which was half-open until now or not.
-    pub(super) fn remove(&mut self, user: User, half_open: bool) {
+    pub(super) fn remove(&mut self, user: FlowInitiator, half_open: bool) {
         for who in user.counted() {
             let Some(share) = self.of.get_mut(&who) else { continue };
             share.flows -= 1;
@@ -156,11 +156,11 @@ impl Shares {
     }
 
     /// If somebody was refused since the last call: those who have the most flows, on either side.
-    pub(super) fn greediest(&mut self) -> Vec<EdgeQuotaOwner> {
+    pub(super) fn top_users(&mut self) -> Vec<EdgeQuotaOwner> {
         let [container, client] = std::mem::take(&mut self.refused);
         let here = self.of.iter().filter_map(|(who, share)| match who {
-            Counted::Here(who) => Some((share.flows, *who)),
-            Counted::Client(_) => None,
+            QuotaKey::Here(who) => Some((share.flows, *who)),
+            QuotaKey::Client(_) => None,
         });
         let (containers, ports): (Vec<_>, Vec<_>) =
             here.partition(|(_, who)| matches!(who, EdgeQuotaOwner::Container(_)));
@@ -181,20 +181,20 @@ fn subnet(client: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn container(last: u8) -> User {
-        User::Container([10, 1, 0, last].into())
+    fn container(last: u8) -> FlowInitiator {
+        FlowInitiator::Container([10, 1, 0, last].into())
     }
 
-    fn client(ip: &str, listener: u32) -> User {
-        User::Client(ip.parse().unwrap(), listener)
+    fn client(ip: &str, listener: u32) -> FlowInitiator {
+        FlowInitiator::Client(ip.parse().unwrap(), listener)
     }
 
     /// How many flows a user may have.
-    fn count(shares: &mut Shares, user: User, opened: bool) -> usize {
+    fn count(quotas: &mut FlowQuotas, user: FlowInitiator, opened: bool) -> usize {
         let added = |_: &usize| {
-            let added = shares.add(user).is_ok();
+            let added = quotas.add(user).is_ok();
             if added && opened {
-                shares.opened(user);
+                quotas.opened(user);
             }
             added
         };
@@ -203,54 +203,54 @@ mod tests {
 
     #[test]
     fn one_container_leaves_room_for_others() {
-        let mut shares = Shares::new(160, 1);
-        assert_eq!(count(&mut shares, container(2), false), 10, "half-open");
-        assert_eq!(count(&mut shares, container(3), true), 83);
-        assert_eq!(count(&mut shares, container(4), true), 21);
-        assert!(count(&mut shares, container(5), true) > 0);
-        assert_eq!(shares.greediest(), [EdgeQuotaOwner::Container([10, 1, 0, 3].into())]);
-        assert_eq!(shares.greediest(), []);
+        let mut quotas = FlowQuotas::new(160, 1);
+        assert_eq!(count(&mut quotas, container(2), false), 10, "half-open");
+        assert_eq!(count(&mut quotas, container(3), true), 83);
+        assert_eq!(count(&mut quotas, container(4), true), 21);
+        assert!(count(&mut quotas, container(5), true) > 0);
+        assert_eq!(quotas.top_users(), [EdgeQuotaOwner::Container([10, 1, 0, 3].into())]);
+        assert_eq!(quotas.top_users(), []);
     }
 
     #[test]
     fn neither_side_uses_up_the_others_share() {
-        let mut shares = Shares::new(160, 1);
-        let all: usize = (0..200).map(|last| count(&mut shares, container(last), true)).sum();
-        assert_eq!((all, shares.room(Side::Client)), (120, 40));
-        let mut shares = Shares::new(160, 1);
+        let mut quotas = FlowQuotas::new(160, 1);
+        let all: usize = (0..200).map(|last| count(&mut quotas, container(last), true)).sum();
+        assert_eq!((all, quotas.room(QuotaSide::Client)), (120, 40));
+        let mut quotas = FlowQuotas::new(160, 1);
         let clients = (0..200).map(|n| client(&format!("192.0.2.{n}"), n));
-        let all: usize = clients.map(|client| count(&mut shares, client, true)).sum();
-        assert_eq!((all, shares.room(Side::Container)), (120, 40));
+        let all: usize = clients.map(|client| count(&mut quotas, client, true)).sum();
+        assert_eq!((all, quotas.room(QuotaSide::Container)), (120, 40));
     }
 
     #[test]
     fn a_published_port_leaves_room_for_others() {
-        let mut shares = Shares::new(160, 1);
-        let clients = (0..200).filter(|n| shares.add(client(&format!("192.0.2.{n}"), 1)).is_ok());
+        let mut quotas = FlowQuotas::new(160, 1);
+        let clients = (0..200).filter(|n| quotas.add(client(&format!("192.0.2.{n}"), 1)).is_ok());
         assert_eq!(clients.count(), 90);
-        assert!(!shares.takes_client(1) && shares.takes_client(2));
-        assert_eq!(shares.greediest(), [EdgeQuotaOwner::Listener(1)]);
-        assert!(shares.add(client("192.0.2.1", 2)).is_ok());
+        assert!(!quotas.takes_client(1) && quotas.takes_client(2));
+        assert_eq!(quotas.top_users(), [EdgeQuotaOwner::Listener(1)]);
+        assert!(quotas.add(client("192.0.2.1", 2)).is_ok());
     }
 
     #[test]
     fn addresses_of_one_subnet_are_one_client() {
-        let mut shares = Shares::new(160, 1);
-        assert_eq!(count(&mut shares, client("2001:db8::1", 1), true), 90);
-        let who = Counted::Client("2001:db8::".parse().unwrap());
-        assert_eq!(shares.add(client("2001:db8::2", 2)), Err(who));
-        assert!(count(&mut shares, client("2001:db8:0:1::1", 2), true) > 0);
+        let mut quotas = FlowQuotas::new(160, 1);
+        assert_eq!(count(&mut quotas, client("2001:db8::1", 1), true), 90);
+        let who = QuotaKey::Client("2001:db8::".parse().unwrap());
+        assert_eq!(quotas.add(client("2001:db8::2", 2)), Err(who));
+        assert!(count(&mut quotas, client("2001:db8:0:1::1", 2), true) > 0);
     }
 
     #[test]
     fn flows_that_end_give_their_room_back() {
-        let (mut shares, who) = (Shares::new(160, 1), container(2));
-        assert_eq!(count(&mut shares, who, false), 10);
-        shares.opened(who);
-        assert!(shares.add(who).is_ok());
-        (0..10).for_each(|_| shares.remove(who, true));
-        assert!(!shares.is_empty());
-        shares.remove(who, false);
-        assert!(shares.is_empty() && shares.of.is_empty());
+        let (mut quotas, who) = (FlowQuotas::new(160, 1), container(2));
+        assert_eq!(count(&mut quotas, who, false), 10);
+        quotas.opened(who);
+        assert!(quotas.add(who).is_ok());
+        (0..10).for_each(|_| quotas.remove(who, true));
+        assert!(!quotas.is_empty());
+        quotas.remove(who, false);
+        assert!(quotas.is_empty() && quotas.of.is_empty());
     }
 }

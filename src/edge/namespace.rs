@@ -17,20 +17,20 @@ use nix::sys::socket::sockopt::{Ipv4RecvTtl, Ipv6RecvHopLimit, RxqOvfl, UdpGroSe
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use rustix::net::{SocketType, bind, listen, sockopt};
 
-use super::process::{Identity, drop_privileges};
+use super::process::{EdgeUser, drop_privileges};
 use super::socket;
 use crate::core::edge::{EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE_V6};
 
 /// Sockets that are passed between threads at once: the supplying thread wakes up once for each batch.
-const BATCH: usize = 32;
+const SPARE_SOCKET_BATCH: usize = 32;
 /// SO_RCVBUF of the UDP socket, in bytes.
-const BUFFER: usize = 4 << 20;
+const INNER_UDP_RCVBUF: usize = 4 << 20;
 /// The most spare sockets, of both families: for each, a batch in stock, one in the channel, and one being made.
-pub(super) const SPARE: usize = 2 * 3 * BATCH;
+pub(super) const MAX_SPARE_SOCKETS: usize = 2 * 3 * SPARE_SOCKET_BATCH;
 
 /// One address family's sockets in the edge's namespace.
 #[derive(Debug)]
-pub(super) struct Inside {
+pub(super) struct InnerSockets {
     /// Accepts the containers' egress connections.
     pub(super) listener: OwnedFd,
     /// Receives and sends all UDP of containers.
@@ -39,9 +39,9 @@ pub(super) struct Inside {
     stock: Vec<OwnedFd>,
 }
 
-impl Inside {
+impl InnerSockets {
     /// Starts the thread that supplies sockets. It inherits the caller's namespace.
-    fn new(address: IpAddr, sockets: Sockets, user: Identity) -> io::Result<Inside> {
+    fn new(address: IpAddr, sockets: InnerSocketPair, user: EdgeUser) -> io::Result<InnerSockets> {
         let [listener, datagrams] = sockets;
         // The listener may come from an earlier version, with other options.
         socket::prepare_tcp(&listener)?;
@@ -51,12 +51,12 @@ impl Inside {
             drop_privileges(user);
             supply(address, &batches);
         })?;
-        Ok(Inside { listener, datagrams, callers, stock: Vec::new() })
+        Ok(InnerSockets { listener, datagrams, callers, stock: Vec::new() })
     }
 
     /// A socket that is ready to connect to a flow's address. `None` where the process has no
     /// descriptors left.
-    pub(super) fn caller(&mut self) -> Option<OwnedFd> {
+    pub(super) fn take_socket(&mut self) -> Option<OwnedFd> {
         if self.stock.is_empty() {
             self.stock = self.callers.recv_timeout(Duration::from_secs(1)).ok()?;
         }
@@ -65,10 +65,10 @@ impl Inside {
 }
 
 /// The listener and the datagram socket of one address family.
-type Sockets = [OwnedFd; 2];
+type InnerSocketPair = [OwnedFd; 2];
 
 /// Creates the namespace. Returns a descriptor of it, and the sockets for IPv4 and IPv6.
-pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
+pub(super) fn open(user: EdgeUser) -> io::Result<(File, Vec<InnerSockets>)> {
     let make = || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
@@ -80,7 +80,11 @@ pub(super) fn open(user: Identity) -> io::Result<(File, Vec<Inside>)> {
 }
 
 /// Enters the namespace of the old edge process, and takes over its sockets.
-pub(super) fn enter(namespace: File, sockets: Vec<Sockets>, user: Identity) -> io::Result<(File, Vec<Inside>)> {
+pub(super) fn enter(
+    namespace: File,
+    sockets: Vec<InnerSocketPair>,
+    user: EdgeUser,
+) -> io::Result<(File, Vec<InnerSockets>)> {
     let enter = || {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         Ok((namespace, sockets))
@@ -90,17 +94,17 @@ pub(super) fn enter(namespace: File, sockets: Vec<Sockets>, user: Identity) -> i
 
 /// Enters a namespace with a new thread, which stays there.
 fn open_by(
-    enter: impl FnOnce() -> io::Result<(File, Vec<Sockets>)> + Send + 'static,
-    user: Identity,
-) -> io::Result<(File, Vec<Inside>)> {
+    enter: impl FnOnce() -> io::Result<(File, Vec<InnerSocketPair>)> + Send + 'static,
+    user: EdgeUser,
+) -> io::Result<(File, Vec<InnerSockets>)> {
     let (ready, opened) = mpsc::sync_channel(1);
     let maker = thread::Builder::new().name("edge-inside".into());
     maker.spawn(move || {
         // Threads that are started here live in the namespace too.
         let made = enter().and_then(|(namespace, sockets)| {
-            share_clock();
+            disable_timestamp_offsets();
             let addresses = [EDGE_V4.into(), EDGE_V6.into()].into_iter();
-            let inside = addresses.zip(sockets).map(|(at, sockets)| Inside::new(at, sockets, user));
+            let inside = addresses.zip(sockets).map(|(at, sockets)| InnerSockets::new(at, sockets, user));
             Ok((namespace, inside.collect::<io::Result<_>>()?))
         });
         drop_privileges(user);
@@ -113,13 +117,13 @@ fn open_by(
 /// Turns off the random offset of TCP timestamps (`tcp_timestamps=2`). A container may still have a connection in
 /// TIME_WAIT when the client reuses its port. It accepts the new SYN at once if the timestamps go on; with random ones,
 /// the client often waits for a second.
-fn share_clock() {
+fn disable_timestamp_offsets() {
     if let Err(e) = fs::write("/proc/sys/net/ipv4/tcp_timestamps", "2") {
         tracing::info!("cannot set net.ipv4.tcp_timestamps, so clients that reuse a port may wait: {e}");
     }
 }
 
-fn sockets(address: IpAddr) -> io::Result<Sockets> {
+fn sockets(address: IpAddr) -> io::Result<InnerSocketPair> {
     let listener = bound(address, EDGE_FLOW_PORT, SocketType::STREAM)?;
     listen(&listener, 4096)?;
     let datagrams = bound(address, EDGE_FLOW_PORT, SocketType::DGRAM)?;
@@ -131,8 +135,8 @@ fn sockets(address: IpAddr) -> io::Result<Sockets> {
     // UDP_GRO came with Linux 5.0.
     let _ = setsockopt(&datagrams, UdpGroSegment, &true);
     // All containers share this socket, so it needs room for bursts. SO_RCVBUFFORCE exceeds net.core.rmem_max.
-    if set_socket_recv_buffer_size_force(&datagrams, BUFFER).is_err() {
-        set_socket_recv_buffer_size(&datagrams, BUFFER)?;
+    if set_socket_recv_buffer_size_force(&datagrams, INNER_UDP_RCVBUF).is_err() {
+        set_socket_recv_buffer_size(&datagrams, INNER_UDP_RCVBUF)?;
     }
     Ok([listener, datagrams])
 }
@@ -140,7 +144,7 @@ fn sockets(address: IpAddr) -> io::Result<Sockets> {
 /// Makes sockets until the receiver of the channel is gone.
 fn supply(address: IpAddr, batches: &SyncSender<Vec<OwnedFd>>) {
     loop {
-        let sockets = (0..BATCH).map(|_| bound(address, EDGE_INGRESS_SOURCE_PORT, SocketType::STREAM));
+        let sockets = (0..SPARE_SOCKET_BATCH).map(|_| bound(address, EDGE_INGRESS_SOURCE_PORT, SocketType::STREAM));
         let Ok(batch) = sockets.collect() else {
             // There are no descriptors for the moment.
             thread::sleep(Duration::from_millis(100));

@@ -9,67 +9,69 @@ use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage, recvmmsg};
 
 /// Messages that one call takes.
-pub(super) const BATCH: usize = 32;
+pub(super) const UDP_PROXY_RECV_BATCH: usize = 32;
 /// No UDP payload is longer.
-const SLOT: usize = 1 << 16;
+const UDP_PROXY_SLOT_LEN: usize = 1 << 16;
 /// The most segments of one UDP_SEGMENT send that every kernel takes (UDP_MAX_SEGMENTS).
-const SEGMENTS: usize = 64;
+const UDP_PROXY_MAX_SEGMENTS: usize = 64;
 /// The longest UDP payload of an IPv4 packet.
-const LONGEST: usize = 65_507;
+const MAX_UDP_PAYLOAD_V4: usize = 65_507;
 
 /// The buffers of one `recvmmsg`.
 #[derive(Debug, Default)]
-pub(super) struct Inbox(Vec<u8>);
+pub(super) struct UdpRecvBuffers(Vec<u8>);
 
 /// A received message: one datagram, or several of equal size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Arrival<'a> {
+pub(super) struct ReceivedDatagrams<'a> {
     pub(super) from: SocketAddr,
     pub(super) bytes: &'a [u8],
     /// The length of each datagram but the last, which may be shorter.
-    pub(super) size: usize,
+    pub(super) segment_size: usize,
     pub(super) hop_limit: Option<u8>,
     /// The address that the datagram was sent to.
-    pub(super) called: Option<IpAddr>,
+    pub(super) local_ip: Option<IpAddr>,
 }
 
-impl Inbox {
-    pub(super) fn new() -> Inbox {
-        Inbox(vec![0; SLOT * BATCH])
+impl UdpRecvBuffers {
+    pub(super) fn new() -> UdpRecvBuffers {
+        UdpRecvBuffers(vec![0; UDP_PROXY_SLOT_LEN * UDP_PROXY_RECV_BATCH])
     }
 
-    /// Receives a batch. Fewer than [`BATCH`] messages mean that the queue is empty. The number is the socket's total
+    /// Receives a batch. Fewer than [`UDP_PROXY_RECV_BATCH`] messages mean that the queue is empty. The number is the socket's total
     /// of dropped messages, if it has SO_RXQ_OVFL.
-    pub(super) fn receive(&mut self, socket: &OwnedFd) -> Result<(Vec<Arrival<'_>>, u32), Errno> {
+    pub(super) fn receive(&mut self, socket: &OwnedFd) -> Result<(Vec<ReceivedDatagrams<'_>>, u32), Errno> {
         // The kernel changes the headers, so each call needs fresh ones.
         let space = cmsg_space!(i32, i32, u32, libc::in6_pktinfo);
-        let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(BATCH, Some(space));
-        let mut slots: Vec<[IoSliceMut<'_>; 1]> = self.0.chunks_mut(SLOT).map(|slot| [IoSliceMut::new(slot)]).collect();
+        let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(UDP_PROXY_RECV_BATCH, Some(space));
+        let mut slots: Vec<[IoSliceMut<'_>; 1]> =
+            self.0.chunks_mut(UDP_PROXY_SLOT_LEN).map(|slot| [IoSliceMut::new(slot)]).collect();
         let flags = MsgFlags::MSG_DONTWAIT;
         let messages = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slots, flags, None)?;
         let mut drops = 0;
         let heads: Vec<_> = messages.map(|message| (head(&message, &mut drops), message.bytes)).collect();
-        let arrivals = heads.into_iter().zip(self.0.chunks(SLOT));
-        let filled = arrivals.filter_map(|((head, length), slot)| Some(Arrival { bytes: &slot[..length], ..head? }));
+        let arrivals = heads.into_iter().zip(self.0.chunks(UDP_PROXY_SLOT_LEN));
+        let filled =
+            arrivals.filter_map(|((head, length), slot)| Some(ReceivedDatagrams { bytes: &slot[..length], ..head? }));
         Ok((filled.collect(), drops))
     }
 }
 
 /// Parses a message's address and control messages. `bytes` stays empty, because the message still borrows them.
-fn head(message: &RecvMsg<'_, '_, SockaddrStorage>, drops: &mut u32) -> Option<Arrival<'static>> {
+fn head(message: &RecvMsg<'_, '_, SockaddrStorage>, drops: &mut u32) -> Option<ReceivedDatagrams<'static>> {
     let from = address(message.address.as_ref()?)?;
-    let mut head = Arrival { from, bytes: &[], size: message.bytes, hop_limit: None, called: None };
+    let mut head = ReceivedDatagrams { from, bytes: &[], segment_size: message.bytes, hop_limit: None, local_ip: None };
     for control in message.cmsgs().ok()? {
         match control {
-            ControlMessageOwned::UdpGroSegments(size @ 1..) => head.size = size as usize,
+            ControlMessageOwned::UdpGroSegments(size @ 1..) => head.segment_size = size as usize,
             ControlMessageOwned::Ipv4Ttl(hops) | ControlMessageOwned::Ipv6HopLimit(hops) => {
                 head.hop_limit = u8::try_from(hops).ok();
             }
             ControlMessageOwned::Ipv4PacketInfo(info) => {
-                head.called = Some(info.ipi_addr.s_addr.to_ne_bytes().into());
+                head.local_ip = Some(info.ipi_addr.s_addr.to_ne_bytes().into());
             }
             ControlMessageOwned::Ipv6PacketInfo(info) => {
-                head.called = Some(info.ipi6_addr.s6_addr.into());
+                head.local_ip = Some(info.ipi6_addr.s6_addr.into());
             }
             ControlMessageOwned::RxqOvfl(count) => *drops = count,
             _ => {}
@@ -86,7 +88,9 @@ pub(super) fn address(name: &SockaddrStorage) -> Option<SocketAddr> {
 
 /// Splits arrivals into groups that can each be one UDP_SEGMENT send. The datagrams of a group have the same sender and
 /// size; the last may be shorter.
-pub(super) fn groups<'a>(mut arrivals: &'a [Arrival<'a>]) -> impl Iterator<Item = &'a [Arrival<'a>]> {
+pub(super) fn groups<'a>(
+    mut arrivals: &'a [ReceivedDatagrams<'a>],
+) -> impl Iterator<Item = &'a [ReceivedDatagrams<'a>]> {
     std::iter::from_fn(move || {
         let (group, rest) = arrivals.split_at_checked(group_length(arrivals))?;
         arrivals = rest;
@@ -94,17 +98,17 @@ pub(super) fn groups<'a>(mut arrivals: &'a [Arrival<'a>]) -> impl Iterator<Item 
     })
 }
 
-fn group_length(arrivals: &[Arrival<'_>]) -> usize {
+fn group_length(arrivals: &[ReceivedDatagrams<'_>]) -> usize {
     let Some(first) = arrivals.first() else { return 0 };
     let mut bytes = first.bytes.len();
-    let most = LONGEST.min(SEGMENTS * first.size);
-    let fits = |next: &&Arrival<'_>| {
-        let alike = (next.from, next.hop_limit, next.called) == (first.from, first.hop_limit, first.called);
+    let max = MAX_UDP_PAYLOAD_V4.min(UDP_PROXY_MAX_SEGMENTS * first.segment_size);
+    let fits = |next: &&ReceivedDatagrams<'_>| {
+        let alike = (next.from, next.hop_limit, next.local_ip) == (first.from, first.hop_limit, first.local_ip);
         let length = next.bytes.len();
-        let whole = first.size > 0 && bytes.is_multiple_of(first.size);
+        let whole = first.segment_size > 0 && bytes.is_multiple_of(first.segment_size);
         bytes += length;
-        let short = (1..=first.size).contains(&length) && length <= next.size;
-        alike && whole && (short || next.size == first.size) && bytes <= most
+        let short = (1..=first.segment_size).contains(&length) && length <= next.segment_size;
+        alike && whole && (short || next.segment_size == first.segment_size) && bytes <= max
     };
     1 + arrivals[1..].iter().take_while(fits).count()
 }
@@ -113,10 +117,10 @@ fn group_length(arrivals: &[Arrival<'_>]) -> usize {
 mod tests {
     use super::*;
 
-    fn arrival(from: u16, length: usize, size: usize) -> Arrival<'static> {
+    fn arrival(from: u16, length: usize, size: usize) -> ReceivedDatagrams<'static> {
         static BYTES: [u8; 70_000] = [0; 70_000];
         let from = ([10, 1, 0, 2], from).into();
-        Arrival { from, bytes: &BYTES[..length], size, hop_limit: Some(64), called: None }
+        ReceivedDatagrams { from, bytes: &BYTES[..length], segment_size: size, hop_limit: Some(64), local_ip: None }
     }
 
     fn lengths(arrivals: &[(u16, usize, usize)]) -> Vec<usize> {
