@@ -11,7 +11,7 @@ use super::{log, output};
 use crate::daemon::{life, manager};
 use crate::engine;
 use crate::host::Error;
-use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, LogFormat, Options, Settings};
+use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, DaemonOptions, DaemonSettings, LogFormat};
 
 /// Run the daemon of this host
 ///
@@ -33,20 +33,20 @@ pub(super) struct Daemon {
     // the comment is the help, with the default in brackets
     config: Option<PathBuf>,
     #[command(flatten)]
-    flags: Settings,
+    flags: DaemonSettings,
 }
 
 impl Daemon {
     /// `socket` and `verbose` are global options.
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         let started = Instant::now();
-        let flags = Settings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
+        let flags = DaemonSettings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
         let sources = Sources { flags, config: self.config };
         let settings = sources.load();
         let for_log = settings.as_ref().unwrap_or(&sources.flags);
         let format = for_log.log_format.unwrap_or_default();
         let level = log::start(verbose, for_log.log_level.unwrap_or_default().name(), format);
-        let options = settings.and_then(Settings::resolve).map_err(Error::of_setup);
+        let options = settings.and_then(DaemonSettings::resolve).map_err(Error::of_setup);
         let ended = options.and_then(|options| {
             sources.log_file();
             let reload = move || sources.reload().inspect(|new| level.set(new.log_level.name()));
@@ -65,7 +65,7 @@ impl Daemon {
 
 /// Where the daemon's settings come from, at the start and at each SIGHUP.
 struct Sources {
-    flags: Settings,
+    flags: DaemonSettings,
     config: Option<PathBuf>,
 }
 
@@ -77,12 +77,12 @@ impl Sources {
         self.config.as_deref().or_else(|| default_file().filter(|_| is_default))
     }
 
-    fn load(&self) -> Result<Settings, Error> {
-        let file = self.file().map(Settings::load).transpose()?;
+    fn load(&self) -> Result<DaemonSettings, Error> {
+        let file = self.file().map(DaemonSettings::load).transpose()?;
         Ok(self.flags.clone().over(file.unwrap_or_default()))
     }
 
-    fn reload(&self) -> Result<Options, Error> {
+    fn reload(&self) -> Result<DaemonOptions, Error> {
         // A pipe would be empty now, and reset all settings.
         if let Some(file) = self.file().filter(|file| file.exists() && !file.is_file()) {
             return Err(Error::invalid(format!(

@@ -11,13 +11,13 @@ use super::output::{self, FormatArg};
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::features::{self, Engine, Failure};
-use crate::host::config::{Settings, default_ports};
-use crate::host::doctor::fallbacks::{self, Fallback};
-use crate::host::doctor::ports::{self, Port};
-use crate::host::doctor::{self, Finding, Part};
+use crate::host::config::{DaemonSettings, default_ports};
+use crate::host::doctor::fallbacks::{self, FallbackFinding};
+use crate::host::doctor::ports::{self, PortFinding};
+use crate::host::doctor::{self, KernelFinding, KernelPart};
 
 /// The kernel features that vxmesh cannot work without.
-const NEEDED: [Part; 2] = [Part::Namespaces, Part::Tun];
+const NEEDED: [KernelPart; 2] = [KernelPart::Namespaces, KernelPart::Tun];
 /// How long a daemon may take to report its ports.
 const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -45,11 +45,11 @@ struct Findings {
     works: Option<bool>,
     /// The reasons against it, a sentence each.
     obstacles: Vec<String>,
-    kernel: Vec<Finding>,
+    kernel: Vec<KernelFinding>,
     engines: Vec<Engine>,
     failures: Vec<Failure>,
-    fallbacks: Vec<Fallback>,
-    ports: Vec<Port>,
+    fallbacks: Vec<FallbackFinding>,
+    ports: Vec<PortFinding>,
 }
 
 impl Doctor {
@@ -75,16 +75,16 @@ fn configured(file: &Path, with_docker: bool) -> ((u16, u16), Option<String>) {
     if !file.exists() {
         return (default_ports(with_docker), None);
     }
-    match Settings::load(file).and_then(Settings::resolve) {
+    match DaemonSettings::load(file).and_then(DaemonSettings::resolve) {
         Ok(options) => ((options.data_port, options.gossip_port), None),
         Err(e) => (default_ports(with_docker), Some(format!("the daemon cannot start: {e}"))),
     }
 }
 
 /// The reasons why vxmesh cannot work on this host.
-fn obstacles(kernel: &[Finding], ports: &[Port]) -> Vec<String> {
-    let needed = |f: &&Finding| NEEDED.contains(&f.part) && f.works == Some(false);
-    let lacks = |f: &Finding| {
+fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
+    let needed = |f: &&KernelFinding| NEEDED.contains(&f.part) && f.works == Some(false);
+    let lacks = |f: &KernelFinding| {
         let why = f.why.as_deref().unwrap_or_default();
         format!("the kernel has no {} for this host: {why}", name(f.part))
     };
@@ -97,7 +97,7 @@ fn obstacles(kernel: &[Finding], ports: &[Port]) -> Vec<String> {
 }
 
 fn works(report: &Findings) -> Option<bool> {
-    let unknown = |f: &Finding| NEEDED.contains(&f.part) && f.works.is_none();
+    let unknown = |f: &KernelFinding| NEEDED.contains(&f.part) && f.works.is_none();
     match (report.obstacles.is_empty(), report.kernel.iter().any(unknown)) {
         (false, _) => Some(false),
         (true, true) => None,
@@ -125,8 +125,8 @@ fn verdict(report: &Findings) -> String {
     }
 }
 
-fn kernel(findings: &[Finding]) -> String {
-    let row = |f: &Finding| vec![name(f.part).to_owned(), answer(f.works), reason(&f.why)];
+fn kernel(findings: &[KernelFinding]) -> String {
+    let row = |f: &KernelFinding| vec![name(f.part).to_owned(), answer(f.works), reason(&f.why)];
     output::table(&["KERNEL", "WORKS", "WHY NOT"], findings.iter().map(row))
 }
 
@@ -145,17 +145,17 @@ fn failures(failures: &[Failure]) -> String {
     }
 }
 
-fn fallbacks(fallbacks: &[Fallback]) -> Option<String> {
-    let row = |f: &Fallback| [f.feature, f.since, f.instead].map(str::to_owned).to_vec();
+fn fallbacks(fallbacks: &[FallbackFinding]) -> Option<String> {
+    let row = |f: &FallbackFinding| [f.feature, f.since, f.instead].map(str::to_owned).to_vec();
     let table = output::table(&["NOT USED", "SINCE LINUX", "FALLBACK"], fallbacks.iter().map(row));
     (!fallbacks.is_empty()).then(|| table + "Missing, refused or switched off: `--format json` says which.\n")
 }
 
-fn ports(ports: &[Port]) -> String {
-    let row = |p: &Port| {
+fn ports(ports: &[PortFinding]) -> String {
+    let row = |p: &PortFinding| {
         let state = match p {
-            Port { free: true, .. } => "free".to_owned(),
-            Port { ours: true, .. } => "the daemon has it".to_owned(),
+            PortFinding { free: true, .. } => "free".to_owned(),
+            PortFinding { ours: true, .. } => "the daemon has it".to_owned(),
             _ => output::bad(reason(&p.why)),
         };
         vec![format!("{}/{}", p.port, p.protocol), p.purpose.to_owned(), state]
@@ -163,16 +163,16 @@ fn ports(ports: &[Port]) -> String {
     output::table(&["PORT", "FOR", "STATE"], ports.iter().map(row))
 }
 
-fn name(part: Part) -> &'static str {
+fn name(part: KernelPart) -> &'static str {
     match part {
-        Part::Namespaces => "namespaces",
-        Part::Tun => "tun",
-        Part::Veth => "veth",
-        Part::Bridge => "bridge",
-        Part::Nat => "nat",
-        Part::Vxlan => "vxlan",
-        Part::IpVs => "ip_vs",
-        Part::Esp => "esp",
+        KernelPart::Namespaces => "namespaces",
+        KernelPart::Tun => "tun",
+        KernelPart::Veth => "veth",
+        KernelPart::Bridge => "bridge",
+        KernelPart::Nat => "nat",
+        KernelPart::Vxlan => "vxlan",
+        KernelPart::IpVs => "ip_vs",
+        KernelPart::Esp => "esp",
     }
 }
 
@@ -200,17 +200,17 @@ mod tests {
     use super::*;
     use crate::core::tables::Protocol;
 
-    fn report(missing: &[Part], engines: &[Engine]) -> Findings {
-        let kernel = Part::ALL.map(|part| {
+    fn report(missing: &[KernelPart], engines: &[Engine]) -> Findings {
+        let kernel = KernelPart::ALL.map(|part| {
             let works = !missing.contains(&part);
             let why = (!works).then(|| "Operation not supported (os error 95)".to_owned());
-            Finding { part, works: Some(works), why }
+            KernelFinding { part, works: Some(works), why }
         });
         let failures = features::failures(engines, &kernel);
         let why = Some("a-long-program- (process 4194304) has it".to_owned());
         let port = |why: Option<String>| {
             let (port, protocol, purpose) = (4790, Protocol::Udp, "containers");
-            Port { port, protocol, purpose, free: why.is_none(), why, ours: false }
+            PortFinding { port, protocol, purpose, free: why.is_none(), why, ours: false }
         };
         let ports = vec![port(None), port(why)];
         let obstacles = obstacles(&kernel, &ports);
@@ -227,12 +227,12 @@ mod tests {
 
     #[test]
     fn the_first_line_says_whether_vxmesh_works() {
-        let mut good = report(&[Part::Veth, Part::Vxlan], &[Engine::Vxmesh]);
+        let mut good = report(&[KernelPart::Veth, KernelPart::Vxlan], &[Engine::Vxmesh]);
         good.ports.pop();
         good.obstacles = obstacles(&good.kernel, &good.ports);
         good.works = works(&good);
         assert!(plain(&good).starts_with("vxmesh works here\n\n"));
-        let bad = plain(&report(&[Part::Tun], &[Engine::Vxmesh]));
+        let bad = plain(&report(&[KernelPart::Tun], &[Engine::Vxmesh]));
         assert!(bad.starts_with("vxmesh does not work here\n  the kernel has no tun"), "{bad}");
         good.kernel[1].works = None;
         good.works = works(&good);
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn the_page_names_what_fails_and_what_to_use_instead() {
-        let page = plain(&report(&[Part::IpVs], &[Engine::Vxmesh, Engine::Docker]));
+        let page = plain(&report(&[KernelPart::IpVs], &[Engine::Vxmesh, Engine::Docker]));
         let expected = "\
 vxmesh does not work here
   port 4790/udp is taken: a-long-program- (process 4194304) has it; give --data-port another
@@ -271,7 +271,7 @@ PORT       FOR          STATE
     #[test]
     fn each_fallback_has_a_line_of_80_columns_at_most() {
         use crate::dataplane::fallback::KernelFeature;
-        let fallbacks = KernelFeature::ALL.map(|feature| Fallback::of(feature, "refused")).into();
+        let fallbacks = KernelFeature::ALL.map(|feature| FallbackFinding::of(feature, "refused")).into();
         let page = plain(&Findings { fallbacks, ..report(&[], &[Engine::Vxmesh]) });
         for feature in KernelFeature::ALL {
             let line = page.lines().find(|line| line.starts_with(feature.name())).unwrap();
@@ -282,7 +282,7 @@ PORT       FOR          STATE
     #[test]
     fn every_line_fits_80_columns() {
         let engines = [Engine::Vxmesh, Engine::Docker, Engine::Podman, Engine::Kubernetes];
-        for part in Part::ALL {
+        for part in KernelPart::ALL {
             let page = plain(&report(&[part], &engines));
             // The sentences at the top are whole.
             for line in page.lines().skip_while(|line| !line.is_empty()) {

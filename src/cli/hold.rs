@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::Args;
 
 use super::hangup;
-use crate::host::held;
+use crate::host::fd_store;
 
 /// Hold the interfaces of this host's containers until the next daemon takes them
 ///
@@ -24,6 +24,6 @@ pub(super) struct Hold;
 impl Hold {
     pub(super) fn run(self) -> anyhow::Result<()> {
         hangup::ignore()?;
-        held::hold(stdin()).context("cannot keep the TAPs open for the next daemon")
+        fd_store::hold(stdin()).context("cannot keep the TAPs open for the next daemon")
     }
 }

@@ -12,7 +12,7 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde::Serialize;
 
 use crate::core::abridge::abridge;
-use crate::host::progress::Progress;
+use crate::host::progress::ProgressLine;
 
 /// Requests that the daemon gets concurrently, at most.
 const AT_ONCE: usize = 64;
@@ -194,7 +194,7 @@ pub(super) fn list<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> Strin
 
 /// Does `work`. Meanwhile, a terminal shows `what` and the elapsed time.
 pub(super) fn meanwhile<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let progress = Progress::new();
+    let progress = ProgressLine::new();
     let (done, over) = mpsc::channel::<()>();
     thread::scope(|scope| {
         scope.spawn(move || {

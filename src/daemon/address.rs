@@ -19,12 +19,12 @@ use super::Control;
 use super::cluster::driver::{self, Sockets};
 use super::state::{State, StoredIdentity};
 use crate::core::tables;
-use crate::host::config::Options;
+use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
-use crate::host::underlay::{self, Selection, Underlay};
+use crate::host::underlay::{self, HostUnderlay, VtepSelection};
 use crate::host::{arp, interface};
 
 /// Debounces netlink notifications, because an address changes in several steps.
@@ -33,16 +33,20 @@ const PAUSE: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Selects the initial underlay. Also returns a problem for `status` if the address is not there yet. Blocks.
-pub(super) fn at_start(own: &Namespace, options: &Options, store: &Store) -> Result<(Underlay, Option<String>), Error> {
+pub(super) fn at_start(
+    own: &Namespace,
+    options: &DaemonOptions,
+    store: &Store,
+) -> Result<(HostUnderlay, Option<String>), Error> {
     let identity: Option<(String, StoredIdentity)> = store.all(store::NODE)?.pop();
     let me = identity.map(|(_, stored)| stored.identity().id());
     let (mine, others): (Vec<_>, Vec<_>) = store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
-    let last = mine.first().map(|(_, node)| Underlay::absent(node.vtep, node.mtu));
+    let last = mine.first().map(|(_, node)| HostUnderlay::absent(node.vtep, node.mtu));
     let peers: Vec<IpAddr> = others.iter().map(|(_, node)| node.vtep).collect();
     let advertise = options.advertise.as_deref();
-    let selection = Selection { advertise, last: last.as_ref(), peers: &peers };
+    let selection = VtepSelection { advertise, last: last.as_ref(), peers: &peers };
     match own.run(|| underlay::select(&Netlink::open()?, &selection)) {
-        Err(e @ Error::Refused(_)) => Ok((Underlay::awaited(advertise, last.as_ref())?, Some(unreachable(&e)))),
+        Err(e @ Error::Refused(_)) => Ok((HostUnderlay::awaited(advertise, last.as_ref())?, Some(unreachable(&e)))),
         found => Ok((found?, None)),
     }
 }
@@ -114,8 +118,8 @@ impl State {
         is_alone || self.problems.address.is_some()
     }
 
-    fn set_underlay(&mut self, underlay: Underlay) {
-        let Underlay { vtep, mtu, .. } = underlay;
+    fn set_underlay(&mut self, underlay: HostUnderlay) {
+        let HostUnderlay { vtep, mtu, .. } = underlay;
         self.host.tables.set_underlay(tables::LocalUnderlay { vtep, mtu });
         (self.underlay, self.host.stale) = (underlay, true);
     }
@@ -136,7 +140,7 @@ impl Control {
             (state.underlay.clone(), state.peer_vteps(), state.may_have_lost_address())
         };
         let advertise = self.options.advertise.as_deref();
-        let selection = Selection { advertise, last: Some(&before), peers: &peers };
+        let selection = VtepSelection { advertise, last: Some(&before), peers: &peers };
         let found = self.own.run(|| underlay::select(&Netlink::open()?, &selection));
         let moved = found.and_then(|found| self.adopt_underlay(&before, found));
         let problem = match &moved {
@@ -149,10 +153,10 @@ impl Control {
     }
 
     /// Duplicate address detection by ARP (RFC 5227). Returns a problem if another host has this host's address.
-    fn find_double(&self, underlay: &Underlay) -> Option<String> {
+    fn find_double(&self, underlay: &HostUnderlay) -> Option<String> {
         let IpAddr::V4(ip) = underlay.vtep else { return None }; // The kernel checks IPv6.
         // Without CAP_NET_RAW, skip the detection.
-        let asked = self.own.run(|| Ok(arp::find_double(&underlay.interface, ip).ok().flatten()));
+        let asked = self.own.run(|| Ok(arp::find_address_conflict(&underlay.interface, ip).ok().flatten()));
         let mac = asked.ok().flatten()?;
         Some(format!(
             "the machine with MAC {mac} has this host's address {ip} too, and gets its packets: \
@@ -161,11 +165,11 @@ impl Control {
     }
 
     /// Applies a changed underlay. Returns new control sockets if the address has changed.
-    fn adopt_underlay(&self, before: &Underlay, found: Underlay) -> Result<Option<Sockets>, Error> {
+    fn adopt_underlay(&self, before: &HostUnderlay, found: HostUnderlay) -> Result<Option<Sockets>, Error> {
         if found == *before {
             return Ok(None);
         }
-        let Underlay { vtep, mtu, .. } = found;
+        let HostUnderlay { vtep, mtu, .. } = found;
         // The address family matters too: an outer IPv6 header is 20 bytes longer.
         let resized = (mtu, vtep.is_ipv6()) != (before.mtu, before.vtep.is_ipv6());
         let sockets = if vtep == before.vtep {
@@ -197,7 +201,7 @@ impl Control {
         }
     }
 
-    fn move_to(&self, underlay: Underlay) -> Result<Sockets, Error> {
+    fn move_to(&self, underlay: HostUnderlay) -> Result<Sockets, Error> {
         let vtep = underlay.vtep;
         let _runtime = self.runtime.enter();
         let sockets = Sockets::bind(SocketAddr::new(vtep, self.options.gossip_port))?;

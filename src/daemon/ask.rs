@@ -7,7 +7,7 @@ use super::state::Shared;
 use crate::core::cluster::entry::SignedEntry;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::token::JoinToken;
-use crate::host::stream;
+use crate::host::peer_rpc;
 
 impl Shared {
     /// The cluster's join token.
@@ -34,9 +34,9 @@ impl Shared {
             && joins(entries)
             && let Some(token) = self.token()
         {
-            return stream::join(&identity, &token, at, request).await;
+            return peer_rpc::join(&identity, &token, at, request).await;
         }
-        stream::ask(&identity, tag, exchange, at, request).await
+        peer_rpc::ask(&identity, tag, exchange, at, request).await
     }
 }
 

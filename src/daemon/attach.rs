@@ -18,16 +18,16 @@ use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use crate::dataplane::PendingReply;
 use crate::dataplane::tap::Tap;
-use crate::host::config::Mode;
+use crate::host::config::OffloadMode;
+use crate::host::dns;
 use crate::host::error::{Error, failed};
-use crate::host::home;
 use crate::host::interface::{
-    Made, clear_left_behind, delete_interface, gso_max_size, left_behind, make_for_machine, one_per_family, open_tap,
+    OpenedTap, clear_left_behind, create_vm_tap, delete_interface, gso_max_size, left_behind, one_per_family, open_tap,
     own_link,
 };
-use crate::host::names;
-use crate::host::netlink::{Netlink, Setup};
+use crate::host::netlink::{InterfaceSetup, Netlink};
 use crate::host::netns::{self, Namespace};
+use crate::host::restarted;
 
 impl Control {
     /// Creates a container's interface and attaches it to a network. `caller` is the PID of the API client.
@@ -35,9 +35,9 @@ impl Control {
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
         check_options_of_machines(&request)?;
-        let cgroup = if request.follow { home::cgroup_of(&request.sandbox)? } else { None };
+        let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
         let (namespace, ifname) = self.place(&request, caller)?;
-        let resolv_conf = names::place(&request)?;
+        let resolv_conf = dns::resolv_conf_path(&request)?;
         let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
         let endpoint = self.reserve_as_before(&request, &namespace, &attachment)?;
         namespace.keep(&request.sandbox);
@@ -154,13 +154,13 @@ impl Control {
 
     pub(super) fn tap_kind(&self) -> TapKind {
         match self.options.offload {
-            Mode::Auto => TapKind::Fast,
-            Mode::Off => TapKind::Plain,
+            OffloadMode::Auto => TapKind::Fast,
+            OffloadMode::Off => TapKind::Plain,
         }
     }
 
     /// The netlink configuration of a new endpoint's interface.
-    pub(super) fn setup(&self, endpoint: &EndpointRecord, attachment: &Attachment) -> Setup {
+    pub(super) fn setup(&self, endpoint: &EndpointRecord, attachment: &Attachment) -> InterfaceSetup {
         let state = self.lock();
         let tables = &state.host.tables;
         let network = tables.network_of(endpoint);
@@ -168,7 +168,7 @@ impl Control {
         let inside = !attachment.engine && !matches!(attachment.sandbox, Sandbox::Tap(_));
         let configured = network.filter(|_| inside);
         let mtu = network.map_or(0, |n| tables.mtu(n));
-        Setup {
+        InterfaceSetup {
             ifname: attachment.ifname.clone(),
             mac: attachment.kind.mac(endpoint),
             mtu,
@@ -179,16 +179,16 @@ impl Control {
     }
 
     /// Creates and configures the TAP, which is not persistent yet. Call this in the sandbox's namespace.
-    fn make(&self, setup: &Setup, kind: TapKind, request: &api::Attach) -> Result<Made, Error> {
+    fn make(&self, setup: &InterfaceSetup, kind: TapKind, request: &api::Attach) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         if kind == TapKind::Machine {
-            return make_for_machine(&netlink, setup, request.owner, request.multi_queue);
+            return create_vm_tap(&netlink, setup, request.owner, request.multi_queue);
         }
         clear_left_behind(&netlink, &setup.ifname)?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
         let fast = made.tap.kind() == TapKind::Fast;
         let gso_max_size = setup.gso_max_size.filter(|_| fast);
-        netlink.configure(&Setup { gso_max_size, ..setup.clone() }, made.tap.queue())?;
+        netlink.configure(&InterfaceSetup { gso_max_size, ..setup.clone() }, made.tap.queue())?;
         Ok(made)
     }
 
@@ -198,9 +198,9 @@ impl Control {
         &self,
         endpoint: &EndpointRecord,
         container: Option<String>,
-        made: Result<Made, Error>,
+        made: Result<OpenedTap, Error>,
     ) -> Result<(), Error> {
-        let published = made.and_then(|Made { tap, index, reason }| {
+        let published = made.and_then(|OpenedTap { tap, index, reason }| {
             self.change(|state| {
                 Ok(state.host.finish_attach(self.now(), endpoint, container, |attachment| {
                     (attachment.kind, attachment.reason) = (tap.kind(), reason);

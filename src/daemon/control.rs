@@ -10,7 +10,7 @@ use super::names::Names;
 use super::observer::Observer;
 use super::state::Shared;
 use super::subnet_routes::SubnetRoutes;
-use crate::host::ciphers::Ability;
+use crate::host::ciphers::CipherRanking;
 use crate::host::error::Error;
 use crate::host::netns_paths::NetnsPaths;
 
@@ -26,14 +26,14 @@ pub struct Control {
     pub(super) observer: Arc<Observer>,
     pub(super) netns_paths: NetnsPaths,
     /// The ciphers that this host can use.
-    pub(super) ability: Ability,
+    pub(super) ability: CipherRanking,
     /// Held while `network verify` runs, because two runs would receive each other's frames.
     pub(super) verifying: Mutex<()>,
 }
 
 impl Control {
     /// Creates the components, and loads the stored records into the tables.
-    pub(super) fn new(shared: Arc<Shared>, ability: Ability) -> Result<Control, Error> {
+    pub(super) fn new(shared: Arc<Shared>, ability: CipherRanking) -> Result<Control, Error> {
         let control = Control {
             edge: Edge::new(shared.clone()),
             names: Names::new(shared.clone()),

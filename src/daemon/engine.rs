@@ -22,8 +22,8 @@ use crate::core::tables::{
     EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership, ServiceRecord,
 };
 use crate::host::error::Error;
-use crate::host::interface::{Made, one_per_family, open_tap, own_link};
-use crate::host::netlink::{Netlink, Route, Setup};
+use crate::host::interface::{OpenedTap, one_per_family, open_tap, own_link};
+use crate::host::netlink::{InterfaceSetup, KernelRoute, Netlink};
 use crate::host::netns::{self, Namespace};
 use crate::host::store::ENGINE_NETWORKS;
 use crate::wire::mac::Mac;
@@ -210,7 +210,7 @@ impl Control {
     }
 
     /// Creates a TAP, and applies the settings that survive the move to another namespace.
-    fn make_loose(&self, setup: &Setup) -> Result<Made, Error> {
+    fn make_loose(&self, setup: &InterfaceSetup) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
         netlink.prepare(setup, made.tap.queue())?;
@@ -381,8 +381,8 @@ fn configured(
     let until = Instant::now() + PATIENCE;
     loop {
         let link = own_link(&netlink, attachment, endpoint)?.filter(|link| link.up);
-        let is_default = |route: &Route| route.destination.prefix_len() == 0;
-        let routes: Vec<Route> = netlink.routes()?.into_iter().filter(is_default).collect();
+        let is_default = |route: &KernelRoute| route.destination.prefix_len() == 0;
+        let routes: Vec<KernelRoute> = netlink.routes()?.into_iter().filter(is_default).collect();
         if let Some(link) = link.filter(|_| !leads_out || !routes.is_empty()) {
             netlink.without_qdisc(&link);
             let links = netlink.links()?;

@@ -23,12 +23,12 @@ use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
-use crate::host::ciphers::Ability;
-use crate::host::config::{Mode, Options};
+use crate::host::ciphers::CipherRanking;
+use crate::host::config::{DaemonOptions, OffloadMode};
 use crate::host::descriptors;
 use crate::host::error::{Error, failed};
-use crate::host::flows::{self, Durable, Keeper};
-use crate::host::held;
+use crate::host::fd_store;
+use crate::host::flows::{self, FlowCheckpointer, Fsync};
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
 
@@ -39,14 +39,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the daemon until SIGTERM or SIGINT. Endpoints and their interfaces stay, and the next start
 /// restores them. `engines` starts the services for container engines.
-pub fn run(options: Options, engines: fn(&Arc<Control>) -> Result<(), Error>) -> Result<(), Error> {
+pub fn run(options: DaemonOptions, engines: fn(&Arc<Control>) -> Result<(), Error>) -> Result<(), Error> {
     let same = options.clone();
     run_reloadable(options, Arc::new(move || Ok(same.clone())), engines)
 }
 
 /// As [`run`]. On SIGHUP, new options are read with `load`.
 pub fn run_reloadable(
-    options: Options,
+    options: DaemonOptions,
     load: LoadOptions,
     engines: fn(&Arc<Control>) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -79,7 +79,7 @@ fn abort_on_panic() {
     let started = Instant::now();
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if std::thread::current().name() == Some(store::OPENER) {
+        if std::thread::current().name() == Some(store::STORE_OPENER_THREAD) {
             return;
         }
         report(panic);
@@ -89,7 +89,7 @@ fn abort_on_panic() {
 }
 
 async fn live(
-    options: Options,
+    options: DaemonOptions,
     load: LoadOptions,
     engines: fn(&Arc<Control>) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -160,15 +160,15 @@ async fn live(
     if let Some(handover) = handover {
         control.leave_open(handover, taps);
     }
-    let left = flows::leave(&control.options.data_dir, &flows, Durable::Yes);
+    let left = flows::save(&control.options.data_dir, &flows, Fsync::Yes);
     left.map_err(failed("cannot save the flows of services for the next start"))?;
     served
 }
 
 /// Starts the underlay and the data plane, and restores the stored endpoints. Call this on the runtime. It blocks,
 /// which is harmless while no task runs yet.
-pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver<DataplaneEvent>), Error> {
-    let ability = Ability::find(options.cipher).map_err(Error::of_setup)?;
+pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Receiver<DataplaneEvent>), Error> {
+    let ability = CipherRanking::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
     let (underlay, no_address) = address::at_start(&own, &options, &store)?;
     let seed = u64::from_ne_bytes(state::random()?);
@@ -181,8 +181,10 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         vtep: underlay.vtep,
         port: options.data_port,
         no_udp_gso: match options.udp_gso {
-            Mode::Auto => uname().ok().and_then(|kernel| dataplane::gso_distrust(&kernel.release().to_string_lossy())),
-            Mode::Off => Some("switched off by --udp-gso off".to_owned()),
+            OffloadMode::Auto => {
+                uname().ok().and_then(|kernel| dataplane::gso_distrust(&kernel.release().to_string_lossy()))
+            }
+            OffloadMode::Off => Some("switched off by --udp-gso off".to_owned()),
         },
         seed,
         offer: ability.offer(),
@@ -191,14 +193,14 @@ pub(super) fn start(options: Options, store: Store) -> Result<(Control, Receiver
         workers: descriptors::affordable_workers(options.workers),
     };
     let (dataplane, events) = Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
-    let held = held::take(&options.data_dir);
+    let held = fd_store::take(&options.data_dir);
     let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
     shared.lock().problems.address = no_address;
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
     control.restore(held);
     // Last, so that the probe does not lengthen a restart's outage.
-    if control.options.big_tcp == Mode::Auto {
+    if control.options.big_tcp == OffloadMode::Auto {
         control.dataplane.allow_big_tcp(big_tcp::probe());
     }
     Ok((control, events))
@@ -230,8 +232,8 @@ async fn tend_edge(control: Arc<Control>) {
 
 /// Periodically checkpoints the flows for the next daemon, and checks the data directory's free space and permissions.
 async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
-    let mut keeper = Keeper::default();
-    let mut tick = tokio::time::interval(flows::INTERVAL);
+    let mut keeper = FlowCheckpointer::default();
+    let mut tick = tokio::time::interval(flows::FLOW_CHECKPOINT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -240,7 +242,7 @@ async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Rec
         }
         let control = control.clone();
         let keep = move || {
-            keeper.keep(&control.dataplane, &control.options.data_dir);
+            keeper.checkpoint(&control.dataplane, &control.options.data_dir);
             control.save_netns_paths();
             let dir = &control.options.data_dir;
             let (is_full, exposure) = (store::is_full(dir), store::exposure(dir));

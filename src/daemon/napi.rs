@@ -6,7 +6,7 @@ use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::EndpointRecord;
-use crate::host::interface::{Made, reopen};
+use crate::host::interface::{OpenedTap, reopen};
 
 impl Control {
     /// Reopens the TAP as [`TapKind::Threaded`]. There is no way back, since the container can become slow again.
@@ -29,7 +29,7 @@ impl Control {
         }
     }
 
-    fn resume(&self, port: PortId, endpoint: &EndpointRecord, made: Made) {
+    fn resume(&self, port: PortId, endpoint: &EndpointRecord, made: OpenedTap) {
         let state = self.lock();
         // After a detach meanwhile, the port may belong to another endpoint.
         if state.host.tables.port(&endpoint.id) == Some(port) {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use tokio::signal::unix::Signal;
 
 use super::Control;
-use crate::host::config::Options;
+use crate::host::config::DaemonOptions;
 use crate::host::error::Error;
 
 /// Reads the daemon's options again, and applies their log level. May block.
-pub type LoadOptions = Arc<dyn Fn() -> Result<Options, Error> + Send + Sync>;
+pub type LoadOptions = Arc<dyn Fn() -> Result<DaemonOptions, Error> + Send + Sync>;
 
 /// Reloads at each signal, until the runtime ends.
 pub(super) async fn run(control: Arc<Control>, mut hangup: Signal, load: LoadOptions) {

@@ -15,8 +15,8 @@ use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
 use crate::dataplane::tap::Tap;
 use crate::host::error::Error;
-use crate::host::held::Handover;
-use crate::host::interface::{Made, adjust, reopen};
+use crate::host::fd_store::FdStoreClient;
+use crate::host::interface::{OpenedTap, adjust, reopen};
 use crate::host::netns;
 
 const THREADS: usize = 16;
@@ -25,16 +25,16 @@ const BATCH: usize = 128;
 
 impl Control {
     /// Starts the fd store: the process that keeps the TAPs open until the next daemon takes them.
-    pub(super) fn start_handover(&self) -> Option<Handover> {
+    pub(super) fn start_handover(&self) -> Option<FdStoreClient> {
         if self.lock().host.attachments.is_empty() {
             return None;
         }
-        let handover = Handover::start(&self.options.data_dir);
+        let handover = FdStoreClient::start(&self.options.data_dir);
         handover.inspect_err(|e| tracing::debug!("cannot start the fd store: {e}")).ok()
     }
 
     /// Passes the TAP descriptors to the fd store.
-    pub(super) fn leave_open(&self, handover: Handover, taps: Vec<(PortId, Tap)>) {
+    pub(super) fn leave_open(&self, handover: FdStoreClient, taps: Vec<(PortId, Tap)>) {
         let interfaces: Vec<_> = {
             let state = self.lock();
             let owner = |port| state.host.tables.port_owner(port).copied();
@@ -71,7 +71,7 @@ impl Control {
         let (endpoint, attachment, _) = self.lock().attached(&id)?;
         let tap = Tap::resume(held, attachment.kind)?;
         let queue = tap.queue();
-        let made = Made { tap, index: None, reason: None };
+        let made = OpenedTap { tap, index: None, reason: None };
         self.take_up(&endpoint, made.for_guest(&attachment, &endpoint));
         Some((id, queue))
     }
@@ -128,7 +128,7 @@ impl Control {
     }
 
     /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
-    pub(super) fn take_up(&self, endpoint: &EndpointRecord, Made { tap, reason, .. }: Made) {
+    pub(super) fn take_up(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {
             drop(state); // Closing the TAP may take seconds.
@@ -155,7 +155,7 @@ impl Control {
         };
         // If the port still had a TAP, the event was a stale one, for an earlier endpoint with this port id.
         if let Some(tap) = tap.wait() {
-            self.take_up(&endpoint, Made { tap, index: None, reason: None });
+            self.take_up(&endpoint, OpenedTap { tap, index: None, reason: None });
             self.publish(&mut self.lock());
         }
     }

@@ -22,7 +22,7 @@ use super::{Control, metrics};
 use crate::api;
 use crate::host::error::{Error, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
-use crate::host::unix_http::{self, Caller};
+use crate::host::unix_http::{self, UnixPeer};
 
 /// Access to the socket is the API's authorization: root and the socket's group.
 const MODE: u32 = 0o660;
@@ -186,7 +186,7 @@ async fn endpoints(State(control): Daemon, Params(filter): Params<api::EndpointF
 
 async fn attach(
     State(control): Daemon,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Json(request): Json<api::Attach>,
 ) -> Reply {
     answer(StatusCode::CREATED, move || control.attach(request, caller.pid)).await
@@ -208,7 +208,7 @@ async fn detach(State(control): Daemon, Path(endpoint): Path<String>, Params(Dra
 
 async fn capture(
     State(control): Daemon,
-    ConnectInfo(caller): ConnectInfo<Caller>,
+    ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Path(endpoint): Path<String>,
     Json(request): Json<api::CaptureRequest>,
 ) -> Reply {

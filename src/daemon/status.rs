@@ -8,7 +8,7 @@ use crate::api;
 use crate::core::drops::DropReason;
 use crate::core::node::TapKind;
 use crate::dataplane::WorkerState;
-use crate::host::config::Mode;
+use crate::host::config::OffloadMode;
 
 impl Control {
     /// Collects the daemon's state, counters and problems.
@@ -67,7 +67,7 @@ fn worker(WorkerState { number, busy, containers }: WorkerState) -> api::Worker 
 }
 
 fn offload(control: &Control, state: &State) -> Vec<api::OffloadState> {
-    let off = control.options.offload == Mode::Off;
+    let off = control.options.offload == OffloadMode::Off;
     let plain = state.host.attachments.values().find(|a| a.kind == TapKind::Plain);
     let lacking = state.host.attachments.values().find_map(|a| a.reason.clone());
     let reason = match plain {

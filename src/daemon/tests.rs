@@ -19,7 +19,7 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::ipam::IpamPool;
 use crate::core::tables::{Id, NetworkRecord, ServiceRecord};
-use crate::host::config::{Options, Settings};
+use crate::host::config::{DaemonOptions, DaemonSettings};
 use crate::host::error::Error;
 use crate::host::store::Store;
 use crate::wire::vxlan::Vni;
@@ -44,14 +44,14 @@ fn free_port() -> u16 {
     }
 }
 
-fn options(dir: &Path) -> Options {
-    let settings = Settings {
+fn options(dir: &Path) -> DaemonOptions {
+    let settings = DaemonSettings {
         data_dir: Some(dir.join("data")),
         socket: Some(dir.join("run/s")),
         name: Some("n1".into()),
         advertise: Some("127.0.0.1".into()),
         data_port: Some(free_port()),
-        ..Settings::default()
+        ..DaemonSettings::default()
     };
     settings.resolve().unwrap()
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::host::doctor::{Finding, Part};
+use crate::host::doctor::{KernelFinding, KernelPart};
 
 /// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -25,7 +25,7 @@ pub struct Failure {
     /// The feature, as users know it.
     pub feature: &'static str,
     /// The missing part of the kernel.
-    pub lacks: Part,
+    pub lacks: KernelPart,
     /// Whether the engine reports success all the same.
     pub silent: bool,
     /// A workaround that works on this kernel.
@@ -35,11 +35,16 @@ pub struct Failure {
 struct Feature {
     engine: Engine,
     name: &'static str,
-    needs: &'static [Part],
+    needs: &'static [KernelPart],
     instead: Option<&'static str>,
 }
 
-const fn feature(engine: Engine, name: &'static str, needs: &'static [Part], instead: Option<&'static str>) -> Feature {
+const fn feature(
+    engine: Engine,
+    name: &'static str,
+    needs: &'static [KernelPart],
+    instead: Option<&'static str>,
+) -> Feature {
     Feature { engine, name, needs, instead }
 }
 
@@ -49,29 +54,34 @@ const ATTACH: Option<&str> = Some("vxmesh attach --pid");
 
 /// vxmesh must be the first entry: [`failures`] relies on that.
 const FEATURES: &[Feature] = &[
-    feature(Engine::Vxmesh, "vxmesh: all networks", &[Part::Namespaces, Part::Tun], None),
+    feature(Engine::Vxmesh, "vxmesh: all networks", &[KernelPart::Namespaces, KernelPart::Tun], None),
     feature(
         Engine::Docker,
         "docker run: Docker's bridge",
-        &[Part::Namespaces, Part::Veth, Part::Bridge, Part::Nat],
+        &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
         Some("-d vxmesh"),
     ),
-    feature(Engine::Docker, "docker network: -d overlay", &[Part::Vxlan], SWARM),
-    feature(Engine::Docker, "docker network: --opt encrypted", &[Part::Vxlan, Part::Esp], SWARM),
-    feature(Engine::Docker, "docker service: virtual IPs", &[Part::Vxlan, Part::IpVs], SWARM),
+    feature(Engine::Docker, "docker network: -d overlay", &[KernelPart::Vxlan], SWARM),
+    feature(Engine::Docker, "docker network: --opt encrypted", &[KernelPart::Vxlan, KernelPart::Esp], SWARM),
+    feature(Engine::Docker, "docker service: virtual IPs", &[KernelPart::Vxlan, KernelPart::IpVs], SWARM),
     // Docker's `ingress` network needs the vxlan module; the Docker context `vxmesh` replaces that network.
-    feature(Engine::Docker, PUBLISH, &[Part::Vxlan], Some("docker context vxmesh")),
-    feature(Engine::Docker, PUBLISH, &[Part::IpVs], SWARM),
+    feature(Engine::Docker, PUBLISH, &[KernelPart::Vxlan], Some("docker context vxmesh")),
+    feature(Engine::Docker, PUBLISH, &[KernelPart::IpVs], SWARM),
     feature(
         Engine::Podman,
         "podman run: Podman's bridge",
-        &[Part::Namespaces, Part::Veth, Part::Bridge, Part::Nat],
+        &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
         ATTACH,
     ),
-    feature(Engine::Podman, "podman run, not as root", &[Part::Namespaces, Part::Tun], None),
-    feature(Engine::Kubernetes, "kubernetes: pods, services", &[Part::Namespaces, Part::Veth, Part::Nat], None),
-    feature(Engine::Kubernetes, "kubernetes: flannel's VXLAN", &[Part::Vxlan], None),
-    feature(Engine::Kubernetes, "kube-proxy --proxy-mode=ipvs", &[Part::IpVs], Some("--proxy-mode=iptables")),
+    feature(Engine::Podman, "podman run, not as root", &[KernelPart::Namespaces, KernelPart::Tun], None),
+    feature(
+        Engine::Kubernetes,
+        "kubernetes: pods, services",
+        &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Nat],
+        None,
+    ),
+    feature(Engine::Kubernetes, "kubernetes: flannel's VXLAN", &[KernelPart::Vxlan], None),
+    feature(Engine::Kubernetes, "kube-proxy --proxy-mode=ipvs", &[KernelPart::IpVs], Some("--proxy-mode=iptables")),
 ];
 
 /// The engines that this host has; vxmesh is always the first.
@@ -94,15 +104,15 @@ fn is_program(name: &str) -> bool {
 }
 
 /// The features of these engines that fail, by what was found in the kernel.
-pub fn failures(engines: &[Engine], findings: &[Finding]) -> Vec<Failure> {
-    let is_missing = |part: &&Part| findings.iter().any(|f| f.part == **part && f.works == Some(false));
+pub fn failures(engines: &[Engine], findings: &[KernelFinding]) -> Vec<Failure> {
+    let is_missing = |part: &&KernelPart| findings.iter().any(|f| f.part == **part && f.works == Some(false));
     let vxmesh_works = !FEATURES[0].needs.iter().any(|part| is_missing(&part));
     let failure = |feature: &Feature| {
         let lacks = *feature.needs.iter().find(is_missing)?;
         let Feature { engine, name, .. } = *feature;
         let instead = feature.instead.filter(|_| vxmesh_works);
         // Without IPVS or ESP, Docker still starts a service's containers and reports success.
-        let silent = engine == Engine::Docker && matches!(lacks, Part::IpVs | Part::Esp);
+        let silent = engine == Engine::Docker && matches!(lacks, KernelPart::IpVs | KernelPart::Esp);
         Some(Failure { engine, feature: name, lacks, silent, instead })
     };
     let features = FEATURES.iter().filter(|f| engines.contains(&f.engine));
@@ -115,30 +125,30 @@ pub fn failures(engines: &[Engine], findings: &[Finding]) -> Vec<Failure> {
 mod tests {
     use super::*;
 
-    fn without(missing: &[Part]) -> Vec<Finding> {
-        let finding = |part| Finding { part, works: Some(!missing.contains(&part)), why: None };
-        Part::ALL.map(finding).into()
+    fn without(missing: &[KernelPart]) -> Vec<KernelFinding> {
+        let finding = |part| KernelFinding { part, works: Some(!missing.contains(&part)), why: None };
+        KernelPart::ALL.map(finding).into()
     }
 
     #[test]
     fn docker_is_silent_about_ip_vs_and_esp_only() {
         let engines = [Engine::Vxmesh, Engine::Docker];
-        let found = failures(&engines, &without(&[Part::IpVs, Part::Esp]));
+        let found = failures(&engines, &without(&[KernelPart::IpVs, KernelPart::Esp]));
         let names: Vec<&str> = found.iter().map(|f| f.feature).collect();
         let expected = ["docker network: --opt encrypted", "docker service: virtual IPs", "docker service: --publish"];
         assert_eq!(names, expected);
         assert!(found.iter().all(|f| f.silent));
-        let found = failures(&engines, &without(&[Part::Vxlan, Part::IpVs]));
+        let found = failures(&engines, &without(&[KernelPart::Vxlan, KernelPart::IpVs]));
         assert_eq!(found.len(), 4);
-        assert!(found.iter().all(|f| f.lacks == Part::Vxlan && !f.silent));
+        assert!(found.iter().all(|f| f.lacks == KernelPart::Vxlan && !f.silent));
     }
 
     #[test]
     fn only_installed_engines_and_known_lacks_count() {
-        assert_eq!(failures(&[Engine::Vxmesh, Engine::Podman], &without(&[Part::Vxlan])), []);
-        let unknown = Finding { part: Part::Tun, works: None, why: None };
+        assert_eq!(failures(&[Engine::Vxmesh, Engine::Podman], &without(&[KernelPart::Vxlan])), []);
+        let unknown = KernelFinding { part: KernelPart::Tun, works: None, why: None };
         assert_eq!(failures(&[Engine::Vxmesh], &[unknown]), []);
-        let found = failures(&[Engine::Vxmesh, Engine::Docker], &without(&[Part::Tun, Part::Esp]));
+        let found = failures(&[Engine::Vxmesh, Engine::Docker], &without(&[KernelPart::Tun, KernelPart::Esp]));
         assert_eq!(found.len(), 2);
         assert!(found.iter().all(|f| f.instead.is_none()), "vxmesh does not work either");
         assert_eq!(installed()[0], Engine::Vxmesh);

@@ -11,12 +11,12 @@ use nix::sys::socket::{LinkAddr, bind};
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::error::nothing_came;
+use super::error::is_timeout_or_eintr;
 
-const PATIENCE: Duration = Duration::from_millis(200);
+const ARP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Probes for another owner of `ip`, in the calling thread's namespace, and returns its MAC. Needs CAP_NET_RAW.
-pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<EthernetAddress>> {
+pub(crate) fn find_address_conflict(interface: &str, ip: Ipv4Addr) -> io::Result<Option<EthernetAddress>> {
     let links: Vec<(String, LinkAddr)> =
         getifaddrs()?.filter_map(|found| Some((found.interface_name, *found.address?.as_link_addr()?))).collect();
     let named = links.iter().find(|(name, _)| name == interface);
@@ -25,8 +25,8 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
     let protocol = i32::from((libc::ETH_P_ARP as u16).to_be());
     let mut socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(protocol)))?;
     bind(socket.as_raw_fd(), link)?;
-    socket.send(&question(own, ip))?;
-    let end = Instant::now() + PATIENCE;
+    socket.send(&arp_probe(own, ip))?;
+    let end = Instant::now() + ARP_PROBE_TIMEOUT;
     let mut frame = [0; 128];
     loop {
         let left = end.saturating_duration_since(Instant::now());
@@ -35,7 +35,7 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
         }
         socket.set_read_timeout(Some(left))?;
         let len = match socket.read(&mut frame) {
-            Err(e) if nothing_came(&e) => continue,
+            Err(e) if is_timeout_or_eintr(&e) => continue,
             read => read?,
         };
         // This host's other interfaces on the link answer too.
@@ -47,7 +47,7 @@ pub(crate) fn find_double(interface: &str, ip: Ipv4Addr) -> io::Result<Option<Et
 }
 
 /// An ARP probe (RFC 5227): without a sender's IP address, neighbours do not cache the MAC address.
-fn question(own: EthernetAddress, ip: Ipv4Addr) -> Vec<u8> {
+fn arp_probe(own: EthernetAddress, ip: Ipv4Addr) -> Vec<u8> {
     let ethernet =
         EthernetRepr { src_addr: own, dst_addr: EthernetAddress::BROADCAST, ethertype: EthernetProtocol::Arp };
     let arp = ArpRepr::EthernetIpv4 {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::netlink::{Link, Netlink, Setup, has_ipv6};
+use super::netlink::{InterfaceSetup, KernelLink, Netlink, has_ipv6};
 use super::netns::Namespace;
 use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::node::TapKind;
@@ -15,9 +15,9 @@ use crate::dataplane::fallback::KernelFeature;
 use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
 
-const IFNAME: &str = "probe0";
-const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
-const SENDER_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
+const PROBE_IFNAME: &str = "probe0";
+const PROBE_TAP_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+const PROBE_SENDER_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
 /// Tries both address families, and notes a fallback for each that fails.
 pub(crate) fn probe() -> BigTcpFamilies {
@@ -31,14 +31,14 @@ pub(crate) fn probe() -> BigTcpFamilies {
 }
 
 fn probe_here() -> io::Result<BigTcpFamilies> {
-    let (tap, _) = Tap::open(IFNAME, TapKind::Fast)?;
+    let (tap, _) = Tap::open(PROBE_IFNAME, TapKind::Fast)?;
     // The interface is then deleted with the namespace, in the background. Deleting it here would wait for RCU.
     tap.persist(true)?;
     let netlink = Netlink::open()?;
-    let (ifname, addresses, gateways) = (IFNAME.to_owned(), Vec::new(), Vec::new());
-    let setup = Setup { ifname, mac: MAC, mtu: 1500, gso_max_size: None, addresses, gateways };
+    let (ifname, addresses, gateways) = (PROBE_IFNAME.to_owned(), Vec::new(), Vec::new());
+    let setup = InterfaceSetup { ifname, mac: PROBE_TAP_MAC, mtu: 1500, gso_max_size: None, addresses, gateways };
     let link = netlink.prepare(&setup, tap.queue())?;
-    netlink.set_up(IFNAME)?;
+    netlink.set_up(PROBE_IFNAME)?;
     let passes = |feature: KernelFeature, ips| {
         probe_family(&netlink, &link, &tap, ips).inspect_err(|e| feature.note_missing(e)).is_ok()
     };
@@ -50,12 +50,13 @@ fn probe_here() -> io::Result<BigTcpFamilies> {
     })
 }
 
-fn probe_family(netlink: &Netlink, link: &Link, tap: &Tap, [own, sender]: [IpAddr; 2]) -> io::Result<()> {
+fn probe_family(netlink: &Netlink, link: &KernelLink, tap: &Tap, [own, sender]: [IpAddr; 2]) -> io::Result<()> {
     netlink.add_address(link, IpNet::new_assert(own, 24))?;
     if let IpAddr::V6(own) = own {
         netlink.add_local_route(link, own);
     }
-    netlink.add_neighbour(link, sender, SENDER_MAC)?;
-    let envelope = FrameEnvelope { from: (SENDER_MAC, sender), to: (MAC, own), hop_limit: DEFAULT_HOP_LIMIT };
+    netlink.add_neighbour(link, sender, PROBE_SENDER_MAC)?;
+    let envelope =
+        FrameEnvelope { from: (PROBE_SENDER_MAC, sender), to: (PROBE_TAP_MAC, own), hop_limit: DEFAULT_HOP_LIMIT };
     big_tcp::probe(tap, &envelope)
 }

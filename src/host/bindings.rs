@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use super::netlink::has_ipv6;
 use crate::core::tables::{Bind, ListenSocket, Protocol, Published};
 
-const BACKLOG: i32 = 4096;
+const PUBLISHED_PORT_BACKLOG: i32 = 4096;
 
 /// Binds a port. An error has a short reason; with `names_holder`, it names the process that has the port.
 pub(crate) fn open(binding: ListenSocket, names_holder: bool) -> Result<Socket, String> {
@@ -55,7 +55,7 @@ fn listen(ListenSocket { at, udp }: ListenSocket) -> io::Result<Socket> {
     }
     socket.bind(&at.into())?;
     if !udp {
-        socket.listen(BACKLOG)?;
+        socket.listen(PUBLISHED_PORT_BACKLOG)?;
     }
     Ok(socket)
 }

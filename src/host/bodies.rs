@@ -8,15 +8,15 @@ use hyper::body::{Body, Bytes};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// Bodies of up to this size need no share of [`BUDGET`], so that large ones never hold up usual requests.
-const SMALL_BODY: usize = 32 << 10;
+/// Bodies of up to this size need no share of [`BODY_MEMORY_BUDGET`], so that large ones never hold up usual requests.
+const MAX_UNBUDGETED_BODY: usize = 32 << 10;
 /// Bytes for all larger bodies of this process.
-static BUDGET: Semaphore = Semaphore::const_new(32 << 20);
+static BODY_MEMORY_BUDGET: Semaphore = Semaphore::const_new(32 << 20);
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A whole body. It counts against the budget until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Buffered {
+pub(crate) struct BufferedBody {
     pub(crate) bytes: Bytes,
     _share: Option<SemaphorePermit<'static>>,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Buffered {
 pub(crate) async fn read(
     body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
     limit: usize,
-) -> Result<Buffered, (StatusCode, String)> {
+) -> Result<BufferedBody, (StatusCode, String)> {
     timeout(BODY_TIMEOUT, collect(body, limit)).await.unwrap_or_else(|_| {
         let seconds = BODY_TIMEOUT.as_secs();
         let why = format!(
@@ -38,7 +38,7 @@ pub(crate) async fn read(
 async fn collect(
     mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
     limit: usize,
-) -> Result<Buffered, (StatusCode, String)> {
+) -> Result<BufferedBody, (StatusCode, String)> {
     let size = body.size_hint().upper().map_or(limit, |size| size.min(limit as u64) as usize);
     let (mut bytes, mut share) = (Vec::new(), None);
     while let Some(frame) = body.frame().await {
@@ -49,12 +49,12 @@ async fn collect(
             let why = format!("the request's body is too large: at most {limit} bytes are read");
             return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
         }
-        if len > SMALL_BODY && share.is_none() {
+        if len > MAX_UNBUDGETED_BODY && share.is_none() {
             // Acquire the whole size at once: two bodies that each held a part could deadlock.
-            share = BUDGET.acquire_many(size as u32).await.ok();
+            share = BODY_MEMORY_BUDGET.acquire_many(size as u32).await.ok();
             bytes.reserve_exact(size.saturating_sub(bytes.len()));
         }
         bytes.extend_from_slice(&data);
     }
-    Ok(Buffered { bytes: bytes.into(), _share: share })
+    Ok(BufferedBody { bytes: bytes.into(), _share: share })
 }

@@ -9,40 +9,40 @@ use zeroize::Zeroizing;
 
 use crate::core::seal::CipherOffer;
 use crate::core::seal::cipher::{Aead, CipherBackend, CipherSuite};
-use crate::host::config::Cipher;
+use crate::host::config::CipherSetting;
 use crate::host::error::Error;
 use crate::wire::sealed;
 
 /// The backend of the daemon, which has all ciphers.
-const BACKEND: CipherBackend = CipherBackend::Ring;
+const CIPHER_BACKEND: CipherBackend = CipherBackend::Ring;
 /// The length of the frame in the measurement: that of a full underlay packet.
-const FRAME: usize = 1450;
+const CIPHER_BENCH_FRAME_LEN: usize = 1450;
 /// Frames per round, and the number of rounds. Only the fastest round counts, because a round may be preempted. The
 /// benchmark takes a few milliseconds.
-const ROW: u32 = 100;
-const ROWS: usize = 8;
+const CIPHER_BENCH_FRAMES: u32 = 100;
+const CIPHER_BENCH_ROUNDS: usize = 8;
 
 /// The ciphers that are offered, and how long each takes for a full packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ability {
+pub(crate) struct CipherRanking {
     /// The ciphers, in order of preference.
     pub(crate) ciphers: Vec<(CipherSuite, Duration)>,
 }
 
-impl Ability {
+impl CipherRanking {
     /// Measures the ciphers that this host can use and its administrator allows.
-    pub(crate) fn find(wanted: Cipher) -> Result<Ability, Error> {
-        choose(wanted, is_supported, pace)
+    pub(crate) fn find(wanted: CipherSetting) -> Result<CipherRanking, Error> {
+        choose(wanted, is_supported, time_per_frame)
     }
 
     /// The offer for the data plane.
     pub(crate) fn offer(&self) -> CipherOffer {
-        CipherOffer { suites: self.ciphers.iter().map(|(suite, _)| *suite).collect(), backend: BACKEND }
+        CipherOffer { suites: self.ciphers.iter().map(|(suite, _)| *suite).collect(), backend: CIPHER_BACKEND }
     }
 }
 
 /// For the log.
-impl fmt::Display for Ability {
+impl fmt::Display for CipherRanking {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, (suite, pace)) in self.ciphers.iter().enumerate() {
             let comma = if i == 0 { "" } else { ", " };
@@ -53,23 +53,23 @@ impl fmt::Display for Ability {
 }
 
 fn choose(
-    wanted: Cipher,
+    wanted: CipherSetting,
     is_supported: impl Fn(CipherSuite) -> bool,
     pace: impl Fn(CipherSuite) -> Duration,
-) -> Result<Ability, Error> {
+) -> Result<CipherRanking, Error> {
     let only = |suite, refusal: &str| match is_supported(suite) {
         true => Ok(vec![suite]),
         false => Err(Error::invalid(refusal)),
     };
     let suites = match wanted {
-        Cipher::Auto => CipherSuite::ALL.iter().copied().filter(|suite| is_supported(*suite)).collect(),
-        Cipher::ChaCha20Poly1305 => vec![CipherSuite::ChaCha20Poly1305],
-        Cipher::Aes256Gcm => only(
+        CipherSetting::Auto => CipherSuite::ALL.iter().copied().filter(|suite| is_supported(*suite)).collect(),
+        CipherSetting::ChaCha20Poly1305 => vec![CipherSuite::ChaCha20Poly1305],
+        CipherSetting::Aes256Gcm => only(
             CipherSuite::Aes256Gcm,
             "--cipher aes-256-gcm needs a processor with AES instructions, and this one has none: \
              use auto or chacha20-poly1305",
         )?,
-        Cipher::Aegis256X2 => only(
+        CipherSetting::Aegis256X2 => only(
             CipherSuite::Aegis256X2,
             "--cipher aegis-256x2 needs a processor with AES instructions, and with AVX on x86-64: \
              use auto or chacha20-poly1305",
@@ -77,7 +77,7 @@ fn choose(
     };
     let mut ciphers: Vec<_> = suites.into_iter().map(|suite| (suite, pace(suite))).collect();
     ciphers.sort_by_key(|(_, pace)| *pace);
-    Ok(Ability { ciphers })
+    Ok(CipherRanking { ciphers })
 }
 
 /// Whether the CPU has the instructions for a cipher. AES in software is slow, or leaks its key through a timing side
@@ -100,17 +100,17 @@ fn is_supported(suite: CipherSuite) -> bool {
 }
 
 /// How long sealing a full packet takes.
-fn pace(suite: CipherSuite) -> Duration {
-    let Some(make) = BACKEND.maker(suite) else { return Duration::MAX };
+fn time_per_frame(suite: CipherSuite) -> Duration {
+    let Some(make) = CIPHER_BACKEND.maker(suite) else { return Duration::MAX };
     // Any key will do: no sealed frame leaves this function.
     let key = make(&Zeroizing::new([0; 32]));
-    (0..ROWS).map(|_| row(&*key)).min().unwrap_or(Duration::MAX) / ROW
+    (0..CIPHER_BENCH_ROUNDS).map(|_| time_round(&*key)).min().unwrap_or(Duration::MAX) / CIPHER_BENCH_FRAMES
 }
 
-fn row(key: &dyn Aead) -> Duration {
-    let mut frame = vec![0; FRAME];
+fn time_round(key: &dyn Aead) -> Duration {
+    let mut frame = vec![0; CIPHER_BENCH_FRAME_LEN];
     let start = Instant::now();
-    for number in 0..ROW {
+    for number in 0..CIPHER_BENCH_FRAMES {
         black_box(key.seal(number.into(), &[0; sealed::HEADER], black_box(&mut frame)));
     }
     start.elapsed()
@@ -125,7 +125,7 @@ mod tests {
     const AEGIS: CipherSuite = CipherSuite::Aegis256X2;
 
     /// `supported` are the ciphers of a CPU, the fastest first.
-    fn chosen(wanted: Cipher, supported: &[CipherSuite]) -> Result<Vec<CipherSuite>, Error> {
+    fn chosen(wanted: CipherSetting, supported: &[CipherSuite]) -> Result<Vec<CipherSuite>, Error> {
         let place = |suite| supported.iter().position(|other| *other == suite);
         let pace = |suite| Duration::from_nanos(300) * (place(suite).unwrap() as u32 + 1);
         let ability = choose(wanted, |suite| place(suite).is_some(), pace)?;
@@ -137,18 +137,18 @@ mod tests {
     #[test]
     fn the_faster_cipher_is_liked_best() {
         for cpu in [&[AEGIS, AES, CHACHA][..], &[AES, AEGIS, CHACHA], &[CHACHA, AES], &[CHACHA]] {
-            assert_eq!(chosen(Cipher::Auto, cpu).unwrap(), cpu);
+            assert_eq!(chosen(CipherSetting::Auto, cpu).unwrap(), cpu);
         }
     }
 
     #[test]
     fn an_administrator_may_want_one_only() {
         for cpu in [[AEGIS, AES, CHACHA], [CHACHA, AES, AEGIS]] {
-            assert_eq!(chosen(Cipher::ChaCha20Poly1305, &cpu).unwrap(), [CHACHA]);
-            assert_eq!(chosen(Cipher::Aes256Gcm, &cpu).unwrap(), [AES]);
-            assert_eq!(chosen(Cipher::Aegis256X2, &cpu).unwrap(), [AEGIS]);
+            assert_eq!(chosen(CipherSetting::ChaCha20Poly1305, &cpu).unwrap(), [CHACHA]);
+            assert_eq!(chosen(CipherSetting::Aes256Gcm, &cpu).unwrap(), [AES]);
+            assert_eq!(chosen(CipherSetting::Aegis256X2, &cpu).unwrap(), [AEGIS]);
         }
-        for (wanted, cpu) in [(Cipher::Aes256Gcm, &[CHACHA][..]), (Cipher::Aegis256X2, &[AES, CHACHA])] {
+        for (wanted, cpu) in [(CipherSetting::Aes256Gcm, &[CHACHA][..]), (CipherSetting::Aegis256X2, &[AES, CHACHA])] {
             let refused = chosen(wanted, cpu).unwrap_err().to_string();
             assert!(refused.contains("needs a processor with AES instructions"), "{refused}");
         }
@@ -156,10 +156,10 @@ mod tests {
 
     #[test]
     fn this_host_is_measured_in_no_time() {
-        let ability = Ability::find(Cipher::Auto).unwrap();
+        let ability = CipherRanking::find(CipherSetting::Auto).unwrap();
         // The time with optimisation is a few milliseconds, unless this process had to wait.
-        let took: Duration = ability.ciphers.iter().map(|(_, pace)| *pace * ROW).sum();
-        assert!(took * (ROWS as u32) < Duration::from_millis(200), "{took:?} for a row of each");
+        let took: Duration = ability.ciphers.iter().map(|(_, pace)| *pace * CIPHER_BENCH_FRAMES).sum();
+        assert!(took * (CIPHER_BENCH_ROUNDS as u32) < Duration::from_millis(200), "{took:?} for a row of each");
         assert!(ability.offer().suites.contains(&CHACHA));
         assert!(ability.ciphers.is_sorted_by_key(|(_, pace)| *pace));
         for (suite, pace) in ability.ciphers {

@@ -10,8 +10,8 @@
 //! forget-after = "24h"
 //! ```
 
+mod diagnostics;
 mod load;
-mod mistake;
 mod settings;
 mod workers;
 
@@ -24,9 +24,9 @@ use ipnet::IpNet;
 use super::error::{Error, failed};
 use crate::api::DEFAULT_SOCKET;
 use crate::wire::vxlan;
-pub use settings::{Cipher, LogFormat, LogLevel, Mode, RemoteCapture, Settings};
+pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMode, RemoteCapture};
 pub(crate) use settings::{address, destination, host};
-pub use workers::Workers;
+pub use workers::WorkerCount;
 
 pub const DEFAULT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 
@@ -44,11 +44,11 @@ pub(crate) fn default_ports(beside_docker: bool) -> (u16, u16) {
 }
 
 /// The most containers with metrics of their own. Each has six series.
-const MOST_WITH_METRICS: usize = 5000;
+const MAX_CONTAINER_METRICS: usize = 5000;
 
 /// Auto-join: the cluster that a host joins or bootstraps at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fleet {
+pub struct AutoJoinConfig {
     /// Names or addresses of hosts, the same list on all of them.
     pub join: Vec<String>,
     /// The file with the cluster's token.
@@ -57,7 +57,7 @@ pub struct Fleet {
 
 /// The effective configuration, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct DaemonOptions {
     pub data_dir: PathBuf,
     /// The socket of the API.
     pub socket: PathBuf,
@@ -70,17 +70,17 @@ pub struct Options {
     /// The port of this host for gossip and RPCs, UDP and TCP.
     pub gossip_port: u16,
     /// TAPs with virtio headers and super-frames.
-    pub offload: Mode,
+    pub offload: OffloadMode,
     /// UDP_SEGMENT on the underlay.
-    pub udp_gso: Mode,
+    pub udp_gso: OffloadMode,
     /// Whether TCP super-frames to containers may exceed 64 KiB.
-    pub big_tcp: Mode,
+    pub big_tcp: OffloadMode,
     /// The number of threads that carry frames of containers.
     pub workers: usize,
     /// The resolvers for names outside the cluster, in order; the host's if empty.
     pub dns: Vec<IpAddr>,
     /// The allowed ciphers for encrypted networks.
-    pub cipher: Cipher,
+    pub cipher: CipherSetting,
     /// Destinations that containers may reach although they are refused by default.
     pub allow_egress: Vec<IpNet>,
     /// The socket of Docker's API, if vxmesh is the network of this host's Docker.
@@ -95,16 +95,16 @@ pub struct Options {
     pub flow_log: Option<PathBuf>,
     /// Which frames other hosts may capture.
     pub remote_capture: RemoteCapture,
-    pub fleet: Option<Fleet>,
+    pub fleet: Option<AutoJoinConfig>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
 }
 
-impl Options {
+impl DaemonOptions {
     /// The keys that differ in `new`, and that a running daemon cannot change.
-    pub(crate) fn keys_needing_restart(&self, new: &Options) -> Vec<&'static str> {
+    pub(crate) fn keys_needing_restart(&self, new: &DaemonOptions) -> Vec<&'static str> {
         // Name each field, so that a new one cannot be forgotten here.
-        let Options {
+        let DaemonOptions {
             allow_egress: _,
             dns: _,
             log_level: _,
@@ -128,8 +128,8 @@ impl Options {
             fleet,
             forget_after,
         } = new;
-        let join = |fleet: &Option<Fleet>| fleet.clone().map(|fleet| fleet.join);
-        let token_file = |fleet: &Option<Fleet>| fleet.clone().map(|fleet| fleet.token_file);
+        let join = |fleet: &Option<AutoJoinConfig>| fleet.clone().map(|fleet| fleet.join);
+        let token_file = |fleet: &Option<AutoJoinConfig>| fleet.clone().map(|fleet| fleet.token_file);
         let keys = [
             ("data-dir", *data_dir != self.data_dir),
             ("socket", *socket != self.socket),
@@ -156,9 +156,9 @@ impl Options {
     }
 }
 
-impl Settings {
+impl DaemonSettings {
     /// The options, with defaults for missing settings.
-    pub fn resolve(self) -> Result<Options, Error> {
+    pub fn resolve(self) -> Result<DaemonOptions, Error> {
         let name = match self.name {
             Some(name) => name,
             None => nix::unistd::gethostname()
@@ -184,7 +184,7 @@ impl Settings {
                 "the data port and the gossip port are both {data_port}: give one of them another"
             )));
         }
-        Ok(Options {
+        Ok(DaemonOptions {
             data_dir: self.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             socket: self.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
             name,
@@ -206,12 +206,12 @@ impl Settings {
             flow_log: self.flow_log,
             remote_capture: self.remote_capture.unwrap_or_default(),
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
-            forget_after: self.forget_after.as_deref().map(absence).transpose()?,
+            forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })
     }
 }
 
-fn absence(text: &str) -> Result<Duration, Error> {
+fn parse_forget_after(text: &str) -> Result<Duration, Error> {
     let limit = humantime::parse_duration(text).ok().filter(|limit| !limit.is_zero());
     limit.ok_or_else(|| {
         Error::invalid(format!(
@@ -221,11 +221,11 @@ fn absence(text: &str) -> Result<Duration, Error> {
 }
 
 fn with_metrics(containers: usize) -> Result<usize, Error> {
-    match containers <= MOST_WITH_METRICS {
+    match containers <= MAX_CONTAINER_METRICS {
         true => Ok(containers),
         false => Err(Error::invalid(format!(
             "{containers} containers cannot have metrics of their own: \
-             give container-metrics {MOST_WITH_METRICS} at most"
+             give container-metrics {MAX_CONTAINER_METRICS} at most"
         ))),
     }
 }
@@ -239,10 +239,10 @@ fn metrics_address(text: &str) -> Result<SocketAddr, Error> {
     })
 }
 
-fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<Fleet>, Error> {
+fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<AutoJoinConfig>, Error> {
     match (join.is_empty(), token_file) {
         (true, None) => Ok(None),
-        (false, Some(token_file)) => Ok(Some(Fleet { join, token_file })),
+        (false, Some(token_file)) => Ok(Some(AutoJoinConfig { join, token_file })),
         (false, None) => {
             Err(Error::invalid("this host is to join a cluster without its token: give token-file as well as join"))
         }
@@ -266,32 +266,32 @@ pub fn docker_socket(host: &str) -> Result<PathBuf, Error> {
 mod tests {
     use std::path::Path;
 
-    use super::load::MAX_FILE_SIZE;
+    use super::load::MAX_CONFIG_FILE_SIZE;
     use super::*;
 
-    fn load(text: &str) -> Result<Settings, Error> {
+    fn load(text: &str) -> Result<DaemonSettings, Error> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.toml");
         std::fs::write(&path, text).unwrap();
-        Settings::load(&path)
+        DaemonSettings::load(&path)
     }
 
     #[test]
     fn flags_go_over_the_file_and_the_file_over_defaults() {
         let file = load("name = \"a\"\ndata-port = 8472\ngossip-port = 7947\noffload = \"off\"\n").unwrap();
-        let flags = Settings { name: Some("b".into()), ..Settings::default() };
+        let flags = DaemonSettings { name: Some("b".into()), ..DaemonSettings::default() };
         let options = flags.over(file).resolve().unwrap();
         assert_eq!(options.name, "b");
         assert_eq!((options.data_port, options.gossip_port), (8472, 7947));
-        assert_eq!((options.offload, options.udp_gso), (Mode::Off, Mode::Auto));
+        assert_eq!((options.offload, options.udp_gso), (OffloadMode::Off, OffloadMode::Auto));
         assert_eq!(options.data_dir, Path::new(DEFAULT_DATA_DIR));
     }
 
     #[test]
     fn a_file_has_a_bounded_size() {
         let comment = |len| "#".repeat(len as usize);
-        assert_eq!(load(&comment(MAX_FILE_SIZE)).unwrap(), Settings::default());
-        for refused in [load(&comment(MAX_FILE_SIZE + 1)), Settings::load(Path::new("/dev/zero"))] {
+        assert_eq!(load(&comment(MAX_CONFIG_FILE_SIZE)).unwrap(), DaemonSettings::default());
+        for refused in [load(&comment(MAX_CONFIG_FILE_SIZE + 1)), DaemonSettings::load(Path::new("/dev/zero"))] {
             let message = refused.unwrap_err().to_string();
             assert!(message.contains("is larger than 1 MiB"), "{message}");
         }
@@ -339,7 +339,7 @@ mod tests {
         let fleet = |text: &str| load(text).unwrap().resolve().map(|options| options.fleet);
         let both = fleet("join = [\"host-a\", \"host-b:7946\"]\ntoken-file = \"/t\"\n");
         let join = vec!["host-a".to_owned(), "host-b:7946".to_owned()];
-        assert_eq!(both.unwrap(), Some(Fleet { join, token_file: "/t".into() }));
+        assert_eq!(both.unwrap(), Some(AutoJoinConfig { join, token_file: "/t".into() }));
         assert_eq!(fleet("").unwrap(), None);
         assert!(fleet("join = [\"a\"]").unwrap_err().to_string().contains("token-file"));
         assert!(fleet("token-file = \"/t\"").unwrap_err().to_string().contains("join"));
@@ -349,18 +349,18 @@ mod tests {
     fn ciphers_go_by_their_names() {
         let cipher = |text: &str| load(text).map(|settings| settings.cipher);
         for (name, expected) in [
-            ("auto", Cipher::Auto),
-            ("aes-256-gcm", Cipher::Aes256Gcm),
-            ("chacha20-poly1305", Cipher::ChaCha20Poly1305),
-            ("aegis-256x2", Cipher::Aegis256X2),
+            ("auto", CipherSetting::Auto),
+            ("aes-256-gcm", CipherSetting::Aes256Gcm),
+            ("chacha20-poly1305", CipherSetting::ChaCha20Poly1305),
+            ("aegis-256x2", CipherSetting::Aegis256X2),
         ] {
             assert_eq!(cipher(&format!("cipher = \"{name}\"")).unwrap(), Some(expected));
-            assert_eq!(<Cipher as clap::ValueEnum>::from_str(name, false), Ok(expected));
+            assert_eq!(<CipherSetting as clap::ValueEnum>::from_str(name, false), Ok(expected));
         }
         assert!(cipher("cipher = \"null\"").is_err());
-        let flags = Settings { cipher: Some(Cipher::Auto), ..Settings::default() };
-        let file = Settings { cipher: Some(Cipher::Aes256Gcm), ..Settings::default() };
-        assert_eq!(flags.over(file).cipher, Some(Cipher::Auto));
+        let flags = DaemonSettings { cipher: Some(CipherSetting::Auto), ..DaemonSettings::default() };
+        let file = DaemonSettings { cipher: Some(CipherSetting::Aes256Gcm), ..DaemonSettings::default() };
+        assert_eq!(flags.over(file).cipher, Some(CipherSetting::Auto));
     }
 
     #[test]
@@ -369,11 +369,11 @@ mod tests {
         assert!(message.contains("line 2") && message.contains("data_port"), "{message}");
         assert!(load("offload = \"maybe\"").is_err());
         for (data, gossip) in [(0, 7946), (4789, 0), (7946, 7946)] {
-            let ports = Settings {
+            let ports = DaemonSettings {
                 name: Some("a".into()),
                 data_port: Some(data),
                 gossip_port: Some(gossip),
-                ..Settings::default()
+                ..DaemonSettings::default()
             };
             assert!(ports.resolve().unwrap_err().to_string().contains("port"), "{data} {gossip}");
         }

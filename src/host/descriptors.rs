@@ -7,19 +7,19 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::error::Error;
 
 /// The default of the sysctl `fs.nr_open`, which caps RLIMIT_NOFILE.
-const WANTED: u64 = 1 << 20;
+const WANTED_FD_LIMIT: u64 = 1 << 20;
 /// Reserved for the API and for peers, so that the daemon can still report the problem.
-const SPARE: u64 = 32;
+const RESERVED_FDS: u64 = 32;
 
 /// Several workers take some 150 descriptors. Below this limit, containers need them more.
-const FOR_WORKERS: u64 = 512;
+const MIN_FDS_FOR_WORKERS: u64 = 512;
 
 /// Raises RLIMIT_NOFILE as far as the kernel allows.
 pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = Rlimit { current: Some(WANTED), maximum: Some(WANTED) };
+    let wanted = Rlimit { current: Some(WANTED_FD_LIMIT), maximum: Some(WANTED_FD_LIMIT) };
     // Raising the hard limit needs CAP_SYS_RESOURCE.
-    if limit.current.is_some_and(|n| n < WANTED) && setrlimit(Resource::Nofile, wanted).is_err() {
+    if limit.current.is_some_and(|n| n < WANTED_FD_LIMIT) && setrlimit(Resource::Nofile, wanted).is_err() {
         let raised = Rlimit { current: limit.maximum, ..limit };
         if let Err(e) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!("cannot raise RLIMIT_NOFILE: {e}");
@@ -30,7 +30,7 @@ pub fn raise() {
 /// The wanted number of workers, or 1 if the daemon may open only few files.
 pub fn affordable_workers(wanted: usize) -> usize {
     match getrlimit(Resource::Nofile).current {
-        Some(limit) if wanted > 1 && limit < FOR_WORKERS => {
+        Some(limit) if wanted > 1 && limit < MIN_FDS_FOR_WORKERS => {
             tracing::warn!(
                 "one worker runs instead of {wanted}, since the daemon may have {limit} files open: \
                  raise LimitNOFILE of its unit, or its `ulimit -n`"
@@ -41,11 +41,11 @@ pub fn affordable_workers(wanted: usize) -> usize {
     }
 }
 
-/// Fails if a container's new descriptor is within [`SPARE`] of the limit. The kernel returns the lowest free number,
+/// Fails if a container's new descriptor is within [`RESERVED_FDS`] of the limit. The kernel returns the lowest free number,
 /// so all lower ones are in use.
 pub fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(()) };
-    match u64::try_from(newest.as_raw_fd()).unwrap_or(0) + SPARE < limit {
+    match u64::try_from(newest.as_raw_fd()).unwrap_or(0) + RESERVED_FDS < limit {
         true => Ok(()),
         false => Err(Error::Failed(format!(
             "the daemon may have {limit} files open, which are too few for its containers: \

@@ -47,7 +47,7 @@ impl From<Error> for io::Error {
 
 /// Whether a receive has timed out or was interrupted. With SO_RCVTIMEO, the call fails with EINTR after SIGSTOP and
 /// SIGCONT, even without a handler (signal(7)).
-pub(crate) fn nothing_came(e: &io::Error) -> bool {
+pub(crate) fn is_timeout_or_eintr(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }
 

@@ -21,17 +21,17 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 /// At this limit, a new connection evicts the oldest.
-const CONNECTIONS: usize = 32;
+const MAX_HTTP_CONNECTIONS: usize = 32;
 /// Bytes of a request's head. hyper would buffer 400 KiB for each connection.
-pub(crate) const MAX_HEAD: usize = 64 << 10;
+pub(crate) const MAX_HTTP_HEAD_SIZE: usize = 64 << 10;
 
-pub(crate) type Response = hyper::Response<Full<Bytes>>;
+pub(crate) type HttpResponse = hyper::Response<Full<Bytes>>;
 
 /// Answers the head of a request. Bodies are not read.
-pub(crate) type Handler = Arc<dyn Fn(Parts) -> BoxFuture<'static, Response> + Send + Sync>;
+pub(crate) type HttpHandler = Arc<dyn Fn(Parts) -> BoxFuture<'static, HttpResponse> + Send + Sync>;
 
 /// Serves one request on each connection, until the runtime shuts down. A connection may last for `patience`.
-pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Handler) {
+pub(crate) async fn serve(listener: TcpListener, time_limit: Duration, handler: HttpHandler) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -40,7 +40,7 @@ pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Ha
             continue;
         };
         open.retain(|connection| !connection.is_finished());
-        if open.len() >= CONNECTIONS
+        if open.len() >= MAX_HTTP_CONNECTIONS
             && let Some(oldest) = open.pop_front()
         {
             oldest.abort();
@@ -49,16 +49,16 @@ pub(crate) async fn serve(listener: TcpListener, patience: Duration, handler: Ha
         let answer = move |request: Request<_>| handler(request.into_parts().0).map(Ok::<_, Infallible>);
         let connection = http1::Builder::new()
             .keep_alive(false)
-            .max_buf_size(MAX_HEAD)
+            .max_buf_size(MAX_HTTP_HEAD_SIZE)
             .serve_connection(TokioIo::new(stream), service_fn(answer));
         // An error means that the client has gone, or has not sent HTTP.
-        open.push_back(tokio::spawn(timeout(patience, connection)).abort_handle());
+        open.push_back(tokio::spawn(timeout(time_limit, connection)).abort_handle());
     }
 }
 
 /// `kind` is the Content-Type.
-pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response {
-    let mut response = Response::new(Full::new(body.into()));
+pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> HttpResponse {
+    let mut response = HttpResponse::new(Full::new(body.into()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     response

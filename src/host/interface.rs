@@ -11,9 +11,9 @@ use nix::net::if_::if_nametoindex;
 use rustix::fs::{Mode as Permissions, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
-use super::config::Mode;
+use super::config::OffloadMode;
 use super::error::{Error, failed};
-use super::netlink::{Link, Netlink, Setup};
+use super::netlink::{InterfaceSetup, KernelLink, Netlink};
 use super::netns;
 use crate::core::guest::{GuestAddress, GuestNat};
 use crate::core::node::{Attachment, TapKind, interface_exists};
@@ -23,10 +23,10 @@ use crate::dataplane::tap::Tap;
 use crate::wire::mac::Mac;
 
 /// The txqueuelen of a VM's TAP, for each queue. A frame may have 64 KiB.
-const QUEUE_TO_MACHINE: u32 = 400;
+const VM_TXQUEUELEN: u32 = 400;
 
 /// An open TAP, and its interface.
-pub(crate) struct Made {
+pub(crate) struct OpenedTap {
     pub(crate) tap: Tap,
     pub(crate) index: Option<u32>,
     pub(crate) reason: Option<String>,
@@ -38,8 +38,8 @@ pub(crate) fn own_link(
     netlink: &Netlink,
     attachment: &Attachment,
     endpoint: &EndpointRecord,
-) -> Result<Option<Link>, Error> {
-    let own = |link: &Link| link.mac == Some(attachment.kind.mac(endpoint));
+) -> Result<Option<KernelLink>, Error> {
+    let own = |link: &KernelLink| link.mac == Some(attachment.kind.mac(endpoint));
     if let Some(index) = attachment.index {
         return Ok(netlink.link_at(index)?.filter(own));
     }
@@ -49,22 +49,22 @@ pub(crate) fn own_link(
     }
 }
 
-impl Made {
+impl OpenedTap {
     /// Translates the addresses of a VM that was restored from a snapshot.
-    pub(crate) fn for_guest(self, attachment: &Attachment, endpoint: &EndpointRecord) -> Made {
+    pub(crate) fn for_guest(self, attachment: &Attachment, endpoint: &EndpointRecord) -> OpenedTap {
         let own = endpoint.addresses.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(GuestAddress { mac: endpoint.mac, ip: *ip }),
             IpAddr::V6(_) => None,
         });
         match attachment.guest.zip(own) {
-            Some((inside, own)) => Made { tap: self.tap.translate(GuestNat::new(inside, own)), ..self },
+            Some((inside, own)) => OpenedTap { tap: self.tap.translate(GuestNat::new(inside, own)), ..self },
             None => self,
         }
     }
 }
 
 /// Opens the TAP of an interface that was made before. `None` if the interface is gone for certain.
-pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16) -> Result<Option<Made>, Error> {
+pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16) -> Result<Option<OpenedTap>, Error> {
     at_interface(attachment, endpoint, mtu, |netlink, link| {
         // The AF_PACKET socket on a VM's TAP receives nothing while the link is down, and would fail at each start.
         if attachment.kind == TapKind::Machine && !link.up {
@@ -74,20 +74,20 @@ pub(crate) fn reopen(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u1
             )));
         }
         let (tap, mut reason) = reopen_tap(&link.name, attachment.kind).map_err(|e| Error::Failed(e.to_string()))?;
-        fit_queue(netlink, &link.name, attachment.kind, tap.queue());
+        set_txqueuelen(netlink, &link.name, attachment.kind, tap.queue());
         if attachment.kind == TapKind::Threaded
-            && let Err(e) = receive_in_thread(&link.name)
+            && let Err(e) = request_threaded_napi(&link.name)
         {
             reason = Some(format!("the container receives slowly, and the kernel has no thread for that: {e}"));
         }
-        Ok(Made { tap, index: Some(link.index), reason }.for_guest(attachment, endpoint))
+        Ok(OpenedTap { tap, index: Some(link.index), reason }.for_guest(attachment, endpoint))
     })
 }
 
 /// Updates an existing interface's MTU and txqueuelen ([`Tap::queue`]), and marks it as vxmesh's.
 pub(crate) fn adjust(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16, queue: u32) -> Result<(), Error> {
-    let fit = |netlink: &Netlink, link: &Link| {
-        fit_queue(netlink, &link.name, attachment.kind, queue);
+    let fit = |netlink: &Netlink, link: &KernelLink| {
+        set_txqueuelen(netlink, &link.name, attachment.kind, queue);
         Ok(())
     };
     at_interface(attachment, endpoint, mtu, fit).map(drop)
@@ -117,7 +117,7 @@ pub(crate) fn add_routes(
 
 /// Sets the queue length of a TAP that an earlier daemon has made. That daemon may have had a limit in bytes which this
 /// one lacks, and its 4,000 frames would then be 260 MB.
-fn fit_queue(netlink: &Netlink, ifname: &str, kind: TapKind, frames: u32) {
+fn set_txqueuelen(netlink: &Netlink, ifname: &str, kind: TapKind, frames: u32) {
     if kind != TapKind::Machine
         && let Err(e) = netlink.set_queue(ifname, frames)
     {
@@ -131,7 +131,7 @@ fn at_interface<T: Send>(
     attachment: &Attachment,
     endpoint: &EndpointRecord,
     mtu: u16,
-    work: impl FnOnce(&Netlink, &Link) -> Result<T, Error> + Send,
+    work: impl FnOnce(&Netlink, &KernelLink) -> Result<T, Error> + Send,
 ) -> Result<Option<T>, Error> {
     let Some(namespace) = netns::of(attachment)? else { return Ok(None) };
     namespace.run(|| {
@@ -149,12 +149,12 @@ fn at_interface<T: Send>(
 /// Opens a TAP that an earlier daemon has made.
 fn reopen_tap(ifname: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> {
     let is_busy = |e: &io::Error| e.kind() == ErrorKind::ResourceBusy;
-    once_let_go(|| Tap::open(ifname, kind), |opened| opened.as_ref().is_err_and(is_busy))
+    retry_while_busy(|| Tap::open(ifname, kind), |opened| opened.as_ref().is_err_and(is_busy))
 }
 
 /// Retries for up to two seconds while the interface is busy. A daemon that was just killed has its descriptors for a
-/// moment, and one that has exited leaves them to [another process](super::held).
-fn once_let_go<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
+/// moment, and one that has exited leaves them to [another process](super::fd_store).
+fn retry_while_busy<T>(attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
     let until = Instant::now() + Duration::from_secs(2);
     loop {
         let result = attempt();
@@ -191,17 +191,17 @@ pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &EndpointRecor
 }
 
 /// Opens a TAP of the fast kind, or else of the plain kind with the reason.
-pub(crate) fn open_tap(ifname: &str, offload: Mode) -> Result<Made, Error> {
+pub(crate) fn open_tap(ifname: &str, offload: OffloadMode) -> Result<OpenedTap, Error> {
     let earlier = if_nametoindex(ifname).is_ok().then(Netlink::open).transpose()?;
     let made = |(tap, reason): (Tap, _)| {
         if let Some(netlink) = &earlier {
-            fit_queue(netlink, ifname, tap.kind(), tap.queue());
+            set_txqueuelen(netlink, ifname, tap.kind(), tap.queue());
         }
-        Made { tap, index: if_nametoindex(ifname).ok(), reason }
+        OpenedTap { tap, index: if_nametoindex(ifname).ok(), reason }
     };
     let refused = match offload {
-        Mode::Off => None,
-        Mode::Auto => match Tap::open(ifname, TapKind::Fast) {
+        OffloadMode::Off => None,
+        OffloadMode::Auto => match Tap::open(ifname, TapKind::Fast) {
             Ok(opened) => return Ok(made(opened)),
             Err(e) => Some(e.to_string()),
         },
@@ -216,7 +216,7 @@ pub(crate) fn open_tap(ifname: &str, offload: Mode) -> Result<Made, Error> {
 /// interface is still there.
 pub(crate) fn left_behind(ifname: &str) -> Result<Option<(Mac, Vec<IpAddr>)>, Error> {
     let netlink = Netlink::open()?;
-    let Some(link) = netlink.link(ifname)?.filter(Link::is_ours) else { return Ok(None) };
+    let Some(link) = netlink.link(ifname)?.filter(KernelLink::is_ours) else { return Ok(None) };
     let own = netlink.addresses()?.into_iter().filter(|a| a.index == link.index && a.global);
     Ok(link.mac.zip(Some(own.map(|a| a.net.addr()).collect())))
 }
@@ -234,34 +234,35 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
 
 /// Whether an AF_PACKET socket is bound to the interface, as a daemon's is to a VM's TAP. Looks in the calling thread's
 /// namespace.
-fn is_heard(link: &Link) -> Result<bool, Error> {
+fn has_packet_socket(link: &KernelLink) -> Result<bool, Error> {
     let index = link.index.to_string();
     let is_there = |line: &str| line.split_whitespace().nth(4) == Some(&index);
     let look = || fs::read_to_string("/proc/thread-self/net/packet").map(|s| s.lines().any(is_there));
-    once_let_go(look, |heard| matches!(heard, Ok(true))).map_err(failed("cannot read /proc/thread-self/net/packet"))
+    retry_while_busy(look, |heard| matches!(heard, Ok(true)))
+        .map_err(failed("cannot read /proc/thread-self/net/packet"))
 }
 
 /// Creates a TAP for a hypervisor, and opens our side of it. Adopts a TAP that an earlier daemon has left behind, since
 /// a VM may run there. `owner` is the user who may open the TAP. An adopted TAP keeps its owner and its queues.
-pub(crate) fn make_for_machine(
+pub(crate) fn create_vm_tap(
     netlink: &Netlink,
-    setup: &Setup,
+    setup: &InterfaceSetup,
     owner: Option<u32>,
     multi_queue: bool,
-) -> Result<Made, Error> {
+) -> Result<OpenedTap, Error> {
     let failed = |e: io::Error| Error::Failed(e.to_string());
     let left = netlink.link(&setup.ifname)?;
     match &left {
         None => Tap::make_for_machine(&setup.ifname, owner, multi_queue).map_err(failed)?,
-        Some(link) if !link.is_ours() || is_heard(link)? => {
+        Some(link) if !link.is_ours() || has_packet_socket(link)? => {
             return Err(interface_exists(&setup.ifname).into());
         }
         Some(_) => {}
     }
     let made = netlink.isolate(&setup.ifname).and_then(|()| {
-        netlink.configure(setup, QUEUE_TO_MACHINE)?;
+        netlink.configure(setup, VM_TXQUEUELEN)?;
         let (tap, reason) = Tap::open(&setup.ifname, TapKind::Machine).map_err(failed)?;
-        Ok(Made { tap, index: if_nametoindex(setup.ifname.as_str()).ok(), reason })
+        Ok(OpenedTap { tap, index: if_nametoindex(setup.ifname.as_str()).ok(), reason })
     });
     if made.is_err()
         && left.is_none()
@@ -289,7 +290,7 @@ pub(crate) fn one_per_family(mut gateways: Vec<IpAddr>) -> Vec<IpAddr> {
 }
 
 /// Enables threaded NAPI on `ifname`, in the calling thread's namespace.
-pub(crate) fn receive_in_thread(ifname: &str) -> io::Result<()> {
+pub(crate) fn request_threaded_napi(ifname: &str) -> io::Result<()> {
     enable_threaded_napi(ifname).inspect_err(|e| KernelFeature::ThreadedNapi.note_missing(e))
 }
 

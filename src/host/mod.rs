@@ -9,19 +9,19 @@
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
 //! | `netns_paths` | whether a namespace is deleted, or only out of this daemon's sight |
 //! | [`descriptors`] | RLIMIT_NOFILE |
-//! | `held` | keeps TAPs open while the daemon restarts |
+//! | `fd_store` | keeps TAPs open while the daemon restarts |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
-//! | [`home`] | finds a restarted container's namespace |
+//! | [`restarted`] | finds a restarted container's namespace |
 //! | [`underlay`], [`arp`] | the VTEP's address and MTU; address conflict detection |
 //! | `upstream` | this host's gateways and DNS servers |
-//! | [`names`] | the embedded DNS server, resolv.conf, upstream resolvers |
+//! | [`dns`] | the embedded DNS server, resolv.conf, upstream resolvers |
 //! | `sockets` | sockets inside containers |
 //! | `tx_stats` | what a container's interface has sent and dropped |
 //! | [`ping`] | ICMP echo |
 //! | `progress` | a progress line on a terminal |
 //! | `http` | serves metrics, and the web UI |
 //! | `unix_http`, `bodies` | serve the API and Docker's plug-in calls, within bounds |
-//! | [`stream`] | RPCs to other nodes, over Noise |
+//! | [`peer_rpc`] | RPCs to other nodes, over Noise |
 //! | [`bindings`] | binds published ports, and finds their owners |
 //! | [`ciphers`] | which ciphers this host can use, and how fast |
 //! | `big_tcp` | probes the kernel for BIG TCP |
@@ -35,25 +35,25 @@ pub(crate) mod bodies;
 pub mod ciphers;
 pub mod config;
 pub mod descriptors;
+pub mod dns;
 pub mod doctor;
 pub mod error;
+pub(crate) mod fd_store;
 pub mod flows;
-pub(crate) mod held;
-pub mod home;
 pub(crate) mod http;
 pub mod interface;
-pub mod names;
 pub mod netlink;
 pub mod netns;
 pub(crate) mod netns_paths;
+pub mod peer_rpc;
 pub mod ping;
 pub(crate) mod progress;
+pub mod restarted;
 pub(crate) mod socket_file;
 pub(crate) mod sockets;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
 pub mod store;
-pub mod stream;
 pub mod text;
 pub(crate) mod tx_stats;
 pub mod underlay;

@@ -4,9 +4,9 @@
 //! thread of [`super::netns::Namespace::run`]. The socket belongs to the namespace in which it was
 //! opened.
 
-mod answers;
 mod configure;
 mod host_port;
+mod reply_routes;
 mod routes;
 
 use std::fs;
@@ -29,12 +29,12 @@ use tokio::runtime::Runtime;
 
 use super::error::{Error, failed};
 use crate::wire::mac::Mac;
-pub use routes::Route;
+pub use routes::KernelRoute;
 
 /// The IFLA_IFALIAS that marks vxmesh's interfaces. `ip link` shows it.
-const ALIAS: &str = "vxmesh";
+const VXMESH_IFALIAS: &str = "vxmesh";
 
-type Answer = NetlinkMessage<RouteNetlinkMessage>;
+type NetlinkReply = NetlinkMessage<RouteNetlinkMessage>;
 
 /// An rtnetlink socket.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct Netlink {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct KernelLink {
     pub index: u32,
     /// The interface's name.
     pub name: String,
@@ -64,16 +64,16 @@ pub struct Link {
     pub alias: Option<String>,
 }
 
-impl Link {
+impl KernelLink {
     /// Whether vxmesh has made the interface.
     pub fn is_ours(&self) -> bool {
-        self.alias.as_deref() == Some(ALIAS)
+        self.alias.as_deref() == Some(VXMESH_IFALIAS)
     }
 }
 
 /// An address of this namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct KernelAddress {
     /// The ifindex.
     pub index: u32,
     /// The address with its prefix length.
@@ -86,7 +86,7 @@ pub struct Address {
 
 /// The configuration of a container's interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setup {
+pub struct InterfaceSetup {
     /// The interface's name.
     pub ifname: String,
     pub mac: Mac,
@@ -122,16 +122,16 @@ impl Netlink {
     }
 
     /// Finds an interface by its name.
-    pub fn link(&self, name: &str) -> Result<Option<Link>, Error> {
+    pub fn link(&self, name: &str) -> Result<Option<KernelLink>, Error> {
         self.find(self.handle.link().get().match_name(name), name)
     }
 
     /// Finds an interface by its index.
-    pub fn link_at(&self, index: u32) -> Result<Option<Link>, Error> {
+    pub fn link_at(&self, index: u32) -> Result<Option<KernelLink>, Error> {
         self.find(self.handle.link().get().match_index(index), &index.to_string())
     }
 
-    fn find(&self, request: LinkGetRequest, which: &str) -> Result<Option<Link>, Error> {
+    fn find(&self, request: LinkGetRequest, which: &str) -> Result<Option<KernelLink>, Error> {
         match self.wait(request.execute().try_collect::<Vec<_>>()) {
             Ok(found) => Ok(found.into_iter().next().map(link)),
             Err(e) if errno(&e) == Some(libc::ENODEV) => Ok(None),
@@ -139,7 +139,7 @@ impl Netlink {
         }
     }
 
-    pub fn links(&self) -> Result<Vec<Link>, Error> {
+    pub fn links(&self) -> Result<Vec<KernelLink>, Error> {
         let all = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
         let one = |message| match message {
             RouteNetlinkMessage::NewLink(message) => Some(link(message)),
@@ -149,18 +149,18 @@ impl Netlink {
     }
 
     /// Dumps a whole table (NLM_F_DUMP).
-    fn dump(&self, question: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
-        whole(|| self.ask(question.clone(), NLM_F_DUMP))
+    fn dump(&self, query: &RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
+        consistent_dump(|| self.ask(query.clone(), NLM_F_DUMP))
     }
 
     /// Sends a request for which rtnetlink has no method, and returns all answers.
-    fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<Vec<Answer>, rtnetlink::Error> {
+    fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<Vec<NetlinkReply>, rtnetlink::Error> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         self.wait(async { Ok(self.handle.clone().request(request)?.collect().await) })
     }
 
-    pub fn addresses(&self) -> Result<Vec<Address>, Error> {
+    pub fn addresses(&self) -> Result<Vec<KernelAddress>, Error> {
         let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
         let one = |message| {
             let RouteNetlinkMessage::NewAddress(message) = message else { return None };
@@ -173,7 +173,7 @@ impl Netlink {
                     _ => {}
                 }
             }
-            Some(Address {
+            Some(KernelAddress {
                 index: message.header.index,
                 net: IpNet::new(ip?, message.header.prefix_len).ok()?,
                 global: message.header.scope == AddressScope::Universe,
@@ -184,7 +184,7 @@ impl Netlink {
     }
 
     /// Sets what survives a move to another namespace: MAC, MTU, txqueuelen, alias and `gso_max_size`.
-    pub fn prepare(&self, setup: &Setup, queue: u32) -> Result<Link, Error> {
+    pub fn prepare(&self, setup: &InterfaceSetup, queue: u32) -> Result<KernelLink, Error> {
         let name = &setup.ifname;
         let Some(link) = self.link(name)? else {
             return Err(Error::Failed(format!("interface {name} is gone before it was configured")));
@@ -195,7 +195,7 @@ impl Netlink {
                 .address(setup.mac.0.to_vec())
                 .mtu(setup.mtu.into())
                 .append_extra_attribute(LinkAttribute::TxQueueLen(queue))
-                .append_extra_attribute(LinkAttribute::IfAlias(ALIAS.to_owned()))
+                .append_extra_attribute(LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned()))
                 .build(),
             format!("cannot set MAC {} and MTU {} of {name}", setup.mac, setup.mtu),
         )?;
@@ -209,7 +209,7 @@ impl Netlink {
 
     /// Sets the root qdisc to `noqueue`. A TAP's own ring holds the frames, and never stops the queue, so a qdisc would
     /// only cost memory and CPU time. Call this before the interface is up: the kernel then attaches no default qdisc.
-    pub fn without_qdisc(&self, link: &Link) {
+    pub fn without_qdisc(&self, link: &KernelLink) {
         let mut message = TcMessage::with_index(link.index as i32);
         message.header.parent = TcHandle::ROOT;
         message.attributes.push(TcAttribute::Kind("noqueue".to_owned()));
@@ -247,7 +247,7 @@ impl Netlink {
         self.wait(request).map_err(reason)
     }
 
-    pub fn set_mtu(&self, link: &Link, mtu: u16) -> Result<(), Error> {
+    pub fn set_mtu(&self, link: &KernelLink, mtu: u16) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into()).build();
         self.change(message, format!("cannot set MTU {mtu} of {}", link.name))
     }
@@ -260,11 +260,11 @@ impl Netlink {
     }
 
     /// Marks an interface of version 0.1 with the alias of later versions. An alias of the user stays.
-    pub fn adopt(&self, link: &Link) -> Result<(), Error> {
+    pub fn adopt(&self, link: &KernelLink) -> Result<(), Error> {
         if link.alias.is_some() {
             return Ok(());
         }
-        let alias = LinkAttribute::IfAlias(ALIAS.to_owned());
+        let alias = LinkAttribute::IfAlias(VXMESH_IFALIAS.to_owned());
         let message = LinkUnspec::new_with_index(link.index).append_extra_attribute(alias).build();
         self.change(message, format!("cannot set the alias of {}", link.name))
     }
@@ -273,12 +273,12 @@ impl Netlink {
         self.change(LinkUnspec::new_with_name(name).up().build(), format!("cannot set {name} up"))
     }
 
-    pub fn set_down(&self, link: &Link) -> Result<(), Error> {
+    pub fn set_down(&self, link: &KernelLink) -> Result<(), Error> {
         let message = LinkUnspec::new_with_index(link.index).down().build();
         self.change(message, format!("cannot set {} down", link.name))
     }
 
-    pub fn delete(&self, link: &Link) -> Result<(), Error> {
+    pub fn delete(&self, link: &KernelLink) -> Result<(), Error> {
         let request = self.handle.link().del(link.index).execute();
         self.wait(request).map_err(refused(format!("cannot delete interface {}", link.name)))
     }
@@ -289,13 +289,13 @@ impl Netlink {
     }
 
     /// Adds a permanent neighbour entry.
-    pub fn add_neighbour(&self, link: &Link, ip: IpAddr, mac: Mac) -> Result<(), Error> {
+    pub fn add_neighbour(&self, link: &KernelLink, ip: IpAddr, mac: Mac) -> Result<(), Error> {
         let request = self.handle.neighbours().add(link.index, ip).link_layer_address(&mac.0);
         self.wait(request.execute()).map_err(refused(format!("cannot add the neighbour {ip}")))
     }
 
     /// Gives an interface an address, which can be used at once.
-    pub fn add_address(&self, link: &Link, address: IpNet) -> Result<(), Error> {
+    pub fn add_address(&self, link: &KernelLink, address: IpNet) -> Result<(), Error> {
         let mut request = self.handle.address().add(link.index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
             if !has_ipv6() {
@@ -324,21 +324,21 @@ pub fn usable(all: impl IntoIterator<Item = impl Into<IpNet>>) -> Vec<IpNet> {
 }
 
 /// The limit of attempts at a consistent dump. After that, the last dump is taken as it is.
-const READS: usize = 10;
+const MAX_DUMP_ATTEMPTS: usize = 10;
 
 /// Repeats a dump until it is consistent. If the table changes during a dump, entries may be missing, and the kernel
 /// sets NLM_F_DUMP_INTR.
-fn whole(
-    mut ask: impl FnMut() -> Result<Vec<Answer>, rtnetlink::Error>,
+fn consistent_dump(
+    mut ask: impl FnMut() -> Result<Vec<NetlinkReply>, rtnetlink::Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, rtnetlink::Error> {
     let mut answers = ask()?;
-    for _ in 1..READS {
+    for _ in 1..MAX_DUMP_ATTEMPTS {
         if !answers.iter().any(|answer| answer.header.flags & NLM_F_DUMP_INTR != 0) {
             break;
         }
         answers = ask()?;
     }
-    let content = |answer: Answer| match answer.payload {
+    let content = |answer: NetlinkReply| match answer.payload {
         NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
         NetlinkPayload::Error(e) => Some(Err(rtnetlink::Error::NetlinkError(e))),
         _ => None,
@@ -346,9 +346,9 @@ fn whole(
     answers.into_iter().filter_map(content).collect()
 }
 
-fn link(message: LinkMessage) -> Link {
+fn link(message: LinkMessage) -> KernelLink {
     let has = |flag| message.header.flags.contains(flag);
-    let mut link = Link {
+    let mut link = KernelLink {
         index: message.header.index,
         name: String::new(),
         mac: None,
@@ -409,7 +409,7 @@ mod tests {
     fn a_table_that_changes_while_it_is_read_is_read_again() {
         let indexes = |interrupted: usize| {
             let mut asked = 0;
-            let read = whole(|| {
+            let read = consistent_dump(|| {
                 asked += 1;
                 let missing = if asked <= interrupted { NLM_F_DUMP_INTR } else { 0 };
                 Ok(vec![answer(asked as u32, 0), answer(100, missing)])
@@ -422,6 +422,6 @@ mod tests {
         };
         assert_eq!(indexes(0), [1, 100]);
         assert_eq!(indexes(2), [3, 100]);
-        assert_eq!(indexes(usize::MAX), [READS as u32, 100]);
+        assert_eq!(indexes(usize::MAX), [MAX_DUMP_ATTEMPTS as u32, 100]);
     }
 }

@@ -30,10 +30,10 @@ fn id_of(meta: &fs::Metadata) -> NamespaceId {
 }
 
 /// Namespaces that only the daemon holds: see [`Namespace::keep`].
-static KEPT: Mutex<Vec<Namespace>> = Mutex::new(Vec::new());
+static KEPT_NAMESPACES: Mutex<Vec<Namespace>> = Mutex::new(Vec::new());
 
 fn kept() -> MutexGuard<'static, Vec<Namespace>> {
-    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
+    KEPT_NAMESPACES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The namespaces that [`Namespace::keep`] holds open.

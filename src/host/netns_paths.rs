@@ -18,10 +18,10 @@ use super::netns;
 use crate::core::node::{NamespaceId, Sandbox};
 
 /// The file in the data directory.
-const NAME: &str = "netns-paths";
+const NETNS_PATHS_FILE: &str = "netns-paths";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct SeenPaths {
+struct SeenNetnsPaths {
     /// The kernel's boot id, and the host's own namespace, which is new when a system container boots.
     boot: String,
     /// The device number of the directory in which each path has led to its namespace.
@@ -32,7 +32,7 @@ struct SeenPaths {
 #[derive(Debug)]
 pub(crate) struct NetnsPaths {
     file: PathBuf,
-    record: ArcSwap<SeenPaths>,
+    record: ArcSwap<SeenNetnsPaths>,
 }
 
 impl NetnsPaths {
@@ -40,11 +40,11 @@ impl NetnsPaths {
     pub(crate) fn open(data_dir: &Path, own: NamespaceId) -> NetnsPaths {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let boot = format!("{} {}", boot_id.trim(), own.ino);
-        let file = data_dir.join(NAME);
+        let file = data_dir.join(NETNS_PATHS_FILE);
         let stored = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // No namespace outlives a boot.
-        let record = stored.filter(|stored: &SeenPaths| stored.boot == boot);
-        let record = record.unwrap_or(SeenPaths { boot, devices: BTreeMap::new() });
+        let record = stored.filter(|stored: &SeenNetnsPaths| stored.boot == boot);
+        let record = record.unwrap_or(SeenNetnsPaths { boot, devices: BTreeMap::new() });
         NetnsPaths { file, record: ArcSwap::from_pointee(record) }
     }
 
@@ -57,7 +57,7 @@ impl NetnsPaths {
             let device = old.devices.get(&path).copied().or_else(seen)?;
             Some((path, device))
         });
-        let new = SeenPaths { boot: old.boot.clone(), devices: devices.collect() };
+        let new = SeenNetnsPaths { boot: old.boot.clone(), devices: devices.collect() };
         if new == *old {
             return Ok(());
         }

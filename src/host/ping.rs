@@ -6,82 +6,82 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::error::nothing_came;
+use super::error::is_timeout_or_eintr;
 use crate::wire::echo::{self, HEADER};
 
 /// The first reply ends the ping.
-const TRIES: u16 = 3;
-const PATIENCE: Duration = Duration::from_secs(1);
+const PING_ATTEMPTS: u16 = 3;
+const PING_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes after the ICMP header, as many as ping(8) sends.
-const PAYLOAD: usize = 56;
+const PING_PAYLOAD_LEN: usize = 56;
 
 /// The round-trip time to an address; `None` without a reply.
 pub fn ping(to: IpAddr) -> io::Result<Option<Duration>> {
-    let mut echo = Echo::open(to)?;
-    for sequence in 0..TRIES {
+    let mut echo = EchoSocket::open(to)?;
+    for sequence in 0..PING_ATTEMPTS {
         let start = Instant::now();
-        match echo.one(sequence, PATIENCE) {
-            Ok(Outcome::Answered(time)) => return Ok(Some(time)),
+        match echo.one(sequence, PING_REPLY_TIMEOUT) {
+            Ok(EchoOutcome::Answered(time)) => return Ok(Some(time)),
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Err(e),
             // The route to a new network may still be missing.
-            _ => std::thread::sleep(PATIENCE.saturating_sub(start.elapsed())),
+            _ => std::thread::sleep(PING_REPLY_TIMEOUT.saturating_sub(start.elapsed())),
         }
     }
     Ok(None)
 }
 
-pub(crate) enum Outcome {
+pub(crate) enum EchoOutcome {
     Answered(Duration),
     Refused,
     Silence,
 }
 
 /// A raw socket for requests to one address.
-pub(crate) struct Echo {
+pub(crate) struct EchoSocket {
     socket: Socket,
     to: IpAddr,
     id: u16,
 }
 
-impl Echo {
+impl EchoSocket {
     /// Opens the socket in the calling thread's namespace.
-    pub(crate) fn open(to: IpAddr) -> io::Result<Echo> {
+    pub(crate) fn open(to: IpAddr) -> io::Result<EchoSocket> {
         let socket = match to {
             IpAddr::V4(_) => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4)),
             IpAddr::V6(_) => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)),
         }?;
         // A raw socket also receives the replies to other processes; the id tells ours apart.
         let id = getrandom::u32().map_err(|e| io::Error::other(e.to_string()))? as u16;
-        Ok(Echo { socket, to, id })
+        Ok(EchoSocket { socket, to, id })
     }
 
     /// Sends a request, and waits for its answer.
-    pub(crate) fn one(&mut self, sequence: u16, timeout: Duration) -> io::Result<Outcome> {
+    pub(crate) fn one(&mut self, sequence: u16, timeout: Duration) -> io::Result<EchoOutcome> {
         let v6 = self.to.is_ipv6();
-        let payload: [u8; PAYLOAD] = std::array::from_fn(|i| i as u8);
+        let payload: [u8; PING_PAYLOAD_LEN] = std::array::from_fn(|i| i as u8);
         let request = echo::request(v6, self.id, sequence, &payload);
         let start = Instant::now();
         match self.socket.send_to(&request, &SocketAddr::new(self.to, 0).into()) {
-            Err(e) if is_unreachable(&e) => return Ok(Outcome::Refused),
+            Err(e) if is_unreachable(&e) => return Ok(EchoOutcome::Refused),
             sent => sent?,
         };
         let mut buffer = [0; 1500];
         loop {
             let left = timeout.saturating_sub(start.elapsed());
             if left.is_zero() {
-                return Ok(Outcome::Silence);
+                return Ok(EchoOutcome::Silence);
             }
             self.socket.set_read_timeout(Some(left))?;
             let length = match self.socket.read(&mut buffer) {
-                Err(e) if nothing_came(&e) => continue,
+                Err(e) if is_timeout_or_eintr(&e) => continue,
                 read => read?,
             };
             let Some(message) = echo::message(v6, &buffer[..length]) else { continue };
             if echo::answers(v6, message, &request) {
-                return Ok(Outcome::Answered(start.elapsed()));
+                return Ok(EchoOutcome::Answered(start.elapsed()));
             }
             if self.is_refusal(message, &request) {
-                return Ok(Outcome::Refused);
+                return Ok(EchoOutcome::Refused);
             }
         }
     }

@@ -4,15 +4,15 @@ use std::io::{self, IsTerminal, Write};
 
 /// Writes to stderr.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ProgressLine {
     terminal: bool,
 }
 
 const CLEAR_LINE: &str = "\r\x1b[2K";
 
-impl Progress {
-    pub(crate) fn new() -> Progress {
-        Progress { terminal: io::stderr().is_terminal() }
+impl ProgressLine {
+    pub(crate) fn new() -> ProgressLine {
+        ProgressLine { terminal: io::stderr().is_terminal() }
     }
 
     /// Replaces the line.

@@ -12,7 +12,7 @@ use crate::core::node::Attachment;
 use crate::wire::protocol::Protocol;
 
 /// The limit of rows per address family. A container can open any number of sockets.
-const MOST: usize = 10_000;
+const MAX_PROC_NET_ROWS: usize = 10_000;
 
 /// An unconnected TCP socket in a container's namespace, for the family of `ip`. Blocks.
 pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
@@ -47,7 +47,7 @@ fn namespace(place: &Attachment) -> Result<Namespace, Error> {
 /// TCP_CLOSE (07).
 fn listening(table: impl BufRead, protocol: Protocol) -> impl Iterator<Item = SocketAddr> {
     let wanted = if protocol == Protocol::Tcp { "0A" } else { "07" };
-    let rows = table.lines().skip(1).take(MOST).map_while(Result::ok).map(move |line| {
+    let rows = table.lines().skip(1).take(MAX_PROC_NET_ROWS).map_while(Result::ok).map(move |line| {
         let mut columns = line.split_whitespace().skip(1);
         let (local, state) = (columns.next()?, columns.nth(1)?);
         address(local).filter(|_| state == wanted)

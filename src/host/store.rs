@@ -23,42 +23,42 @@ use super::flows;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
 
 /// A table of JSON records by id.
-pub type Table = TableDefinition<'static, &'static str, &'static [u8]>;
+pub type StoreTable = TableDefinition<'static, &'static str, &'static [u8]>;
 
 /// The cluster's [`SignedEntry`]s by their keys: networks, endpoints and everything else that hosts
 /// gossip. Keys and values are postcard.
 const ENTRIES: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("entries");
 /// [`Attachment`](crate::core::node::Attachment) by endpoint id.
-pub const ATTACHMENTS: Table = TableDefinition::new("attachments");
+pub const ATTACHMENTS: StoreTable = TableDefinition::new("attachments");
 /// Foreign VTEPs, a list of addresses by network id.
-pub const VTEPS: Table = TableDefinition::new("vteps");
+pub const VTEPS: StoreTable = TableDefinition::new("vteps");
 /// [`EndpointOwner`](crate::core::node::EndpointOwner)s in their order, by each endpoint id that has several.
-pub const ENDPOINT_OWNERS: Table = TableDefinition::new("endpoint_owners");
+pub const ENDPOINT_OWNERS: StoreTable = TableDefinition::new("endpoint_owners");
 /// The old and the new text of each resolv.conf that vxmesh has written, by path.
-pub const RESOLV_CONFS: Table = TableDefinition::new("resolv_confs");
+pub const RESOLV_CONFS: StoreTable = TableDefinition::new("resolv_confs");
 /// Networks of this host's container engine: our id by the engine's.
-pub const ENGINE_NETWORKS: Table = TableDefinition::new("engine_networks");
+pub const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
-pub const FOLLOWED: Table = TableDefinition::new("followed");
+pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
 /// This host's identity, under `self`.
-pub const NODE: Table = TableDefinition::new("node");
+pub const NODE: StoreTable = TableDefinition::new("node");
 /// The format of the state, under `state`, and the first version that reads the format, under `reader`.
 /// The format rises only when something is written that earlier versions cannot read. Until then, a host can
 /// go back to an earlier version.
-const FORMATS: Table = TableDefinition::new("formats");
+const FORMATS_TABLE: StoreTable = TableDefinition::new("formats");
 /// The format that version 0.1 reads.
 const FIRST_FORMAT: u8 = 2;
 /// The format of a state with extensions.
-const WITH_EXTENSIONS: u8 = 3;
+const FORMAT_WITH_EXTENSIONS: u8 = 3;
 
 /// The thread that opens the database. redb may panic over a damaged file, and such a panic becomes
 /// an error.
-pub(crate) const OPENER: &str = "state";
+pub(crate) const STORE_OPENER_THREAD: &str = "state";
 
 /// How long a start waits for the lock. The kernel takes a moment to end a killed daemon, and keeps
 /// the lock until then.
-const ENDING: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(10);
+const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const STORE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The open data directory. Other daemons cannot open it while this value exists.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub struct Store {
 }
 
 /// A write transaction.
-pub struct Changes<'a>(&'a WriteTransaction);
+pub struct StoreTransaction<'a>(&'a WriteTransaction);
 
 impl Store {
     /// Opens and locks the data directory. Makes the directory and its files if they are missing.
@@ -89,7 +89,7 @@ impl Store {
         }
         let database = open(&path).map_err(|why| match why {
             // The kernel's error numbers are about the disk, not about what the file contains.
-            DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => unwritten(e),
+            DatabaseError::Storage(StorageError::Io(e)) if e.raw_os_error().is_some() => write_error(e),
             why => Error::Setup(format!(
                 "the state in {} cannot be read ({why}): put a copy from a backup in its place, or move the whole \
                  directory away to start as a new host",
@@ -97,15 +97,15 @@ impl Store {
             )),
         })?;
         // After this, a missing state counts as lost.
-        sign(&mut lock).map_err(failed(format!("cannot write {}", dir.join("lock").display())))?;
+        write_pid(&mut lock).map_err(failed(format!("cannot write {}", dir.join("lock").display())))?;
         let store = Store { path, database: Mutex::new(Some(database)), _lock: lock };
         // Readers need the tables to exist.
         store.commit(|changes| {
             for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, FOLLOWED, NODE] {
-                changes.0.open_table(table).map_err(unwritten)?;
+                changes.0.open_table(table).map_err(write_error)?;
             }
-            changes.0.open_table(ENDPOINT_OWNERS).map_err(unwritten)?;
-            changes.0.open_table(ENTRIES).map_err(unwritten)?;
+            changes.0.open_table(ENDPOINT_OWNERS).map_err(write_error)?;
+            changes.0.open_table(ENTRIES).map_err(write_error)?;
             changes.check_format(dir)
         })?;
         Ok(store)
@@ -117,7 +117,7 @@ impl Store {
         let mut place = self.database.lock().unwrap_or_else(PoisonError::into_inner);
         let database = match place.take() {
             Some(database) => database,
-            None => open(&self.path).map_err(unwritten)?,
+            None => open(&self.path).map_err(write_error)?,
         };
         let result = work(&database);
         if result.is_ok() {
@@ -127,15 +127,15 @@ impl Store {
     }
 
     /// All records of a table, in the order of their ids.
-    pub fn all<T: DeserializeOwned>(&self, table: Table) -> Result<Vec<(String, T)>, Error> {
+    pub fn all<T: DeserializeOwned>(&self, table: StoreTable) -> Result<Vec<(String, T)>, Error> {
         self.with(|database| {
-            let transaction = database.begin_read().map_err(unread)?;
-            let records = transaction.open_table(table).map_err(unread)?;
+            let transaction = database.begin_read().map_err(read_error)?;
+            let records = transaction.open_table(table).map_err(read_error)?;
             let mut out = Vec::new();
-            for record in records.iter().map_err(unread)? {
-                let (key, value) = record.map_err(unread)?;
+            for record in records.iter().map_err(read_error)? {
+                let (key, value) = record.map_err(read_error)?;
                 let value = serde_json::from_slice(value.value())
-                    .map_err(|e| unread(format!("record {} of {}: {e}", key.value(), table.name())))?;
+                    .map_err(|e| read_error(format!("record {} of {}: {e}", key.value(), table.name())))?;
                 out.push((key.value().to_owned(), value));
             }
             Ok(out)
@@ -143,23 +143,23 @@ impl Store {
     }
 
     /// Makes all changes at once, or none on an error.
-    pub fn commit(&self, change: impl FnOnce(&Changes<'_>) -> Result<(), Error>) -> Result<(), Error> {
+    pub fn commit(&self, change: impl FnOnce(&StoreTransaction<'_>) -> Result<(), Error>) -> Result<(), Error> {
         self.with(|database| {
-            let transaction = database.begin_write().map_err(unwritten)?;
-            change(&Changes(&transaction))?;
-            transaction.commit().map_err(unwritten)
+            let transaction = database.begin_write().map_err(write_error)?;
+            change(&StoreTransaction(&transaction))?;
+            transaction.commit().map_err(write_error)
         })
     }
 
     /// All entries, in the order of their keys' bytes.
     pub fn entries(&self) -> Result<Vec<SignedEntry>, Error> {
         self.with(|database| {
-            let transaction = database.begin_read().map_err(unread)?;
-            let records = transaction.open_table(ENTRIES).map_err(unread)?;
+            let transaction = database.begin_read().map_err(read_error)?;
+            let records = transaction.open_table(ENTRIES).map_err(read_error)?;
             let mut out = Vec::new();
-            for record in records.iter().map_err(unread)? {
-                let (_, value) = record.map_err(unread)?;
-                out.push(postcard::from_bytes(value.value()).map_err(unread)?);
+            for record in records.iter().map_err(read_error)? {
+                let (_, value) = record.map_err(read_error)?;
+                out.push(postcard::from_bytes(value.value()).map_err(read_error)?);
             }
             Ok(out)
         })
@@ -167,15 +167,15 @@ impl Store {
 
     /// The nodes' descriptions of themselves. Reads no other entries, of which there can be megabytes.
     pub(crate) fn nodes(&self) -> Result<Vec<(NodeId, NodeBody)>, Error> {
-        let key = |byte| postcard::to_allocvec(&EntryKey::Node(NodeId([byte; 32]))).map_err(unread);
+        let key = |byte| postcard::to_allocvec(&EntryKey::Node(NodeId([byte; 32]))).map_err(read_error);
         let (first, last) = (key(0)?, key(u8::MAX)?);
         self.with(|database| {
-            let transaction = database.begin_read().map_err(unread)?;
-            let records = transaction.open_table(ENTRIES).map_err(unread)?;
+            let transaction = database.begin_read().map_err(read_error)?;
+            let records = transaction.open_table(ENTRIES).map_err(read_error)?;
             let mut out = Vec::new();
-            for record in records.range(first.as_slice()..=last.as_slice()).map_err(unread)? {
-                let (_, value) = record.map_err(unread)?;
-                let entry: SignedEntry = postcard::from_bytes(value.value()).map_err(unread)?;
+            for record in records.range(first.as_slice()..=last.as_slice()).map_err(read_error)? {
+                let (_, value) = record.map_err(read_error)?;
+                let entry: SignedEntry = postcard::from_bytes(value.value()).map_err(read_error)?;
                 if let (EntryKey::Node(id), Some(EntryBody::Node(node))) = (entry.key, entry.body) {
                     out.push((id, node));
                 }
@@ -185,71 +185,71 @@ impl Store {
     }
 }
 
-impl Changes<'_> {
+impl StoreTransaction<'_> {
     /// Fails if this version cannot read the state. Notes the format of a new state.
     fn check_format(&self, dir: &Path) -> Result<(), Error> {
-        let is_new = self.0.open_table(NODE).map_err(unwritten)?.is_empty().map_err(unread)?;
-        let mut formats = self.0.open_table(FORMATS).map_err(unwritten)?;
-        let format = formats.get("state").map_err(unread)?;
-        if format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=WITH_EXTENSIONS])) {
+        let is_new = self.0.open_table(NODE).map_err(write_error)?.is_empty().map_err(read_error)?;
+        let mut formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
+        let format = formats.get("state").map_err(read_error)?;
+        if format.is_some_and(|f| matches!(f.value(), [FIRST_FORMAT..=FORMAT_WITH_EXTENSIONS])) {
             return Ok(());
         }
         if !is_new {
-            let reader = formats.get("reader").map_err(unread)?;
+            let reader = formats.get("reader").map_err(read_error)?;
             let reader = reader.map(|reader| String::from_utf8_lossy(reader.value()).into_owned());
             return Err(unknown_format(dir, reader));
         }
-        formats.insert("state", &[FIRST_FORMAT][..]).map_err(unwritten)?;
+        formats.insert("state", &[FIRST_FORMAT][..]).map_err(write_error)?;
         Ok(())
     }
 
     /// Notes that earlier versions than `reader` cannot read the state any more.
     fn raise_format(&self, format: u8, reader: &str) -> Result<(), Error> {
-        let mut formats = self.0.open_table(FORMATS).map_err(unwritten)?;
-        let present = formats.get("state").map_err(unread)?.map(|format| format.value().to_vec());
+        let mut formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
+        let present = formats.get("state").map_err(read_error)?.map(|format| format.value().to_vec());
         if present.is_none_or(|present| present < vec![format]) {
-            formats.insert("state", &[format][..]).map_err(unwritten)?;
-            formats.insert("reader", reader.as_bytes()).map_err(unwritten)?;
+            formats.insert("state", &[format][..]).map_err(write_error)?;
+            formats.insert("reader", reader.as_bytes()).map_err(write_error)?;
         }
         Ok(())
     }
 
-    pub fn put<T: Serialize>(&self, table: Table, key: &str, value: &T) -> Result<(), Error> {
-        let json = serde_json::to_vec(value).map_err(unwritten)?;
-        let mut table = self.0.open_table(table).map_err(unwritten)?;
-        table.insert(key, json.as_slice()).map_err(unwritten)?;
+    pub fn put<T: Serialize>(&self, table: StoreTable, key: &str, value: &T) -> Result<(), Error> {
+        let json = serde_json::to_vec(value).map_err(write_error)?;
+        let mut table = self.0.open_table(table).map_err(write_error)?;
+        table.insert(key, json.as_slice()).map_err(write_error)?;
         Ok(())
     }
 
     pub fn put_entry(&self, entry: &SignedEntry) -> Result<(), Error> {
         if let EntryKey::Extension(_) = entry.key {
-            self.raise_format(WITH_EXTENSIONS, "0.2")?;
+            self.raise_format(FORMAT_WITH_EXTENSIONS, "0.2")?;
         }
-        let key = postcard::to_allocvec(&entry.key).map_err(unwritten)?;
-        let value = postcard::to_allocvec(entry).map_err(unwritten)?;
-        let mut table = self.0.open_table(ENTRIES).map_err(unwritten)?;
-        table.insert(key.as_slice(), value.as_slice()).map_err(unwritten)?;
+        let key = postcard::to_allocvec(&entry.key).map_err(write_error)?;
+        let value = postcard::to_allocvec(entry).map_err(write_error)?;
+        let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
+        table.insert(key.as_slice(), value.as_slice()).map_err(write_error)?;
         Ok(())
     }
 
     pub fn forget_entries(&self) -> Result<(), Error> {
-        self.0.delete_table(ENTRIES).map_err(unwritten)?;
-        self.0.open_table(ENTRIES).map_err(unwritten)?;
+        self.0.delete_table(ENTRIES).map_err(write_error)?;
+        self.0.open_table(ENTRIES).map_err(write_error)?;
         Ok(())
     }
 
     /// Deletes an entry; it need not exist.
     pub fn delete_entry(&self, key: &EntryKey) -> Result<(), Error> {
-        let key = postcard::to_allocvec(key).map_err(unwritten)?;
-        let mut table = self.0.open_table(ENTRIES).map_err(unwritten)?;
-        table.remove(key.as_slice()).map_err(unwritten)?;
+        let key = postcard::to_allocvec(key).map_err(write_error)?;
+        let mut table = self.0.open_table(ENTRIES).map_err(write_error)?;
+        table.remove(key.as_slice()).map_err(write_error)?;
         Ok(())
     }
 
     /// Deletes a record; it need not exist.
-    pub fn delete(&self, table: Table, key: &str) -> Result<(), Error> {
-        let mut table = self.0.open_table(table).map_err(unwritten)?;
-        table.remove(key).map_err(unwritten)?;
+    pub fn delete(&self, table: StoreTable, key: &str) -> Result<(), Error> {
+        let mut table = self.0.open_table(table).map_err(write_error)?;
+        table.remove(key).map_err(write_error)?;
         Ok(())
     }
 }
@@ -269,16 +269,16 @@ fn unknown_format(dir: &Path, reader: Option<String>) -> Error {
 }
 
 /// The size of redb's cache, in bytes. Entries are read at the start only.
-const CACHE: usize = 4 << 20;
+const REDB_CACHE_SIZE: usize = 4 << 20;
 
 /// Opens the database and checks every page, so that damage is found before anything is read. If
 /// the last change was torn, the one before it counts.
 fn open(path: &Path) -> Result<Database, DatabaseError> {
     let path = path.to_owned();
-    let opener = thread::Builder::new().name(OPENER.to_owned()).spawn(move || {
+    let opener = thread::Builder::new().name(STORE_OPENER_THREAD.to_owned()).spawn(move || {
         drop(open_private(&path).map_err(StorageError::Io)?);
         let mut database = Database::builder()
-            .set_cache_size(CACHE)
+            .set_cache_size(REDB_CACHE_SIZE)
             .set_repair_callback(|_| {
                 tracing::debug!("the state was not closed in good order: checking it");
             })
@@ -301,25 +301,25 @@ fn open_private(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn unread(why: impl std::fmt::Display) -> Error {
+fn read_error(why: impl std::fmt::Display) -> Error {
     Error::Setup(format!(
         "the stored state cannot be read ({why}): put a copy from a backup in its place, or move the whole data \
          directory away to start as a new host"
     ))
 }
 
-fn unwritten(why: impl std::fmt::Display) -> Error {
+fn write_error(why: impl std::fmt::Display) -> Error {
     Error::Failed(format!(
         "the state cannot be written to the data directory ({why}): see whether the disk is full or read-only"
     ))
 }
 
 /// The free space below which a disk counts as full, in bytes.
-const ROOM: u64 = 1 << 20;
+const MIN_FREE_DISK_SPACE: u64 = 1 << 20;
 
 /// Whether the disk of a directory is full, or nearly so.
 pub fn is_full(dir: &Path) -> bool {
-    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < ROOM)
+    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_SPACE)
 }
 
 /// If other users can write to a directory, returns the command that fixes this.
@@ -353,22 +353,22 @@ fn lock(dir: &Path) -> Result<(File, bool), Error> {
         }
     }
     let signed = file.metadata().is_ok_and(|file| file.len() > 0);
-    Ok((file, signed || dir.join(flows::NAME).exists()))
+    Ok((file, signed || dir.join(flows::FLOWS_FILE).exists()))
 }
 
 /// Writes the PID into the lock file. A lock file that is not empty also shows that the directory has had a state.
-fn sign(lock: &mut File) -> io::Result<()> {
+fn write_pid(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     lock.rewind()?;
     writeln!(lock, "{}", std::process::id())
 }
 
-/// Locks a file, and waits [`ENDING`] for a lock that somebody else has.
+/// Locks a file, and waits [`STORE_LOCK_TIMEOUT`] for a lock that somebody else has.
 fn lock_soon(file: &File) -> Result<(), TryLockError> {
-    let end = Instant::now() + ENDING;
+    let end = Instant::now() + STORE_LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) if Instant::now() < end => thread::sleep(PAUSE),
+            Err(TryLockError::WouldBlock) if Instant::now() < end => thread::sleep(STORE_LOCK_RETRY_INTERVAL),
             locked => return locked,
         }
     }
@@ -403,7 +403,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         store.commit(|c| c.put(NODE, "identity", &1)).unwrap();
-        store.commit(|c| c.raise_format(WITH_EXTENSIONS + 1, "7.5")).unwrap();
+        store.commit(|c| c.raise_format(FORMAT_WITH_EXTENSIONS + 1, "7.5")).unwrap();
         drop(store);
         let message = Store::open(dir.path()).unwrap_err().to_string();
         assert!(message.contains("start vxmesh 7.5 or later, or move"), "{message}");
@@ -417,8 +417,8 @@ mod tests {
             let mut format = Vec::new();
             store
                 .commit(|c| {
-                    let formats = c.0.open_table(FORMATS).map_err(unread)?;
-                    let value = formats.get("state").map_err(unread)?;
+                    let formats = c.0.open_table(FORMATS_TABLE).map_err(read_error)?;
+                    let value = formats.get("state").map_err(read_error)?;
                     format = value.map(|value| value.value().to_vec()).unwrap_or_default();
                     Ok(())
                 })
@@ -436,11 +436,11 @@ mod tests {
         let (realm, id) = (Realm::Cluster, Id::FIRST);
         let extension = ExtensionKey { owner: None, realm, kind: 9, id };
         put(&store, EntryKey::Extension(extension), EntryBody::Extension(vec![1, 2]));
-        assert_eq!(format(&store), [WITH_EXTENSIONS]);
+        assert_eq!(format(&store), [FORMAT_WITH_EXTENSIONS]);
         drop(store);
         let store = Store::open(dir.path()).unwrap();
         assert_eq!(store.entries().unwrap().len(), 2);
-        assert_eq!(format(&store), [WITH_EXTENSIONS], "it never falls");
+        assert_eq!(format(&store), [FORMAT_WITH_EXTENSIONS], "it never falls");
     }
 
     #[test]
@@ -498,7 +498,7 @@ mod tests {
         let ending = Store::open(dir.path()).unwrap();
         let next = thread::scope(|scope| {
             let next = scope.spawn(|| Store::open(dir.path()));
-            thread::sleep(10 * PAUSE);
+            thread::sleep(10 * STORE_LOCK_RETRY_INTERVAL);
             assert!(!next.is_finished());
             drop(ending);
             next.join().unwrap()

@@ -10,26 +10,26 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use ipnet::IpNet;
 
-pub use self::interfaces::HOST_PORT;
-use self::interfaces::Interfaces;
-pub(crate) use self::select::Selection;
-pub use self::select::Underlay;
+pub use self::interfaces::HOST_TAP_NAME;
+use self::interfaces::InterfaceSnapshot;
+pub use self::select::HostUnderlay;
+pub(crate) use self::select::VtepSelection;
 use super::error::Error;
-use super::netlink::{Link, Netlink, Route};
+use super::netlink::{KernelLink, KernelRoute, Netlink};
 
 /// Finds the VTEP. The error is a [`Error::Refused`] if this host has no address to advertise at present.
-pub(crate) fn select(netlink: &Netlink, selection: &Selection) -> Result<Underlay, Error> {
-    Interfaces::read(netlink)?.select(selection)
+pub(crate) fn select(netlink: &Netlink, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
+    InterfaceSnapshot::read(netlink)?.select(selection)
 }
 
 /// Finds the VTEP of a host without a previous address and without peers.
-pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<Underlay, Error> {
-    select(netlink, &Selection { advertise, last: None, peers: &[] })
+pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
+    select(netlink, &VtepSelection { advertise, last: None, peers: &[] })
 }
 
 /// Finds the VTEP of a running daemon without peers.
-pub fn follow(netlink: &Netlink, before: &Underlay, advertise: Option<&str>) -> Result<Underlay, Error> {
-    select(netlink, &Selection { advertise, last: Some(before), peers: &[] })
+pub fn follow(netlink: &Netlink, before: &HostUnderlay, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
+    select(netlink, &VtepSelection { advertise, last: Some(before), peers: &[] })
 }
 
 /// The interface with the source address that the kernel chooses for a destination. Sends nothing.
@@ -54,8 +54,8 @@ pub fn all_host_routes(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
     destinations(netlink, netlink.all_routes()?)
 }
 
-fn destinations(netlink: &Netlink, mut routes: Vec<Route>) -> Result<Vec<IpNet>, Error> {
-    for ours in netlink.links()?.into_iter().filter(Link::is_ours) {
+fn destinations(netlink: &Netlink, mut routes: Vec<KernelRoute>) -> Result<Vec<IpNet>, Error> {
+    for ours in netlink.links()?.into_iter().filter(KernelLink::is_ours) {
         routes.retain(|route| route.index != Some(ours.index));
     }
     Ok(routes.iter().map(|route| route.destination).filter(|net| net.prefix_len() > 0).collect())

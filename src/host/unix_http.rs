@@ -21,20 +21,20 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::bodies;
-use super::http::MAX_HEAD;
+use super::http::MAX_HTTP_HEAD_SIZE;
 use crate::api;
 
 /// Further clients wait in the kernel's backlog.
-const MAX_CONNECTIONS: usize = 512;
+const MAX_UNIX_HTTP_CONNECTIONS: usize = 512;
 /// For a request's head, and so also between two requests.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const UNIX_HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// At the connection limit, one that has been idle this long is evicted.
-const MIN_IDLE: Duration = Duration::from_secs(1);
-const ACCEPT_RETRY: Duration = Duration::from_millis(20);
+const MIN_IDLE_BEFORE_EVICTION: Duration = Duration::from_secs(1);
+const UNIX_HTTP_ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The process at the other end of a connection. Handlers get it as [`ConnectInfo`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct UnixPeer {
     /// `None` if the daemon does not see the process.
     pub(crate) pid: Option<i32>,
     pub(crate) is_root: bool,
@@ -73,21 +73,21 @@ pub(crate) async fn serve(listener: UnixListener, router: Router, body_limit: us
 async fn accept(listener: &UnixListener, open: &mut Vec<(JoinHandle<()>, IdleSince)>) -> UnixStream {
     loop {
         open.retain(|(task, _)| !task.is_finished());
-        if open.len() < MAX_CONNECTIONS
+        if open.len() < MAX_UNIX_HTTP_CONNECTIONS
             && let Ok((stream, _)) = listener.accept().await
         {
             return stream;
         }
         // The connection limit is reached, or accept(2) has failed, as it does without free descriptors.
         let idle = open.iter().enumerate().filter_map(|(at, (_, idle))| Some(((*idle.lock())?, at)));
-        match idle.min().filter(|(since, _)| since.elapsed() >= MIN_IDLE) {
+        match idle.min().filter(|(since, _)| since.elapsed() >= MIN_IDLE_BEFORE_EVICTION) {
             Some((_, at)) => {
                 let (task, _) = open.swap_remove(at);
                 task.abort();
                 // Its descriptor is free when it has ended.
                 let _ = task.await;
             }
-            None => sleep(ACCEPT_RETRY).await,
+            None => sleep(UNIX_HTTP_ACCEPT_BACKOFF).await,
         }
     }
 }
@@ -101,15 +101,15 @@ async fn connection(
 ) {
     let peer = stream.peer_cred().ok();
     let is_root = peer.is_some_and(|peer| peer.uid() == 0);
-    let caller = Caller { pid: peer.and_then(|peer| peer.pid()), is_root };
+    let caller = UnixPeer { pid: peer.and_then(|peer| peer.pid()), is_root };
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(caller));
         answer(request, router.clone(), body_limit, idle.clone())
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIMEOUT)
-        .max_buf_size(MAX_HEAD)
+        .header_read_timeout(UNIX_HTTP_IDLE_TIMEOUT)
+        .max_buf_size(MAX_HTTP_HEAD_SIZE)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     // An error means that the client has gone, or has not sent HTTP.

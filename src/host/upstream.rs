@@ -4,20 +4,20 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use super::dns;
 use super::error::Error;
-use super::names;
 use super::netlink::Netlink;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Upstream {
+pub(crate) enum UpstreamRole {
     Gateway,
     Resolver,
 }
 
 /// The gateways, the host's DNS servers, and those of `--dns`.
-pub(crate) fn find(netlink: &Netlink, dns: &[IpAddr]) -> Result<BTreeMap<IpAddr, Upstream>, Error> {
-    let resolvers = names::host_resolvers().into_iter().chain(dns.iter().copied());
-    let resolvers = resolvers.map(|ip| (ip, Upstream::Resolver));
-    let gateways = netlink.gateways()?.into_iter().map(|ip| (ip, Upstream::Gateway));
+pub(crate) fn find(netlink: &Netlink, dns: &[IpAddr]) -> Result<BTreeMap<IpAddr, UpstreamRole>, Error> {
+    let resolvers = dns::host_resolvers().into_iter().chain(dns.iter().copied());
+    let resolvers = resolvers.map(|ip| (ip, UpstreamRole::Resolver));
+    let gateways = netlink.gateways()?.into_iter().map(|ip| (ip, UpstreamRole::Gateway));
     Ok(resolvers.chain(gateways).collect())
 }

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
 use super::custody::until;
-use crate::host::netlink::{Link, Netlink};
+use crate::host::netlink::{KernelLink, Netlink};
 use crate::host::netns::Namespace;
 use crate::wire::mac::Mac;
 
@@ -143,7 +143,7 @@ pub fn interfaces(namespace: &Namespace) -> io::Result<Vec<String>> {
     Ok(links.into_iter().map(|link| link.name).collect())
 }
 
-fn link_route(link: &Link, to: IpNet) -> io::Result<RouteMessage> {
+fn link_route(link: &KernelLink, to: IpNet) -> io::Result<RouteMessage> {
     let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.addr(), to.prefix_len());
     Ok(route.map_err(io::Error::other)?.output_interface(link.index).build())
 }
@@ -156,7 +156,7 @@ fn add(namespace: &Namespace, device: LinkMessage) -> io::Result<()> {
 fn with<T: Send>(
     namespace: &Namespace,
     ifname: &str,
-    work: impl FnOnce(&Netlink, &Link) -> io::Result<T> + Send,
+    work: impl FnOnce(&Netlink, &KernelLink) -> io::Result<T> + Send,
 ) -> io::Result<T> {
     namespace.run_io(|| {
         let netlink = Netlink::open()?;

@@ -32,7 +32,7 @@ pub mod underlay;
 
 use std::io;
 
-use crate::host::error::nothing_came;
+use crate::host::error::is_timeout_or_eintr;
 
 /// Joins a thread and propagates its panic.
 fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
@@ -42,7 +42,7 @@ fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
 /// Whether a datagram came before the timeout.
 fn received(result: io::Result<usize>) -> io::Result<bool> {
     match result {
-        Err(e) if nothing_came(&e) => Ok(false),
+        Err(e) if is_timeout_or_eintr(&e) => Ok(false),
         received => received.map(|_| true),
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::host::netns::Namespace;
-use crate::host::ping::{Echo, Outcome};
+use crate::host::ping::{EchoOutcome, EchoSocket};
 
 /// The results of some echo requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,14 +52,14 @@ impl fmt::Display for Pings {
 /// Sends `count` echo requests one after another, each when the last one was
 /// answered, refused or `timeout` old.
 pub fn ping(from: &Namespace, to: IpAddr, count: usize, timeout: Duration) -> io::Result<Pings> {
-    let mut echo = from.run_io(|| Echo::open(to))?;
+    let mut echo = from.run_io(|| EchoSocket::open(to))?;
     let mut pings = Pings::default();
     for sequence in 0..count {
         pings.sent += 1;
         match echo.one(sequence as u16, timeout)? {
-            Outcome::Answered(rtt) => pings.answered.push(rtt),
-            Outcome::Refused => pings.refused += 1,
-            Outcome::Silence => {}
+            EchoOutcome::Answered(rtt) => pings.answered.push(rtt),
+            EchoOutcome::Refused => pings.refused += 1,
+            EchoOutcome::Silence => {}
         }
     }
     Ok(pings)

@@ -219,8 +219,8 @@ fn the_example_configuration_holds_what_it_says() {
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("vxmesh.toml");
     std::fs::write(&config, settings.join("\n")).unwrap();
-    let settings = vxmesh::host::config::Settings::load(&config).unwrap();
-    let described = vxmesh::host::config::Settings {
+    let settings = vxmesh::host::config::DaemonSettings::load(&config).unwrap();
+    let described = vxmesh::host::config::DaemonSettings {
         name: None,
         advertise: None,
         docker: None,
@@ -230,5 +230,5 @@ fn the_example_configuration_holds_what_it_says() {
         forget_after: None,
         ..settings
     };
-    assert_eq!(described.resolve().unwrap(), vxmesh::host::config::Settings::default().resolve().unwrap());
+    assert_eq!(described.resolve().unwrap(), vxmesh::host::config::DaemonSettings::default().resolve().unwrap());
 }

@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::output;
 use crate::api;
 use crate::client::{Client, path};
-use crate::host::http::{self, Response};
+use crate::host::http::{self, HttpResponse};
 
 const PAGE: &str = include_str!("page.html");
 /// Placeholder for the Content-Security-Policy nonce of the page's script and style.
@@ -94,7 +94,7 @@ struct State {
 }
 
 impl Site {
-    fn answer(&self, request: &Parts) -> Response {
+    fn answer(&self, request: &Parts) -> HttpResponse {
         let mut parts = request.uri.path().splitn(3, '/').skip(1);
         let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
             (true, _) if request.method != Method::GET => {
@@ -142,7 +142,7 @@ impl Site {
 }
 
 /// An answer of the daemon, or its refusal as an [`api::Error`].
-fn json(answer: anyhow::Result<impl Serialize>) -> Response {
+fn json(answer: anyhow::Result<impl Serialize>) -> HttpResponse {
     match answer.and_then(|answer| Ok(serde_json::to_vec(&answer)?)) {
         Ok(body) => http::response(StatusCode::OK, JSON, body),
         Err(error) => {

@@ -8,7 +8,7 @@ use crate::core::cluster::entry::{EntryBody, NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::daemon::Control;
 use crate::daemon::ask::tells_nothing;
-use crate::host::stream;
+use crate::host::peer_rpc;
 
 impl Control {
     /// Answers a member, after the effects of its request are stored. If the member leaves, the
@@ -41,7 +41,7 @@ impl Control {
             (Some(Events { after }), _) => self.tell_events(after).await,
             (Some(Question(json)), _) => self.answer_question(peer, &json).await,
             (Some(Routes), _) => routes::tell(self.dns.resolvers()).await,
-            (_, Some(removal)) => match tokio::time::timeout(stream::AGREEMENT, removal).await {
+            (_, Some(removal)) => match tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT, removal).await {
                 Ok(Ok(Ok(()))) => RpcResponse::Done,
                 Ok(Ok(Err(why))) => RpcResponse::Refused(why),
                 _ => RpcResponse::Refused("the members did not agree in time".to_owned()),

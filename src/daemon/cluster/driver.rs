@@ -18,7 +18,7 @@ use crate::core::cluster::state::ClusterOutput;
 use crate::daemon::Control;
 use crate::dataplane;
 use crate::host::error::{Error, failed};
-use crate::host::stream::Caller;
+use crate::host::peer_rpc::RpcServerConnection;
 use crate::wire::sealed;
 
 /// The limit of authenticated inbound connections. Further ones are closed at once.
@@ -194,19 +194,19 @@ impl Acceptor {
     }
 }
 
-async fn welcome(control: &Control, stream: TcpStream) -> io::Result<Caller> {
+async fn welcome(control: &Control, stream: TcpStream) -> io::Result<RpcServerConnection> {
     let token = control.token().ok_or(io::ErrorKind::NotConnected)?;
     let is_known = |key: &[u8; 32]| control.peer_by_exchange(key).is_some();
-    Caller::meet(stream, &control.identity(), token.tag(), &token, is_known).await
+    RpcServerConnection::accept(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
-async fn serve(control: Arc<Control>, mut caller: Caller, source: IpAddr, _permit: OwnedSemaphorePermit) {
+async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: IpAddr, _permit: OwnedSemaphorePermit) {
     if converse(&control, &mut caller, source).await.is_err() {
         control.count_refused_connection();
     }
 }
 
-async fn converse(control: &Arc<Control>, caller: &mut Caller, source: IpAddr) -> io::Result<()> {
+async fn converse(control: &Arc<Control>, caller: &mut RpcServerConnection, source: IpAddr) -> io::Result<()> {
     let exchange = caller.exchange();
     while let Some(request) = caller.request().await? {
         let response = match caller.by_token {

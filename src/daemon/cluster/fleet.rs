@@ -21,9 +21,9 @@ use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
 use crate::daemon::state::{State, Wait, random};
-use crate::host::config::Fleet;
+use crate::host::config::AutoJoinConfig;
 use crate::host::error::{Error, blocking, failed};
-use crate::host::{stream, text};
+use crate::host::{peer_rpc, text};
 
 /// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
 const LOOKUPS: usize = 8;
@@ -64,7 +64,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     Ok(())
 }
 
-async fn run(control: Arc<Control>, fleet: Fleet) {
+async fn run(control: Arc<Control>, fleet: AutoJoinConfig) {
     for round in 0.. {
         let attempt = attempt(&control, &fleet, round).await;
         if !control.lock().host.machine.is_waiting() {
@@ -79,7 +79,7 @@ async fn run(control: Arc<Control>, fleet: Fleet) {
 }
 
 /// Asks all hosts of the list once. Fails with the reason to wait.
-async fn attempt(control: &Arc<Control>, fleet: &Fleet, round: u32) -> Result<(), Error> {
+async fn attempt(control: &Arc<Control>, fleet: &AutoJoinConfig, round: u32) -> Result<(), Error> {
     let path = fleet.token_file.clone();
     let token = blocking(move || read_token(&path)).await?;
     control.expect_token(&token);
@@ -120,7 +120,7 @@ async fn ask(control: &Control, token: &JoinToken, host: &str, lookups: &Semapho
         if is_own(host, at, &own.name, own.control) {
             return Ok(BootstrapAnswer::Waiting(control.lock().host.machine.me()));
         }
-        match stream::join(&control.identity(), token, at, &RpcRequest::Ping).await {
+        match peer_rpc::join(&control.identity(), token, at, &RpcRequest::Ping).await {
             Ok(response) => match BootstrapAnswer::of(&response) {
                 BootstrapAnswer::Nothing => why = format!("{host} was removed from the cluster"),
                 answer => return Ok(answer),

@@ -14,7 +14,7 @@ use crate::daemon::question::Question;
 use crate::daemon::state::{State, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
-use crate::host::stream;
+use crate::host::peer_rpc;
 
 impl Control {
     /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
@@ -97,7 +97,7 @@ impl Control {
             let mut problem = None;
             for at in addresses {
                 let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));
-                let ask = |request| self.runtime.block_on(stream::join(identity, token, at, request));
+                let ask = |request| self.runtime.block_on(peer_rpc::join(identity, token, at, request));
                 let underlay = Question::underlay(false);
                 let answer = match ask(&underlay) {
                     Ok(answer) => {

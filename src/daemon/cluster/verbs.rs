@@ -12,7 +12,7 @@ use crate::daemon::Control;
 use crate::daemon::seal::view::Sessions;
 use crate::daemon::state::{State, StoredIdentity};
 use crate::host::error::Error;
-use crate::host::stream;
+use crate::host::peer_rpc;
 
 impl Control {
     /// Chooses the default address pools of a cluster that has no networks yet.
@@ -146,7 +146,7 @@ impl Control {
             begun.map_err(|why| Error::conflict(format!("nothing was removed: {why}")))?;
             Ok(state.cluster.await_removal())
         })?;
-        let waited = self.runtime.block_on(async { tokio::time::timeout(stream::AGREEMENT, ended).await });
+        let waited = self.runtime.block_on(async { tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT, ended).await });
         match waited {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(Ok(Err(why))) => Err(Error::conflict(format!("nothing was removed: {why}"))),

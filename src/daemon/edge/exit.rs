@@ -8,7 +8,7 @@ use crate::core::plan::{Egress, EgressDenyList, IngressTarget, PortId};
 use crate::core::tables::{InterfaceAddress, PublishedPortState};
 use crate::daemon::state::{Shared, State};
 use crate::host::interface::gso_max_size;
-use crate::host::netlink::{Setup, usable};
+use crate::host::netlink::{InterfaceSetup, usable};
 use crate::wire::mac::Mac;
 
 /// The MAC of the interface in the edge's namespace.
@@ -24,9 +24,9 @@ pub(super) fn outside_mtus(shared: &Shared) -> [u16; 2] {
 }
 
 /// The settings of the edge's or the host's interface. Neither has a default route.
-pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) -> Setup {
+pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) -> InterfaceSetup {
     let (gso_max_size, addresses) = (Some(gso_max_size(mtu)), usable(addresses));
-    Setup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
+    InterfaceSetup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
 }
 
 /// Enables egress and ingress. `host` is the port of `vxmesh0`, `entrances` are by listener.

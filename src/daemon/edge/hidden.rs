@@ -10,7 +10,7 @@ use crate::daemon::state::Shared;
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
 use crate::host::sockets::listening_in;
-use crate::host::upstream::{self, Upstream};
+use crate::host::upstream::{self, UpstreamRole};
 use crate::wire::protocol::Protocol;
 
 /// The subnets that contain a member, a foreign VTEP, a gateway or a DNS server of this host, each with the reason
@@ -18,11 +18,11 @@ use crate::wire::protocol::Protocol;
 pub(super) fn find(shared: &Shared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
     let is_inside = |ip: &IpAddr| subnets.iter().any(|net| net.contains(ip));
     let mut upstream = shared.own.run(|| upstream::find(&Netlink::open()?, &shared.dns.resolvers()))?;
-    upstream.retain(|ip, kind| is_inside(ip) && !(*kind == Upstream::Resolver && answers_dns(shared, *ip)));
+    upstream.retain(|ip, kind| is_inside(ip) && !(*kind == UpstreamRole::Resolver && answers_dns(shared, *ip)));
     let mut machines: Vec<(IpAddr, String)> = Vec::new();
     machines.extend(upstream.into_iter().map(|(ip, kind)| match kind {
-        Upstream::Gateway => (ip, "the gateway".to_owned()),
-        Upstream::Resolver => (ip, "the DNS server".to_owned()),
+        UpstreamRole::Gateway => (ip, "the gateway".to_owned()),
+        UpstreamRole::Resolver => (ip, "the DNS server".to_owned()),
     }));
     let state = shared.lock();
     let members = state.nodes().filter(|node| is_inside(&node.vtep));

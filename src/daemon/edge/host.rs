@@ -13,8 +13,8 @@ use crate::core::shard::ShardId;
 use crate::daemon::state::Shared;
 use crate::host::error::{Error, failed};
 use crate::host::interface::open_tap;
-use crate::host::netlink::{Link, Netlink, Route, usable};
-use crate::host::underlay::HOST_PORT as IFNAME;
+use crate::host::netlink::{KernelLink, KernelRoute, Netlink, usable};
+use crate::host::underlay::HOST_TAP_NAME as IFNAME;
 
 const ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
 
@@ -106,7 +106,7 @@ fn is_whole() -> Result<bool, Error> {
 
 /// Whether the host may have a route to a subnet. Any member of the cluster can create a network,
 /// so only private subnets get a route, and only if the host has no other route to them.
-fn is_free(net: IpNet, link: &Link, routes: &[Route]) -> bool {
+fn is_free(net: IpNet, link: &KernelLink, routes: &[KernelRoute]) -> bool {
     let others = routes.iter().filter(|route| route.index != Some(link.index));
     let mut others = others.filter(|route| route.destination.prefix_len() > 0);
     let overlaps = |other: IpNet| other.contains(&net) || net.contains(&other);
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn only_private_subnets_that_the_host_does_not_use_are_led_to_containers() {
-        let link = Link {
+        let link = KernelLink {
             index: 7,
             name: IFNAME.into(),
             mac: None,
@@ -145,7 +145,7 @@ mod tests {
             dead_end: false,
             alias: None,
         };
-        let route = |to, index| Route { destination: net(to), index: Some(index), source: None, metric: 0 };
+        let route = |to, index| KernelRoute { destination: net(to), index: Some(index), source: None, metric: 0 };
         let routes = [
             route("0.0.0.0/0", 2),
             route("192.168.1.0/24", 2),

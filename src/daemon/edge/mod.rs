@@ -23,7 +23,7 @@ use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Id, ListenSocket};
 use crate::dataplane::edge::EdgeLink;
 use crate::host::error::{Error, failed};
-use crate::host::interface::{Made, open_tap};
+use crate::host::interface::{OpenedTap, open_tap};
 use crate::host::netlink::{Netlink, has_ipv6};
 
 mod ending;
@@ -278,7 +278,7 @@ impl Edge {
     }
 
     /// Opens the TAP in the edge's namespace, and creates the interface first if there is none.
-    fn make_edge_interface(&self) -> Result<Made, Error> {
+    fn make_edge_interface(&self) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         if netlink.link(IFNAME)?.is_some() {
             return open_tap(IFNAME, self.shared.options.offload);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::core::tables::listed;
-use crate::host::names;
+use crate::host::dns;
 use crate::wire::protocol::Protocol;
 
 /// Finds the socket that would accept a connection to `to`. The error has what was found instead, and the problem.
@@ -14,7 +14,7 @@ pub(super) fn check(
     protocol: Protocol,
 ) -> Result<String, (String, String)> {
     // Skip vxmesh's own DNS sockets at 127.0.0.11.
-    let sockets = sockets.iter().filter(|at| at.ip() != names::ADDRESS);
+    let sockets = sockets.iter().filter(|at| at.ip() != dns::RESOLVER_IP);
     let port = format!("{}/{protocol}", to.port());
     let at_port = sockets.clone().filter(|at| at.port() == to.port());
     // Assume that a socket bound to `::` is dual-stack, that is, without IPV6_V6ONLY.

@@ -7,7 +7,7 @@ use super::story::{Stop, Story};
 use crate::core::Now;
 use crate::core::node::NodeState;
 use crate::core::tables::{Id, NetworkRecord};
-use crate::host::names::Unresolved;
+use crate::host::dns::DnsLookupError;
 
 /// What the tables have under a name that does not resolve.
 pub(super) enum Known {
@@ -22,7 +22,7 @@ pub(super) fn look_closer(
     story: &mut Story,
     (host, now): (&NodeState, Now),
     source: &Source,
-    (name, why): (&str, Unresolved),
+    (name, why): (&str, DnsLookupError),
 ) -> Result<Known, Stop> {
     let tables = &host.tables;
     let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
@@ -66,18 +66,18 @@ pub(super) fn other_network(source: &Source, destination: &str, network: &Networ
     )
 }
 
-fn unknown(source: &Source, name: &str, why: Unresolved) -> String {
+fn unknown(source: &Source, name: &str, why: DnsLookupError) -> String {
     let inside = format!("no container or service on {} has the name {name}", source.networks());
     let lists = "`vxmesh endpoint ls` and `vxmesh service ls` show the names";
     match why {
-        Unresolved::Inside if source.legs.iter().all(|(_, network)| network.internal) => {
+        DnsLookupError::NotInCluster if source.legs.iter().all(|(_, network)| network.internal) => {
             format!("{inside}, and internal networks have no names of the outside: {lists}")
         }
-        Unresolved::Inside => format!("{inside}: {lists}"),
-        Unresolved::Outside => {
+        DnsLookupError::NotInCluster => format!("{inside}: {lists}"),
+        DnsLookupError::NotUpstream => {
             format!("{inside}, and the resolvers outside give no address: {lists}")
         }
-        Unresolved::Silence => format!(
+        DnsLookupError::UpstreamFailed => format!(
             "{inside}, and the resolvers outside do not answer: \
              check the name, and the host's /etc/resolv.conf or `daemon --dns`"
         ),

@@ -3,7 +3,7 @@
 use crate::core::Now;
 use crate::core::node::{Attachment, NodeState, Sandbox};
 use crate::core::tables::{EndpointRecord, NetworkRecord, Refusal, listed};
-use crate::host::names::Asker;
+use crate::host::dns::DnsClient;
 
 /// A local container with all its networks.
 #[derive(Clone, Debug)]
@@ -34,10 +34,10 @@ impl Source {
     }
 
     /// The container's identity as a DNS client.
-    pub(super) fn asker(&self) -> Asker {
+    pub(super) fn asker(&self) -> DnsClient {
         match self.is_machine() {
-            true => Asker::Endpoint(self.legs[0].0.id),
-            false => Asker::Sandbox(self.place.namespace),
+            true => DnsClient::Endpoint(self.legs[0].0.id),
+            false => DnsClient::Sandbox(self.place.namespace),
         }
     }
 

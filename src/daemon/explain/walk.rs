@@ -20,8 +20,8 @@ use crate::core::tables::{Id, listed};
 use crate::daemon::Control;
 use crate::daemon::question::Question;
 use crate::daemon::service::view::Survey;
+use crate::host::dns::{DnsLookupError, look_up};
 use crate::host::error::{Error, blocking};
-use crate::host::names::{Unresolved, look_up};
 use crate::host::sockets;
 use crate::wire::protocol::Protocol;
 
@@ -84,7 +84,7 @@ impl Walk<'_> {
         }
         let asker = self.source.asker();
         let found = look_up(&control.dns.service, (&asker, self.source.place.engine), name);
-        match timeout(PATIENCE, found).await.unwrap_or(Err(Unresolved::Silence)) {
+        match timeout(PATIENCE, found).await.unwrap_or(Err(DnsLookupError::UpstreamFailed)) {
             Ok(mut addresses) => {
                 addresses.sort_unstable();
                 self.story.ok("name", format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))));

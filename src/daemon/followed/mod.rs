@@ -15,7 +15,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::tables::{EndpointRecord, Id};
 use crate::host::error::Error;
-use crate::host::home;
+use crate::host::restarted;
 use crate::host::store;
 
 /// The containers that were attached with `--follow`.
@@ -112,7 +112,7 @@ impl Followed {
         }
         self.set_reserved(followed, true);
         let cgroup = followed.cgroup.as_deref();
-        let found = home::find(&followed.request.sandbox, cgroup, self.shared.own.id());
+        let found = restarted::find(&followed.request.sandbox, cgroup, self.shared.own.id());
         let Some(sandbox) = found else { return Ok(None) };
         self.set_reserved(followed, false);
         Ok(Some(api::Attach { sandbox, ..followed.request.clone() }))

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::daemon::Control;
 use crate::host::error::blocking_reserved;
-use crate::host::http::{self, Response};
+use crate::host::http::{self, HttpResponse};
 
 /// The maximum lifetime of a connection.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ async fn listen(control: &Control) -> Option<TcpListener> {
     }
 }
 
-async fn answer(control: Arc<Control>, latest: Arc<Latest>, request: Parts) -> Response {
+async fn answer(control: Arc<Control>, latest: Arc<Latest>, request: Parts) -> HttpResponse {
     let (status, body) = match (&request.method, request.uri.path()) {
         (&Method::GET | &Method::HEAD, "/metrics") => match page(&control, &latest).await {
             Some(page) => (StatusCode::OK, page),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::Receiver;
 use crate::core::dns::{DnsTransport, DnsVerdict, gateway, nxdomain_after_refusal};
 use crate::core::plan::PortId;
 use crate::daemon::state::Shared;
-use crate::host::names::Asker;
+use crate::host::dns::DnsClient;
 use crate::wire::frame::View;
 
 /// How long a VM's other resolvers have for a name that an internal network's gateway has refused.
@@ -32,9 +32,9 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
                 continue;
             }
             Some(due) = delayed.next() => {
-                let (asker, port, view, answer): (Asker, PortId, View, Vec<u8>) = due;
+                let (asker, port, view, answer): (DnsClient, PortId, View, Vec<u8>) = due;
                 // The port may belong to another endpoint by now.
-                if shared.dns.asker_at(port, view.destination).is_some_and(|(now, _)| now == asker) {
+                if shared.dns.client_at(port, view.destination).is_some_and(|(now, _)| now == asker) {
                     reply(&shared, port, &view, &answer);
                 }
                 continue;
@@ -45,13 +45,13 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
         let Ok(view) = View::parse(&frame) else { continue };
         let service = shared.dns.service.clone();
         // The endpoint may have been detached meanwhile.
-        let Some((asker, mtu)) = shared.dns.asker_at(port, view.destination) else { continue };
+        let Some((asker, mtu)) = shared.dns.client_at(port, view.destination) else { continue };
         let transport = DnsTransport::DatagramOnly(gateway::room(&view, mtu));
         let message = gateway::message(&frame, &view);
         match service.decide(&asker, transport, message) {
             DnsVerdict::Answer(answer) => {
                 reply(&shared, port, &view, &answer);
-                if matches!(asker, Asker::Endpoint(_))
+                if matches!(asker, DnsClient::Endpoint(_))
                     && delayed.len() < MAX_DELAYED
                     && let Some(nxdomain) = nxdomain_after_refusal(message, &answer)
                 {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use super::state::{Shared, State, locked};
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::core::tables::{AddressAllocator, Id};
-use crate::host::names::Wanted;
+use crate::host::dns::SandboxDnsSpec;
 
 #[derive(Debug)]
 pub(super) struct Names {
@@ -39,9 +39,9 @@ impl Names {
 
     /// The sandboxes that need DNS: those with an endpoint, with two exceptions. A VM has no namespace to put a socket
     /// in. And where the engine does IPAM, as Swarm does, its own resolver knows the names on all hosts.
-    fn wanted(&self) -> BTreeMap<NamespaceId, Wanted> {
+    fn wanted(&self) -> BTreeMap<NamespaceId, SandboxDnsSpec> {
         let state = self.shared.lock();
-        let mut wanted: BTreeMap<NamespaceId, Wanted> = BTreeMap::new();
+        let mut wanted: BTreeMap<NamespaceId, SandboxDnsSpec> = BTreeMap::new();
         for (id, attachment) in &state.host.attachments {
             let elsewhere = match attachment.engine {
                 true => attachment.namespace == self.shared.own.id() || is_of_engine(&state, id),
@@ -53,7 +53,7 @@ impl Names {
                 continue;
             }
             let (sandbox, engine) = (attachment.sandbox.clone(), attachment.engine);
-            let of = || Wanted { sandbox, engine, files: BTreeSet::new() };
+            let of = || SandboxDnsSpec { sandbox, engine, files: BTreeSet::new() };
             let wanted = wanted.entry(attachment.namespace).or_insert_with(of);
             wanted.files.extend(attachment.resolv_conf.clone());
         }

@@ -7,7 +7,7 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::seal::SessionReport;
 use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
 use crate::daemon::state::{Fault, State};
-use crate::host::ciphers::Ability;
+use crate::host::ciphers::CipherRanking;
 
 /// The sessions with other hosts.
 pub(in crate::daemon) struct Sessions(BTreeMap<NodeId, api::Session>);
@@ -74,7 +74,11 @@ fn is_of_interest(s: &api::Session) -> bool {
 }
 
 /// The `encrypted` section of `status`.
-pub(in crate::daemon) fn encrypted(ability: &Ability, state: &State, reports: &[SessionReport]) -> api::Encrypted {
+pub(in crate::daemon) fn encrypted(
+    ability: &CipherRanking,
+    state: &State,
+    reports: &[SessionReport],
+) -> api::Encrypted {
     let sessions = Sessions::new(reports, state);
     let name = |node: &NodeId| state.host.machine.name_of(node);
     let all = state.host.tables.networks().filter(|n| n.encrypted());
@@ -86,7 +90,7 @@ pub(in crate::daemon) fn encrypted(ability: &Ability, state: &State, reports: &[
     api::Encrypted { ciphers: ciphers(ability), networks, sessions }
 }
 
-fn ciphers(ability: &Ability) -> Vec<api::Cipher> {
+fn ciphers(ability: &CipherRanking) -> Vec<api::Cipher> {
     let cipher = |(suite, pace): &(crate::core::seal::cipher::CipherSuite, std::time::Duration)| {
         let nanoseconds = u64::try_from(pace.as_nanos()).unwrap_or(u64::MAX);
         api::Cipher { name: suite.name().to_owned(), nanoseconds }

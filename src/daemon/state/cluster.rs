@@ -20,10 +20,10 @@ use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::node::Attachment;
 use crate::core::traffic::TrafficTotals;
-use crate::host::config::Options;
+use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
-use crate::host::underlay::Underlay;
+use crate::host::underlay::HostUnderlay;
 
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
 #[derive(Debug)]
@@ -142,8 +142,8 @@ impl Cluster {
     /// Loads this host's part of the cluster from the disk, or starts a cluster of one.
     pub(in crate::daemon) fn open(
         store: &Store,
-        options: &Options,
-        underlay: &Underlay,
+        options: &DaemonOptions,
+        underlay: &HostUnderlay,
         now: Now,
     ) -> Result<(Cluster, ClusterState), Error> {
         let node = describe(options, underlay)?;
@@ -199,7 +199,7 @@ pub(in crate::daemon) fn is_unused(entries: &[SignedEntry]) -> bool {
 }
 
 /// This host's [`NodeBody`], with a random number for this start of the daemon.
-pub(in crate::daemon) fn describe(options: &Options, underlay: &Underlay) -> Result<NodeBody, Error> {
+pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderlay) -> Result<NodeBody, Error> {
     Ok(NodeBody {
         name: options.name.clone(),
         vtep: underlay.vtep,

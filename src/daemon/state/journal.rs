@@ -11,7 +11,7 @@ use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use crate::core::node::{self, Attachment, EndpointOwner, NodeState};
 use crate::core::tables::Id;
 use crate::host::error::Error;
-use crate::host::store::{self, Changes};
+use crate::host::store::{self, StoreTransaction};
 
 /// The old values of everything that a change has touched.
 #[derive(Debug, Default)]
@@ -186,7 +186,7 @@ impl Batch {
         self.anew.is_none() && self.entries.is_empty() && records == 0
     }
 
-    pub(in crate::daemon) fn write(&self, changes: &Changes<'_>) -> Result<(), Error> {
+    pub(in crate::daemon) fn write(&self, changes: &StoreTransaction<'_>) -> Result<(), Error> {
         if let Some(stored_identity) = &self.anew {
             changes.put(store::NODE, "self", stored_identity)?;
             changes.forget_entries()?;

@@ -39,18 +39,18 @@ use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
-use crate::host::config::Options;
+use crate::host::config::DaemonOptions;
+use crate::host::dns::DnsServer;
 use crate::host::error::Error;
-use crate::host::names::NameServer;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
-use crate::host::underlay::Underlay;
+use crate::host::underlay::HostUnderlay;
 
 /// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
 pub struct Shared {
     /// The options of the start. See [`reload`](super::reload) for those that change later.
-    pub(super) options: Options,
+    pub(super) options: DaemonOptions,
     /// The namespace that the daemon runs in.
     pub(super) own: Namespace,
     pub(super) started: Instant,
@@ -59,7 +59,7 @@ pub struct Shared {
     pub(super) dataplane: Dataplane,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// DNS in the sandboxes.
-    pub(super) dns: NameServer,
+    pub(super) dns: DnsServer,
     /// Wakes the task that moves the cluster's datagrams.
     pub(super) wake: Notify,
     /// Wakes tasks that wait until this host's identity is decided.
@@ -80,7 +80,7 @@ pub struct Shared {
 /// The state that changes while the daemon runs.
 #[derive(Debug)]
 pub(super) struct State {
-    pub(super) underlay: Underlay,
+    pub(super) underlay: HostUnderlay,
     /// This node's control plane.
     pub(super) host: NodeState,
     /// This host's identity, and the callers that wait for other hosts.
@@ -154,9 +154,9 @@ impl State {
 impl Shared {
     /// Loads the stored records. Panics outside the runtime.
     pub(super) fn open(
-        options: Options,
+        options: DaemonOptions,
         own: Namespace,
-        underlay: Underlay,
+        underlay: HostUnderlay,
         store: Store,
         (dataplane, plan): (Dataplane, Arc<ArcSwap<Plan>>),
         mut tables: Tables,
@@ -166,7 +166,7 @@ impl Shared {
         let started = Instant::now();
         let (cluster, machine) = Cluster::open(&store, &options, &underlay, started.elapsed())?;
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
-        let dns = NameServer::open(&store, &options.dns)?;
+        let dns = DnsServer::open(&store, &options.dns)?;
         let mut host = NodeState::new(machine, tables, attachments);
         host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
         let state = State {

@@ -10,7 +10,7 @@ use std::{io, sync::Arc};
 use smoltcp::wire::{IpProtocol, Ipv4Packet, Ipv6Packet, UdpPacket};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::host::error::nothing_came;
+use crate::host::error::is_timeout_or_eintr;
 
 /// The socket's read timeout, after which the thread checks whether to stop.
 const TURN: Duration = Duration::from_millis(20);
@@ -64,8 +64,8 @@ impl Capture {
                         let heard = between(&packet[..len], here, there);
                         seen.extend(heard.filter(|heard| keep(&heard.bytes)));
                     }
-                    Err(e) if nothing_came(&e) && last.is_some() => break,
-                    Err(e) if nothing_came(&e) => {}
+                    Err(e) if is_timeout_or_eintr(&e) && last.is_some() => break,
+                    Err(e) if is_timeout_or_eintr(&e) => {}
                     Err(e) => return Err(e),
                 }
             }

@@ -7,14 +7,14 @@ use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::workers::Workers;
+use super::workers::WorkerCount;
 use crate::core::named;
 
 /// Settings from flags, or from a TOML table with these keys in kebab case. Unknown keys are refused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::Args)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 #[allow(rustdoc::broken_intra_doc_links)] // the fields' comments are the help, with defaults in brackets
-pub struct Settings {
+pub struct DaemonSettings {
     /// Keep the state in this directory [default: /var/lib/vxmesh]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -35,23 +35,23 @@ pub struct Settings {
     pub gossip_port: Option<u16>,
     /// Super-frames and checksum offload at the containers' TAPs [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
-    pub offload: Option<Mode>,
+    pub offload: Option<OffloadMode>,
     /// UDP segmentation offload, to other hosts and to the outside [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
-    pub udp_gso: Option<Mode>,
+    pub udp_gso: Option<OffloadMode>,
     /// TCP frames above 64 KiB to containers [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
-    pub big_tcp: Option<Mode>,
+    pub big_tcp: Option<OffloadMode>,
     /// Threads that carry frames, 1 to 15; auto is 1 up to 3 cores, then a quarter of the cores,
     /// from 2 to 8 [default: auto]
     #[arg(long, value_name = "N|auto", env = "VXMESH_WORKERS", hide_env_values = true)]
-    pub workers: Option<Workers>,
+    pub workers: Option<WorkerCount>,
     /// A resolver for names outside the cluster; repeat for more [default: the host's]
     #[arg(long, value_name = "IP", value_parser = address)]
     pub dns: Option<Vec<IpAddr>>,
     /// The cipher of encrypted networks; auto is the fastest one [default: auto]
     #[arg(long, value_enum, value_name = "CIPHER")]
-    pub cipher: Option<Cipher>,
+    pub cipher: Option<CipherSetting>,
     /// Let containers reach this address or subnet, though refused by default (the host's own
     /// addresses, link-local ones, the cloud's metadata); repeat for more
     #[arg(long, value_name = "CIDR", value_parser = destination)]
@@ -93,10 +93,10 @@ pub struct Settings {
     pub forget_after: Option<String>,
 }
 
-impl Settings {
+impl DaemonSettings {
     /// These settings. Missing ones come from `below`.
-    pub fn over(self, below: Settings) -> Settings {
-        Settings {
+    pub fn over(self, below: DaemonSettings) -> DaemonSettings {
+        DaemonSettings {
             data_dir: self.data_dir.or(below.data_dir),
             socket: self.socket.or(below.socket),
             name: self.name.or(below.name),
@@ -127,7 +127,7 @@ impl Settings {
 /// Whether a fast path is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
+pub enum OffloadMode {
     /// If the kernel supports it.
     #[default]
     Auto,
@@ -137,7 +137,7 @@ pub enum Mode {
 
 /// The allowed ciphers for encrypted networks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-pub enum Cipher {
+pub enum CipherSetting {
     /// The fastest one that both hosts support.
     #[default]
     #[serde(rename = "auto")]

@@ -10,31 +10,31 @@ use crate::core::shard::{MAX_WORKERS, workers_for};
 /// How many threads carry frames of containers. The default is `auto`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "toml::Value")]
-pub struct Workers(Option<usize>);
+pub struct WorkerCount(Option<usize>);
 
-impl Workers {
+impl WorkerCount {
     /// The number. `auto` follows the cores that this process may use, also within a cgroup's quota.
     pub fn count(self) -> usize {
         self.0.unwrap_or_else(|| workers_for(available_parallelism().map_or(1, usize::from)))
     }
 }
 
-impl FromStr for Workers {
+impl FromStr for WorkerCount {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Workers, String> {
+    fn from_str(text: &str) -> Result<WorkerCount, String> {
         match text.trim().parse() {
-            Ok(count @ 1..=MAX_WORKERS) => Ok(Workers(Some(count))),
-            _ if text.trim().eq_ignore_ascii_case("auto") => Ok(Workers(None)),
+            Ok(count @ 1..=MAX_WORKERS) => Ok(WorkerCount(Some(count))),
+            _ if text.trim().eq_ignore_ascii_case("auto") => Ok(WorkerCount(None)),
             _ => Err(refusal(&format!("{text:?}"))),
         }
     }
 }
 
-impl TryFrom<toml::Value> for Workers {
+impl TryFrom<toml::Value> for WorkerCount {
     type Error = String;
 
-    fn try_from(value: toml::Value) -> Result<Workers, String> {
+    fn try_from(value: toml::Value) -> Result<WorkerCount, String> {
         match value {
             toml::Value::Integer(count) => count.to_string().parse(),
             toml::Value::String(text) => text.parse(),
@@ -51,15 +51,15 @@ fn refusal(what: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read(value: &str) -> Result<Workers, String> {
+    fn read(value: &str) -> Result<WorkerCount, String> {
         let mut table: toml::Table = toml::from_str(&format!("workers = {value}")).unwrap();
-        Workers::try_from(table.remove("workers").unwrap())
+        WorkerCount::try_from(table.remove("workers").unwrap())
     }
 
     #[test]
     fn a_number_may_have_quotes() {
         for (value, count) in [("1", Some(1)), ("'15'", Some(15)), ("'auto'", None), ("'Auto'", None)] {
-            assert_eq!(read(value), Ok(Workers(count)));
+            assert_eq!(read(value), Ok(WorkerCount(count)));
         }
     }
 

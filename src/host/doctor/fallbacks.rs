@@ -10,12 +10,12 @@ use crate::core::node::TapKind;
 use crate::dataplane;
 use crate::dataplane::fallback::{self, KernelFeature};
 use crate::dataplane::tap::Tap;
-use crate::host::interface::receive_in_thread;
-use crate::host::{big_tcp, names};
+use crate::host::interface::request_threaded_napi;
+use crate::host::{big_tcp, dns};
 
 /// A missing feature, and what vxmesh does instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Fallback {
+pub(crate) struct FallbackFinding {
     pub(crate) feature: &'static str,
     /// The first version of Linux with the feature.
     pub(crate) since: &'static str,
@@ -23,22 +23,22 @@ pub(crate) struct Fallback {
     pub(crate) why: String,
 }
 
-impl Fallback {
-    pub(crate) fn of(feature: KernelFeature, why: &str) -> Fallback {
+impl FallbackFinding {
+    pub(crate) fn of(feature: KernelFeature, why: &str) -> FallbackFinding {
         let (since, instead) = (feature.since(), feature.fallback());
-        Fallback { feature: feature.name(), since, instead, why: why.to_owned() }
+        FallbackFinding { feature: feature.name(), since, instead, why: why.to_owned() }
     }
 }
 
 /// Tries each feature, which only root can. Adds those that the running daemon reports: its unit or sandbox may refuse
 /// what this process is allowed.
-pub(crate) fn examine(daemon: &[api::OffloadState]) -> Vec<Fallback> {
+pub(crate) fn examine(daemon: &[api::OffloadState]) -> Vec<FallbackFinding> {
     // A panic has been reported, and leaves the list shorter.
     let _ = thread::scope(|scope| scope.spawn(try_features).join());
     let find = |feature: KernelFeature| {
         let own = fallback::missing().find(|(missing, _)| *missing == feature).map(|(_, why)| why);
         let reported = daemon.iter().find(|state| state.name == feature.name() && !state.active);
-        Some(Fallback::of(feature, own.or(reported.map(|state| state.reason.as_str()))?))
+        Some(FallbackFinding::of(feature, own.or(reported.map(|state| state.reason.as_str()))?))
     };
     KernelFeature::ALL.into_iter().filter_map(find).collect()
 }
@@ -51,10 +51,10 @@ fn try_features() {
         return;
     }
     big_tcp::probe();
-    names::try_sockets();
+    dns::try_sockets();
     dataplane::try_underlay();
     if let Ok((tap, _)) = Tap::open(IFNAME, TapKind::Threaded) {
         dataplane::try_read_ahead(&tap);
-        let _ = receive_in_thread(IFNAME);
+        let _ = request_threaded_napi(IFNAME);
     }
 }

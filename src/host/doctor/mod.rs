@@ -25,14 +25,14 @@ use serde::Serialize;
 use super::netlink::Netlink;
 use crate::wire::vxlan;
 
-const NAMESPACES: &str = "/proc/self/ns/net";
-const TUN: &str = "/dev/net/tun";
-const IP_VS: &str = "/proc/net/ip_vs";
+const OWN_NETNS_PATH: &str = "/proc/self/ns/net";
+const TUN_PATH: &str = "/dev/net/tun";
+const IP_VS_PROC_PATH: &str = "/proc/net/ip_vs";
 
 /// A kernel feature that container networks need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub enum KernelPart {
     Namespaces,
     /// TUN/TAP devices.
     Tun,
@@ -46,16 +46,24 @@ pub enum Part {
     Esp,
 }
 
-impl Part {
+impl KernelPart {
     /// All parts, in the order in which they are shown.
-    pub const ALL: [Part; 8] =
-        [Part::Namespaces, Part::Tun, Part::Veth, Part::Bridge, Part::Nat, Part::Vxlan, Part::IpVs, Part::Esp];
+    pub const ALL: [KernelPart; 8] = [
+        KernelPart::Namespaces,
+        KernelPart::Tun,
+        KernelPart::Veth,
+        KernelPart::Bridge,
+        KernelPart::Nat,
+        KernelPart::Vxlan,
+        KernelPart::IpVs,
+        KernelPart::Esp,
+    ];
 }
 
 /// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
-    pub part: Part,
+pub struct KernelFinding {
+    pub part: KernelPart,
     /// Whether the part works; `None` if this process cannot find out.
     pub works: Option<bool>,
     /// Why the part does not work, or why that is unknown.
@@ -64,66 +72,66 @@ pub struct Finding {
 
 /// Tries all parts in a new network namespace, which is gone afterwards. The kernel may load
 /// modules, as for a container engine.
-pub fn examine() -> Vec<Finding> {
+pub fn examine() -> Vec<KernelFinding> {
     if !geteuid().is_root() {
-        return Part::ALL.map(without_root).into();
+        return KernelPart::ALL.map(without_root).into();
     }
     let trials = thread::scope(|scope| scope.spawn(in_new_namespace).join());
-    trials.unwrap_or_else(|_| Part::ALL.map(|part| unknown(part, "the trial panicked")).into())
+    trials.unwrap_or_else(|_| KernelPart::ALL.map(|part| unknown(part, "the trial panicked")).into())
 }
 
 /// Leaves the calling thread in another namespace.
-fn in_new_namespace() -> Vec<Finding> {
+fn in_new_namespace() -> Vec<KernelFinding> {
     let entered = unshare(CloneFlags::CLONE_NEWNET);
     let find = |part| match (part, entered) {
-        (Part::Namespaces, _) => finding(part, entered.map_err(io::Error::from)),
+        (KernelPart::Namespaces, _) => finding(part, entered.map_err(io::Error::from)),
         (_, Ok(())) => finding(part, attempt(part)),
         (_, Err(_)) => unknown(part, "can be tried only in a new namespace"),
     };
-    Part::ALL.map(find).into()
+    KernelPart::ALL.map(find).into()
 }
 
-fn finding(part: Part, result: io::Result<()>) -> Finding {
+fn finding(part: KernelPart, result: io::Result<()>) -> KernelFinding {
     match result {
-        Ok(()) => Finding { part, works: Some(true), why: None },
-        Err(e) if e.kind() == ErrorKind::NotFound && part == Part::Nat => {
+        Ok(()) => KernelFinding { part, works: Some(true), why: None },
+        Err(e) if e.kind() == ErrorKind::NotFound && part == KernelPart::Nat => {
             unknown(part, "neither iptables nor nft is installed")
         }
-        Err(e) => Finding { part, works: Some(false), why: Some(e.to_string()) },
+        Err(e) => KernelFinding { part, works: Some(false), why: Some(e.to_string()) },
     }
 }
 
-fn unknown(part: Part, why: &str) -> Finding {
-    Finding { part, works: None, why: Some(why.to_owned()) }
+fn unknown(part: KernelPart, why: &str) -> KernelFinding {
+    KernelFinding { part, works: None, why: Some(why.to_owned()) }
 }
 
 /// Looks at files that every user can see.
-fn without_root(part: Part) -> Finding {
+fn without_root(part: KernelPart) -> KernelFinding {
     let exists = |path: &str| Path::new(path).exists();
     match part {
-        Part::Namespaces if exists(NAMESPACES) => finding(part, Ok(())),
-        Part::IpVs if exists(IP_VS) => finding(part, Ok(())),
-        Part::Tun if !exists(TUN) => finding(part, tun()),
+        KernelPart::Namespaces if exists(OWN_NETNS_PATH) => finding(part, Ok(())),
+        KernelPart::IpVs if exists(IP_VS_PROC_PATH) => finding(part, Ok(())),
+        KernelPart::Tun if !exists(TUN_PATH) => finding(part, tun()),
         _ => unknown(part, "only root can find out"),
     }
 }
 
-fn attempt(part: Part) -> io::Result<()> {
+fn attempt(part: KernelPart) -> io::Result<()> {
     match part {
-        Part::Namespaces => Ok(()),
-        Part::Tun => tun(),
-        Part::Veth => link(LinkVeth::new("veth0", "veth1").build()),
-        Part::Bridge => link(LinkBridge::new("bridge0").build()),
-        Part::Nat => nat(),
-        Part::Vxlan => link(LinkVxlan::new("vxlan0", 1).port(vxlan::PORT).build()),
-        Part::IpVs => ip_vs(),
-        Part::Esp => esp::add_state(),
+        KernelPart::Namespaces => Ok(()),
+        KernelPart::Tun => tun(),
+        KernelPart::Veth => link(LinkVeth::new("veth0", "veth1").build()),
+        KernelPart::Bridge => link(LinkBridge::new("bridge0").build()),
+        KernelPart::Nat => nat(),
+        KernelPart::Vxlan => link(LinkVxlan::new("vxlan0", 1).port(vxlan::PORT).build()),
+        KernelPart::IpVs => ip_vs(),
+        KernelPart::Esp => esp::add_state(),
     }
 }
 
 fn tun() -> io::Result<()> {
-    if !Path::new(TUN).exists() {
-        return Err(io::Error::other(format!("there is no {TUN}")));
+    if !Path::new(TUN_PATH).exists() {
+        return Err(io::Error::other(format!("there is no {TUN_PATH}")));
     }
     tun_tap::Iface::without_packet_info("tap0", tun_tap::Mode::Tap).map(drop)
 }
@@ -146,12 +154,12 @@ fn nat() -> io::Result<()> {
 
 /// Looks for IPVS, and loads the module if need be, as dockerd does.
 fn ip_vs() -> io::Result<()> {
-    if Path::new(IP_VS).exists() {
+    if Path::new(IP_VS_PROC_PATH).exists() {
         return Ok(());
     }
     // The file tells whether this has helped.
     let _ = run(Command::new("modprobe").arg("ip_vs"));
-    match Path::new(IP_VS).exists() {
+    match Path::new(IP_VS_PROC_PATH).exists() {
         true => Ok(()),
         false => Err(io::Error::other("`modprobe ip_vs` does not load it")),
     }
@@ -174,7 +182,7 @@ mod tests {
     #[test]
     fn each_part_is_found_once_and_says_why_if_it_does_not_work() {
         let findings = examine();
-        assert_eq!(findings.iter().map(|f| f.part).collect::<Vec<_>>(), Part::ALL);
+        assert_eq!(findings.iter().map(|f| f.part).collect::<Vec<_>>(), KernelPart::ALL);
         for finding in findings {
             assert_eq!(finding.works == Some(true), finding.why.is_none(), "{finding:?}");
         }
@@ -182,8 +190,8 @@ mod tests {
 
     #[test]
     fn users_learn_what_only_root_can_find_out() {
-        assert_eq!(without_root(Part::Namespaces).works, Some(true));
-        assert_eq!(without_root(Part::Esp), unknown(Part::Esp, "only root can find out"));
+        assert_eq!(without_root(KernelPart::Namespaces).works, Some(true));
+        assert_eq!(without_root(KernelPart::Esp), unknown(KernelPart::Esp, "only root can find out"));
     }
 
     #[test]
@@ -191,6 +199,6 @@ mod tests {
         let refused = run(Command::new("sh").args(["-c", "echo no >&2; echo more >&2; exit 1"]));
         assert_eq!(refused.unwrap_err().to_string(), "no");
         let missing = run(&mut Command::new("/nonexistent")).unwrap_err();
-        assert_eq!(finding(Part::Nat, Err(missing)).works, None);
+        assert_eq!(finding(KernelPart::Nat, Err(missing)).works, None);
     }
 }

@@ -9,7 +9,7 @@ use crate::host::bindings;
 
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Port {
+pub struct PortFinding {
     pub port: u16,
     pub protocol: Protocol,
     /// The traffic that uses the port.
@@ -23,7 +23,7 @@ pub struct Port {
 }
 
 /// Tries the VXLAN and gossip ports. `daemon` is the PID of this host's daemon.
-pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
+pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<PortFinding> {
     let wanted =
         [(data, Protocol::Udp, "containers"), (gossip, Protocol::Udp, "cluster"), (gossip, Protocol::Tcp, "cluster")];
     let own = daemon.map(|pid| format!("(process {pid}) "));
@@ -31,7 +31,7 @@ pub fn examine((data, gossip): (u16, u16), daemon: Option<u32>) -> Vec<Port> {
         let binding = ListenSocket { at: (Ipv4Addr::UNSPECIFIED, port).into(), udp: protocol == Protocol::Udp };
         let why = bindings::open(binding, true).err();
         let ours = own.as_ref().zip(why.as_ref()).is_some_and(|(own, why)| why.contains(own));
-        Port { port, protocol, purpose, free: why.is_none(), why, ours }
+        PortFinding { port, protocol, purpose, free: why.is_none(), why, ours }
     };
     wanted.map(port).into()
 }

@@ -4,13 +4,13 @@ use std::{fs, io};
 
 use rtnetlink::LinkUnspec;
 
-use super::{Netlink, Setup};
+use super::{InterfaceSetup, Netlink};
 use crate::host::error::Error;
 
 impl Netlink {
     /// Configures an interface, which keeps up to `queue` frames for the worker, and sets it up. Call this on a thread
     /// in the interface's namespace, because /proc/sys/net shows the calling thread's namespace.
-    pub fn configure(&self, setup: &Setup, queue: u32) -> Result<(), Error> {
+    pub fn configure(&self, setup: &InterfaceSetup, queue: u32) -> Result<(), Error> {
         let link = self.prepare(setup, queue)?;
         sysctls(setup);
         self.without_qdisc(&link);
@@ -21,7 +21,7 @@ impl Netlink {
         }
         for gateway in &setup.gateways {
             if !self.add_default_route(&link, *gateway)? {
-                self.route_answers(&link, *gateway, &setup.addresses);
+                self.route_replies(&link, *gateway, &setup.addresses);
             }
         }
         Ok(())
@@ -30,7 +30,7 @@ impl Netlink {
 
 /// Configures IPv6 on a container's interface: our addresses and no others. Changes nothing where
 /// the kernel has no IPv6 or /proc/sys is read-only.
-fn sysctls(setup: &Setup) {
+fn sysctls(setup: &InterfaceSetup) {
     let set = |key: &str, value: &str| {
         let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", setup.ifname);
         if let Err(e) = fs::write(&path, value)

@@ -13,25 +13,30 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, 
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use super::routes::{family, metrics, route, to_switch, via};
-use super::{Link, Netlink, refused, usable};
+use super::{KernelLink, Netlink, refused, usable};
 use crate::core::edge::{HOST_NEXT_HOP_MAC, HOST_TTL};
 use crate::host::error::Error;
 
 /// The routing table for the host's own packets.
-const OWN_TABLE: u32 = 4789;
+const HOST_TABLE: u32 = 4789;
 /// Just before the kernel's rule for the main table, which has 32766.
-const RULE_PRIORITY: u32 = 32_690;
+const HOST_RULE_PRIORITY: u32 = 32_690;
 /// The next hops in that table. No host has these addresses.
-const NEXT_HOPS: [IpAddr; 2] =
+const HOST_TABLE_NEXT_HOPS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 0, 11)), IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2))];
 
 impl Netlink {
     /// Routes exactly these subnets to `vxmesh0`. IPv4 packets have at most `mtu` bytes there.
-    pub(crate) fn route_to_containers(&self, link: &Link, subnets: &BTreeSet<IpNet>, mtu: u16) -> Result<(), Error> {
+    pub(crate) fn route_to_containers(
+        &self,
+        link: &KernelLink,
+        subnets: &BTreeSet<IpNet>,
+        mtu: u16,
+    ) -> Result<(), Error> {
         let (mut in_main, mut in_own) = (BTreeSet::new(), BTreeSet::new());
         for message in self.route_messages()? {
             let Some(net) = subnet_behind(link, &message) else { continue };
-            let is_own = message.attributes.contains(&RouteAttribute::Table(OWN_TABLE));
+            let is_own = message.attributes.contains(&RouteAttribute::Table(HOST_TABLE));
             if !is_own && message.header.table != RouteHeader::RT_TABLE_MAIN {
                 continue;
             }
@@ -61,7 +66,7 @@ impl Netlink {
 
     /// Removes the rules for the host's own packets. The routes go with the interface.
     pub(crate) fn remove_own_rules(&self) {
-        for next_hop in NEXT_HOPS {
+        for next_hop in HOST_TABLE_NEXT_HOPS {
             // The kernel may have no policy routing, or no IPv6.
             let _ = self.wait(self.handle.rule().del(own_rule(next_hop)).execute());
         }
@@ -69,11 +74,11 @@ impl Netlink {
 
     fn route_own_packets<'a>(
         &self,
-        link: &Link,
+        link: &KernelLink,
         missing: impl Iterator<Item = &'a IpNet> + Clone,
         mtu: u16,
     ) -> Result<(), Error> {
-        for next_hop in usable(NEXT_HOPS).iter().map(IpNet::addr) {
+        for next_hop in usable(HOST_TABLE_NEXT_HOPS).iter().map(IpNet::addr) {
             // The rule comes first: a kernel without policy routing would put the routes into its only table.
             self.keep_own_rule(next_hop)?;
             for net in missing.clone().filter(|net| net.addr().is_ipv6() == next_hop.is_ipv6()) {
@@ -81,7 +86,7 @@ impl Netlink {
                 self.wait(neighbour.link_layer_address(&HOST_NEXT_HOP_MAC.0).replace().execute())
                     .map_err(refused(format!("cannot add the neighbour {next_hop}")))?;
                 self.wait(self.handle.route().add(own_route(link, *net, mtu)).execute())
-                    .map_err(refused(format!("cannot add {net} to table {OWN_TABLE}")))?;
+                    .map_err(refused(format!("cannot add {net} to table {HOST_TABLE}")))?;
             }
         }
         Ok(())
@@ -95,7 +100,7 @@ impl Netlink {
         let rules = self.dump(&RouteNetlinkMessage::GetRule(of_family));
         let is_own = |message: &RouteNetlinkMessage| {
             matches!(message, RouteNetlinkMessage::NewRule(rule)
-                if rule.attributes.contains(&RuleAttribute::Table(OWN_TABLE)))
+                if rule.attributes.contains(&RuleAttribute::Table(HOST_TABLE)))
         };
         if rules.map_err(refused("cannot list routing rules"))?.iter().any(is_own) {
             return Ok(());
@@ -107,7 +112,7 @@ impl Netlink {
 }
 
 /// The subnet of a route that the daemon has made. The kernel's routes for the interface's addresses have no gateway.
-fn subnet_behind(link: &Link, message: &RouteMessage) -> Option<IpNet> {
+fn subnet_behind(link: &KernelLink, message: &RouteMessage) -> Option<IpNet> {
     let has_gateway = message.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_)));
     let route = route(message).filter(|route| has_gateway && route.index == Some(link.index))?;
     // Old kernels list cached path MTUs as routes to single addresses.
@@ -119,9 +124,9 @@ fn has_host_ttl(message: &RouteMessage) -> bool {
     message.attributes.iter().any(|a| matches!(a, RouteAttribute::Metrics(m) if m.contains(&ttl)))
 }
 
-fn own_route(link: &Link, to: IpNet, mtu: u16) -> RouteMessage {
-    let next_hop = NEXT_HOPS[usize::from(to.addr().is_ipv6())];
-    let mut route = via(link, to, next_hop).onlink().table_id(OWN_TABLE).build();
+fn own_route(link: &KernelLink, to: IpNet, mtu: u16) -> RouteMessage {
+    let next_hop = HOST_TABLE_NEXT_HOPS[usize::from(to.addr().is_ipv6())];
+    let mut route = via(link, to, next_hop).onlink().table_id(HOST_TABLE).build();
     route.attributes.extend(metrics(to, mtu, None));
     route
 }
@@ -132,9 +137,9 @@ fn own_rule(of_family: IpAddr) -> RuleMessage {
     rule.header.family = family(of_family);
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
-        RuleAttribute::Priority(RULE_PRIORITY),
+        RuleAttribute::Priority(HOST_RULE_PRIORITY),
         RuleAttribute::Iifname("lo".to_owned()),
-        RuleAttribute::Table(OWN_TABLE),
+        RuleAttribute::Table(HOST_TABLE),
     ];
     rule
 }

@@ -8,13 +8,13 @@ use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{Link, Netlink, errno, reason, refused};
+use super::{KernelLink, Netlink, errno, reason, refused};
 use crate::core::edge;
 use crate::host::error::{Error, failed};
 
 /// A unicast route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
+pub struct KernelRoute {
     /// The destination; of length 0 for a default route.
     pub destination: IpNet,
     /// The interface that the route leads to.
@@ -27,26 +27,26 @@ pub struct Route {
 
 impl Netlink {
     /// The unicast routes of the main table, both families.
-    pub fn routes(&self) -> Result<Vec<Route>, Error> {
+    pub fn routes(&self) -> Result<Vec<KernelRoute>, Error> {
         self.routes_in(|table| table == RouteHeader::RT_TABLE_MAIN)
     }
 
     /// The unicast routes of all tables, the main table first. VPNs such as Tailscale have a table of their own.
-    pub fn all_routes(&self) -> Result<Vec<Route>, Error> {
+    pub fn all_routes(&self) -> Result<Vec<KernelRoute>, Error> {
         let others = self.routes_in(|table| table != RouteHeader::RT_TABLE_MAIN)?;
         Ok([self.routes()?, others].concat())
     }
 
     /// `wanted` gets RT_TABLE_COMPAT (252) for all tables above 255.
-    fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<Route>, Error> {
+    fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<KernelRoute>, Error> {
         let all = self.route_messages()?;
         Ok(all.iter().filter(|message| wanted(message.header.table)).filter_map(route).collect())
     }
 
     /// The gateways of all routes that do not lead to an interface of vxmesh.
     pub(crate) fn gateways(&self) -> Result<Vec<IpAddr>, Error> {
-        let ours: Vec<u32> = self.links()?.into_iter().filter(Link::is_ours).map(|link| link.index).collect();
-        let is_ours = |route: Route| route.index.is_some_and(|index| ours.contains(&index));
+        let ours: Vec<u32> = self.links()?.into_iter().filter(KernelLink::is_ours).map(|link| link.index).collect();
+        let is_ours = |route: KernelRoute| route.index.is_some_and(|index| ours.contains(&index));
         let mut messages = self.route_messages()?;
         messages.retain(|message| !route(message).is_some_and(is_ours));
         let attributes = messages.iter().flat_map(|message| &message.attributes);
@@ -65,9 +65,9 @@ impl Netlink {
     pub(super) fn route_messages(&self) -> Result<Vec<RouteMessage>, Error> {
         let mut routes = Vec::new();
         for any in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
-            let mut question = RouteMessage::default();
-            question.header.address_family = family(any);
-            let all = self.dump(&RouteNetlinkMessage::GetRoute(question));
+            let mut query = RouteMessage::default();
+            query.header.address_family = family(any);
+            let all = self.dump(&RouteNetlinkMessage::GetRoute(query));
             for message in all.map_err(refused("cannot list routes"))? {
                 // A kernel without IPv6 answers with the routes of all other families.
                 if let RouteNetlinkMessage::NewRoute(message) = message
@@ -82,13 +82,13 @@ impl Netlink {
 
     /// Adds default routes through an interface, one for each family. A family that has a default
     /// route keeps it.
-    pub fn add_default_routes(&self, link: &Link, gateways: &[IpAddr]) -> Result<(), Error> {
+    pub fn add_default_routes(&self, link: &KernelLink, gateways: &[IpAddr]) -> Result<(), Error> {
         gateways.iter().try_for_each(|gateway| self.add_default_route(link, *gateway).map(drop))
     }
 
     /// Adds a default route, and returns whether there was none. A sandbox on several networks keeps the one of the
     /// first network.
-    pub(super) fn add_default_route(&self, link: &Link, gateway: IpAddr) -> Result<bool, Error> {
+    pub(super) fn add_default_route(&self, link: &KernelLink, gateway: IpAddr) -> Result<bool, Error> {
         let route = default_route(link, gateway, RouteHeader::RT_TABLE_MAIN.into());
         match self.wait(self.handle.route().add(route).execute()) {
             Err(e) if errno(&e) != Some(libc::EEXIST) => {
@@ -99,7 +99,7 @@ impl Netlink {
     }
 
     /// Adds a route through a gateway, unless there is one to this subnet.
-    pub(crate) fn add_route_via(&self, link: &Link, to: IpNet, gateway: IpAddr) -> Result<(), Error> {
+    pub(crate) fn add_route_via(&self, link: &KernelLink, to: IpNet, gateway: IpAddr) -> Result<(), Error> {
         match self.wait(self.handle.route().add(via(link, to, gateway).build()).execute()) {
             Err(e) if errno(&e) != Some(libc::EEXIST) => {
                 Err(refused(format!("cannot add a route to {to} via {gateway} on {}", link.name))(e))
@@ -110,7 +110,7 @@ impl Netlink {
 
     /// Adds a route to a subnet through an interface of the switch. IPv4 packets have at most `mtu`
     /// bytes there.
-    pub fn add_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
+    pub fn add_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         route.attributes.extend(metrics(to, mtu, None));
         self.put_route(route).map_err(failed(format!("cannot add a route to {to} through {}", link.name)))
@@ -118,7 +118,7 @@ impl Netlink {
 
     /// As [`Netlink::add_route`], and TCP connections over the route use cubic if the kernel has
     /// it. BBR, the default of many hosts, would be paced by timers.
-    pub fn add_unpaced_route(&self, link: &Link, to: IpNet, mtu: u16) -> Result<(), Error> {
+    pub fn add_unpaced_route(&self, link: &KernelLink, to: IpNet, mtu: u16) -> Result<(), Error> {
         let mut route = to_switch(link, to);
         let cubic = RouteMetric::CcAlgo("cubic".to_owned());
         route.attributes.extend(metrics(to, mtu, Some(cubic)));
@@ -127,7 +127,7 @@ impl Netlink {
 
     /// Makes an interface's new IPv6 address take packets at once. Even without duplicate address detection, the kernel
     /// adds the address's local route in `addrconf_dad_work`, which can take a second while namespaces come and go.
-    pub(crate) fn add_local_route(&self, link: &Link, address: Ipv6Addr) {
+    pub(crate) fn add_local_route(&self, link: &KernelLink, address: Ipv6Addr) {
         let route = RouteMessageBuilder::<Ipv6Addr>::new()
             .destination_prefix(address, 128)
             .output_interface(link.index)
@@ -139,7 +139,7 @@ impl Netlink {
     }
 
     /// Removes a route that [`Netlink::add_route`] has added.
-    pub fn remove_route(&self, link: &Link, to: IpNet) -> Result<(), Error> {
+    pub fn remove_route(&self, link: &KernelLink, to: IpNet) -> Result<(), Error> {
         let request = self.handle.route().del(to_switch(link, to)).execute();
         self.wait(request).map_err(refused(format!("cannot remove the route to {to} by {}", link.name)))
     }
@@ -150,7 +150,7 @@ impl Netlink {
 }
 
 /// A route through a gateway of the destination's family.
-pub(super) fn via(link: &Link, to: IpNet, gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
+pub(super) fn via(link: &KernelLink, to: IpNet, gateway: IpAddr) -> RouteMessageBuilder<IpAddr> {
     let mut route = RouteMessageBuilder::<IpAddr>::new().output_interface(link.index);
     let message = route.get_mut();
     message.header.address_family = family(gateway);
@@ -160,13 +160,13 @@ pub(super) fn via(link: &Link, to: IpNet, gateway: IpAddr) -> RouteMessageBuilde
     route
 }
 
-pub(super) fn default_route(link: &Link, gateway: IpAddr, table: u32) -> RouteMessage {
+pub(super) fn default_route(link: &KernelLink, gateway: IpAddr, table: u32) -> RouteMessage {
     via(link, IpNet::new_assert(gateway, 0), gateway).table_id(table).build()
 }
 
 /// An onlink route through a fictitious gateway. Without a gateway, each destination would take an entry in the
 /// kernel's small neighbour table.
-pub(super) fn to_switch(link: &Link, to: IpNet) -> RouteMessage {
+pub(super) fn to_switch(link: &KernelLink, to: IpNet) -> RouteMessage {
     let gateway = if to.addr().is_ipv6() { edge::EDGE_GATEWAY_V6.into() } else { edge::EDGE_GATEWAY_V4.into() };
     via(link, to, gateway).onlink().build()
 }
@@ -178,7 +178,7 @@ pub(super) fn metrics(to: IpNet, mtu: u16, other: Option<RouteMetric>) -> Option
     (!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics))
 }
 
-pub(super) fn route(message: &RouteMessage) -> Option<Route> {
+pub(super) fn route(message: &RouteMessage) -> Option<KernelRoute> {
     if message.header.kind != RouteType::Unicast {
         return None;
     }
@@ -199,7 +199,7 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
         }
     }
     let destination = IpNet::new(to, message.header.destination_prefix_length).ok()?;
-    Some(Route { destination, index, source, metric })
+    Some(KernelRoute { destination, index, source, metric })
 }
 
 pub(super) fn family(ip: IpAddr) -> AddressFamily {

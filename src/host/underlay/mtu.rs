@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::interfaces::{HOST_PORT, Interfaces};
-use crate::host::netlink::{Link, Route};
+use super::interfaces::{HOST_TAP_NAME, InterfaceSnapshot};
+use crate::host::netlink::{KernelLink, KernelRoute};
 
-impl Interfaces {
+impl InterfaceSnapshot {
     /// The MTU from `vtep`, which `own` has, to the peers. `None` while a routed host has no routes.
-    pub(super) fn mtu(&self, vtep: IpAddr, own: &Link, peers: &[IpAddr]) -> Option<u32> {
-        let leads_out = |route: &Route| match peers {
+    pub(super) fn mtu(&self, vtep: IpAddr, own: &KernelLink, peers: &[IpAddr]) -> Option<u32> {
+        let leads_out = |route: &KernelRoute| match peers {
             [] => leads_to_others(route, vtep),
             _ => peers.iter().any(|peer| route.destination.contains(peer)),
         };
@@ -31,10 +31,10 @@ impl Interfaces {
     }
 
     /// The interface of the default route, or the one with the smallest MTU among those that have routes.
-    fn uplink(&self, vtep: IpAddr) -> Option<&Link> {
+    fn uplink(&self, vtep: IpAddr) -> Option<&KernelLink> {
         let routes = self.routes.iter().filter(|route| leads_to_others(route, vtep));
         let links = routes.filter_map(|route| Some((route, self.link(route.index?)?)));
-        let rank = |(route, link): &(&Route, &Link)| match route.destination.prefix_len() {
+        let rank = |(route, link): &(&KernelRoute, &KernelLink)| match route.destination.prefix_len() {
             0 => (false, route.metric),
             _ => (true, link.mtu),
         };
@@ -42,12 +42,12 @@ impl Interfaces {
     }
 }
 
-fn is_uplink(link: &Link) -> bool {
-    !link.dead_end && link.name != HOST_PORT
+fn is_uplink(link: &KernelLink) -> bool {
+    !link.dead_end && link.name != HOST_TAP_NAME
 }
 
 /// The kernel gives an IPv6 interface routes to fe80::/64 and to its own /128, which lead to no peer.
-fn leads_to_others(route: &Route, vtep: IpAddr) -> bool {
+fn leads_to_others(route: &KernelRoute, vtep: IpAddr) -> bool {
     let to = route.destination;
     let link_local = matches!(to, IpNet::V6(net) if net.addr().is_unicast_link_local());
     to.addr().is_ipv6() == vtep.is_ipv6() && !link_local && to != IpNet::from(vtep)

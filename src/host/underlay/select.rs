@@ -7,16 +7,16 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use rtnetlink::packet_route::address::AddressHeaderFlags as Flags;
 
-use super::interfaces::Interfaces;
+use super::interfaces::InterfaceSnapshot;
 use crate::host::error::Error;
-use crate::host::netlink::{Address, Route};
+use crate::host::netlink::{KernelAddress, KernelRoute};
 
 /// The MTU of a host that has never had an address: Ethernet's.
-const DEFAULT_MTU: u16 = 1500;
+const DEFAULT_UNDERLAY_MTU: u16 = 1500;
 
 /// This host's VTEP and the interface that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Underlay {
+pub struct HostUnderlay {
     pub vtep: IpAddr,
     /// The interface's name. Empty if the host has not had the VTEP since the daemon's start.
     pub interface: String,
@@ -27,33 +27,33 @@ pub struct Underlay {
     pub floating: Vec<IpAddr>,
 }
 
-impl Underlay {
+impl HostUnderlay {
     /// An underlay that the host does not have at present.
-    pub(crate) fn absent(vtep: IpAddr, mtu: u16) -> Underlay {
-        Underlay { vtep, interface: String::new(), mtu, floating: Vec::new() }
+    pub(crate) fn absent(vtep: IpAddr, mtu: u16) -> HostUnderlay {
+        HostUnderlay { vtep, interface: String::new(), mtu, floating: Vec::new() }
     }
 
     /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
     /// containers have its MTU. Fails if `advertise` can never appear.
-    pub(crate) fn awaited(advertise: Option<&str>, last: Option<&Underlay>) -> Result<Underlay, Error> {
+    pub(crate) fn awaited(advertise: Option<&str>, last: Option<&HostUnderlay>) -> Result<HostUnderlay, Error> {
         let named = advertise.map(check_advertise).transpose()?.flatten();
         let vtep = named.or(last.map(|last| last.vtep)).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Ok(Underlay::absent(vtep, last.map_or(DEFAULT_MTU, |last| last.mtu)))
+        Ok(HostUnderlay::absent(vtep, last.map_or(DEFAULT_UNDERLAY_MTU, |last| last.mtu)))
     }
 }
 
 /// What the choice depends on, besides the kernel's tables.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Selection<'a> {
+pub(crate) struct VtepSelection<'a> {
     /// `--advertise`: an address or an interface.
     pub(crate) advertise: Option<&'a str>,
     /// The underlay so far, also from before a restart.
-    pub(crate) last: Option<&'a Underlay>,
+    pub(crate) last: Option<&'a HostUnderlay>,
     /// The other VTEPs.
     pub(crate) peers: &'a [IpAddr],
 }
 
-impl Selection<'_> {
+impl VtepSelection<'_> {
     /// Whether the address must be IPv6, or must not. A host keeps the family that it shares with peers: at boot, SLAAC
     /// is often faster than DHCP.
     fn needs_ipv6(&self) -> Option<bool> {
@@ -96,8 +96,8 @@ fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
     Ok(None)
 }
 
-impl Interfaces {
-    pub(super) fn select(&self, selection: &Selection) -> Result<Underlay, Error> {
+impl InterfaceSnapshot {
+    pub(super) fn select(&self, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
         let address = match selection.advertise.map(|text| (text, text.parse())) {
             Some((_, Ok(ip))) => self.by_address(ip)?,
             Some((name, Err(_))) => self.by_interface(name, selection)?,
@@ -117,7 +117,7 @@ impl Interfaces {
         let last_mtu = selection.last.map(|last| u32::from(last.mtu));
         let mtu = self.mtu(vtep, link, selection.peers).or(last_mtu).unwrap_or(link.mtu);
         let floating = self.addresses.iter().filter(|a| self.is_floating_host(a, selection));
-        Ok(Underlay {
+        Ok(HostUnderlay {
             vtep,
             interface: link.name.clone(),
             mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
@@ -125,7 +125,7 @@ impl Interfaces {
         })
     }
 
-    fn by_address(&self, ip: IpAddr) -> Result<&Address, Error> {
+    fn by_address(&self, ip: IpAddr) -> Result<&KernelAddress, Error> {
         let why = match self.address(ip) {
             Some(address) if address.flags.contains(Flags::Dadfailed) => {
                 format!("another machine has the address {ip} to advertise too: give one of the two another address")
@@ -147,7 +147,7 @@ impl Interfaces {
         Err(Error::conflict(why))
     }
 
-    fn by_interface(&self, name: &str, selection: &Selection) -> Result<&Address, Error> {
+    fn by_interface(&self, name: &str, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
         // The sentence lists no interfaces: it would change with each container of Docker's bridge.
         let Some(link) = self.links.iter().find(|l| l.name == name) else {
             return Err(Error::conflict(format!(
@@ -167,11 +167,11 @@ impl Interfaces {
     }
 
     /// The address of the default route with a carrier and the lowest metric, IPv4 before IPv6.
-    fn by_default_route(&self, selection: &Selection) -> Result<&Address, Error> {
+    fn by_default_route(&self, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
         let last = self.last_address(selection);
         let connected = last.filter(|a| self.has_carrier(a.index));
         // A VPN that takes over the default route must not take a host away from its peers on the LAN.
-        let leads_to_peer = |a: &&Address| {
+        let leads_to_peer = |a: &&KernelAddress| {
             let mut links = selection.peers.iter().filter_map(|peer| self.link_towards(*peer));
             links.any(|link| link.index == a.index)
         };
@@ -179,7 +179,7 @@ impl Interfaces {
         if let Some(kept) = kept.filter(leads_to_peer) {
             return Ok(kept);
         }
-        let is_default = |route: &&Route| {
+        let is_default = |route: &&KernelRoute| {
             let ipv6 = route.destination.addr().is_ipv6();
             route.destination.prefix_len() == 0 && selection.needs_ipv6().is_none_or(|v6| v6 == ipv6)
         };
@@ -202,18 +202,18 @@ impl Interfaces {
     }
 
     /// The address so far, if the host has it. One that is deprecated while in use is better than none.
-    fn last_address(&self, selection: &Selection) -> Option<&Address> {
+    fn last_address(&self, selection: &VtepSelection) -> Option<&KernelAddress> {
         let address = self.address(selection.last?.vtep).filter(|a| a.global)?;
         let in_use = selection.is_running() && !address.flags.contains(Flags::Tentative);
         (in_use || self.is_stable(address, selection)).then_some(address)
     }
 
     /// A stable address of an interface: IPv4 before IPv6, then the one so far, then the oldest.
-    fn stable_address(&self, index: u32, ipv6: Option<bool>, selection: &Selection) -> Option<&Address> {
-        let fits = |a: &&Address| {
+    fn stable_address(&self, index: u32, ipv6: Option<bool>, selection: &VtepSelection) -> Option<&KernelAddress> {
+        let fits = |a: &&KernelAddress| {
             a.index == index && ipv6.is_none_or(|ipv6| a.net.addr().is_ipv6() == ipv6) && self.is_stable(a, selection)
         };
-        let (v6, v4): (Vec<&Address>, Vec<&Address>) =
+        let (v6, v4): (Vec<&KernelAddress>, Vec<&KernelAddress>) =
             self.addresses.iter().filter(fits).partition(|a| a.net.addr().is_ipv6());
         let last = selection.last.map(|last| last.vtep);
         // The kernel lists IPv4 addresses oldest first, and IPv6 addresses newest first.
@@ -221,16 +221,16 @@ impl Interfaces {
         by_age.min_by_key(|a| (a.net.addr().is_ipv6(), Some(a.net.addr()) != last))
     }
 
-    fn is_stable(&self, address: &Address, selection: &Selection) -> bool {
+    fn is_stable(&self, address: &KernelAddress, selection: &VtepSelection) -> bool {
         is_preferred(address) && !self.is_floating_host(address, selection)
     }
 
     /// Whether an address is a static /32 or /128 beside an address with a subnet, as keepalived and kube-vip add them.
     /// Alone, it is the host's own: a VPN's, a routed host's, or that of a cloud such as GCE.
-    fn is_floating_host(&self, address: &Address, selection: &Selection) -> bool {
+    fn is_floating_host(&self, address: &KernelAddress, selection: &VtepSelection) -> bool {
         let ip = address.net.addr();
-        let is_host = |a: &Address| a.net.prefix_len() == a.net.max_prefix_len();
-        let has_subnet = |other: &Address| {
+        let is_host = |a: &KernelAddress| a.net.prefix_len() == a.net.max_prefix_len();
+        let has_subnet = |other: &KernelAddress| {
             (other.index, other.net.addr().is_ipv6()) == (address.index, ip.is_ipv6())
                 && !is_host(other)
                 && is_preferred(other)
@@ -243,7 +243,7 @@ impl Interfaces {
 }
 
 /// Whether an address is global, and not temporary (RFC 8981), deprecated, tentative or a static secondary.
-fn is_preferred(address: &Address) -> bool {
+fn is_preferred(address: &KernelAddress) -> bool {
     let flags = address.flags;
     // A secondary with a lease is the host's own: it came back after the kernel had promoted a floating address.
     let is_lease = address.net.addr().is_ipv4() && !flags.contains(Flags::Permanent);

@@ -1,7 +1,7 @@
 use rtnetlink::packet_route::address::AddressHeaderFlags as Flags;
 
 use super::*;
-use crate::host::netlink::Address;
+use crate::host::netlink::KernelAddress;
 
 const LO: u32 = 1;
 const ETH0: u32 = 2;
@@ -12,8 +12,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn link(index: u32, name: &str, mtu: u32) -> Link {
-    Link {
+fn link(index: u32, name: &str, mtu: u32) -> KernelLink {
+    KernelLink {
         index,
         name: name.into(),
         mac: None,
@@ -26,21 +26,21 @@ fn link(index: u32, name: &str, mtu: u32) -> Link {
     }
 }
 
-fn address(index: u32, net: &str, flags: Flags) -> Address {
+fn address(index: u32, net: &str, flags: Flags) -> KernelAddress {
     let global = !net.starts_with("127.") && !net.starts_with("fe80:");
-    Address { index, net: net.parse().unwrap(), global, flags }
+    KernelAddress { index, net: net.parse().unwrap(), global, flags }
 }
 
-fn fixed(index: u32, net: &str) -> Address {
+fn fixed(index: u32, net: &str) -> KernelAddress {
     address(index, net, Flags::Permanent)
 }
 
-fn route(to: &str, index: u32, metric: u32) -> Route {
-    Route { destination: to.parse().unwrap(), index: Some(index), source: None, metric }
+fn route(to: &str, index: u32, metric: u32) -> KernelRoute {
+    KernelRoute { destination: to.parse().unwrap(), index: Some(index), source: None, metric }
 }
 
-fn host() -> Interfaces {
-    let mut host = Interfaces {
+fn host() -> InterfaceSnapshot {
+    let mut host = InterfaceSnapshot {
         links: vec![link(LO, "lo", 65536), link(ETH0, "eth0", 1500), link(ETH1, "eth1", 9000)],
         addresses: vec![
             fixed(LO, "127.0.0.1/8"),
@@ -62,8 +62,8 @@ fn host() -> Interfaces {
     host
 }
 
-impl Interfaces {
-    fn set_routes(&mut self, routes: &[Route]) {
+impl InterfaceSnapshot {
+    fn set_routes(&mut self, routes: &[KernelRoute]) {
         (self.routes, self.all_routes) = (routes.to_vec(), routes.to_vec());
     }
 
@@ -71,13 +71,18 @@ impl Interfaces {
         self.addresses.retain(|a| a.net.addr() != ip(text));
     }
 
-    fn find(&self, advertise: Option<&str>, last: Option<&Underlay>, peers: &[&str]) -> Result<Underlay, Error> {
+    fn find(
+        &self,
+        advertise: Option<&str>,
+        last: Option<&HostUnderlay>,
+        peers: &[&str],
+    ) -> Result<HostUnderlay, Error> {
         let peers: Vec<IpAddr> = peers.iter().map(|peer| ip(peer)).collect();
-        self.select(&Selection { advertise, last, peers: &peers })
+        self.select(&VtepSelection { advertise, last, peers: &peers })
     }
 
     /// The VTEP, or the sentence about why there is none.
-    fn vtep(&self, advertise: Option<&str>, last: Option<&Underlay>, peers: &[&str]) -> String {
+    fn vtep(&self, advertise: Option<&str>, last: Option<&HostUnderlay>, peers: &[&str]) -> String {
         match self.find(advertise, last, peers) {
             Ok(found) => found.vtep.to_string(),
             Err(Error::Refused(why)) => why.to_string(),
@@ -95,7 +100,7 @@ fn the_default_route_of_lowest_metric_names_the_vtep() {
     assert_eq!(host.vtep(None, None, &[]), "2001:db8::2");
     host.routes.clear();
     assert!(host.vtep(None, None, &[]).contains("--advertise"));
-    let last = Underlay::absent(ip("192.0.2.2"), 1500);
+    let last = HostUnderlay::absent(ip("192.0.2.2"), 1500);
     assert_eq!(host.vtep(None, Some(&last), &[]), "192.0.2.2", "the LAN is still there");
 }
 
@@ -112,16 +117,16 @@ fn an_address_or_an_interface_can_be_advertised() {
 
 #[test]
 fn a_daemon_waits_only_for_what_can_appear() {
-    let last = Underlay::absent(ip("10.8.0.2"), 1420);
-    assert_eq!(Underlay::awaited(Some("wg0"), Some(&last)).unwrap(), last);
-    assert_eq!(Underlay::awaited(None, Some(&last)).unwrap(), last);
-    let named = Underlay::awaited(Some("fd00::1"), None).unwrap();
+    let last = HostUnderlay::absent(ip("10.8.0.2"), 1420);
+    assert_eq!(HostUnderlay::awaited(Some("wg0"), Some(&last)).unwrap(), last);
+    assert_eq!(HostUnderlay::awaited(None, Some(&last)).unwrap(), last);
+    let named = HostUnderlay::awaited(Some("fd00::1"), None).unwrap();
     assert_eq!((named.vtep, named.mtu), (ip("fd00::1"), 1500));
-    assert!(Underlay::awaited(Some("eth0.100"), None).unwrap().vtep.is_loopback());
+    assert!(HostUnderlay::awaited(Some("eth0.100"), None).unwrap().vtep.is_loopback());
     for never in ["0.0.0.0", "::", "224.0.0.1", "192.0.2.300", "192.0.2.1/24", "192.0.2.1:80", ""] {
-        assert!(Underlay::awaited(Some(never), None).is_err(), "{never}");
+        assert!(HostUnderlay::awaited(Some(never), None).is_err(), "{never}");
     }
-    assert!(Underlay::awaited(Some("host-a.example.com"), None).is_err());
+    assert!(HostUnderlay::awaited(Some("host-a.example.com"), None).is_err());
 }
 
 #[test]
@@ -145,7 +150,7 @@ fn only_stable_addresses_are_chosen() {
         host.routes.retain(|route| route.destination.addr().is_ipv6() == bad.is_ipv6());
         let stable = if bad.is_ipv6() { "2001:db8::2" } else { "192.0.2.2" };
         // Version 0.2 may have chosen it.
-        for last in [None, Some(&Underlay::absent(bad, 1500))] {
+        for last in [None, Some(&HostUnderlay::absent(bad, 1500))] {
             for advertise in [None, Some("eth0")] {
                 assert_eq!(host.vtep(advertise, last, &[]), stable, "{net} {flags:?}");
             }
@@ -173,7 +178,7 @@ fn a_host_address_without_a_subnet_beside_it_is_the_hosts_own() {
 fn a_running_daemon_follows_the_address_of_its_interface() {
     let mut host = host();
     let before = host.find(Some("eth0"), None, &[]).unwrap();
-    let follow = |host: &Interfaces, advertise| host.vtep(advertise, Some(&before), &["192.0.2.9"]);
+    let follow = |host: &InterfaceSnapshot, advertise| host.vtep(advertise, Some(&before), &["192.0.2.9"]);
     // The address stays, whatever else the interface has.
     host.addresses.insert(0, fixed(ETH0, "192.0.2.1/24"));
     assert_eq!([None, Some("eth0")].map(|a| follow(&host, a)), ["192.0.2.2"; 2]);
@@ -192,8 +197,9 @@ fn a_deprecated_address_stays_until_there_is_a_better_one() {
     host.remove("192.0.2.2");
     let before = host.find(Some("eth0"), None, &[]).unwrap();
     host.addresses[2].flags = Flags::Deprecated;
-    let follow =
-        |host: &Interfaces| [None, Some("eth0")].map(|advertise| host.vtep(advertise, Some(&before), &["2001:db8::9"]));
+    let follow = |host: &InterfaceSnapshot| {
+        [None, Some("eth0")].map(|advertise| host.vtep(advertise, Some(&before), &["2001:db8::9"]))
+    };
     assert_eq!(follow(&host), ["2001:db8::2"; 2]);
     host.addresses.push(address(ETH0, "2001:db8:2::2/64", Flags::empty()));
     assert_eq!(follow(&host), ["2001:db8:2::2"; 2]);
@@ -220,19 +226,19 @@ fn a_running_daemon_follows_the_default_route_unless_its_peers_are_elsewhere() {
 fn the_mtu_is_that_of_the_way_and_not_of_the_loopback() {
     let mut host = host();
     host.addresses.extend([fixed(LO, "203.0.113.7/32"), fixed(LO, "2001:db8:7::1/128")]);
-    let mtu = |host: &Interfaces, ip| host.find(Some(ip), None, &[]).unwrap().mtu;
+    let mtu = |host: &InterfaceSnapshot, ip| host.find(Some(ip), None, &[]).unwrap().mtu;
     assert_eq!(mtu(&host, "203.0.113.7"), 1500);
     assert_eq!(mtu(&host, "2001:db8:7::1"), 1500);
     assert_eq!(host.find(Some("203.0.113.7"), None, &["198.51.100.9"]).unwrap().mtu, 9000);
     // Without default routes: the smallest, except that of the containers' own interface.
-    host.links.push(link(OTHER, HOST_PORT, 1280));
+    host.links.push(link(OTHER, HOST_TAP_NAME, 1280));
     host.set_routes(&[route("198.51.100.0/24", ETH1, 0), route("10.0.0.0/8", OTHER, 0)]);
     assert_eq!(mtu(&host, "203.0.113.7"), 9000);
     host.routes.push(route("192.0.2.0/24", ETH0, 0));
     assert_eq!(mtu(&host, "203.0.113.7"), 1500);
     host.set_routes(&[]);
     assert_eq!(mtu(&host, "203.0.113.7"), u16::MAX, "nothing is known");
-    let last = Underlay::absent(ip("203.0.113.7"), 1400);
+    let last = HostUnderlay::absent(ip("203.0.113.7"), 1400);
     assert_eq!(host.find(Some("203.0.113.7"), Some(&last), &[]).unwrap().mtu, 1400);
 }
 
@@ -243,7 +249,7 @@ fn an_interface_that_leads_to_no_peer_does_not_raise_the_mtu() {
     host.addresses.extend([fixed(OTHER, "2001:db8:1::1/128"), fixed(OTHER, "203.0.113.1/28")]);
     let own = ["2001:db8:1::1/128", "fe80::/64", "203.0.113.0/28"].map(|to| route(to, OTHER, 0));
     host.set_routes(&[&host.routes[..], &own].concat());
-    let mtu = |host: &Interfaces, ip, peers: &[&str]| host.find(Some(ip), None, peers).unwrap().mtu;
+    let mtu = |host: &InterfaceSnapshot, ip, peers: &[&str]| host.find(Some(ip), None, peers).unwrap().mtu;
     assert_eq!(mtu(&host, "2001:db8:1::1", &[]), 1500);
     assert_eq!(mtu(&host, "2001:db8:1::1", &["2001:db8:1::2"]), 1500);
     assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.2"]), 9000);

@@ -52,7 +52,7 @@ use anyhow::Context;
 use super::custody::Custody;
 use super::interrupt::Interrupt;
 use super::privilege::{self, Standing};
-use crate::host::progress::Progress;
+use crate::host::progress::ProgressLine;
 use lanes::{Kind, Lane, Wire};
 use measure::Meter;
 pub use options::Options;
@@ -72,7 +72,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     let standing = privilege::obtain()?;
     let interrupt = Interrupt::hold()?;
     let custody = Custody::new()?;
-    let progress = Progress::new();
+    let progress = ProgressLine::new();
     interrupt.on_arrival({
         let (custody, progress) = (custody.clone(), progress);
         move || {
@@ -92,7 +92,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
 
 type Lanes = BTreeMap<(Kind, Wire), Lane>;
 
-fn perform(options: &Options, custody: &Custody, progress: Progress, report: &mut Report) -> anyhow::Result<()> {
+fn perform(options: &Options, custody: &Custody, progress: ProgressLine, report: &mut Report) -> anyhow::Result<()> {
     let kinds = options.rows.iter().flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)));
     let lanes = build(kinds.collect(), custody, progress, report)?;
     let subject = |row: &Row| Some((row.subject()?, row.wire));
@@ -124,7 +124,7 @@ fn perform(options: &Options, custody: &Custody, progress: Progress, report: &mu
 fn build(
     wanted: BTreeSet<(Kind, Wire)>,
     custody: &Custody,
-    progress: Progress,
+    progress: ProgressLine,
     report: &mut Report,
 ) -> anyhow::Result<Lanes> {
     let mut lanes = Lanes::new();

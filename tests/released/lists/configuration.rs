@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use vxmesh::host::config::Settings;
+use vxmesh::host::config::DaemonSettings;
 
 use super::{record, recorded};
 
@@ -46,19 +46,19 @@ const KEYS: &[&str] = &[
     "forget-after = \"24h\"",
 ];
 
-fn load(dir: &Path, line: &str) -> Result<Settings, String> {
+fn load(dir: &Path, line: &str) -> Result<DaemonSettings, String> {
     let file = dir.join("vxmesh.toml");
     std::fs::write(&file, line).unwrap();
-    Settings::load(&file).map_err(|e| e.to_string())
+    DaemonSettings::load(&file).map_err(|e| e.to_string())
 }
 
 #[test]
 fn configurations_of_released_versions_are_read() {
     let dir = tempfile::tempdir().unwrap();
     let all = KEYS.iter().map(|line| load(dir.path(), line).unwrap());
-    let all = all.fold(Settings::default(), |all, key| all.over(key));
+    let all = all.fold(DaemonSettings::default(), |all, key| all.over(key));
     // A new key fails to compile here until it is in the list above.
-    let Settings {
+    let DaemonSettings {
         data_dir: Some(_),
         socket: Some(_),
         name: Some(_),
@@ -91,6 +91,6 @@ fn configurations_of_released_versions_are_read() {
     assert!(!recorded.is_empty());
     for (version, line) in recorded {
         let read = load(dir.path(), &line);
-        assert!(read.is_ok_and(|read| read != Settings::default()), "{version}: {line}");
+        assert!(read.is_ok_and(|read| read != DaemonSettings::default()), "{version}: {line}");
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 
 use crate::engine::docker::paths;
 use crate::engine::steps::{Steps, put};
-use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, Settings, docker_socket};
+use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, DaemonSettings, docker_socket};
 
 /// The configuration that the unit gives to the daemon.
 const CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
@@ -25,7 +25,7 @@ pub(super) fn is_in_charge() -> bool {
 /// Docker's socket.
 pub(super) fn install(docker: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<(PathBuf, String)> {
     let exists = Path::new(CONFIG).exists();
-    let settings = if exists { Settings::load(Path::new(CONFIG))? } else { Settings::default() };
+    let settings = if exists { DaemonSettings::load(Path::new(CONFIG))? } else { DaemonSettings::default() };
     let data_dir = settings.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let key = docker.unwrap_or(DEFAULT_DOCKER);
     let mut changed = settings.docker.is_none();

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{Counterpart, PATIENCE, Stop, tcp, udp_client};
-use crate::host::error::nothing_came;
+use crate::host::error::is_timeout_or_eintr;
 use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
 use crate::lab::{joined, received};
@@ -74,7 +74,7 @@ fn answer(server: &UdpSocket, ended: &AtomicBool) -> io::Result<()> {
     let mut byte = [0];
     while !ended.load(Ordering::Relaxed) {
         match server.recv_from(&mut byte) {
-            Err(e) if nothing_came(&e) => {}
+            Err(e) if is_timeout_or_eintr(&e) => {}
             received => drop(server.send_to(&byte, received?.1)?),
         }
     }

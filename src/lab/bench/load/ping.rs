@@ -8,7 +8,7 @@ use super::echo::Echoes;
 use super::tcp::{self, Crowd};
 use super::{Counterpart, PATIENCE};
 use crate::host::netns::Namespace;
-use crate::host::ping::{Echo, Outcome};
+use crate::host::ping::{EchoOutcome, EchoSocket};
 
 /// Longer than most answers take. Otherwise the moments with empty queues would get most of the pings.
 const INTERVAL: Duration = Duration::from_millis(5);
@@ -20,13 +20,13 @@ pub(in crate::lab::bench) fn beside_a_stream(
     to: &Counterpart,
     time: Duration,
 ) -> io::Result<(Echoes, f64)> {
-    let mut echo = from.run_io(|| Echo::open(to.called))?;
+    let mut echo = from.run_io(|| EchoSocket::open(to.called))?;
     let mut latencies = Vec::new();
     let pings = || {
         let (start, mut sequence) = (Instant::now(), 0_u16);
         while start.elapsed() < time || latencies.is_empty() && start.elapsed() < PATIENCE {
             let sent = Instant::now();
-            if let Outcome::Answered(rtt) = echo.one(sequence, TIMEOUT)? {
+            if let EchoOutcome::Answered(rtt) = echo.one(sequence, TIMEOUT)? {
                 latencies.push(rtt.as_secs_f64() * 1e6);
             }
             sequence = sequence.wrapping_add(1);

@@ -12,7 +12,7 @@ use nix::sys::prctl::set_timerslack;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg, sendmmsg, setsockopt, sockopt};
 
 use super::{Counterpart, Stop, udp_client};
-use crate::host::error::nothing_came;
+use crate::host::error::is_timeout_or_eintr;
 use crate::host::netns::Namespace;
 use crate::lab::bench::search::Probe;
 use crate::lab::{joined, unless_full};
@@ -210,7 +210,7 @@ fn receive(socket: &UdpSocket, gro_size: Option<usize>, received: &AtomicU64, en
                 let count: usize = messages.map(|m| datagrams(m.bytes)).sum();
                 received.fetch_add(count as u64, Ordering::Relaxed);
             }
-            Err(e) if nothing_came(&e.into()) => {}
+            Err(e) if is_timeout_or_eintr(&e.into()) => {}
             Err(e) => return Err(e.into()),
         }
     }

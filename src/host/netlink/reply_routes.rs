@@ -10,17 +10,17 @@ use rtnetlink::packet_route::route::RouteHeader;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use super::routes::{default_route, family};
-use super::{Link, Netlink, errno, reason};
+use super::{KernelLink, Netlink, errno, reason};
 
 /// The priority of the first rule. The kernel's rule for the main table has 32766.
-const PRIORITY: u32 = 32_700;
+const REPLY_RULE_PRIORITY: u32 = 32_700;
 /// An interface's table has this number plus the interface's index.
-const TABLES: u32 = 4_789_000;
+const REPLY_TABLE_BASE: u32 = 4_789_000;
 
 impl Netlink {
     /// Routes packets from these addresses through the gateway, instead of the default route. A kernel without policy
     /// routing refuses, and the container does without.
-    pub(super) fn route_answers(&self, link: &Link, gateway: IpAddr, addresses: &[IpNet]) {
+    pub(super) fn route_replies(&self, link: &KernelLink, gateway: IpAddr, addresses: &[IpNet]) {
         let own = addresses.iter().map(IpNet::addr).filter(|ip| ip.is_ipv6() == gateway.is_ipv6());
         let added = own.flat_map(|ip| rules(link, ip)).try_for_each(|rule| {
             let mut request = self.handle.rule().add();
@@ -30,7 +30,7 @@ impl Netlink {
                 added => added,
             }
         });
-        let route = self.handle.route().add(default_route(link, gateway, TABLES + link.index));
+        let route = self.handle.route().add(default_route(link, gateway, REPLY_TABLE_BASE + link.index));
         if let Err(e) = added.and_then(|()| self.wait(route.execute())) {
             let (name, why) = (&link.name, reason(e));
             tracing::info!("published ports cannot answer through {name}, which has no default route: {why}");
@@ -38,7 +38,7 @@ impl Netlink {
     }
 
     /// Removes the rules for an interface's addresses. The route goes with the interface.
-    pub fn unroute_answers(&self, link: &Link, addresses: &[IpAddr]) {
+    pub fn unroute_answers(&self, link: &KernelLink, addresses: &[IpAddr]) {
         for rule in addresses.iter().flat_map(|ip| rules(link, *ip)) {
             // Most interfaces have no rules.
             let _ = self.wait(self.handle.rule().del(rule).execute());
@@ -47,7 +47,7 @@ impl Netlink {
 }
 
 /// The rules for packets from an address: first the main table without its default route, then the interface's table.
-fn rules(link: &Link, from: IpAddr) -> [RuleMessage; 2] {
+fn rules(link: &KernelLink, from: IpAddr) -> [RuleMessage; 2] {
     let rule = |priority, table| {
         let mut rule = RuleMessage::default();
         rule.header.family = family(from);
@@ -57,7 +57,7 @@ fn rules(link: &Link, from: IpAddr) -> [RuleMessage; 2] {
             vec![RuleAttribute::Priority(priority), RuleAttribute::Source(from), RuleAttribute::Table(table)];
         rule
     };
-    let mut main = rule(PRIORITY, RouteHeader::RT_TABLE_MAIN.into());
+    let mut main = rule(REPLY_RULE_PRIORITY, RouteHeader::RT_TABLE_MAIN.into());
     main.attributes.push(RuleAttribute::SuppressPrefixLen(0));
-    [main, rule(PRIORITY + 1, TABLES + link.index)]
+    [main, rule(REPLY_RULE_PRIORITY + 1, REPLY_TABLE_BASE + link.index)]
 }

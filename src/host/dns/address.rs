@@ -3,5 +3,5 @@
 use std::net::Ipv4Addr;
 
 /// The address of the resolver in every sandbox, as in Docker.
-pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-pub(super) const PORT: u16 = 53;
+pub(crate) const RESOLVER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub(super) const RESOLVER_PORT: u16 = 53;

@@ -1,11 +1,11 @@
 //! Diagnostics for the configuration file: what is wrong, and what to write instead.
 
-use super::Settings;
+use super::DaemonSettings;
 
 /// The commented file that the packages install. Each of its keys stands there as `#KEY = VALUE`.
-const EXAMPLE: &str = include_str!("../../../dist/vxmesh.toml");
+const EXAMPLE_CONFIG: &str = include_str!("../../../dist/vxmesh.toml");
 /// The minimum Jaro similarity of a suggested key, as in clap's suggestions.
-const LIKENESS: f64 = 0.7;
+const MIN_KEY_SIMILARITY: f64 = 0.7;
 
 /// A sentence about the first mistake in `text`. `error` is what the parser says.
 pub(super) fn explain(text: &str, error: &toml::de::Error) -> String {
@@ -75,14 +75,14 @@ fn own_value(key: &str, value: &str) -> Option<String> {
 
 /// Whether a line stands for a setting that the daemon takes.
 fn is_right(line: &str) -> bool {
-    let settings = toml::from_str::<Settings>(line);
+    let settings = toml::from_str::<DaemonSettings>(line);
     // `join` and `token-file` require each other, and a single line has only one of them.
-    let alone = |settings| Settings { join: None, token_file: None, ..settings };
-    settings.is_ok_and(|settings| settings != Settings::default() && alone(settings).resolve().is_ok())
+    let alone = |settings| DaemonSettings { join: None, token_file: None, ..settings };
+    settings.is_ok_and(|settings| settings != DaemonSettings::default() && alone(settings).resolve().is_ok())
 }
 
 fn examples() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let lines = EXAMPLE.lines().filter_map(|line| line.strip_prefix('#'));
+    let lines = EXAMPLE_CONFIG.lines().filter_map(|line| line.strip_prefix('#'));
     lines.filter_map(|line| Some((line.split_once(" = ")?.0, line))).filter(|(key, _)| !key.contains(' '))
 }
 
@@ -98,7 +98,7 @@ fn similar(key: &str) -> Option<&'static str> {
     let key = key.to_lowercase().replace(['_', '.', '‐', '‑', '–'], "-");
     let likeness = |known: &&str| strsim::jaro(&key, known);
     let best = keys().into_iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
-    best.filter(|known| likeness(known) > LIKENESS)
+    best.filter(|known| likeness(known) > MIN_KEY_SIMILARITY)
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     fn mistake(text: &str) -> String {
-        explain(text, &toml::from_str::<Settings>(text).unwrap_err())
+        explain(text, &toml::from_str::<DaemonSettings>(text).unwrap_err())
     }
 
     #[test]
@@ -115,7 +115,7 @@ mod tests {
             assert!(is_right(line), "{line}");
             assert_eq!(split(line).unwrap().0, key);
         }
-        let all = toml::from_str::<Settings>("no-key = 1").unwrap_err().to_string();
+        let all = toml::from_str::<DaemonSettings>("no-key = 1").unwrap_err().to_string();
         let known = all.rsplit("expected one of ").next().unwrap().matches(", ").count() + 1;
         assert_eq!(keys().len(), known, "{all}");
     }

@@ -4,8 +4,8 @@
 //! /etc/resolv.conf. The daemon stores the old text before overwriting it, and restores it when the last endpoint goes,
 //! unless somebody has changed the file meanwhile.
 //!
-//! A namespace under /run/netns has its file in a [`directory`] under /etc/netns. Other files may
-//! be in a container's own directories, so [`file`] opens them.
+//! A namespace under /run/netns has its file in a [`etc_netns`] under /etc/netns. Other files may
+//! be in a container's own directories, so [`nofollow`] opens them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,25 +16,25 @@ use std::path::{Path, PathBuf};
 use nix::net::if_::if_nametoindex;
 use serde::{Deserialize, Serialize};
 
-use super::address::ADDRESS;
-use super::{directory, file};
+use super::address::RESOLVER_IP;
+use super::{etc_netns, nofollow};
 use crate::api::{self, Sandbox};
 use crate::core::dns::{CLUSTER_DOMAIN, forward};
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 
-const HOST: &str = "/etc/resolv.conf";
+const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Where systemd-resolved, NetworkManager and Debian's dnsmasq list the resolvers that they ask.
-const BEHIND_STUB: [&str; 3] =
+const STUB_UPSTREAM_FILES: [&str; 3] =
     ["/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf"];
 /// The first line of each file that the daemon writes.
-const HEADER: &str = "# By vxmesh, while the namespace is attached.";
+const RESOLV_CONF_HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
-const MOST: usize = 8;
+const MAX_HOST_RESOLVERS: usize = 8;
 
 /// The stored record of a resolv.conf that the daemon has overwritten.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Written {
+pub(crate) struct ResolvConfRecord {
     /// The old text; `None` if there was no file.
     before: Option<String>,
     /// The new text.
@@ -53,18 +53,22 @@ pub(crate) fn of_host() -> Vec<SocketAddr> {
 pub(crate) fn host_resolvers() -> Vec<IpAddr> {
     let direct = of_host();
     let has_stub = direct.iter().any(|at| at.ip().is_loopback());
-    let files = BEHIND_STUB.iter().filter(|_| has_stub);
-    let texts = files.filter_map(|path| File::open(path).and_then(file::text).ok());
+    let files = STUB_UPSTREAM_FILES.iter().filter(|_| has_stub);
+    let texts = files.filter_map(|path| File::open(path).and_then(nofollow::text).ok());
     direct.into_iter().chain(texts.flat_map(|text| resolvers_in(&text))).map(|at| at.ip()).collect()
 }
 
 fn resolvers_in(text: &str) -> Vec<SocketAddr> {
-    text.lines().filter_map(|line| words(line, "nameserver")?.next()).filter_map(resolver).take(MOST).collect()
+    text.lines()
+        .filter_map(|line| words(line, "nameserver")?.next())
+        .filter_map(resolver)
+        .take(MAX_HOST_RESOLVERS)
+        .collect()
 }
 
 /// The host's file, or nothing.
 fn hosts_text() -> String {
-    File::open(HOST).and_then(file::text).unwrap_or_default()
+    File::open(HOST_RESOLV_CONF).and_then(nofollow::text).unwrap_or_default()
 }
 
 /// Parses a resolver's address, with its scope if it is link-local.
@@ -88,7 +92,7 @@ fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a st
 }
 
 /// The file that an attach asks for, or that belongs to a namespace under /run/netns.
-pub(crate) fn place(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
+pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
     let Some(path) = &request.resolv_conf else { return Ok(of_namespace(&request.sandbox)) };
     if matches!(request.sandbox, Sandbox::Tap(_)) {
         return Err(Error::invalid(
@@ -103,7 +107,7 @@ pub(crate) fn place(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
     if !path.is_absolute() {
         return refused("is not an absolute path");
     }
-    match file::read(&path) {
+    match nofollow::read(&path) {
         Ok(None) if !path.parent().is_some_and(Path::is_dir) => refused("lies in no directory that is there"),
         Ok(_) => Ok(Some(path)),
         Err(e) => refused(&format!("cannot be written ({e})")),
@@ -115,21 +119,21 @@ fn of_namespace(sandbox: &Sandbox) -> Option<PathBuf> {
     let below = ["/run/netns/", "/var/run/netns/"].iter().find_map(|d| path.strip_prefix(d));
     let name = below.unwrap_or(path);
     let named = !name.contains('/') && !name.starts_with('.');
-    named.then(|| Path::new(directory::ALL).join(name).join("resolv.conf"))
+    named.then(|| Path::new(etc_netns::ETC_NETNS).join(name).join("resolv.conf"))
 }
 
 /// Writes a sandbox's file, and stores what it was before.
-pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Written>) -> Result<(), Error> {
-    let unwritten = || failed(format!("cannot write nameserver {ADDRESS} to {}", path.display()));
-    let before = file::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
+pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, ResolvConfRecord>) -> Result<(), Error> {
+    let unwritten = || failed(format!("cannot write nameserver {RESOLVER_IP} to {}", path.display()));
+    let before = nofollow::read(path).map_err(unwritten())?.and_then(|text| original(path, text));
     // Without a file of its own, the sandbox has used the host's.
     let seen = before.clone().unwrap_or_else(hosts_text);
-    let made_directory = directory::of(path).is_some_and(|dir| !dir.exists());
-    let written = Written { before, text: text(&seen), made_directory };
+    let made_directory = etc_netns::of(path).is_some_and(|dir| !dir.exists());
+    let written = ResolvConfRecord { before, text: text(&seen), made_directory };
     let key = path.to_string_lossy();
     store.commit(|c| c.put(store::RESOLV_CONFS, &key, &written))?;
-    let made = directory::of(path).map_or(Ok(()), directory::make);
-    if let Err(e) = made.and_then(|()| file::write(path, &written.text)) {
+    let made = etc_netns::of(path).map_or(Ok(()), etc_netns::make);
+    if let Err(e) = made.and_then(|()| nofollow::write(path, &written.text)) {
         // A full disk still has room for the old text.
         let _ = written.undo(path);
         written.remove_directory(path);
@@ -143,7 +147,7 @@ pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Wr
 /// The text to restore later, if the file has `text` now. If an earlier daemon has lost its state, `text`
 /// is that daemon's, and the original is unknown. The sandbox will then use the host's resolvers.
 fn original(path: &Path, text: String) -> Option<String> {
-    match (text.starts_with(HEADER), directory::of(path)) {
+    match (text.starts_with(RESOLV_CONF_HEADER), etc_netns::of(path)) {
         (false, _) => Some(text),
         (true, Some(_)) => None,
         // An engine has mounted the file.
@@ -153,30 +157,34 @@ fn original(path: &Path, text: String) -> Option<String> {
 
 /// Restores a file, and deletes its record. If somebody has changed the file since, it stays as it
 /// is.
-pub(crate) fn put_back(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Written>) -> Result<(), Error> {
+pub(crate) fn restore(
+    store: &Store,
+    path: &Path,
+    files: &mut BTreeMap<PathBuf, ResolvConfRecord>,
+) -> Result<(), Error> {
     let Some(written) = files.remove(path) else { return Ok(()) };
     // A file that cannot be read was replaced by somebody, or went with its directory.
-    let ours = file::read(path).ok().flatten().as_ref() == Some(&written.text);
+    let ours = nofollow::read(path).ok().flatten().as_ref() == Some(&written.text);
     let undone = if ours { written.undo(path) } else { Ok(()) };
     written.remove_directory(path);
     // Delete the record last: after a crash before this line, the next daemon repeats all of it.
     store.commit(|c| c.delete(store::RESOLV_CONFS, &path.to_string_lossy()))?;
-    undone.map_err(failed(format!("cannot restore {}, which still names {ADDRESS}", path.display())))
+    undone.map_err(failed(format!("cannot restore {}, which still names {RESOLVER_IP}", path.display())))
 }
 
-impl Written {
+impl ResolvConfRecord {
     /// Makes the file what it was before.
     fn undo(&self, path: &Path) -> io::Result<()> {
         match &self.before {
-            Some(before) => file::write(path, before),
-            None => file::remove(path),
+            Some(before) => nofollow::write(path, before),
+            None => nofollow::remove(path),
         }
     }
 
     /// Removes the file's directory if it was made for the file, and is empty.
     fn remove_directory(&self, path: &Path) {
-        if let (true, Some(dir)) = (self.made_directory, directory::of(path)) {
-            directory::remove(dir);
+        if let (true, Some(dir)) = (self.made_directory, etc_netns::of(path)) {
+            etc_netns::remove(dir);
         }
     }
 }
@@ -208,7 +216,7 @@ fn text(seen: &str) -> String {
         options.insert(0, &for_musl);
     }
     options.extend(others);
-    format!("{HEADER}\nnameserver {ADDRESS}\n{search}options {}\n", options.join(" "))
+    format!("{RESOLV_CONF_HEADER}\nnameserver {RESOLVER_IP}\n{search}options {}\n", options.join(" "))
 }
 
 #[cfg(test)]
@@ -264,14 +272,14 @@ mod tests {
             assert!(fs::read_to_string(path).unwrap().contains("nameserver 127.0.0.11"));
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o644);
         }
-        let stored = store.all::<Written>(store::RESOLV_CONFS).unwrap();
+        let stored = store.all::<ResolvConfRecord>(store::RESOLV_CONFS).unwrap();
         assert_eq!(stored.len(), 2);
         for path in [&there, &new] {
-            put_back(&store, path, &mut files).unwrap();
+            restore(&store, path, &mut files).unwrap();
         }
         assert_eq!(fs::read_to_string(&there).unwrap(), "search a.example\n");
         assert!(!new.exists());
-        assert!(store.all::<Written>(store::RESOLV_CONFS).unwrap().is_empty());
+        assert!(store.all::<ResolvConfRecord>(store::RESOLV_CONFS).unwrap().is_empty());
     }
 
     /// A daemon that has lost its state does not know what was there before.
@@ -283,7 +291,7 @@ mod tests {
         let mut files = BTreeMap::new();
         write(&store, &path, &mut files).unwrap();
         assert!(fs::read_to_string(&path).unwrap().contains("nameserver 127.0.0.11"));
-        put_back(&store, &path, &mut files).unwrap();
+        restore(&store, &path, &mut files).unwrap();
         assert!(!fs::read_to_string(&path).unwrap().contains("nameserver 127.0.0.11"));
     }
 
@@ -294,7 +302,7 @@ mod tests {
         let mut files = BTreeMap::new();
         write(&store, &path, &mut files).unwrap();
         fs::write(&path, "nameserver 192.0.2.9\n").unwrap();
-        put_back(&store, &path, &mut files).unwrap();
+        restore(&store, &path, &mut files).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "nameserver 192.0.2.9\n");
         assert!(files.is_empty());
     }
@@ -309,6 +317,6 @@ mod tests {
         write(&store, &link, &mut files).unwrap_err();
         assert_eq!(fs::read_to_string(&secret).unwrap(), "secret");
         assert!(files.is_empty());
-        assert!(store.all::<Written>(store::RESOLV_CONFS).unwrap().is_empty());
+        assert!(store.all::<ResolvConfRecord>(store::RESOLV_CONFS).unwrap().is_empty());
     }
 }

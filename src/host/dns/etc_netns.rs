@@ -7,20 +7,20 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 /// The directory with a directory for each namespace.
-pub(crate) const ALL: &str = "/etc/netns";
+pub(crate) const ETC_NETNS: &str = "/etc/netns";
 /// The sticky bit marks an /etc/netns that vxmesh has made. Another daemon on this host may be its last user.
-const MARK: u32 = 0o1000;
+const ETC_NETNS_STICKY_BIT: u32 = 0o1000;
 
 /// The namespace's directory that a file is in; `None` for files elsewhere.
 pub(crate) fn of(file: &Path) -> Option<&Path> {
-    file.parent().filter(|dir| dir.parent() == Some(Path::new(ALL)))
+    file.parent().filter(|dir| dir.parent() == Some(Path::new(ETC_NETNS)))
 }
 
 /// Makes a namespace's directory and its parent where they are missing.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     let attempt = || {
         let parent = dir.parent().unwrap_or(dir);
-        fs::DirBuilder::new().recursive(true).mode(MARK | 0o777).create(parent)?;
+        fs::DirBuilder::new().recursive(true).mode(ETC_NETNS_STICKY_BIT | 0o777).create(parent)?;
         fs::create_dir_all(dir)
     };
     // The first attempt fails if another daemon on this host removes /etc/netns meanwhile.
@@ -29,7 +29,7 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
 
 /// Removes a namespace's directory if it is empty, and then its parent likewise, if vxmesh has made it.
 pub(crate) fn remove(dir: &Path) {
-    let is_marked = |parent: &&Path| parent.metadata().is_ok_and(|meta| meta.mode() & MARK != 0);
+    let is_marked = |parent: &&Path| parent.metadata().is_ok_and(|meta| meta.mode() & ETC_NETNS_STICKY_BIT != 0);
     for dir in [dir].into_iter().chain(dir.parent().filter(is_marked)) {
         // Fails for a directory that has files in it.
         let _ = fs::remove_dir(dir);

@@ -10,9 +10,9 @@ use crate::core::dns::DnsTransport;
 use crate::core::dns::forward::{UpstreamAttempt, UpstreamOutcome};
 
 /// The receive buffer. We advertise an EDNS payload size of 1232 bytes at most.
-const LARGEST: usize = 4096;
+const MAX_UPSTREAM_DATAGRAM: usize = 4096;
 /// After this many datagrams that are no answer, a resolver counts as failed: an attacker may be guessing query IDs.
-const MOST_NOISE: usize = 32;
+const MAX_BOGUS_RESPONSES: usize = 32;
 
 /// Sends a query. `judge` decides what each reply is. An error means that the resolver could not be reached.
 pub(crate) async fn exchange(
@@ -39,8 +39,8 @@ async fn by_datagram(
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(attempt.upstream).await?;
     socket.send(&attempt.message).await?;
-    for _ in 0..MOST_NOISE {
-        let mut answer = Vec::with_capacity(LARGEST);
+    for _ in 0..MAX_BOGUS_RESPONSES {
+        let mut answer = Vec::with_capacity(MAX_UPSTREAM_DATAGRAM);
         socket.recv_buf(&mut answer).await?;
         let heard = judge(answer);
         if heard != UpstreamOutcome::Noise {

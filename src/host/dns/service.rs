@@ -18,7 +18,7 @@ use crate::core::tables::Id;
 
 /// The sender of a query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Asker {
+pub(crate) enum DnsClient {
     /// A sandbox, by its own socket.
     Sandbox(NamespaceId),
     /// An endpoint, by its network's gateway.
@@ -29,10 +29,10 @@ pub(crate) enum Asker {
 
 /// Answers queries. Lives as long as the daemon.
 #[derive(Debug)]
-pub(crate) struct Service {
-    views: ArcSwap<BTreeMap<Asker, DnsView>>,
+pub(crate) struct DnsResponder {
+    views: ArcSwap<BTreeMap<DnsClient, DnsView>>,
     /// Locked only briefly.
-    forwarder: Mutex<DnsForwarder<Asker>>,
+    forwarder: Mutex<DnsForwarder<DnsClient>>,
     started: Instant,
     answered: AtomicU64,
     forwarded: AtomicU64,
@@ -43,9 +43,9 @@ pub(crate) struct Service {
     upstream_silent: AtomicU64,
 }
 
-impl Default for Service {
-    fn default() -> Service {
-        Service {
+impl Default for DnsResponder {
+    fn default() -> DnsResponder {
+        DnsResponder {
             views: ArcSwap::default(),
             forwarder: Mutex::default(),
             started: Instant::now(),
@@ -60,9 +60,9 @@ impl Default for Service {
     }
 }
 
-impl Service {
+impl DnsResponder {
     /// Replaces each client's view.
-    pub(crate) fn publish(&self, views: BTreeMap<Asker, DnsView>) {
+    pub(crate) fn publish(&self, views: BTreeMap<DnsClient, DnsView>) {
         self.views.store(views.into());
     }
 
@@ -86,9 +86,9 @@ impl Service {
     }
 
     /// Decides what to do with a message from a sandbox.
-    pub(crate) fn decide(&self, asker: &Asker, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
+    pub(crate) fn decide(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
         let views = self.views.load();
-        let Some(view) = views.get(asker) else { return DnsVerdict::Drop };
+        let Some(view) = views.get(client) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
         let verdict = dns::answer(view, transport, message, random().unwrap_or(0));
         let counter = match verdict {
@@ -102,17 +102,17 @@ impl Service {
 
     /// Admits a query for forwarding. If this client, or all clients together, have too many in flight, the error is
     /// the response to send.
-    pub(crate) fn begin(&self, asker: Asker, question: Vec<u8>) -> Result<Pending<'_>, Vec<u8>> {
-        let begun = self.forwarder().begin(self.now(), asker, question);
+    pub(crate) fn begin(&self, client: DnsClient, query: Vec<u8>) -> Result<PendingUpstreamQuery<'_>, Vec<u8>> {
+        let begun = self.forwarder().begin(self.now(), client, query);
         if let Err(refusal) = &begun {
             // A query that cannot be read gets no answer at all.
             self.over_limit.fetch_add(u64::from(!refusal.is_empty()), Ordering::Relaxed);
             self.unanswered.fetch_add(1, Ordering::Relaxed);
         }
-        begun.map(|question| Pending { service: self, question })
+        begun.map(|query| PendingUpstreamQuery { service: self, query })
     }
 
-    fn forwarder(&self) -> MutexGuard<'_, DnsForwarder<Asker>> {
+    fn forwarder(&self) -> MutexGuard<'_, DnsForwarder<DnsClient>> {
         // The lock is never poisoned, because a panic ends the daemon.
         self.forwarder.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -123,47 +123,47 @@ impl Service {
 }
 
 /// A query in flight to upstream resolvers. Dropping it frees its slot, also when its sandbox goes away.
-pub(crate) struct Pending<'a> {
-    service: &'a Service,
-    question: PendingDnsQuery<Asker>,
+pub(crate) struct PendingUpstreamQuery<'a> {
+    service: &'a DnsResponder,
+    query: PendingDnsQuery<DnsClient>,
 }
 
-impl Pending<'_> {
+impl PendingUpstreamQuery<'_> {
     /// Asks one resolver after the other. Returns the answer for the client.
     pub(crate) async fn forward(mut self, transport: DnsTransport) -> Vec<u8> {
         let (service, mut is_silent) = (self.service, true);
         // Without randomness, give up: a predictable query ID invites spoofed responses (RFC 5452).
         while let Some(id) = random() {
-            let attempt = service.forwarder().next(service.now(), &mut self.question, id as u16);
+            let attempt = service.forwarder().next(service.now(), &mut self.query, id as u16);
             let Some(attempt) = attempt else { break };
             let deadline = service.started + attempt.deadline;
-            let judge = |answer| service.forwarder().heard(&mut self.question, answer);
+            let judge = |answer| service.forwarder().heard(&mut self.query, answer);
             let exchange = upstream::exchange(transport, &attempt, judge);
             match timeout_at(deadline.into(), exchange).await {
                 Ok(Ok(UpstreamOutcome::Answer(answer))) => {
                     service.upstream_replies.fetch_add(1, Ordering::Relaxed);
-                    return self.question.fit(transport, answer);
+                    return self.query.fit(transport, answer);
                 }
                 Ok(Ok(UpstreamOutcome::Next)) => {
                     service.upstream_replies.fetch_add(1, Ordering::Relaxed);
                     is_silent = false;
                 }
                 Ok(Ok(UpstreamOutcome::Noise) | Err(_)) | Err(_) => {
-                    service.forwarder().failed(service.now(), &self.question);
+                    service.forwarder().failed(service.now(), &self.query);
                 }
             }
         }
         service.unanswered.fetch_add(1, Ordering::Relaxed);
         // A name without a dot is one of the cluster that does not exist, whatever the resolvers do.
-        let is_lost = is_silent && !self.question.is_single_label();
+        let is_lost = is_silent && !self.query.is_single_label();
         service.upstream_silent.fetch_add(u64::from(is_lost), Ordering::Relaxed);
-        self.question.give_up()
+        self.query.give_up()
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingUpstreamQuery<'_> {
     fn drop(&mut self) {
-        self.service.forwarder().end(&self.question);
+        self.service.forwarder().end(&self.query);
     }
 }
 

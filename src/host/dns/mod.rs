@@ -4,12 +4,12 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `address` | 127.0.0.11, port 53 |
-//! | `beside` | DNS in front of Docker's own resolver |
+//! | `engine_resolver` | DNS in front of Docker's own resolver |
 //! | `iptables`, `nftables` | the DNAT rule for that, in the engine's kind of firewall |
-//! | `directory` | /etc/netns/NAME, where `ip netns exec` takes files from |
-//! | `file` | symlink-safe access to a container's files |
+//! | `etc_netns` | /etc/netns/NAME, where `ip netns exec` takes files from |
+//! | `nofollow` | symlink-safe access to a container's files |
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
-//! | `redirect` | BPF sk_lookup, so that the sockets need not bind port 53 |
+//! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
 //! | `lookup` | resolves a name as a container would |
 //! | `upstream` | one exchange with a resolver |
@@ -19,16 +19,16 @@
 //! All sockets are served on the daemon's runtime.
 
 mod address;
-mod beside;
-mod directory;
-mod file;
+mod engine_resolver;
+mod etc_netns;
 mod framing;
 mod iptables;
 mod lookup;
 mod nftables;
-mod redirect;
+mod nofollow;
 mod resolv;
 mod service;
+mod sk_lookup;
 mod sockets;
 mod upstream;
 
@@ -37,14 +37,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub(crate) use address::ADDRESS;
+pub(crate) use address::RESOLVER_IP;
 use arc_swap::ArcSwap;
-pub(crate) use lookup::{Unresolved, look_up};
-use resolv::Written;
-pub(crate) use resolv::{host_resolvers, place};
-pub(crate) use service::Asker;
-use service::Service;
-use sockets::Server;
+pub(crate) use lookup::{DnsLookupError, look_up};
+use resolv::ResolvConfRecord;
+pub(crate) use resolv::{host_resolvers, resolv_conf_path};
+pub(crate) use service::DnsClient;
+use service::DnsResponder;
+use sockets::DnsServerTask;
 use tokio::runtime::Handle;
 
 use super::error::Error;
@@ -57,31 +57,31 @@ use crate::core::tables::{Id, NetworkRecord, Tables};
 
 /// The DNS client behind each TAP, and its network's MTU. On the host's own TAP, the gateway's address identifies the
 /// network.
-type Ports = BTreeMap<(PortId, Option<IpAddr>), (Asker, u16)>;
+type DnsClientsByPort = BTreeMap<(PortId, Option<IpAddr>), (DnsClient, u16)>;
 
 /// The DNS server of all sandboxes.
 #[derive(Debug)]
-pub(crate) struct NameServer {
-    pub(crate) service: Arc<Service>,
+pub(crate) struct DnsServer {
+    pub(crate) service: Arc<DnsResponder>,
     /// May be locked for long. Lock this before the state if both are needed.
-    served: Mutex<Served>,
-    ports: ArcSwap<Ports>,
+    served: Mutex<ServedSandboxes>,
+    ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
 }
 
 #[derive(Debug)]
-struct Served {
-    servers: BTreeMap<NamespaceId, Server>,
+struct ServedSandboxes {
+    servers: BTreeMap<NamespaceId, DnsServerTask>,
     /// The served sandboxes of container engines, each with a DNAT rule of ours.
-    ruled: BTreeMap<NamespaceId, Sandbox>,
+    with_dnat_rule: BTreeMap<NamespaceId, Sandbox>,
     /// The files that were written, by their paths.
-    files: BTreeMap<PathBuf, Written>,
+    files: BTreeMap<PathBuf, ResolvConfRecord>,
 }
 
 /// The DNS that an attached sandbox needs.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct SandboxDnsSpec {
     pub(crate) sandbox: Sandbox,
     /// Whether a container engine has a resolver there.
     pub(crate) engine: bool,
@@ -89,15 +89,15 @@ pub(crate) struct Wanted {
     pub(crate) files: BTreeSet<PathBuf>,
 }
 
-impl NameServer {
+impl DnsServer {
     /// Loads the stored files, and serves nothing yet. `resolvers` are for names outside the
     /// cluster; the host's if there are none.
-    pub(crate) fn open(store: &Store, resolvers: &[IpAddr]) -> Result<NameServer, Error> {
-        let files = store.all::<Written>(store::RESOLV_CONFS)?;
+    pub(crate) fn open(store: &Store, resolvers: &[IpAddr]) -> Result<DnsServer, Error> {
+        let files = store.all::<ResolvConfRecord>(store::RESOLV_CONFS)?;
         let files = files.into_iter().map(|(path, written)| (path.into(), written)).collect();
-        let names = NameServer {
+        let names = DnsServer {
             service: Arc::default(),
-            served: Mutex::new(Served { servers: BTreeMap::new(), ruled: BTreeMap::new(), files }),
+            served: Mutex::new(ServedSandboxes { servers: BTreeMap::new(), with_dnat_rule: BTreeMap::new(), files }),
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
         };
@@ -128,17 +128,17 @@ impl NameServer {
     pub(crate) fn publish(&self, host: &mut node::NodeState) {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
         let known = host.tables.known_names();
-        let mut seen: BTreeMap<Asker, Vec<Arc<DnsZone>>> = BTreeMap::new();
+        let mut seen: BTreeMap<DnsClient, Vec<Arc<DnsZone>>> = BTreeMap::new();
         let mut ports = BTreeMap::new();
         for (id, attachment) in &host.attachments {
             let bound = host.tables.port(id).zip(host.tables.get_endpoint(id));
             let Some((port, endpoint)) = bound else { continue };
             let network = host.tables.network_of(endpoint);
             let Some((network, zone)) = network.zip(zones.get(&endpoint.network)) else { continue };
-            let asker = Asker::Endpoint(*id);
-            ports.insert((port, None), (asker.clone(), host.tables.mtu(network)));
-            seen.insert(asker, vec![zone.clone()]);
-            let zones = seen.entry(Asker::Sandbox(attachment.namespace)).or_default();
+            let client = DnsClient::Endpoint(*id);
+            ports.insert((port, None), (client.clone(), host.tables.mtu(network)));
+            seen.insert(client, vec![zone.clone()]);
+            let zones = seen.entry(DnsClient::Sandbox(attachment.namespace)).or_default();
             if !zones.iter().any(|known| Arc::ptr_eq(known, zone)) {
                 zones.push(zone.clone());
             }
@@ -150,24 +150,24 @@ impl NameServer {
             .values()
             .filter_map(|attachment| Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?)));
         let domains: BTreeMap<NamespaceId, &str> = domains.collect();
-        let view = |(asker, zones)| {
+        let view = |(client, zones)| {
             let view = DnsView::new(zones, subnets.clone()).knowing(known.clone());
-            let view = match &asker {
-                Asker::Endpoint(_) => view.of_machine(),
-                Asker::Sandbox(sandbox) if of_engine.contains(sandbox) => view.of_engine(),
-                Asker::Sandbox(sandbox) => view.in_domain(domains.get(sandbox).copied()),
+            let view = match &client {
+                DnsClient::Endpoint(_) => view.of_machine(),
+                DnsClient::Sandbox(sandbox) if of_engine.contains(sandbox) => view.of_engine(),
+                DnsClient::Sandbox(sandbox) => view.in_domain(domains.get(sandbox).copied()),
                 _ => view,
             };
-            (asker, view)
+            (client, view)
         };
-        let mut views: BTreeMap<Asker, DnsView> = seen.into_iter().map(view).collect();
+        let mut views: BTreeMap<DnsClient, DnsView> = seen.into_iter().map(view).collect();
         if let Some(port) = host.tables.host_port() {
             for (network, view) in views_of_host(&host.tables, &zones) {
-                let asker = Asker::Programs(network.id);
-                let told = (asker.clone(), host.tables.mtu(network));
+                let client = DnsClient::Programs(network.id);
+                let told = (client.clone(), host.tables.mtu(network));
                 let gateways = network.pools.iter().map(|pool| (port, Some(pool.gateway)));
                 ports.extend(gateways.map(|gateway| (gateway, told.clone())));
-                views.insert(asker, view);
+                views.insert(client, view);
             }
         }
         self.ports.store(Arc::new(ports));
@@ -175,7 +175,7 @@ impl NameServer {
     }
 
     /// Returns the DNS client behind a TAP, and its MTU.
-    pub(crate) fn asker_at(&self, port: PortId, gateway: IpAddr) -> Option<(Asker, u16)> {
+    pub(crate) fn client_at(&self, port: PortId, gateway: IpAddr) -> Option<(DnsClient, u16)> {
         let ports = self.ports.load();
         ports.get(&(port, None)).or_else(|| ports.get(&(port, Some(gateway)))).cloned()
     }
@@ -191,7 +191,7 @@ impl NameServer {
         &self,
         store: &Store,
         runtime: &Handle,
-        wanted: impl FnOnce() -> BTreeMap<NamespaceId, Wanted>,
+        wanted: impl FnOnce() -> BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
         let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = wanted();
@@ -204,10 +204,10 @@ impl NameServer {
     fn follow_sandboxes(
         &self,
         runtime: &Handle,
-        served: &mut Served,
-        wanted: &BTreeMap<NamespaceId, Wanted>,
+        served: &mut ServedSandboxes,
+        wanted: &BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
-        let Served { servers, ruled, .. } = served;
+        let ServedSandboxes { servers, with_dnat_rule: ruled, .. } = served;
         for (sandbox, server) in servers.extract_if(.., |id, _| !wanted.contains_key(id)) {
             if let Some(place) = ruled.remove(&sandbox) {
                 withdraw_rule(&place, sandbox);
@@ -234,16 +234,16 @@ impl NameServer {
     fn follow_files(
         &self,
         store: &Store,
-        served: &mut Served,
-        wanted: &BTreeMap<NamespaceId, Wanted>,
+        served: &mut ServedSandboxes,
+        wanted: &BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
-        let Served { servers, files, .. } = served;
+        let ServedSandboxes { servers, files, .. } = served;
         let wanted = wanted.iter().filter(|(sandbox, _)| servers.contains_key(sandbox));
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
             wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).collect();
         let stale = files.keys().filter(|path| !wanted.contains_key(path));
         for path in stale.cloned().collect::<Vec<PathBuf>>() {
-            if let Err(e) = resolv::put_back(store, &path, files) {
+            if let Err(e) = resolv::restore(store, &path, files) {
                 tracing::warn!("{e}");
             }
         }
@@ -258,17 +258,22 @@ impl NameServer {
         unwritten
     }
 
-    fn open_sockets(&self, runtime: &Handle, identity: NamespaceId, wanted: &Wanted) -> Result<Server, Error> {
+    fn open_sockets(
+        &self,
+        runtime: &Handle,
+        identity: NamespaceId,
+        wanted: &SandboxDnsSpec,
+    ) -> Result<DnsServerTask, Error> {
         let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
             return Err(Error::Failed("cannot serve DNS: the container's network namespace is not found".to_owned()));
         };
-        let (service, asker) = (self.service.clone(), Asker::Sandbox(identity));
+        let (service, client) = (self.service.clone(), DnsClient::Sandbox(identity));
         Ok(if wanted.engine {
-            let sockets = namespace.run(beside::Sockets::open)?;
-            Server::start(runtime, sockets.serve(service, asker))
+            let sockets = namespace.run(engine_resolver::EngineDnsSockets::open)?;
+            DnsServerTask::start(runtime, sockets.serve(service, client))
         } else {
-            let sockets = namespace.run(sockets::Sockets::open)?;
-            Server::start(runtime, sockets.serve(service, asker))
+            let sockets = namespace.run(sockets::DnsSockets::open)?;
+            DnsServerTask::start(runtime, sockets.serve(service, client))
         })
     }
 }
@@ -276,13 +281,13 @@ impl NameServer {
 /// Opens a sandbox's sockets and closes them, to find out whether port 53 stays free. Call this in an empty network
 /// namespace.
 pub(crate) fn try_sockets() {
-    drop(sockets::Sockets::open());
+    drop(sockets::DnsSockets::open());
 }
 
 /// Gives a sandbox's queries back to its engine. The container may go on running, on other networks.
 fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
     let namespace = netns::find(sandbox, identity);
-    if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(beside::withdraw))) {
+    if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(engine_resolver::withdraw))) {
         tracing::warn!("cannot remove the DNAT rule for DNS, so DNS may fail in a detached container: {e}");
     }
 }

@@ -5,9 +5,9 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Reads a message of at most `most` bytes, after its length.
-pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
-    if length > most {
+    if length > max {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut message = vec![0; length];

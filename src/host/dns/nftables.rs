@@ -18,18 +18,18 @@ use std::io::{self, Read};
 use libc::c_int;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::address::{ADDRESS, PORT};
+use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use crate::host::error::{Error, failed};
 use crate::wire::frame::protocol;
 
 /// The table of Docker's rules.
-const OF_ENGINE: &str = "docker-dns";
-const TABLE: &str = "vxmesh";
-const CHAIN: &str = "names";
+const DOCKER_NFT_TABLE: &str = "docker-dns";
+const DNS_NFT_TABLE: &str = "vxmesh";
+const DNS_NFT_CHAIN: &str = "names";
 /// Just before Docker's chain.
-const PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
+const DNS_NFT_PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
 /// The size of `struct nlmsghdr`.
-const HEADER: usize = 16;
+const NFT_NLMSGHDR_LEN: usize = 16;
 
 /// A connection to the nftables of one namespace.
 pub(super) struct Nftables(Socket);
@@ -40,13 +40,13 @@ impl Nftables {
         let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
         let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
         let nftables = Nftables(socket.ok()?);
-        nftables.send(&table(libc::NFT_MSG_GETTABLE, OF_ENGINE)).ok()?;
+        nftables.send(&table(libc::NFT_MSG_GETTABLE, DOCKER_NFT_TABLE)).ok()?;
         Some(nftables)
     }
 
     /// Redirects the sandbox's queries to a port. Replaces the rule of an earlier daemon in the same transaction.
-    pub(super) fn lead_to(&self, port: u16) -> Result<(), Error> {
-        self.commit(&[deletion(), table(libc::NFT_MSG_NEWTABLE, TABLE), chain(), rule(port)])
+    pub(super) fn dnat_to(&self, port: u16) -> Result<(), Error> {
+        self.commit(&[deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), chain(), rule(port)])
     }
 
     /// Leaves the queries to the engine.
@@ -64,7 +64,7 @@ impl Nftables {
     fn send(&self, requests: &[u8]) -> io::Result<()> {
         self.0.send(requests)?;
         // Read only the header and the errno: the kernel truncates each message to the buffer.
-        let mut answer = [0; HEADER + 4];
+        let mut answer = [0; NFT_NLMSGHDR_LEN + 4];
         loop {
             match (&self.0).read_exact(&mut answer) {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -80,7 +80,7 @@ impl Nftables {
 
 /// Deletes our table. The kernel refuses to delete a missing table, so the first request makes it.
 fn deletion() -> Vec<u8> {
-    [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(|kind| table(kind, TABLE)).concat()
+    [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(|kind| table(kind, DNS_NFT_TABLE)).concat()
 }
 
 fn table(kind: c_int, name: &str) -> Vec<u8> {
@@ -88,8 +88,8 @@ fn table(kind: c_int, name: &str) -> Vec<u8> {
 }
 
 fn chain() -> Vec<u8> {
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, PRIORITY)]);
-    let attributes = [text(1, TABLE), text(3, CHAIN), hook, text(7, "nat")];
+    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, DNS_NFT_PRIORITY)]);
+    let attributes = [text(1, DNS_NFT_TABLE), text(3, DNS_NFT_CHAIN), hook, text(7, "nat")];
     request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
 }
 
@@ -97,13 +97,13 @@ fn rule(port: u16) -> Vec<u8> {
     let (ip, udp) = (libc::NFT_PAYLOAD_NETWORK_HEADER, libc::NFT_PAYLOAD_TRANSPORT_HEADER);
     let expressions = [
         // Source address, destination address, protocol, destination port.
-        compare((ip, 12), libc::NFT_CMP_NEQ, &ADDRESS.octets()),
-        compare((ip, 16), libc::NFT_CMP_EQ, &ADDRESS.octets()),
+        compare((ip, 12), libc::NFT_CMP_NEQ, &RESOLVER_IP.octets()),
+        compare((ip, 16), libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
         compare((ip, 9), libc::NFT_CMP_EQ, &[protocol::UDP]),
-        compare((udp, 2), libc::NFT_CMP_EQ, &PORT.to_be_bytes()),
-        translate(port),
+        compare((udp, 2), libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
+        dnat(port),
     ];
-    let attributes = [text(1, TABLE), text(2, CHAIN), nested(4, &expressions)];
+    let attributes = [text(1, DNS_NFT_TABLE), text(2, DNS_NFT_CHAIN), nested(4, &expressions)];
     request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
 }
 
@@ -116,12 +116,12 @@ fn compare((header, offset): (c_int, c_int), operator: c_int, bytes: &[u8]) -> V
 }
 
 /// DNAT to our address and `port`.
-fn translate(port: u16) -> Vec<u8> {
+fn dnat(port: u16) -> Vec<u8> {
     let load = |register, bytes: &[u8]| expression("immediate", &[number(1, register), value(2, bytes)]);
     let (of_address, of_port) = (libc::NFT_REG_1, libc::NFT_REG_2);
     let (kind, family) = (number(1, libc::NFT_NAT_DNAT), number(2, libc::NFPROTO_IPV4));
     let nat = expression("nat", &[kind, family, number(3, of_address), number(5, of_port)]);
-    [load(of_address, &ADDRESS.octets()), load(of_port, &port.to_be_bytes()), nat].concat()
+    [load(of_address, &RESOLVER_IP.octets()), load(of_port, &port.to_be_bytes()), nat].concat()
 }
 
 fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
@@ -134,10 +134,10 @@ fn request(kind: c_int, flags: c_int, attributes: &[Vec<u8>]) -> Vec<u8> {
 
 /// A `struct nlmsghdr`, a `struct nfgenmsg`, and the attributes.
 fn message(kind: c_int, flags: c_int, attributes: &[u8]) -> Vec<u8> {
-    let mut message = ((HEADER + 4 + attributes.len()) as u32).to_ne_bytes().to_vec();
+    let mut message = ((NFT_NLMSGHDR_LEN + 4 + attributes.len()) as u32).to_ne_bytes().to_vec();
     message.extend((kind as u16).to_ne_bytes());
     message.extend(((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes());
-    message.resize(HEADER, 0);
+    message.resize(NFT_NLMSGHDR_LEN, 0);
     message.extend([libc::NFPROTO_IPV4 as u8, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]);
     message.extend(attributes);
     message

@@ -13,16 +13,16 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, unlinkat};
 
 /// A larger file is no resolv.conf.
-const LARGEST: u64 = 1 << 16;
+const MAX_RESOLV_CONF_SIZE: u64 = 1 << 16;
 
 /// A file's directory, open, and the file's name in it.
-struct Place<'a> {
+struct NofollowPath<'a> {
     directory: OwnedFd,
     name: &'a OsStr,
 }
 
-impl Place<'_> {
-    fn find(path: &Path) -> io::Result<Place<'_>> {
+impl NofollowPath<'_> {
+    fn find(path: &Path) -> io::Result<NofollowPath<'_>> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else {
             return Err(wrong("it is no file's path"));
@@ -43,7 +43,7 @@ impl Place<'_> {
                 opened => opened?,
             };
         }
-        Ok(Place { directory, name })
+        Ok(NofollowPath { directory, name })
     }
 
     fn open(&self, flags: OFlags) -> io::Result<File> {
@@ -67,27 +67,27 @@ impl Place<'_> {
 
 /// A file's text; `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
-    let file = match Place::find(path).and_then(|place| place.open(OFlags::RDONLY)) {
+    let file = match NofollowPath::find(path).and_then(|place| place.open(OFlags::RDONLY)) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
     // Only the beginning of such a file could be put back.
-    if file.metadata()?.len() > LARGEST {
+    if file.metadata()?.len() > MAX_RESOLV_CONF_SIZE {
         return Err(wrong("it is too long for a resolv.conf"));
     }
     text(file).map(Some)
 }
 
-/// The first [`LARGEST`] bytes of a file.
+/// The first [`MAX_RESOLV_CONF_SIZE`] bytes of a file.
 pub(crate) fn text(file: File) -> io::Result<String> {
     let mut text = String::new();
-    file.take(LARGEST).read_to_string(&mut text)?;
+    file.take(MAX_RESOLV_CONF_SIZE).read_to_string(&mut text)?;
     Ok(text)
 }
 
 /// Writes a file in place, or makes it.
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
-    let place = Place::find(path)?;
+    let place = NofollowPath::find(path)?;
     let mut file = match place.open(OFlags::WRONLY) {
         Err(e) if e.kind() == ErrorKind::NotFound => place.create()?,
         file => file?,
@@ -97,7 +97,7 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
 }
 
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    let place = Place::find(path)?;
+    let place = NofollowPath::find(path)?;
     Ok(unlinkat(&place.directory, place.name, AtFlags::empty())?)
 }
 

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::address::{ADDRESS, PORT};
+use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::dataplane::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 use crate::wire::frame::{View, protocol};
@@ -22,17 +22,17 @@ const SK_LOOKUP: BpfProgType = BpfProgType(30, 36);
 
 /// The redirection in one namespace, until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Redirect {
+pub(super) struct SkLookupRedirect {
     _program: OwnedFd,
     sender: Socket,
 }
 
-impl Redirect {
+impl SkLookupRedirect {
     /// Steers queries to these sockets. Call this on a thread in the sandbox's namespace.
     ///
     /// # Errors
     /// The kernel's error, if it has no such programs or refuses them to this process.
-    pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<Redirect> {
+    pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<SkLookupRedirect> {
         let sockets = make_map()?;
         bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
         bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
@@ -41,16 +41,16 @@ impl Redirect {
         let sender = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
         sender.set_nonblocking(true)?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
-        Ok(Redirect { _program: bpf::attach(SK_LOOKUP, &program, namespace.as_fd())?, sender })
+        Ok(SkLookupRedirect { _program: bpf::attach(SK_LOOKUP, &program, namespace.as_fd())?, sender })
     }
 
     /// Sends an answer from port 53.
     pub(super) fn send(&self, answer: &[u8], client: SocketAddr) -> io::Result<usize> {
         let nobody = Mac([0; 6]);
-        let (from, to) = ((nobody, ADDRESS.into()), (nobody, client.ip()));
+        let (from, to) = ((nobody, RESOLVER_IP.into()), (nobody, client.ip()));
         let mut frame = Vec::new();
         let envelope = FrameEnvelope { from, to, hop_limit: DEFAULT_HOP_LIMIT };
-        envelope.write_datagram(&mut frame, (PORT, client.port()), answer);
+        envelope.write_datagram(&mut frame, (RESOLVER_PORT, client.port()), answer);
         self.sender.send_to(frame.get(View::L3..).unwrap_or_default(), &client.into())
     }
 }
@@ -68,16 +68,16 @@ fn program(map: RawFd) -> [BpfInsn; 22] {
     const MAP_LOOKUP_ELEM: i32 = 1;
     const SK_RELEASE: i32 = 86;
     const SK_ASSIGN: i32 = 124;
-    let address = i32::from_ne_bytes(ADDRESS.octets());
+    let address = i32::from_ne_bytes(RESOLVER_IP.octets());
     [
-        op(0xbf, 6, 1, 0, 0),            // r6 = r1, the structure
-        op(0x61, 2, 1, 40, 0),           // r2 = local_ip4
-        op(0x55, 2, 0, 17, address),     // if r2 != address: skip to the end
-        op(0x61, 2, 1, 60, 0),           // r2 = local_port
-        op(0x55, 2, 0, 15, PORT.into()), // if r2 != port: skip to the end
-        op(0x61, 2, 1, 12, 0),           // r2 = protocol
-        op(0x63, 10, 2, -4, 0),          // the key, on the stack
-        op(0x18, 1, LOAD_MAP, 0, map),   // r1 = the map, in two instructions
+        op(0xbf, 6, 1, 0, 0),                     // r6 = r1, the structure
+        op(0x61, 2, 1, 40, 0),                    // r2 = local_ip4
+        op(0x55, 2, 0, 17, address),              // if r2 != address: skip to the end
+        op(0x61, 2, 1, 60, 0),                    // r2 = local_port
+        op(0x55, 2, 0, 15, RESOLVER_PORT.into()), // if r2 != port: skip to the end
+        op(0x61, 2, 1, 12, 0),                    // r2 = protocol
+        op(0x63, 10, 2, -4, 0),                   // the key, on the stack
+        op(0x18, 1, LOAD_MAP, 0, map),            // r1 = the map, in two instructions
         op(0x00, 0, 0, 0, 0),
         op(0xbf, 2, 10, 0, 0), // r2 = the key's place
         op(0x07, 2, 0, 0, -4),

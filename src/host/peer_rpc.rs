@@ -20,11 +20,11 @@ use crate::core::cluster::secret::session::RpcSession;
 use crate::core::cluster::secret::token::{ClusterTag, JoinToken};
 
 /// How long a connection and its handshake may take.
-const HANDSHAKE: Duration = Duration::from_secs(3);
+const RPC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an exchange may take after that.
-const EXCHANGE: Duration = Duration::from_secs(10);
+const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an answer may take if other members must agree or answer first.
-pub(crate) const AGREEMENT: Duration = Duration::from_secs(30);
+pub(crate) const RPC_QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks a member whose X25519 key is `exchange`.
 pub(crate) async fn ask(
@@ -35,11 +35,11 @@ pub(crate) async fn ask(
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
     let handshake = RpcHandshake::initiate_member(me, exchange, tag, &seed()?);
-    let patience = match request {
-        RpcRequest::Leave(_) | RpcRequest::Question(_) => AGREEMENT,
-        _ => EXCHANGE,
+    let timeout = match request {
+        RpcRequest::Leave(_) | RpcRequest::Question(_) => RPC_QUORUM_TIMEOUT,
+        _ => RPC_REQUEST_TIMEOUT,
     };
-    initiate(handshake, HandshakeKind::Member, at, request, patience).await
+    initiate(handshake, HandshakeKind::Member, at, request, timeout).await
 }
 
 /// Asks a host to be admitted, by the token.
@@ -49,7 +49,8 @@ pub(crate) async fn join(
     at: SocketAddr,
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
-    initiate(RpcHandshake::initiate_join(me, token, &seed()?), HandshakeKind::Join, at, request, EXCHANGE).await
+    initiate(RpcHandshake::initiate_join(me, token, &seed()?), HandshakeKind::Join, at, request, RPC_REQUEST_TIMEOUT)
+        .await
 }
 
 async fn initiate(
@@ -57,17 +58,17 @@ async fn initiate(
     kind: HandshakeKind,
     at: SocketAddr,
     request: &RpcRequest,
-    patience: Duration,
+    time_limit: Duration,
 ) -> io::Result<RpcResponse> {
-    let (mut stream, mut session) = timeout(HANDSHAKE, async {
+    let (mut stream, mut session) = timeout(RPC_HANDSHAKE_TIMEOUT, async {
         let mut stream = TcpStream::connect(at).await?;
         stream.set_nodelay(true)?;
         stream.write_all(&[kind as u8]).await?;
-        shake(&mut stream, &mut handshake, true).await?;
+        run_handshake(&mut stream, &mut handshake, true).await?;
         Ok::<_, io::Error>((stream, handshake.into_session().map_err(broken)?))
     })
     .await??;
-    timeout(patience, async {
+    timeout(time_limit, async {
         send(&mut stream, &mut session, request).await?;
         let answer = receive(&mut stream, &mut session).await?;
         decode(&answer.ok_or(ErrorKind::UnexpectedEof)?)
@@ -77,24 +78,24 @@ async fn initiate(
 
 /// The server's side of an authenticated connection.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct RpcServerConnection {
     stream: TcpStream,
     session: RpcSession,
     /// Whether the host has used the token instead of a member's key.
     pub(crate) by_token: bool,
 }
 
-impl Caller {
+impl RpcServerConnection {
     /// Authenticates a caller. New hosts must have `token`. `is_known` says whether an X25519
     /// public key belongs to a present or former member.
-    pub(crate) async fn meet(
+    pub(crate) async fn accept(
         mut stream: TcpStream,
         me: &NodeIdentity,
         tag: ClusterTag,
         token: &JoinToken,
         is_known: impl Fn(&[u8; 32]) -> bool,
-    ) -> io::Result<Caller> {
-        timeout(HANDSHAKE, async {
+    ) -> io::Result<RpcServerConnection> {
+        timeout(RPC_HANDSHAKE_TIMEOUT, async {
             stream.set_nodelay(true)?;
             let kind = opening(stream.read_u8().await?).ok_or(ErrorKind::InvalidData)?;
             let by_token = kind == HandshakeKind::Join;
@@ -103,15 +104,15 @@ impl Caller {
                 HandshakeKind::Join => RpcHandshake::respond_join(me, token, &seed()?),
             };
             if !by_token {
-                hear(&mut stream, &mut handshake).await?;
+                read_handshake(&mut stream, &mut handshake).await?;
                 // Anybody can make a key, so do not reply to an unknown one.
                 if !handshake.peer_static().is_some_and(|key| is_known(&key)) {
                     return Err(ErrorKind::PermissionDenied.into());
                 }
             }
-            shake(&mut stream, &mut handshake, !by_token).await?;
+            run_handshake(&mut stream, &mut handshake, !by_token).await?;
             let session = handshake.into_session().map_err(broken)?;
-            Ok(Caller { stream, session, by_token })
+            Ok(RpcServerConnection { stream, session, by_token })
         })
         .await?
     }
@@ -125,7 +126,7 @@ impl Caller {
     /// that says so.
     pub(crate) async fn request(&mut self) -> io::Result<Option<RpcRequest>> {
         loop {
-            let message = timeout(EXCHANGE, receive(&mut self.stream, &mut self.session)).await??;
+            let message = timeout(RPC_REQUEST_TIMEOUT, receive(&mut self.stream, &mut self.session)).await??;
             let Some(message) = message else { return Ok(None) };
             if let Ok(request) = decode(&message) {
                 return Ok(Some(request));
@@ -139,23 +140,23 @@ impl Caller {
     }
 
     pub(crate) async fn respond(&mut self, response: &RpcResponse) -> io::Result<()> {
-        timeout(EXCHANGE, send(&mut self.stream, &mut self.session, response)).await?
+        timeout(RPC_REQUEST_TIMEOUT, send(&mut self.stream, &mut self.session, response)).await?
     }
 }
 
-async fn shake(stream: &mut TcpStream, handshake: &mut RpcHandshake, mut my_turn: bool) -> io::Result<()> {
+async fn run_handshake(stream: &mut TcpStream, handshake: &mut RpcHandshake, mut my_turn: bool) -> io::Result<()> {
     while !handshake.is_finished() {
         if my_turn {
             stream.write_all(&handshake.write().map_err(broken)?).await?;
         } else {
-            hear(stream, handshake).await?;
+            read_handshake(stream, handshake).await?;
         }
         my_turn = !my_turn;
     }
     Ok(())
 }
 
-async fn hear(stream: &mut TcpStream, handshake: &mut RpcHandshake) -> io::Result<()> {
+async fn read_handshake(stream: &mut TcpStream, handshake: &mut RpcHandshake) -> io::Result<()> {
     let mut message = vec![0; handshake.awaits()];
     stream.read_exact(&mut message).await?;
     handshake.read(&message).map_err(broken)
@@ -216,7 +217,7 @@ mod tests {
         let (stream, _) = listener.accept().await?;
         let is_known = |key: &[u8; 32]| *key == identity(1).exchange_public();
         let token = JoinToken::new([7; 32], TAG);
-        let mut caller = Caller::meet(stream, &identity(2), TAG, &token, is_known).await?;
+        let mut caller = RpcServerConnection::accept(stream, &identity(2), TAG, &token, is_known).await?;
         let request = caller.request().await?;
         caller.respond(&RpcResponse::Done).await?;
         Ok(request)

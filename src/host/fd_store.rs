@@ -28,24 +28,24 @@ use super::socket_file;
 use crate::core::tables::Id;
 
 /// The socket in the data directory.
-const NAME: &str = "interfaces.sock";
+const FD_STORE_SOCKET: &str = "interfaces.sock";
 /// How long the holder waits for the next daemon. It is short, because version 0.1 deletes interfaces that are open
 /// elsewhere for a second.
-const ABSENCE: Duration = Duration::from_millis(500);
+const FD_STORE_LINGER: Duration = Duration::from_millis(500);
 /// How long each side waits for the other.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FD_STORE_IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kernel's limit, SCM_MAX_FD, is 253 (unix(7)).
-const MOST: usize = 200;
-const ID: usize = size_of::<Id>();
+const MAX_FDS_PER_MESSAGE: usize = 200;
+const ENDPOINT_ID_LEN: usize = size_of::<Id>();
 
 /// A connection to the holder process. Its timeout for the next daemon starts when this connection is closed.
 #[derive(Debug)]
-pub(crate) struct Handover(Socket);
+pub(crate) struct FdStoreClient(Socket);
 
-impl Handover {
+impl FdStoreClient {
     /// Spawns the holder, with the listener as its stdin.
-    pub(crate) fn start(dir: &Path) -> io::Result<Handover> {
-        let path = dir.join(NAME);
+    pub(crate) fn start(dir: &Path) -> io::Result<FdStoreClient> {
+        let path = dir.join(FD_STORE_SOCKET);
         // A killed process leaves its socket.
         socket_file::remove(&path);
         let address = SockAddr::unix(&path)?;
@@ -53,17 +53,17 @@ impl Handover {
         listener.bind(&address)?;
         listener.listen(2)?;
         let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-        line.set_write_timeout(Some(PATIENCE))?;
+        line.set_write_timeout(Some(FD_STORE_IO_TIMEOUT))?;
         line.connect(&address)?;
         let mut command = Command::new("/proc/self/exe");
         command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
         command.stdout(Stdio::null()).process_group(0).spawn()?;
-        Ok(Handover(line))
+        Ok(FdStoreClient(line))
     }
 
     /// Gives interfaces to the process. The caller can close its own descriptors afterwards.
     pub(crate) fn give(&self, interfaces: &[(Id, BorrowedFd<'_>)]) -> io::Result<()> {
-        interfaces.chunks(MOST).try_for_each(|part| {
+        interfaces.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|part| {
             let ids: Vec<u8> = part.iter().flat_map(|(id, _)| id.0).collect();
             let descriptors: Vec<_> = part.iter().map(|(_, descriptor)| *descriptor).collect();
             send(&self.0, &ids, &descriptors)
@@ -73,7 +73,7 @@ impl Handover {
 
 /// Takes the TAPs that the previous daemon has left open. The caller must reopen those that are missing.
 pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
-    let path = dir.join(NAME);
+    let path = dir.join(FD_STORE_SOCKET);
     let mut taken = Vec::new();
     let received = connect(&path).and_then(|line| {
         while let Some((ids, descriptors)) = receive(&line)? {
@@ -98,12 +98,12 @@ pub(crate) fn hold(listener: impl AsFd) -> io::Result<()> {
     while let Some(message) = receive(&before)? {
         held.push(message);
     }
-    set_socket_timeout(&listener, Timeout::Recv, Some(ABSENCE))?;
+    set_socket_timeout(&listener, Timeout::Recv, Some(FD_STORE_LINGER))?;
     let next = match accept_own(&listener) {
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
         next => next?,
     };
-    set_socket_timeout(&next, Timeout::Send, Some(PATIENCE))?;
+    set_socket_timeout(&next, Timeout::Send, Some(FD_STORE_IO_TIMEOUT))?;
     held.iter().try_for_each(|(ids, descriptors)| {
         let descriptors: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         send(&next, ids, &descriptors)
@@ -121,28 +121,28 @@ fn accept_own(listener: impl AsFd) -> io::Result<OwnedFd> {
 
 fn connect(path: &Path) -> io::Result<Socket> {
     let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-    line.set_read_timeout(Some(PATIENCE))?;
+    line.set_read_timeout(Some(FD_STORE_IO_TIMEOUT))?;
     line.connect(&SockAddr::unix(path)?)?;
     Ok(line)
 }
 
 fn send(line: impl AsFd, ids: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(descriptors));
-    let pieces = [IoSlice::new(ids)];
-    retry_on_intr(|| sendmsg(&line, &pieces, &mut control, SendFlags::NOSIGNAL))?;
+    let iov = [IoSlice::new(ids)];
+    retry_on_intr(|| sendmsg(&line, &iov, &mut control, SendFlags::NOSIGNAL))?;
     Ok(())
 }
 
 /// The next message, or `None` after the last one.
 fn receive(line: impl AsFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MOST))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut ids = vec![0; MOST * ID];
-    let mut pieces = [IoSliceMut::new(&mut ids)];
+    let mut ids = vec![0; MAX_FDS_PER_MESSAGE * ENDPOINT_ID_LEN];
+    let mut iov = [IoSliceMut::new(&mut ids)];
     let flags = RecvFlags::CMSG_CLOEXEC;
-    let length = retry_on_intr(|| recvmsg(&line, &mut pieces, &mut control, flags))?.bytes;
+    let length = retry_on_intr(|| recvmsg(&line, &mut iov, &mut control, flags))?.bytes;
     let descriptors = control.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
@@ -160,22 +160,23 @@ mod tests {
 
     use super::*;
 
-    /// As [`Handover::start`], with a thread for the process.
-    fn holder(dir: &Path) -> (Handover, thread::JoinHandle<io::Result<()>>) {
-        let address = SockAddr::unix(dir.join(NAME)).unwrap();
+    /// As [`FdStoreClient::start`], with a thread for the process.
+    fn holder(dir: &Path) -> (FdStoreClient, thread::JoinHandle<io::Result<()>>) {
+        let address = SockAddr::unix(dir.join(FD_STORE_SOCKET)).unwrap();
         let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
         listener.bind(&address).unwrap();
         listener.listen(2).unwrap();
         let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
         line.connect(&address).unwrap();
-        (Handover(line), thread::spawn(move || hold(listener)))
+        (FdStoreClient(line), thread::spawn(move || hold(listener)))
     }
 
     #[test]
     fn the_next_daemon_gets_each_descriptor_with_its_id() {
         let dir = tempfile::tempdir().unwrap();
-        let files: Vec<_> = (0..2 * MOST + 1).map(|_| tempfile::tempfile_in(dir.path()).unwrap()).collect();
-        let id = |n: usize| Id([n as u8; ID]);
+        let files: Vec<_> =
+            (0..2 * MAX_FDS_PER_MESSAGE + 1).map(|_| tempfile::tempfile_in(dir.path()).unwrap()).collect();
+        let id = |n: usize| Id([n as u8; ENDPOINT_ID_LEN]);
         let inode = |file: &File| file.metadata().unwrap().ino();
         let inodes: Vec<_> = files.iter().map(inode).collect();
         let (before, process) = holder(dir.path());
@@ -187,7 +188,7 @@ mod tests {
         let taken: Vec<_> = taken.into_iter().map(|(id, fd)| (id, inode(&fd.into()))).collect();
         let all: Vec<_> = inodes.into_iter().enumerate().map(|(n, i)| (id(n), i)).collect();
         assert_eq!(taken, all);
-        assert!(!dir.path().join(NAME).exists());
+        assert!(!dir.path().join(FD_STORE_SOCKET).exists());
     }
 
     #[test]

@@ -13,82 +13,83 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
-use super::address::{ADDRESS, PORT};
+use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use super::framing::{read_message, write_message};
-use super::redirect::Redirect;
-use super::service::{Asker, Service};
+use super::service::{DnsClient, DnsResponder};
+use super::sk_lookup::SkLookupRedirect;
 use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
 use crate::dataplane::fallback::KernelFeature;
 use crate::host::error::{Error, failed};
 use crate::host::netlink::Netlink;
 
 /// A container's loopback interface carries datagrams of this size without fragmentation.
-pub(crate) const DATAGRAM: DnsTransport = DnsTransport::Datagram(MAX_DNS_UDP_LEN);
+pub(crate) const LOOPBACK_UDP_TRANSPORT: DnsTransport = DnsTransport::Datagram(MAX_DNS_UDP_LEN);
 /// Queries that are handled before the task yields to other sandboxes.
-pub(crate) const BATCH: usize = 16;
+pub(crate) const DNS_QUERY_BATCH: usize = 16;
 /// TCP connections per sandbox. Others wait in the listen backlog.
-const CONNECTIONS: usize = 16;
+const MAX_DNS_TCP_CONNECTIONS: usize = 16;
 /// How long a connection may take to bring a query, or to take an answer.
-const SLOWEST: Duration = Duration::from_secs(5);
+const DNS_TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after a socket error, such as EMFILE from accept(2).
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-/// How long [`Server::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's own
+pub(crate) const DNS_SOCKET_BACKOFF: Duration = Duration::from_millis(100);
+/// How long [`DnsServerTask::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's own
 /// thread.
-const END: Duration = Duration::from_secs(1);
+const DNS_TASK_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) struct Sockets {
+pub(crate) struct DnsSockets {
     udp: std::net::UdpSocket,
     tcp: std::net::TcpListener,
     /// `None` if the sockets have port 53 themselves.
-    redirect: Option<Redirect>,
+    redirect: Option<SkLookupRedirect>,
 }
 
-impl Sockets {
+impl DnsSockets {
     /// Opens the sockets. Call this on a thread in the sandbox's namespace.
-    pub(crate) fn open() -> Result<Sockets, Error> {
+    pub(crate) fn open() -> Result<DnsSockets, Error> {
         Netlink::open()?.set_up("lo")?;
-        let redirected = Sockets::bind(0).and_then(|sockets| {
-            let redirect = Redirect::to(&sockets.udp, &sockets.tcp)?;
-            Ok(Sockets { redirect: Some(redirect), ..sockets })
+        let redirected = DnsSockets::bind(0).and_then(|sockets| {
+            let redirect = SkLookupRedirect::to(&sockets.udp, &sockets.tcp)?;
+            Ok(DnsSockets { redirect: Some(redirect), ..sockets })
         });
         redirected.or_else(|why| {
-            tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{PORT}: {why}");
+            tracing::debug!("no DNS server in this container can listen at 0.0.0.0:{RESOLVER_PORT}: {why}");
             KernelFeature::BpfSkLookup.note_missing(&why);
-            Sockets::bind(PORT)
-                .map_err(failed(format!("cannot serve DNS at {ADDRESS}:{PORT}; end what else listens there")))
+            DnsSockets::bind(RESOLVER_PORT).map_err(failed(format!(
+                "cannot serve DNS at {RESOLVER_IP}:{RESOLVER_PORT}; end what else listens there"
+            )))
         })
     }
 
     /// Serves the sockets. Call this on the runtime.
-    pub(crate) async fn serve(self, service: Arc<Service>, asker: Asker) {
+    pub(crate) async fn serve(self, service: Arc<DnsResponder>, client: DnsClient) {
         let udp = UdpSocket::from_std(self.udp);
         let tcp = TcpListener::from_std(self.tcp);
         match (udp, tcp) {
             (Ok(udp), Ok(tcp)) => {
-                let clients = Clients { socket: udp, redirect: self.redirect };
-                tokio::join!(datagrams(&service, &asker, &clients), connections(&service, &asker, &tcp));
+                let clients = DnsUdpSocket { socket: udp, redirect: self.redirect };
+                tokio::join!(datagrams(&service, &client, &clients), connections(&service, &client, &tcp));
             }
             (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
         }
     }
 
-    fn bind(port: u16) -> io::Result<Sockets> {
-        let udp = std::net::UdpSocket::bind((ADDRESS, port))?;
+    fn bind(port: u16) -> io::Result<DnsSockets> {
+        let udp = std::net::UdpSocket::bind((RESOLVER_IP, port))?;
         udp.set_nonblocking(true)?;
-        let tcp = std::net::TcpListener::bind((ADDRESS, port))?;
+        let tcp = std::net::TcpListener::bind((RESOLVER_IP, port))?;
         tcp.set_nonblocking(true)?;
-        Ok(Sockets { udp, tcp, redirect: None })
+        Ok(DnsSockets { udp, tcp, redirect: None })
     }
 }
 
 /// Clients that ask over UDP.
-struct Clients {
+struct DnsUdpSocket {
     socket: UdpSocket,
-    redirect: Option<Redirect>,
+    redirect: Option<SkLookupRedirect>,
 }
 
-impl Clients {
+impl DnsUdpSocket {
     /// Sends an answer. If the client's buffer is full, the answer is lost, and the client asks
     /// again.
     fn send(&self, answer: &[u8], client: SocketAddr) {
@@ -101,40 +102,40 @@ impl Clients {
 
 /// A sandbox's sockets being served. Dropping it closes them a little later.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct DnsServerTask {
     task: AbortHandle,
     /// Closes when the task has ended, and with it the sockets.
     ended: mpsc::Receiver<()>,
 }
 
-impl Server {
+impl DnsServerTask {
     /// Spawns the task that owns and serves all sockets of a sandbox. The sockets close when the
     /// task ends.
-    pub(crate) fn start(runtime: &Handle, serving: impl Future<Output = ()> + Send + 'static) -> Server {
+    pub(crate) fn start(runtime: &Handle, serving: impl Future<Output = ()> + Send + 'static) -> DnsServerTask {
         let (end, ended) = mpsc::channel();
         let task = runtime.spawn(async move {
             // Dropped after the sockets.
             let _end: mpsc::Sender<()> = end;
             serving.await;
         });
-        Server { task: task.abort_handle(), ended }
+        DnsServerTask { task: task.abort_handle(), ended }
     }
 
     /// Closes the sockets at once, so that the address is free for the next server. The runtime must
     /// run meanwhile.
     pub(crate) fn close(self) {
         self.task.abort();
-        let _ = self.ended.recv_timeout(END);
+        let _ = self.ended.recv_timeout(DNS_TASK_CLOSE_TIMEOUT);
     }
 }
 
-impl Drop for Server {
+impl Drop for DnsServerTask {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
+async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &DnsUdpSocket) {
     let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
@@ -146,15 +147,15 @@ async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
             }
             ready = clients.socket.readable() => {
                 if ready.is_err() {
-                    sleep(PAUSE).await;
+                    sleep(DNS_SOCKET_BACKOFF).await;
                 }
-                for _ in 0..BATCH {
+                for _ in 0..DNS_QUERY_BATCH {
                     let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
-                    match service.decide(asker, DATAGRAM, &buffer[..len]) {
+                    match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, &buffer[..len]) {
                         DnsVerdict::Answer(answer) => clients.send(&answer, client),
-                        DnsVerdict::Forward(question) => match service.begin(asker.clone(), question) {
+                        DnsVerdict::Forward(query) => match service.begin(dns_client.clone(), query) {
                             Ok(pending) => waiting.push(async move {
-                                (pending.forward(DATAGRAM).await, client)
+                                (pending.forward(LOOPBACK_UDP_TRANSPORT).await, client)
                             }),
                             Err(refusal) => clients.send(&refusal, client),
                         },
@@ -167,33 +168,33 @@ async fn datagrams(service: &Service, asker: &Asker, clients: &Clients) {
     }
 }
 
-async fn connections(service: &Service, asker: &Asker, listener: &TcpListener) {
+async fn connections(service: &DnsResponder, client: &DnsClient, listener: &TcpListener) {
     let mut open = FuturesUnordered::new();
     loop {
         tokio::select! {
             Some(()) = open.next() => {}
-            accepted = listener.accept(), if open.len() < CONNECTIONS => match accepted {
-                Ok((stream, _)) => open.push(converse(service, asker, stream)),
-                Err(_) => sleep(PAUSE).await,
+            accepted = listener.accept(), if open.len() < MAX_DNS_TCP_CONNECTIONS => match accepted {
+                Ok((stream, _)) => open.push(serve_connection(service, client, stream)),
+                Err(_) => sleep(DNS_SOCKET_BACKOFF).await,
             }
         }
     }
 }
 
 /// Serves one query after the other (RFC 7766), until the client closes, times out, or sends something else.
-async fn converse(service: &Service, asker: &Asker, mut stream: TcpStream) {
+async fn serve_connection(service: &DnsResponder, client: &DnsClient, mut stream: TcpStream) {
     loop {
-        let question = timeout(SLOWEST, read_message(&mut stream, MAX_DNS_QUERY_LEN)).await;
-        let Ok(Ok(question)) = question else { return };
-        let answer = match service.decide(asker, DnsTransport::Tcp, &question) {
+        let query = timeout(DNS_TCP_TIMEOUT, read_message(&mut stream, MAX_DNS_QUERY_LEN)).await;
+        let Ok(Ok(query)) = query else { return };
+        let answer = match service.decide(client, DnsTransport::Tcp, &query) {
             DnsVerdict::Answer(answer) => answer,
-            DnsVerdict::Forward(question) => match service.begin(asker.clone(), question) {
+            DnsVerdict::Forward(query) => match service.begin(client.clone(), query) {
                 Ok(pending) => pending.forward(DnsTransport::Tcp).await,
                 Err(refusal) => refusal,
             },
             DnsVerdict::Drop => return,
         };
-        let Ok(Ok(())) = timeout(SLOWEST, write_message(&mut stream, &answer)).await else {
+        let Ok(Ok(())) = timeout(DNS_TCP_TIMEOUT, write_message(&mut stream, &answer)).await else {
             return;
         };
     }
@@ -210,10 +211,10 @@ mod tests {
     #[test]
     fn servers_of_a_runtime_that_ends_are_not_waited_for() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let start = |_| Server::start(runtime.handle(), pending());
-        let servers: Vec<Server> = (0..60).map(start).collect();
+        let start = |_| DnsServerTask::start(runtime.handle(), pending());
+        let servers: Vec<DnsServerTask> = (0..60).map(start).collect();
         let begin = Instant::now();
         drop(servers);
-        assert!(begin.elapsed() < 30 * END);
+        assert!(begin.elapsed() < 30 * DNS_TASK_CLOSE_TIMEOUT);
     }
 }

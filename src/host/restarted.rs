@@ -11,9 +11,9 @@ use super::netns::{self, Namespace};
 use crate::core::node::{NamespaceId, Sandbox};
 
 /// The mount points of cgroup v2, of systemd's v1 hierarchy, and of v2 in hybrid mode.
-const CGROUPS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
+const CGROUP_ROOTS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"];
 /// How many cgroups of a container are searched. The container can make any number.
-const MOST_CGROUPS: usize = 100;
+const MAX_SEARCHED_CGROUPS: usize = 100;
 
 /// The cgroup of the container that a process belongs to. `None` for containers with a path.
 pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
@@ -28,7 +28,7 @@ pub fn cgroup_of(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
     };
     let lines = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let cgroup = lines.lines().filter_map(|line| of_container(line.splitn(3, ':').nth(2)?)).next();
-    let places = cgroup.iter().flat_map(|path| CGROUPS.map(|root| Path::new(root).join(path)));
+    let places = cgroup.iter().flat_map(|path| CGROUP_ROOTS.map(|root| Path::new(root).join(path)));
     places.into_iter().find(|place| place.is_dir()).map(Some).ok_or_else(|| {
         Error::invalid(format!(
             "process {pid} has no cgroup of its container, so its next start cannot be seen: \
@@ -55,7 +55,7 @@ pub fn find(sandbox: &Sandbox, cgroup: Option<&Path>, own: NamespaceId) -> Optio
         return is_other(&netns::path(sandbox).ok()??).then(|| sandbox.clone());
     };
     let mut places = vec![cgroup.to_owned()];
-    for at in 0..MOST_CGROUPS {
+    for at in 0..MAX_SEARCHED_CGROUPS {
         let place = places.get(at)?.clone();
         let processes = fs::read_to_string(place.join("cgroup.procs")).unwrap_or_default();
         let processes = processes.lines().filter_map(|pid| pid.parse().ok()).map(Sandbox::Pid);
@@ -65,7 +65,7 @@ pub fn find(sandbox: &Sandbox, cgroup: Option<&Path>, own: NamespaceId) -> Optio
         }
         let below = fs::read_dir(&place).into_iter().flatten().flatten();
         let below = below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        places.extend(below.take(MOST_CGROUPS).map(|entry| entry.path()));
+        places.extend(below.take(MAX_SEARCHED_CGROUPS).map(|entry| entry.path()));
     }
     None
 }

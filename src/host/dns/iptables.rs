@@ -4,17 +4,17 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use super::address::{ADDRESS, PORT};
+use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use crate::host::error::{Error, failed};
 
 /// The chain of Docker's rules.
-const CHAIN: &str = "DOCKER_OUTPUT";
+const DOCKER_DNS_CHAIN: &str = "DOCKER_OUTPUT";
 
 /// Redirects the sandbox's queries to a port.
-pub(super) fn lead_to(port: u16) -> Result<(), Error> {
-    let target = format!("--to-destination {ADDRESS}:{port}");
+pub(super) fn dnat_to(port: u16) -> Result<(), Error> {
+    let target = format!("--to-destination {RESOLVER_IP}:{port}");
     // Insert before deleting: the container may already be sending queries.
-    iptables(&format!("-I OUTPUT -d {ADDRESS}/32 -p udp --dport {PORT} -j DNAT {target}"))?;
+    iptables(&format!("-I OUTPUT -d {RESOLVER_IP}/32 -p udp --dport {RESOLVER_PORT} -j DNAT {target}"))?;
     // Delete the previous daemon's rule.
     delete(|rule| !rule.ends_with(&target))
 }
@@ -26,7 +26,8 @@ pub(super) fn withdraw() -> Result<(), Error> {
 
 /// Deletes the chosen ones of vxmesh's rules.
 fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
-    let own = format!("-d {ADDRESS}/32 -p udp -m udp --dport {PORT} -j DNAT --to-destination {ADDRESS}:");
+    let own =
+        format!("-d {RESOLVER_IP}/32 -p udp -m udp --dport {RESOLVER_PORT} -j DNAT --to-destination {RESOLVER_IP}:");
     let rules = iptables("-S OUTPUT")?;
     let mut chosen = rules.lines().filter(|rule| rule.contains(&own) && is_chosen(rule));
     chosen.try_for_each(|rule| iptables(&rule.replacen("-A", "-D", 1)).map(drop))
@@ -34,7 +35,7 @@ fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
 
 /// The target of the engine's own DNAT rule for UDP.
 pub(super) fn resolver_of_engine() -> Result<SocketAddr, Error> {
-    let rules = iptables(&format!("-S {CHAIN}"))?;
+    let rules = iptables(&format!("-S {DOCKER_DNS_CHAIN}"))?;
     let of_datagrams = rules.lines().filter(|rule| rule.contains("-p udp"));
     let mut ports = of_datagrams.filter_map(|rule| rule.split("--to-destination ").nth(1)?.split_whitespace().next());
     ports

@@ -1,0 +1,65 @@
+//! Resolves a name as a container would, for `vxmesh explain`.
+
+use std::net::IpAddr;
+
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+
+use super::service::{DnsClient, DnsResponder};
+use crate::core::dns::{DnsTransport, DnsVerdict};
+
+/// Why a name has no address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DnsLookupError {
+    /// The cluster's DNS has no such record.
+    NotInCluster,
+    /// The upstream resolvers have no such record.
+    NotUpstream,
+    /// The upstream resolvers time out or fail.
+    UpstreamFailed,
+}
+
+/// The IPv4 addresses of a name, or else its IPv6 addresses. An engine's own resolver asks upstream if ours answers
+/// REFUSED.
+pub(crate) async fn look_up(
+    service: &DnsResponder,
+    (client, is_of_engine): (&DnsClient, bool),
+    name: &str,
+) -> Result<Vec<IpAddr>, DnsLookupError> {
+    let name = Name::from_ascii(name).map_err(|_| DnsLookupError::NotInCluster)?;
+    let mut result = Err(DnsLookupError::NotInCluster);
+    for kind in [RecordType::A, RecordType::AAAA] {
+        let mut message = Message::new(0, MessageType::Query, OpCode::Query);
+        message.metadata.recursion_desired = true;
+        message.queries.push(Query::query(name.clone(), kind));
+        let query = message.to_vec().map_err(|_| DnsLookupError::NotInCluster)?;
+        result = match service.decide(client, DnsTransport::Tcp, &query) {
+            DnsVerdict::Answer(answer) => match read(&answer, DnsLookupError::NotInCluster) {
+                Err(DnsLookupError::UpstreamFailed) if is_of_engine => forward(service, client, query).await,
+                read => read.map_err(|_| DnsLookupError::NotInCluster),
+            },
+            DnsVerdict::Forward(query) => forward(service, client, query).await,
+            DnsVerdict::Drop => Err(DnsLookupError::NotInCluster),
+        };
+        if matches!(result, Ok(_) | Err(DnsLookupError::UpstreamFailed)) {
+            break;
+        }
+    }
+    result
+}
+
+async fn forward(service: &DnsResponder, client: &DnsClient, query: Vec<u8>) -> Result<Vec<IpAddr>, DnsLookupError> {
+    let pending = service.begin(client.clone(), query).map_err(|_| DnsLookupError::UpstreamFailed)?;
+    read(&pending.forward(DnsTransport::Datagram(512)).await, DnsLookupError::NotUpstream)
+}
+
+/// The addresses in an answer. `none` is the error for an answer that says that there are none.
+fn read(answer: &[u8], none: DnsLookupError) -> Result<Vec<IpAddr>, DnsLookupError> {
+    let answer = Message::from_vec(answer).map_err(|_| DnsLookupError::UpstreamFailed)?;
+    let addresses: Vec<IpAddr> = answer.answers.iter().filter_map(|r| r.data.ip_addr()).collect();
+    match answer.metadata.response_code {
+        _ if !addresses.is_empty() => Ok(addresses),
+        ResponseCode::NoError | ResponseCode::NXDomain => Err(none),
+        _ => Err(DnsLookupError::UpstreamFailed),
+    }
+}
